@@ -8,14 +8,13 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from broker_node.commands.request import Request
+from broker_node.jetstream.api_levels import API_LEVEL
 from broker_node.jetstream.calls import Call, respond
 from broker_node.jetstream.errors import bad_request, invalid_json
 from broker_node.jetstream.grants import may_see
 from broker_node.jetstream.subjects import is_valid
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_LIST_PAGE_MAX, STREAM_NAMES_PAGE_MAX
-
-API_LEVEL: Final = 1  # clients use time limits for keys from level 1
 
 
 class _Query(msgspec.Struct):
@@ -85,7 +84,7 @@ def _info(request: Request, _: Call) -> None:
         memory, storage, consumers = (sum(usage[column] for usage in usages.values()) for column in range(3))
         used = {"memory": memory, "storage": storage, "reserved_memory": 0, "reserved_storage": 0}
         directory = request.broker.stream_directory
-        api = {"level": API_LEVEL, "total": directory.requests, "errors": directory.errors}
+        api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}  # without this request
         respond(request, {**used, "streams": len(usages) + len(missing), "consumers": consumers, "limits": limits, "api": api})
 
     _with_names(request, None, lambda names: request.broker.stream_directory.describe(names, reply, is_brief=True))

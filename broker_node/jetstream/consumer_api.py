@@ -32,6 +32,7 @@ class _Create(msgspec.Struct):
     stream_name: str | None = None
     config: dict[str, Any] | None = None
     action: Literal["", "create", "update"] | None = None
+    pedantic: bool | None = None
 
 
 class _Page(msgspec.Struct):
@@ -89,7 +90,7 @@ def on_create(request: Request, call: Call) -> None:
         raise JetStreamError(400, 10078, "consumer config required")
     consumers = _consumers(request, call)
     limits = consumers.stream.config.consumer_limits
-    config = parse_config(body.config, limits)
+    config = parse_config(body.config, limits, is_pedantic=bool(body.pedantic))
     known = consumers.by_name.get(call.consumer)
     if known is not None and known.config.durable_name and not config.durable_name and body.action != "create":
         config = parse_config(body.config | {"durable_name": known.name}, limits)  # it stays durable
@@ -142,7 +143,9 @@ def on_pause(request: Request, call: Call) -> None:
         if failure is not None:
             request.fail(failure)
         else:
-            respond(request, {"paused": False, "pause_until": until or _NO_TIME} | consumer.pause_info())
+            body = {"paused": False, "pause_until": until or _NO_TIME}
+            consumer.advise("ADVISORY.CONSUMER.PAUSE", "advisory.v1.consumer_pause", **body | {"paused": consumer.pause_s() > 0})
+            respond(request, body | consumer.pause_info())
 
     consumers.update(consumer, msgspec.structs.replace(consumer.config, pause_until=until if parse_time_ms(until) else ""), done)
 

@@ -26,6 +26,7 @@ _GROUP_MAX: Final = 16
 _IN_GROUPS: Final = frozenset(ascii_letters + digits + "-_/=")
 _NOT_IN_NAMES: Final = frozenset(".*> \t\r\n\f\0")
 _NOT_NEGATIVE: Final = ("max_waiting", "max_batch", "max_expires", "max_bytes", "idle_heartbeat", "inactive_threshold")
+_STREAM_LIMITS: Final = {"max_ack_pending": 10121, "inactive_threshold": 10153}  # with their error codes
 _FIXED: Final = {
     "deliver_policy": "deliver policy",
     "mem_storage": "storage type",
@@ -88,7 +89,7 @@ class ConsumerConfig(msgspec.Struct, omit_defaults=True):
     @property
     def is_stored(self) -> bool:
         """Whether the consumer survives a restart."""
-        return bool(self.durable_name) or (self.ack_policy != "none" and not self.mem_storage)
+        return bool(self.durable_name) or not self.mem_storage
 
     def ack_wait_s(self, deliveries: int) -> float:
         """How long a client has for the acknowledgement of this delivery of a message."""
@@ -113,9 +114,11 @@ def parse_time_ms(text: str) -> int:
     return max(0, round(time.timestamp() * 1_000_000) // 1000)
 
 
-def parse_config(fields: dict[str, Any], stream_limits: dict[str, int]) -> ConsumerConfig:
+def parse_config(fields: dict[str, Any], stream_limits: dict[str, int], *, is_pedantic: bool = False) -> ConsumerConfig:
     """The configuration with its defaults. `stream_limits`: the field `consumer_limits` of the stream."""
     config = typed({name: value for name, value in fields.items() if value is not None}, ConsumerConfig)
+    if is_pedantic:
+        enforce((is_broken, 10157, f"pedantic mode: {reason}") for is_broken, reason in _corrections(config, stream_limits))
     for name in _NOT_NEGATIVE:
         setattr(config, name, max(getattr(config, name), 0))
     has_acks = config.ack_policy != "none"
@@ -129,8 +132,8 @@ def parse_config(fields: dict[str, Any], stream_limits: dict[str, int]) -> Consu
     config.max_deliver = config.max_deliver if config.max_deliver > 0 else -1
     config.ack_wait = config.backoff[0] if config.backoff else config.ack_wait or (30 * SECOND_NS if has_acks else 0)
     config.max_ack_pending = max(config.max_ack_pending, -1)
-    if has_acks:
-        config.max_ack_pending = config.max_ack_pending or stream_limits.get("max_ack_pending") or 1000
+    if has_acks or not config.deliver_subject:  # a push consumer without acknowledgements may not have this limit
+        config.max_ack_pending = config.max_ack_pending or stream_limits.get("max_ack_pending") or 1000 * has_acks
     config.inactive_threshold = config.inactive_threshold or stream_limits.get("inactive_threshold") or 0
     if not config.durable_name:
         config.inactive_threshold = config.inactive_threshold or 5 * SECOND_NS
@@ -140,11 +143,22 @@ def parse_config(fields: dict[str, Any], stream_limits: dict[str, int]) -> Consu
     return config
 
 
+def _corrections(config: ConsumerConfig, stream_limits: dict[str, int]) -> Iterator[tuple[object, str]]:
+    """The values that `parse_config` would replace. A client with `pedantic` wants an error instead."""
+    for name in ("max_deliver", "max_ack_pending"):
+        yield getattr(config, name) < -1, f"{name} must be set to -1"
+    for name in (*_NOT_NEGATIVE, "priority_timeout"):
+        yield getattr(config, name) < 0, f"{name} must not be negative"
+    yield config.backoff and config.ack_wait != config.backoff[0], "first backoff value has to equal ack_wait"
+    for name in _STREAM_LIMITS:
+        yield stream_limits.get(name, 0) > 0 == getattr(config, name), f"{name} must be set if it's configured in stream limits"
+
+
 def enforce(rules: Iterator[Rule]) -> None:
     """Raise the error of the first rule that is broken."""
     for is_broken, err_code, description in rules:
         if is_broken:
-            raise JetStreamError(500 if err_code in (10012, 10052) else 400, err_code, description)
+            raise JetStreamError(500 if err_code in (10012, 10052, 10074) else 400, err_code, description)
 
 
 def check_config(config: ConsumerConfig, stream_limits: dict[str, int]) -> None:
@@ -154,10 +168,14 @@ def check_config(config: ConsumerConfig, stream_limits: dict[str, int]) -> None:
     enforce(_filter_rules(config))
     enforce(_start_rules(config))
     enforce(_priority_rules(config))
-    for name, err_code in (("max_ack_pending", 10121), ("inactive_threshold", 10153)):
-        limit = stream_limits.get(name) or 0
-        if 0 < limit < getattr(config, name):
-            raise JetStreamError(400, err_code, f"consumer {name.replace('_', ' ')} exceeds system limit of {limit}")
+    enforce(limit_rules(config, stream_limits))
+
+
+def limit_rules(config: ConsumerConfig, stream_limits: dict[str, int]) -> Iterator[Rule]:
+    """The rules of the field `consumer_limits` of a stream."""
+    for name, err_code in _STREAM_LIMITS.items():
+        limit = stream_limits.get(name, 0)
+        yield 0 < limit < getattr(config, name), err_code, f"consumer {name.replace('_', ' ')} exceeds system limit of {limit}"
 
 
 def _general_rules(config: ConsumerConfig) -> Iterator[Rule]:

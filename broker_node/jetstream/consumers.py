@@ -14,7 +14,7 @@ import msgspec
 
 from broker_node.jetstream.backlog import Steps, fill_all
 from broker_node.jetstream.consumer import Consumer
-from broker_node.jetstream.consumer_config import ConsumerConfig, Rule, enforce, update_rules
+from broker_node.jetstream.consumer_config import ConsumerConfig, Rule, enforce, limit_rules, update_rules
 from broker_node.jetstream.consumer_store import ConsumerStore, Head
 from broker_node.jetstream.errors import JetStreamError
 from broker_node.jetstream.pull import Pull
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.jetstream")
 
+_ACTION: Final = "advisory.v1.consumer_action"
 _STEP: Final = 500  # messages or rows
 _RETRY_S: Final = 1.0  # after a failed commit
 
@@ -121,23 +122,34 @@ class Consumers:
             raise JetStreamError(400, 10026, "maximum consumers limit reached")
         enforce(self._stream_rules(config))
         if config.is_stored and not stream.mailbox.backend.is_writable:
-            raise error("STORAGE_FULL")
+            if config.durable_name or config.ack_policy != "none":
+                raise error("STORAGE_FULL")
+            config.mem_storage = True  # clients can still read keys and objects
         head = Head(secrets.randbits(62), msgspec.json.encode(config), clock.wall_ms(), stream.last_seq, account)
         consumer = Consumer(self, config, head, Unacked(self.start_after(config)))
         self._add(consumer)
-        if not config.is_stored:
-            stream.partition.hooks.call_soon(lambda: done(None))
-            return consumer
 
         def on_stored(failure: Mq9Error | None) -> None:
-            if failure is not None and not consumer.is_closed:
+            if failure is None:
+                consumer.advise("ADVISORY.CONSUMER.CREATED", _ACTION, action="create")
+            elif not consumer.is_closed:
                 self._discard(consumer)
                 consumer.close(is_deleted=True)
             done(failure)
 
-        self.store.stage_head(config.name, head)
-        consumer.save(on_stored)
+        if config.is_stored:
+            self.store.stage_head(config.name, head)
+            consumer.save(on_stored)
+        else:
+            stream.partition.hooks.call_soon(lambda: on_stored(None))
         return consumer
+
+    def check_limits(self, limits: dict[str, int]) -> None:
+        """Raise 10069 if the stream cannot get these `consumer_limits`."""
+        for consumer in self.by_name.values():
+            for is_broken, _, reason in limit_rules(consumer.config, limits):
+                if is_broken and limits != self.stream.config.consumer_limits:
+                    raise JetStreamError(500, 10069, f"change to limits violates consumers: {consumer.name}: {reason}")
 
     def start_after(self, config: ConsumerConfig) -> int:
         stream = self.stream
@@ -150,6 +162,8 @@ class Consumers:
 
     def _stream_rules(self, config: ConsumerConfig) -> Iterator[Rule]:
         stream, target = self.stream.config, config.deliver_subject.encode()
+        is_alone = self.stream.partition.slot is None
+        yield config.num_replicas > 1 and is_alone, 10074, "replicas > 1 not supported in non-clustered mode"
         yield config.num_replicas > max(stream.num_replicas, 1), 10126, "consumer config replica count exceeds parent stream"
         is_cycle = target and any(overlap(each.encode(), target) for each in stream.subjects)
         yield is_cycle, 10081, "consumer deliver subject forms a cycle"
@@ -214,13 +228,19 @@ class Consumers:
         """Delete a consumer. `done` runs when this is durable."""
         self._discard(consumer)
         consumer.close(is_deleted=True)
+
+        def on_deleted(failure: Mq9Error | None) -> None:
+            if failure is None:
+                consumer.advise("ADVISORY.CONSUMER.DELETED", _ACTION, action="delete")
+            done(failure)
+
         if not consumer.config.is_stored:
             self.search_unneeded()
-            done(None)
+            on_deleted(None)
             return
         self._removing += 1
         self.store.stage_head(consumer.name, None)
-        self.store.commit.then(self._on_removed, consumer, done)
+        self.store.commit.then(self._on_removed, consumer, on_deleted)
 
     def _on_removed(self, failure: Mq9Error | None, consumer: Consumer, done: Done) -> None:
         self._removing -= 1

@@ -31,7 +31,7 @@ REFUSED: list[tuple[dict[str, Any], int]] = [
     ({"deliver_policy": "by_start_time"}, 10094),
     ({"metadata": {"a": "b" * 20_000}}, 10135),
     ({"max_ack_pending": 51}, 10121),
-    ({"num_replicas": 3}, 10126),
+    ({"num_replicas": 3}, 10074),
     ({"replay_policy": "original"}, 10182),
     ({"priority_policy": "overflow"}, 10159),
     ({"priority_groups": ["a b"], "priority_policy": "overflow"}, 10162),
