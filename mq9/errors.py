@@ -167,6 +167,8 @@ _ROWS: Final = (
               "The mailbox has no schedule with this name."),
     ErrorCode("WEBHOOK_NOT_FOUND", NotFound, 404, "the mailbox has no webhook",
               "The mailbox has no webhook."),
+    ErrorCode("OBJECT_NOT_FOUND", NotFound, 404, "object not found: {reason}",
+              "The file or a part of it does not exist, it was removed with its message or task, or it belongs to another one."),
     ErrorCode("TASK_NOT_FOUND", NotFound, 404, "task {task} does not exist",
               "The task does not exist, or it ended longer ago than the mailbox keeps its tasks."),
     ErrorCode("TASK_ENDED", TaskEnded, 409, "task {task} has ended: {state}",

@@ -41,10 +41,11 @@ _MSG_ID_LINE: Final = re.compile(rb"(?i)\r\nmq9-msg-id[ \t]*:[^\r\n]*")
 _TASK_LINES: Final = re.compile(
     rb"(?i)\r\nmq9-(?:task(?:-group)?|if-generation|alternatives|start-within|attempt)[ \t]*:[^\r\n]*"
 )
-_names_context: Final = re.compile(rb"(?i)9-(?:context|from)").search  # or mq9-from. Fast, because it begins with no letter
+_names_context: Final = re.compile(rb"(?i)9-(?:context|from|object)").search  # fast, because it begins with no letter
 # Some clients ignore any kind of space around the name of a header, or end a line at a single CR or LF.
 _CONTEXT_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-context[^!-~\r\n]*:[ \t]*([^\r\n]*)")
 _FROM_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-from[^!-~\r\n]*:[^\r\n]*")
+_OBJECT_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-object[^!-~\r\n]*:[ \t]*([^\r\n]*)")
 _AFTER_HALF_LINE_END: Final = re.compile(rb"(?s)(?:\r(?!\n)|(?<!\r)\n).*?(?=\r\n|\Z)")
 _is_sealed: Final = re.compile(rb"(?i)\r\nmq9-sealed[ \t]*:").search
 _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
@@ -80,6 +81,7 @@ class SendOptions(NamedTuple):
     attempts: Attempts = NO_ATTEMPTS
     task_group: bytes = b""  # the id of the task group that the new task belongs to
     task_index: int = 0  # its number in this group
+    reference: bytes = b""  # see `object_in`
 
 
 NO_OPTIONS: Final = SendOptions()
@@ -134,6 +136,7 @@ def parse_send_headers(block: bytes) -> SendOptions:
         storage=_storage(values[b"storage"]) if b"storage" in values else b"",
         fair_key=_fair_key(values[b"fair-key"]) if b"fair-key" in values else b"",
         attempts=NO_ATTEMPTS if ATTEMPT_HEADERS.isdisjoint(values) else parse_attempts(values),
+        reference=object_in(block) if has_context else b"",
     )
     if values.get(b"task-group"):
         options = _with_task_group(options, values)
@@ -226,6 +229,16 @@ def is_for_archive(block: bytes) -> bool:
 def is_sealed(block: bytes) -> bool:
     """Whether the sender has encrypted the payload."""
     return _is_sealed(block) is not None
+
+
+def object_in(block: bytes) -> bytes:
+    """The value of mq9-object, or empty. An empty or repeated header gives a value that is not valid."""
+    return b",".join([value.rstrip(b" \t") or b"?" for value in _OBJECT_LINES.findall(block)])
+
+
+def without_object(block: bytes) -> bytes:
+    """The block of a message that has no object, whatever its sender has written."""
+    return without_lines(block, _OBJECT_LINES) if _names_context(block) else block
 
 
 def context_in(block: bytes) -> bytes:
