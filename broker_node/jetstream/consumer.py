@@ -6,12 +6,10 @@ push.py and pull.py decide where a message goes. All work that no request causes
 from __future__ import annotations
 
 import logging
-import secrets
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
+from broker_node.jetstream.advisories import advise
 from broker_node.jetstream.backlog import Steps, fill_all, fill_last
 from broker_node.jetstream.consumer_config import SECOND_NS, ConsumerConfig, parse_time_ms
 from broker_node.jetstream.consumer_store import Head
@@ -294,6 +292,11 @@ class Consumer:
             self.owner.release_soon(seq)
 
     @property
+    def is_blocked(self) -> bool:
+        """Whether `max_ack_pending` permits no delivery."""
+        return 0 < self.config.max_ack_pending <= len(self.unacked.open) and not self.unacked.due.count
+
+    @property
     def available(self) -> int:
         """The messages that wait for a delivery."""
         return self.backlog.count + self.unacked.due.count
@@ -328,11 +331,9 @@ class Consumer:
 
     def advise(self, event: str, kind: str, **fields: object) -> None:
         """Report an event to the subscribers of `$JS.EVENT.`, if there are any."""
-        to = f"$JS.EVENT.{event}.{self.stream.name}.{self.name}".encode()
-        if self.partition.outlet.has_interest(to):
-            head = {"type": f"io.nats.jetstream.{kind}", "id": secrets.token_hex(11), "timestamp": self._time()}
-            body = head | {"stream": self.stream.name, "consumer": self.name} | fields
-            self.partition.outlet.send(to, to, b"", b"", msgspec.json.encode(body))
+        advise(
+            self.partition, f"{event}.{self.stream.name}.{self.name}", kind, stream=self.stream.name, consumer=self.name, **fields
+        )
 
     # --- Rows -----------------------------------------------------------------------------------------------------
 

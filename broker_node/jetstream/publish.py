@@ -21,7 +21,7 @@ from broker_node.jetstream.stream_writer import Entry
 from broker_node.jetstream.subjects import ALL, Filter, is_literal, is_valid
 from broker_node.mailbox.mailboxes import ignore_result
 from mq9.errors import Mq9Error, error
-from mq9.limits import STREAM_CONDITION_STEPS_MAX, STREAM_HEADER_BYTES_MAX, STREAM_SUBJECT_BYTES_MAX
+from mq9.limits import STREAM_CONDITION_STEPS_MAX, STREAM_HEADER_BYTES_MAX, STREAM_PURGES_MAX, STREAM_SUBJECT_BYTES_MAX
 from mq9.protocol.headers import cleaned
 from mq9.protocol.message import StoredMessage
 
@@ -110,6 +110,8 @@ def _check_options(stream: Stream, subject: bytes, options: Options) -> int:
             raise JetStreamError(500, 10111, "rollup not permitted")
         if rollup.lower() not in (b"sub", b"all"):
             raise JetStreamError(500, 10111, f'rollup value invalid: "{rollup.decode("utf-8", "replace")}"')
+        if not is_literal(subject) and len(stream.trimmer.waiting) >= STREAM_PURGES_MAX:
+            raise JetStreamError(429, 10167, "too many requests")
     if b"Nats-TTL" not in options:
         return 0
     if not config.allow_msg_ttl:
@@ -203,7 +205,7 @@ def _store(request: Request, stream: Stream, message: StoredMessage, options: Op
         if msg_id:
             until_ms = message.create_ms + config.duplicate_window // MILLISECOND_NS
             stream.partition.writer.ids.stage(stream.mailbox, _ID_START + msg_id, seq, until_ms)
-        if rollup and not is_rolled_up:
+        if rollup and not (is_rolled_up and is_literal(subject)):  # as in nats-server, `a.*` replaces all subjects that match
             purge = Purge(ALL if rollup == b"all" else Filter((subject,)), seq - 1)
             trimmer.run_in_turn(trimmer.purge(purge), partial(_acknowledge, request=request, stream=stream, seq=seq))
         elif not is_within_limits:

@@ -15,6 +15,7 @@ from broker_node.client import Client
 from broker_node.commands.content import screen_publication
 from broker_node.commands.request import Broker, Command, Repeat, Request, Route, Scope
 from broker_node.jetstream import account_api, consumer_api, publish_runs, stream_api
+from broker_node.jetstream.api_levels import check_required_level
 from broker_node.jetstream.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
 from broker_node.jetstream.errors import JetStreamError, bad_request, converted
 from broker_node.partition import Partition
@@ -71,6 +72,8 @@ def _run(name: str, request: Request) -> None:
     if handler is None:
         hint = "; use `mq9 backup`" if b".SNAPSHOT." in request.subject or b".RESTORE." in request.subject else ""
         raise bad_request(f"mq9 does not support {request.subject.decode(errors='replace')}{hint}")
+    if request.header and name != "PUBLISH":
+        check_required_level(request.header)
     if name == "PUBLISH":
         if request.broker.access.checks is not None and (mailbox := request.partition.mailboxes.lookup(request.argument)):
             request.header = screen_publication(request, mailbox)

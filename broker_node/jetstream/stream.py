@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
+from broker_node.jetstream.api_levels import with_levels
 from broker_node.jetstream.config import StreamConfig, stored_config, timestamp
 from broker_node.jetstream.consumers import Consumers
 from broker_node.jetstream.errors import stream_not_found
@@ -88,7 +89,7 @@ class Stream(StreamReader):
         }
         optional = {"num_subjects": self.subjects, "num_deleted": last - first + 1 - self.messages if self.messages else 0}
         return {
-            "config": self.config.as_dict(),
+            "config": with_levels(self.config.as_dict()),
             "created": self.time_of(mailbox.definition.created_ms),
             "state": state | {name: value for name, value in optional.items() if value},
             "cluster": {"leader": settings.node_id or settings.server_name or "mq9"},

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from broker_node.jetstream.advisories import advise_stream
 from broker_node.jetstream.config import StreamConfig, check_new, updated
 from broker_node.jetstream.errors import JetStreamError, stream_not_found
 from broker_node.jetstream.stream import Stream
@@ -115,6 +116,7 @@ class Streams:
         def on_durable(failure: Mq9Error | None) -> None:
             if failure is None:
                 partition.directory.set(config.name, config.patterns)
+                advise_stream(partition, config.name, "create")
             else:
                 self._forget(stream)
             done(failure)
@@ -138,6 +140,7 @@ class Streams:
         if stream.is_closed:
             raise stream.closed_error()
         old, new = stream.config, updated(stream.config, config)
+        stream.consumers.check_limits(new.consumer_limits)
         is_lower = new.max_msgs_per_subject > 0 and not 0 < old.max_msgs_per_subject <= new.max_msgs_per_subject
 
         def on_durable(failure: Mq9Error | None) -> None:
@@ -145,6 +148,7 @@ class Streams:
                 done(failure)
                 return
             self._partition.directory.set(stream.name, new.patterns)
+            advise_stream(self._partition, stream.name, "modify")
             if new.retention != old.retention and not stream.is_closed:
                 stream.consumers.search_unneeded()
             stream.trimmer.run_in_turn(stream.trimmer.apply_limits(of_subjects=is_lower), done)
@@ -164,6 +168,8 @@ class Streams:
         stream.close(is_deleted=True)
 
     def _on_deleted(self, failure: Mq9Error | None, stream: Stream) -> None:
+        if failure is None:
+            advise_stream(self._partition, stream.name, "delete")
         if failure is not None:  # later completions may still have to forget a new stream with this name
             self._partition.hooks.call_soon(partial(self._restore, stream.mailbox.address))
         elif stream.name not in self.streams or self.streams[stream.name].mailbox.backend is stream.mailbox.backend:
