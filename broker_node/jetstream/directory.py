@@ -8,7 +8,7 @@ Decision 0052 explains why two streams never get the same subject.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -17,6 +17,7 @@ from broker_node.loop_hooks import LoopHooks
 from broker_node.pubsub.sublist import Sublist, Subscription, without_wildcards
 from mq9.errors import Mq9Error, error
 from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, STREAM_DIRECTORY_BYTES_MAX
+from mq9.shares import Shares
 from mq9.storage.commit import Commit
 
 Done = Callable[[Mq9Error | None], None]
@@ -35,6 +36,13 @@ class SlotStreams(msgspec.Struct, array_like=True):
     version: tuple[int, int]  # the epoch of the leader, and a counter
     streams: dict[str, Subjects] = {}
     claims: list[Claim] = []
+    accounts: dict[str, str] = {}  # by stream: who has created it
+
+
+class _Reservation(NamedTuple):
+    claim: Claim
+    account: str
+    done: Done
 
 
 class OtherBrokers(Protocol):
@@ -69,7 +77,8 @@ class Directory:
         self.has_subjects = False
         self.requests = 0  # of clients of this broker, to the API
         self.errors = 0  # of requests to the API
-        self._size_bytes = 0
+        self._sizes = Shares(STREAM_DIRECTORY_BYTES_MAX)
+        self._charges: dict[str, tuple[str, int]] = {}  # by stream: the account, and the bytes in `_sizes`
         self._subjects = Sublist()
         self._subscriptions: dict[str, list[Subscription]] = {}
 
@@ -100,22 +109,25 @@ class Directory:
 
     def replace(self, new: SlotStreams) -> None:
         """Use this copy of a slot from now on."""
-        old = self.slots[new.slot].streams if new.slot in self.slots else {}
+        old = self.slots.get(new.slot) or SlotStreams(new.slot, new.version)
         self.slots[new.slot] = new
-        for name in old.keys() | new.streams.keys():
-            if old.get(name) != new.streams.get(name):
-                self.route(name, new.streams.get(name, ()))
+        for name in old.streams.keys() | new.streams.keys():
+            if old.streams.get(name) != new.streams.get(name) or old.accounts.get(name) != new.accounts.get(name):
+                self.route(name, new.streams.get(name, ()), new.accounts.get(name, ""))
 
-    def route(self, name: str, subjects: Subjects) -> None:
-        """Let `stream_of` find the stream by these subjects, and by no others."""
+    def route(self, name: str, subjects: Subjects, account: str = "") -> None:
+        """Let `stream_of` find the stream by these subjects, and by no others. They count in the share of the account."""
         for sub in self._subscriptions.pop(name, ()):
             self._subjects.remove(sub)
-            self._size_bytes -= _size_of(name, (sub.subject,))
         for subject in subjects:
             sub = Subscription(self, subject, b"", name.encode())
             self._subscriptions.setdefault(name, []).append(sub)
             self._subjects.add(sub)
-        self._size_bytes += _size_of(name, subjects)
+        former, size = self._charges.pop(name, ("", 0))
+        self._sizes.add(former, -size)
+        if subjects:
+            self._charges[name] = account, _size_of(name, subjects)
+            self._sizes.add(*self._charges[name])
         self.has_subjects = bool(self._subscriptions)
 
     def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
@@ -129,13 +141,14 @@ class Directory:
         others = (other for known in self.slots.values() for other in known.claims if other[0] != claim[0])
         return [name for name, subjects in others if wanted.overlapping(subjects)]
 
-    def obstacle(self, claim: Claim) -> JetStreamError | None:
+    def obstacle(self, claim: Claim, account: str) -> JetStreamError | None:
         """Why the stream cannot get the subjects."""
         name, subjects = claim
         if self.names(subjects) - {name}:
             return JetStreamError(400, 10065, "subjects overlap with an existing stream")
-        if self._size_bytes + _size_of(name, subjects) > STREAM_DIRECTORY_BYTES_MAX:
-            return JetStreamError(400, 10027, "maximum number of streams reached: all streams together have too many subjects")
+        more = _size_of(name, subjects) - self._charges.get(name, ("", 0))[1]
+        if more > 0 and not self._sizes.has_room(account, more):
+            return JetStreamError(400, 10027, "maximum number of streams reached: your streams have too many subjects")
         return None
 
 
@@ -175,18 +188,20 @@ class SlotDirectory:
             self._is_open = False
             del self._directory.served[self._own.slot]
 
-    def set(self, name: str, subjects: Sequence[bytes]) -> None:
+    def set(self, name: str, subjects: Sequence[bytes], account: str = "") -> None:
         """A stream with these subjects is durable."""
         if not self._is_closed:
             self._own.streams[name] = tuple(subjects)
+            self._own.accounts[name] = account
         if self._is_open:
-            self._directory.route(name, tuple(subjects))
+            self._directory.route(name, tuple(subjects), account)
             self._on_changed()
 
     def remove(self, name: str) -> None:
         """The deletion of a stream is durable."""
         if not self._is_closed:
             self._own.streams.pop(name, None)
+            self._own.accounts.pop(name, None)
         if self._is_open:
             self._directory.route(name, ())
             self._on_changed()
@@ -214,15 +229,16 @@ class SlotDirectory:
 
     # --- Reservations ---------------------------------------------------------------------------------------------
 
-    def reserve(self, name: str, subjects: Sequence[bytes], done: Done) -> None:
+    def reserve(self, name: str, subjects: Sequence[bytes], done: Done, account: str = "") -> None:
         """Call `done` without an error if no other stream has one of the subjects, or can get one.
 
         `done` must stage its change at once, and call `set` from the commit. After that commit, the reservation ends.
         """
-        self._claim((name, tuple(subjects)), done, _ROUNDS_MAX)
+        self._claim(_Reservation((name, tuple(subjects)), account, done), _ROUNDS_MAX)
 
-    def _claim(self, claim: Claim, done: Done, rounds: int) -> None:
+    def _claim(self, wanted: _Reservation, rounds: int) -> None:
         """Show the claim first, and look for others then: of two brokers that do this, at least one sees the other."""
+        claim, _, done = wanted
         if self._is_closed:
             done(_moved())
             return
@@ -231,17 +247,18 @@ class SlotDirectory:
         if all(subject in self._own.streams.get(claim[0], ()) for subject in claim[1]):  # so no other stream can get them
             self._grant(claim, done)
         else:
-            self._look(claim, done, rounds)
+            self._look(wanted, rounds)
 
-    def _look(self, claim: Claim, done: Done, rounds: int) -> None:
+    def _look(self, wanted: _Reservation, rounds: int) -> None:
         if self._directory.others is None:
-            self._decide(claim, done, rounds, None)
+            self._decide(wanted, rounds, None)
         else:
-            self._directory.others.refresh(lambda failure: self._decide(claim, done, rounds, failure))
+            self._directory.others.refresh(lambda failure: self._decide(wanted, rounds, failure))
 
-    def _decide(self, claim: Claim, done: Done, rounds: int, failure: Mq9Error | None) -> None:
+    def _decide(self, wanted: _Reservation, rounds: int, failure: Mq9Error | None) -> None:
+        claim, account, done = wanted
         directory = self._directory
-        failure = _moved() if self._is_closed else failure or directory.obstacle(claim)
+        failure = _moved() if self._is_closed else failure or directory.obstacle(claim, account)
         rivals = directory.rivals(claim) if failure is None else []
         if rivals and not rounds:
             failure = error("UNAVAILABLE", reason="another stream with these subjects is being created, retry")
@@ -251,10 +268,10 @@ class SlotDirectory:
         elif not rivals:
             self._grant(claim, done)
         elif claim[0] < min(rivals):  # the first name in the alphabet keeps its claim, so that one of them succeeds
-            directory.hooks.call_later(FORWARD_RETRY_S, lambda: self._look(claim, done, rounds - 1))
+            directory.hooks.call_later(FORWARD_RETRY_S, lambda: self._look(wanted, rounds - 1))
         else:
             self._release(None, claim)
-            directory.hooks.call_later(2 * FORWARD_RETRY_S, lambda: self._claim(claim, done, max(0, rounds - 2)))
+            directory.hooks.call_later(2 * FORWARD_RETRY_S, lambda: self._claim(wanted, max(0, rounds - 2)))
 
     def _grant(self, claim: Claim, done: Done) -> None:
         try:
