@@ -40,18 +40,28 @@ from mq9.settings import resolve
 
 SERVERS: Final = ("nats-server", "mq9")
 IN_NAMESPACE: Final = "MQ9_SUITES_NAMESPACE"
-CONFIG_LINE: Final = re.compile(r'^(?:  (?=store_dir))?(port|max_payload|store_dir|ports_file_dir): "?([^"\n]+)', re.MULTILINE)
+CONFIG_LINE: Final = re.compile(
+    r'^(?:  (?=store_dir))?(port|max_payload|store_dir|ports_file_dir) ?[:=] "?([^"\n]+)', re.MULTILINE
+)
+UNITS: Final = {"": 1, "K": 1000, "M": 1000**2, "KB": 1 << 10, "MB": 1 << 20, "KIB": 1 << 10, "MIB": 1 << 20}
+CARGO_LIMIT_S: Final = 300  # for one file of tests, because a test of async-nats can wait for ever
 CARGO_LINE: Final = re.compile(r"^test (\S+) \.\.\. (ok|FAILED|ignored)", re.MULTILINE)
 CARGO_OUTCOMES: Final = {"ok": "passed", "FAILED": "failed", "ignored": "skipped"}
 SUBSTITUTE: Final = """#!{python} -IS
 import json, os, signal, socket, sys
 link = socket.socket(socket.AF_UNIX)
 link.connect({address!r})
-socket.send_fds(link, [json.dumps([*sys.argv[1:], f"--pid={{os.getpid()}}"]).encode()], [2])
+socket.send_fds(link, [json.dumps([*sys.argv[1:], f"--pid={{os.getpid()}}", "--cwd", os.getcwd()]).encode()], [2])
 broker = int(link.recv(16))
 signal.signal(signal.SIGTERM, lambda *_: os.kill(broker, signal.SIGTERM))
 link.recv(1)
 """
+
+
+def _size(text: str) -> int:
+    """The bytes of a size in the configuration of nats-server, such as `128KB`."""
+    unit = text.lstrip("0123456789")
+    return int(text.removesuffix(unit)) * UNITS[unit.strip().upper()]
 
 
 def _parse(arguments: list[str]) -> argparse.Namespace:
@@ -64,11 +74,15 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("-c", dest="config")
     parser.add_argument("--pid", type=int)
     parser.add_argument("--ports_file_dir")
-    parser.add_argument("--max_payload", type=int)
+    parser.add_argument("--max_payload", type=_size)
+    parser.add_argument("--cwd", type=Path)
     given = parser.parse_known_args(arguments)[0]
-    if given.config and Path(given.config).is_absolute():  # nats.js writes all its settings to a file
-        found = [f"--{name}={value}" for name, value in CONFIG_LINE.findall(Path(given.config).read_text())]
-        return parser.parse_known_args([*arguments, *found, "-m=0"])[0]
+    if not given.config:
+        return given
+    found = [f"--{name}={value}" for name, value in CONFIG_LINE.findall((given.cwd / given.config).read_text())]
+    given = parser.parse_known_args([*found, *arguments])[0]
+    if given.ports_file_dir:  # nats.js reads the version from the monitoring port
+        given.monitor_port = 0
     return given
 
 
@@ -130,7 +144,8 @@ def _command(folder: Path, python: str, report: Path) -> list[str]:
     """The command that runs the suite in this folder."""
     if (folder / "Cargo.toml").exists():
         files = ["--test=jetstream_tests", "--test=kv_tests", "--test=object_store"]
-        return ["cargo", "test", "--offline", "--no-fail-fast", *files, "--"]
+        limit = f"--config=target.'cfg(all())'.runner=['timeout', '{CARGO_LIMIT_S}']"
+        return ["cargo", "test", limit, "--offline", "--no-fail-fast", *files, "--"]
     if (folder / "deno.json").exists():
         limits = Path(__file__).with_suffix(".mjs")
         command = ["deno", "test", "-RWES", "--allow-run", "--allow-net=127.0.0.1,localhost", "--no-check", "--cached-only"]
@@ -187,10 +202,11 @@ def compare(reports: dict[str, Path]) -> None:
         print(f"{server}: {dict(Counter(outcome for outcome, _ in found.values()))}")
     if len(results) < len(SERVERS):
         return
-    for test in sorted(results["mq9"].keys() & results["nats-server"].keys()):
-        others = [server for server in SERVERS if results[server][test][0] != "passed"]
-        if len(others) == 1:
-            print(test, "on", others[0], *results[others[0]][test])
+    reference, own = ({test for test, (outcome, _) in results[server].items() if outcome == "passed"} for server in SERVERS)
+    for test in sorted(reference ^ own):
+        server = "mq9" if test in reference else "nats-server"
+        print(test, "on", server, *results[server].get(test, ("has no result",)))
+    print(f"nats-server passes {len(reference)}; of these, mq9 passes {len(reference & own)}")
 
 
 def main() -> None:
