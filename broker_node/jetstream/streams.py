@@ -42,7 +42,7 @@ class Streams:
             for key in partition.durable.store.keys(Table.MAILBOX, start, start + b"\xff", 1 << 30):
                 self._load(key[2:])
         for name, stream in self.streams.items():
-            partition.directory.set(name, stream.config.patterns)
+            partition.directory.set(name, stream.config.patterns, stream.mailbox.definition.account)
 
     def _load(self, address: bytes) -> None:
         try:
@@ -72,7 +72,7 @@ class Streams:
         for stream in self.streams.values():
             stream.close(is_deleted=False)
 
-    def _reserve(self, config: StreamConfig, then: Callable[[], None], done: Done) -> None:
+    def _reserve(self, config: StreamConfig, account: str, then: Callable[[], None], done: Done) -> None:
         """Call `then` when no other stream can get the subjects. `done` gets an error of both."""
 
         def on_reserved(failure: Mq9Error | None) -> None:
@@ -86,7 +86,7 @@ class Streams:
 
         audit = self._partition.audit
         then = audit.bind(then) if audit is not None else then
-        self._partition.directory.reserve(config.name, config.patterns, on_reserved)
+        self._partition.directory.reserve(config.name, config.patterns, on_reserved, account)
 
     # --- Creating -------------------------------------------------------------------------------------------------
 
@@ -96,7 +96,7 @@ class Streams:
         if config.name in self.streams:
             self._create(config, account, done)
         else:
-            self._reserve(config, partial(self._create, config, account, done), done)
+            self._reserve(config, account.name, partial(self._create, config, account, done), done)
 
     def _create(self, config: StreamConfig, account: Principal, done: Done) -> None:
         partition, address = self._partition, STREAM_PREFIX + config.name.encode()
@@ -115,7 +115,7 @@ class Streams:
 
         def on_durable(failure: Mq9Error | None) -> None:
             if failure is None:
-                partition.directory.set(config.name, config.patterns)
+                partition.directory.set(config.name, config.patterns, account.name)
                 advise_stream(partition, config.name, "create")
             else:
                 self._forget(stream)
@@ -134,7 +134,7 @@ class Streams:
         """Change the configuration. Calls `done` when it is durable, and the stream is within its new limits."""
         stream = self.find(config.name)
         updated(stream.config, config)
-        self._reserve(config, partial(self._update, stream, config, done), done)
+        self._reserve(config, stream.mailbox.definition.account, partial(self._update, stream, config, done), done)
 
     def _update(self, stream: Stream, config: StreamConfig, done: Done) -> None:
         if stream.is_closed:
@@ -147,7 +147,7 @@ class Streams:
             if failure is not None:
                 done(failure)
                 return
-            self._partition.directory.set(stream.name, new.patterns)
+            self._partition.directory.set(stream.name, new.patterns, stream.mailbox.definition.account)
             advise_stream(self._partition, stream.name, "modify")
             if new.retention != old.retention and not stream.is_closed:
                 stream.consumers.search_unneeded()

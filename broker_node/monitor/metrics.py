@@ -105,6 +105,7 @@ class BrokerCollector(Collector):
         yield GaugeMetricFamily("mq9_uptime_seconds", "Time since start.", self._server.uptime_s())
         yield from self._clients()
         yield from self._backlog()
+        yield from self._consumers()
         yield from self._commands()
         yield self._findings()
         yield from self._commits()
@@ -169,6 +170,24 @@ class BrokerCollector(Collector):
         )
         yield GaugeMetricFamily("mq9_tasks", "Tasks that have not ended.", backlog.tasks)
         yield GaugeMetricFamily("mq9_tasks_asking", "Tasks that wait for an answer of their caller.", backlog.questions)
+
+    def _consumers(self) -> Iterator[Metric]:
+        """The backlog of the durable consumers of the streams that this broker leads."""
+        pending = unacked = lag_max = 0
+        for partition in self._server.broker.cluster.partitions():
+            for stream in partition.streams.streams.values():
+                for consumer in stream.consumers.by_name.values():
+                    if consumer.config.durable_name:
+                        pending += consumer.backlog.count
+                        unacked += len(consumer.unacked.open)
+                        lag_max = max(lag_max, consumer.backlog.count + len(consumer.unacked.open))
+        yield GaugeMetricFamily("mq9_consumer_pending_messages", "Messages of streams that wait for a durable consumer.", pending)
+        yield GaugeMetricFamily(
+            "mq9_consumer_unacked_messages", "Messages that durable consumers have delivered, without an ACK so far.", unacked
+        )
+        yield GaugeMetricFamily(
+            "mq9_consumer_lag_max", "Pending and unacknowledged messages of the durable consumer that has most.", lag_max
+        )
 
     def _commits(self) -> Iterator[Metric]:
         commit = self._server.broker.commit

@@ -11,7 +11,9 @@ from nats.errors import NoRespondersError
 from broker_node.jetstream.calls import KINDS, UNKNOWN, Call, parse
 from broker_node.jetstream.directory import Directory
 from broker_node.jetstream.subjects import is_valid, overlap
+from mq9.access.principal import Principal
 from mq9.limits import STREAM_DIRECTORY_BYTES_MAX
+from mq9.shares import share_of_one
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.jetstream.clients import JsClient, Message
 
@@ -93,6 +95,18 @@ def test_directory_has_a_limit(js: JsClient) -> None:
     assert js.api("STREAM.CREATE.S", {"name": "S"})["error"]["err_code"] == 10027
     directory.route("LARGE", ())
     assert "error" not in js.api("STREAM.CREATE.S", {"name": "S"})
+
+
+def test_an_account_leaves_room_in_the_directory(js: JsClient) -> None:
+    directory, config = js.broker.broker.stream_directory, {"subjects": ["a.b.c"]}
+    greedy, other = JsClient(js.broker), JsClient(js.broker)
+    greedy.account, other.account = Principal("greedy"), Principal("other")
+    assert "error" not in greedy.api("STREAM.CREATE.A", config)
+    directory.route("LARGE", (b"x" * share_of_one(STREAM_DIRECTORY_BYTES_MAX, 0),), "greedy")
+    assert greedy.api("STREAM.CREATE.B", {"name": "B"})["error"]["err_code"] == 10027
+    assert greedy.api("STREAM.UPDATE.A", {"subjects": ["a.b.c", "d"]})["error"]["err_code"] == 10027
+    assert "error" not in greedy.api("STREAM.UPDATE.A", config | {"max_msgs": 5})
+    assert "error" not in other.api("STREAM.CREATE.B", {"name": "B"})
 
 
 def test_outlet_reports_interest_and_room(js: JsClient) -> None:

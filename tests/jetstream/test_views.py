@@ -53,6 +53,9 @@ def test_keda_and_kafka_clients_read_a_stream(start_server: MakeServer) -> None:
     assert _page(server, "/jsz?acc=APP")["account_details"][0]["name"] == "APP"
     sums = _page(server, "/jsz")
     assert (sums["streams"], sums["consumers"], sums["messages"], "account_details" in sums) == (1, 1, 3, False)
+    with urllib.request.urlopen(server.monitor_url + "/metrics", timeout=30) as reply:  # noqa: S310  # our own server
+        metrics = [line for line in reply.read().decode().splitlines() if line.startswith("mq9_consumer_")]
+    assert metrics == ["mq9_consumer_pending_messages 3.0", "mq9_consumer_unacked_messages 0.0", "mq9_consumer_lag_max 3.0"]
     assert ConfluentReader(server.kafka_address).read("$js.ORDERS", 2, 2) == [
         (2, b"ORDERS.1", b"text"),
         (3, b"ORDERS.2", b"text"),
