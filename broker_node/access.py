@@ -215,6 +215,13 @@ class AccessControl:
             return True
         return self._access_of_author(self.policy, author).decide("manage", where, is_owner=is_owner).is_permitted
 
+    def may_later(self, author: Author, operation: str, where: bytes) -> bool:
+        """Whether the author of a stream may still do this, without limits of size and rate."""
+        if self.policy is None:
+            return True
+        decision = self._access_of_author(self.policy, author).decide(operation, where)
+        return decision.is_permitted and not (operation == "publish" and decision.is_conditional)
+
     def _access_of_author(self, policy: Policy, author: Author) -> ClientAccess:
         access = self._authors.get(author)
         if access is None:

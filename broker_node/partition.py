@@ -56,7 +56,7 @@ from mq9.protocol.headers import IN_ARCHIVE, SendOptions
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.storage.commit import Commit, GroupCommit
 from mq9.storage.interface import Row, Store
-from mq9.storage.layout import mailbox_key
+from mq9.storage.layout import mailbox_key, slot_of
 from mq9.storage.memory_store import MemoryStore
 
 
@@ -192,6 +192,10 @@ class Partition:
                 self.check_open()
             after = b""
         return b""
+
+    def request_leader(self, address: bytes, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+        """In a cluster: send a request to the broker that serves a mailbox with a name. It is repeated if a connection breaks."""
+        self._owner.request_slot(slot_of(address, self.mailboxes.slots), subject, body, done)
 
     def check_open(self) -> None:
         """Raise UNAVAILABLE if the partition was closed because another broker may serve its slot."""

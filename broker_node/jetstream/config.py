@@ -25,15 +25,15 @@ _WINDOW_NS: Final = 120 * SECOND_NS
 _DURATION_NS_MIN: Final = 100 * MILLISECOND_NS
 _REPLICAS_MAX: Final = 5
 _FIRST_SEQ_MAX: Final = 1 << 62
-_NOT_IN_NAMES: Final = frozenset(".*>/\\~ \x7f" + "".join(map(chr, range(32))))
+NOT_IN_NAMES: Final = frozenset(".*>/\\~ \x7f" + "".join(map(chr, range(32))))
 _UNLIMITED: Final = ("max_consumers", "max_msgs", "max_bytes", "max_msgs_per_subject", "max_msg_size")
 _UNSUPPORTED: Final = (
-    "mirror", "sources", "allow_msg_counter", "allow_atomic", "allow_msg_schedules",
+    "allow_msg_counter", "allow_atomic", "allow_msg_schedules",
     "allow_batched", "template_owner",
 )  # fmt: skip
 _OMITTED_IF_EMPTY: Final = (
     "description", "no_ack", "placement", "first_seq", "discard_new_per_subject", "subject_delete_marker_ttl", "persist_mode",
-    "metadata", "republish", "subject_transform",
+    "metadata", "republish", "subject_transform", "subjects", "mirror", "sources",
 )  # fmt: skip
 _RESERVED: Final = (b"$JS.>", b"$JSC.>", b"$NRG.>", b"$SYS.>", b"$mq9.>")
 _EVENTS: Final = (b"$JS.EVENT.>", b"$SYS.ACCOUNT.>")
@@ -54,6 +54,50 @@ class Republish(Mapping):
     """Stored messages go to the subscribers of the new subject."""
 
     headers_only: bool = False
+
+
+class SourceConsumer(msgspec.Struct):
+    """A consumer of the origin. Only its filter applies."""
+
+    name: str = ""
+    deliver_subject: str = ""
+
+
+class Source(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):  # with a misspelled filter, it would copy all
+    """Which messages of another stream, the origin, a stream copies. copy_config.py has the rules."""
+
+    name: str = ""
+    opt_start_seq: Sequence | None = None
+    opt_start_time: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
+    filter_subject: str | None = None
+    subject_transforms: list[Mapping] | None = None
+    consumer: SourceConsumer | None = None
+    external: dict[str, Any] | None = None  # this and `domain` are refused
+    domain: str | None = None
+
+    @property
+    def _mappings(self) -> list[Mapping]:
+        return self.subject_transforms or ([Mapping(self.filter_subject)] if self.filter_subject else [])
+
+    @property
+    def patterns(self) -> list[bytes]:
+        """The filters; empty for all messages."""
+        return [each.src.encode() or b">" for each in self._mappings]
+
+    def transforms(self) -> list[Transform | None]:
+        """One for each filter; None keeps the subject. Raises ValueError."""
+        return [each.transform() if each.dest else None for each in self._mappings]
+
+    @property
+    def mapping_text(self) -> bytes:
+        """The filters and the destinations, as the header Nats-Stream-Source has them."""
+        destinations = [each.dest.encode() or b">" for each in self._mappings]
+        return b"%b %b" % (b"\f".join(self.patterns) or b">", b"\f".join(destinations) or b">")
+
+    @property
+    def identity(self) -> bytes:
+        """What distinguishes the sources of a stream. Its hash is on disk."""
+        return b"%b %b %b" % (self.name.encode(), self.mapping_text, self.consumer.name.encode() if self.consumer else b"")
 
 
 class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
@@ -79,8 +123,10 @@ class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
     first_seq: Sequence = 0
     subject_transform: Mapping | None = None
     republish: Republish | None = None
+    mirror: Source | None = None
+    sources: list[Source] = []
     allow_direct: bool = False
-    mirror_direct: bool = False
+    mirror_direct: bool = False  # only shown: every broker reaches the origin
     discard_new_per_subject: bool = False
     sealed: bool = False
     deny_delete: bool = False
@@ -96,6 +142,11 @@ class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
     def patterns(self) -> list[bytes]:
         """The subjects, as the router has them."""
         return [subject.encode() for subject in self.subjects]
+
+    @property
+    def origins(self) -> list[Source]:
+        """The mirror, or the sources."""
+        return self.sources if self.mirror is None else [self.mirror]
 
     def as_dict(self) -> dict[str, Any]:
         """The field `config` of a reply."""
@@ -190,8 +241,9 @@ def _set_defaults(config: StreamConfig, *, is_pedantic: bool) -> None:
         if getattr(config, field) < -1 and is_pedantic:
             raise JetStreamError(400, 10157, f"pedantic mode: {field} must be set to -1")
         setattr(config, field, max(getattr(config, field), -1))
-    config.subjects = config.subjects or [config.name]
-    config.duplicate_window = config.duplicate_window or min(config.max_age or _WINDOW_NS, _WINDOW_NS)
+    if not config.origins:
+        config.subjects = config.subjects or [config.name]
+        config.duplicate_window = config.duplicate_window or min(config.max_age or _WINDOW_NS, _WINDOW_NS)
     config.metadata = {key: value for key, value in config.metadata.items() if not key.startswith("_nats.")}
     config.consumer_limits = {key: value for key, value in config.consumer_limits.items() if value}
     if config.persist_mode == "default":
@@ -209,17 +261,17 @@ def _check(config: StreamConfig) -> None:
     name_max, description_max = limits.STREAM_NAME_BYTES_MAX, limits.STREAM_DESCRIPTION_BYTES_MAX
     per_subject = config.discard_new_per_subject
     _require(
-        (not name or _NOT_IN_NAMES & set(name), "stream name is required and can not contain '.', '*', '>', '~' or spaces"),
+        (not name or NOT_IN_NAMES & set(name), "stream name is required and can not contain '.', '*', '>', '~' or spaces"),
         (len(name.encode()) > name_max, f"stream name is too long, maximum allowed is {name_max}"),
         (len(config.description.encode()) > description_max, f"stream description is longer than {description_max} bytes"),
         (config.num_replicas > _REPLICAS_MAX, f"maximum replicas is {_REPLICAS_MAX}"),
         (config.first_seq > _FIRST_SEQ_MAX, f"maximum first_seq is {_FIRST_SEQ_MAX}"),
-        (config.mirror_direct, "stream has no mirror but does have mirror direct"),
+        (config.mirror_direct and config.mirror is None, "stream has no mirror but does have mirror direct"),
         (config.max_age < 0, "max age can not be negative"),
         (0 < config.max_age < _DURATION_NS_MIN, "max age needs to be >= 100ms"),
         (window < 0, "duplicates window can not be negative"),
         (0 < config.max_age < window, "duplicates window can not be larger then max age"),
-        (window < _DURATION_NS_MIN, "duplicates window needs to be >= 100ms"),
+        (0 < window < _DURATION_NS_MIN, "duplicates window needs to be >= 100ms"),
         (config.deny_purge and config.allow_rollup_hdrs, "roll-ups require the purge permission"),
         (per_subject and config.discard != "new", "discard new per subject requires discard new policy to be set"),
         (per_subject and config.max_msgs_per_subject <= 0, "discard new per subject requires max msgs per subject > 0"),
@@ -274,6 +326,8 @@ def check_new(config: StreamConfig) -> None:
 
 def updated(old: StreamConfig, new: StreamConfig) -> StreamConfig:
     """The configuration after an UPDATE. Raises 10052 for a change that is not permitted."""
+    if new.mirror is not None and new.mirror != old.mirror:
+        raise JetStreamError(400, 10055, "stream mirror configuration can not be updated")
     cannot = "stream configuration update can not"
     is_queue_changed = (old.retention == "workqueue") != (new.retention == "workqueue")
     _require(

@@ -9,8 +9,8 @@ import msgspec
 from broker_node.access import ClientAccess
 from broker_node.commands.request import Permission, Request
 from broker_node.jetstream.calls import ACK_AND_PULL, name_of
-from broker_node.jetstream.config import decoded
-from broker_node.jetstream.errors import bad_request
+from broker_node.jetstream.config import Republish, decoded
+from broker_node.jetstream.errors import JetStreamError, bad_request
 from broker_node.permissions import COMMAND_PREFIX, INBOX_PREFIX, JS_PREFIX, STREAM_PREFIX
 from mq9.errors import error
 from mq9.nats.subjects import is_valid_publication
@@ -26,8 +26,15 @@ class _NewConsumer(msgspec.Struct):
     config: _Target | None = None
 
 
+class _Origin(msgspec.Struct):
+    name: str = ""
+
+
 class _NewStream(msgspec.Struct):
     subjects: list[str] | None = None
+    mirror: _Origin | None = None
+    sources: list[_Origin] | None = None
+    republish: Republish | None = None
 
 
 def admit(request: Request) -> None:
@@ -44,9 +51,7 @@ def admit(request: Request) -> None:
         if config is not None and config.deliver_subject:
             _check_target(access, config.deliver_subject.encode())
     elif name in {"STREAM.CREATE", "STREAM.UPDATE"} and access is not None:
-        stream = request.argument.removeprefix(STREAM_PREFIX).decode()
-        for subject in decoded(request.payload, _NewStream).subjects or [stream]:
-            _check_subject(access, stream, subject)
+        _check_stream(access, request.argument.removeprefix(STREAM_PREFIX).decode(), decoded(request.payload, _NewStream))
     request.is_admitted = True
 
 
@@ -57,6 +62,25 @@ def may_see(access: ClientAccess | None, stream: str) -> bool:
 
 def _may_see(access: ClientAccess, address: bytes) -> bool:
     return any(access.decide(each, address).is_permitted for each in (Permission.RECEIVE, Permission.MANAGE))
+
+
+def _check_stream(access: ClientAccess, stream: str, config: _NewStream) -> None:
+    """A stream must not show or publish messages that its author may not read or publish."""
+    read = [each.name for each in (config.mirror, *(config.sources or ())) if each is not None and each.name]
+    for subject in config.subjects or ([] if read else [stream]):
+        _check_subject(access, stream, subject)
+    if config.republish is not None and config.republish.dest:
+        read.append(stream)
+        try:
+            to = config.republish.transform().pattern
+        except ValueError as failure:
+            raise JetStreamError(500, 10052, f"stream configuration for republish is not valid: {failure}") from None
+        decision = access.decide("publish", to)
+        if not decision.is_permitted or decision.is_conditional:
+            raise error("FORBIDDEN", reason=f"{access.author.name} may not publish to all of {to.decode()} without conditions")
+    for name in read:
+        if not access.decide(Permission.RECEIVE, STREAM_PREFIX + name.encode()).is_permitted:
+            raise error("FORBIDDEN", reason=f"{access.author.name} may not receive $js.{name}, whose messages would be passed on")
 
 
 def _check_subject(access: ClientAccess, stream: str, subject: str) -> None:

@@ -14,7 +14,6 @@ import msgspec
 
 from broker_node.jetstream.config import MILLISECOND_NS, SECOND_NS
 from broker_node.jetstream.errors import JetStreamError, stream_not_found
-from broker_node.jetstream.stream import Stream
 from broker_node.jetstream.stream_headers import number_in, options_in, ttl_in
 from broker_node.jetstream.stream_trimmer import Purge
 from broker_node.jetstream.stream_writer import Entry
@@ -28,11 +27,12 @@ from mq9.protocol.message import StoredMessage
 if TYPE_CHECKING:
     from broker_node.commands.request import Request
     from broker_node.jetstream.calls import Call
+    from broker_node.jetstream.stream import Stream
 
 Options = dict[bytes, bytes]
 
 _NO_OPTIONS: Final[Options] = {}
-_ID_START: Final = b"j"  # before a Nats-Msg-Id, whose first character could have a meaning for idempotency.py
+ID_START: Final = b"j"  # before a Nats-Msg-Id, whose first character could have a meaning for idempotency.py
 _UNSUPPORTED: Final = {
     b"Nats-Incr": (10168, "message counters is disabled"),
     b"Nats-Batch-Id": (10174, "atomic publish is disabled"),
@@ -57,7 +57,7 @@ def publish(request: Request, call: Call) -> None:
         if options and _reply_if_duplicate(request, stream, options):
             return
         message = stream.new_message(subject, header, request.payload, _check_options(stream, subject, options) if options else 0)
-        _check_room(stream, message, options.get(b"Nats-Rollup", b""))
+        check_room(stream, message, options.get(b"Nats-Rollup", b""))
     except JetStreamError as refusal:
         if stream.mailbox.staged_ops:  # the reason may be a change that is not durable yet, and that the client cannot read
             stream.writer.commit(_refuse, request, refusal)
@@ -88,7 +88,7 @@ def _reply_if_duplicate(request: Request, stream: Stream, options: Options) -> b
     if msg_id is None:
         return False
     done = partial(_on_duplicate, request, stream)
-    return stream.partition.writer.reply_if_duplicate(stream.mailbox, _ID_START + msg_id, done)
+    return stream.partition.writer.reply_if_duplicate(stream.mailbox, ID_START + msg_id, done)
 
 
 def _check_options(stream: Stream, subject: bytes, options: Options) -> int:
@@ -142,7 +142,8 @@ def _last_staged(stream: Stream, pattern: bytes) -> int:
     return last
 
 
-def _check_room(stream: Stream, message: StoredMessage, rollup: bytes) -> None:
+def check_room(stream: Stream, message: StoredMessage, rollup: bytes) -> None:
+    """Raise an error if the limits of the stream, a quota or the disk do not permit the message."""
     config, writer, mailbox = stream.config, stream.writer, stream.mailbox
     size = writer.size_of(message)
     if 0 < config.max_bytes < size:
@@ -202,9 +203,9 @@ def _store(request: Request, stream: Stream, message: StoredMessage, options: Op
             writer.commit(ignore_result)
             raise
         writer.last_msg_id = msg_id
-        if msg_id:
+        if msg_id and config.duplicate_window:
             until_ms = message.create_ms + config.duplicate_window // MILLISECOND_NS
-            stream.partition.writer.ids.stage(stream.mailbox, _ID_START + msg_id, seq, until_ms)
+            stream.partition.writer.ids.stage(stream.mailbox, ID_START + msg_id, seq, until_ms)
         if rollup and not (is_rolled_up and is_literal(subject)):  # as in nats-server, `a.*` replaces all subjects that match
             purge = Purge(ALL if rollup == b"all" else Filter((subject,)), seq - 1)
             trimmer.run_in_turn(trimmer.purge(purge), partial(_acknowledge, request=request, stream=stream, seq=seq))

@@ -11,6 +11,7 @@ import msgspec
 from broker_node.jetstream.api_levels import with_levels
 from broker_node.jetstream.config import StreamConfig, stored_config, timestamp
 from broker_node.jetstream.consumers import Consumers
+from broker_node.jetstream.copies import Copies
 from broker_node.jetstream.errors import stream_not_found
 from broker_node.jetstream.republish import Republisher
 from broker_node.jetstream.stream_reader import StreamReader
@@ -19,6 +20,7 @@ from broker_node.jetstream.stream_writer import Step, StreamWriter
 from broker_node.jetstream.subjects import Filter
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import STREAM_PREFIX, Mailbox, MessageRef
+from mq9.access.principal import Author
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
 from mq9.protocol.message import StoredMessage
@@ -50,12 +52,14 @@ class Stream(StreamReader):
         self.listeners: list[Listener] = []
         self.is_closed = False
         self.trimmer = Trimmer(self)
+        self._copies = Copies(self)
         self._use(stored_config(mailbox.definition.stream))
         self.consumers = Consumers(self)
 
     def _use(self, config: StreamConfig) -> None:
         self.config = config
-        self.accepted = Filter(config.patterns)
+        self.accepted = Filter(config.patterns or [b""])  # a copy can have no subjects
+        self._copies.use(config)
         self.transform = config.subject_transform.transform() if config.subject_transform is not None else None
         self._republisher = Republisher(self, config.republish) if config.republish is not None else None
         self.trimmer.stop()
@@ -94,7 +98,7 @@ class Stream(StreamReader):
             "state": state | {name: value for name, value in optional.items() if value},
             "cluster": {"leader": settings.node_id or settings.server_name or "mq9"},
             "ts": self.time_of(self.partition.clock.wall_ms()),
-        }
+        } | self._copies.info()
 
     # --- Changes --------------------------------------------------------------------------------------------------
 
@@ -115,10 +119,10 @@ class Stream(StreamReader):
         finally:
             self.writer.commit(done)
 
-    def configure(self, config: StreamConfig, done: Done) -> None:
+    def configure(self, config: StreamConfig, author: Author | None, done: Done) -> None:
         """Use another configuration, and call `done` when it is durable."""
         mailbox = self.mailbox
-        mailbox.define(msgspec.structs.replace(mailbox.definition, stream=config.as_json()))
+        mailbox.define(msgspec.structs.replace(mailbox.definition, stream=config.as_json(), author=author))
         self.partition.mailboxes.stage_definition(mailbox)
         self._use(config)
         self.writer.commit(done)
@@ -144,6 +148,7 @@ class Stream(StreamReader):
         """The stream is deleted, or this broker does not serve it any more."""
         if not self.is_closed:
             self.is_closed = True
+            self._copies.stop()
             self.trimmer.stop()
             listeners, self.listeners = self.listeners, []
             for listener in listeners:

@@ -11,6 +11,7 @@ import msgspec
 from broker_node.commands.request import Request
 from broker_node.jetstream.calls import Call, respond
 from broker_node.jetstream.config import Sequence, StreamConfig, fields_in, parse_config, typed
+from broker_node.jetstream.copy_config import OriginCheck, check_copies
 from broker_node.jetstream.errors import JetStreamError, bad_request, invalid_json, stream_not_found
 from broker_node.jetstream.publish import publish
 from broker_node.jetstream.stream import Stream
@@ -42,13 +43,25 @@ class _Delete(msgspec.Struct):
     seq: Sequence = 0
 
 
-def _config(request: Request, call: Call) -> StreamConfig:
+def _with_config(request: Request, call: Call, then: Callable[[StreamConfig], None]) -> None:
+    """Call `then` with the configuration of the request, when its origins are checked."""
     if not request.payload.strip():
         raise invalid_json("the request has no body")
     config = parse_config(call.stream, request.payload, is_clustered=request.partition.slot is not None)
-    if config.republish is not None and request.broker.access.has_grants():
-        raise JetStreamError(500, 10052, "mq9 does not support republish with grants; use a consumer")
-    return config
+    check_copies(config)
+    audit = request.partition.audit
+    run = audit.bind(partial(then, config)) if audit is not None else partial(then, config)
+
+    def on_checked(failure: Mq9Error | None) -> None:
+        try:
+            if failure is not None:
+                raise failure
+            request.partition.check_open()
+            run()
+        except Mq9Error as raised:
+            request.fail(raised)
+
+    OriginCheck(request.broker.stream_directory, config, on_checked).follow(config.origins)
 
 
 def _finish(request: Request, body: Callable[[], dict[str, Any]], failure: Mq9Error | None) -> None:
@@ -71,12 +84,14 @@ def _create(request: Request, call: Call) -> None:
             del info["cluster"]
         return info | {"did_create": True}
 
-    streams.create(_config(request, call), request.account, partial(_finish, request, body))
+    done = partial(_finish, request, body)
+    _with_config(request, call, lambda config: streams.create(config, request.account, request.author, done))
 
 
 def _update(request: Request, call: Call) -> None:
     streams = request.partition.streams
-    streams.update(_config(request, call), partial(_finish, request, lambda: streams.find(call.stream).info()))
+    done = partial(_finish, request, lambda: streams.find(call.stream).info())
+    _with_config(request, call, lambda config: streams.update(config, request.author, done))
 
 
 def _delete(request: Request, call: Call) -> None:

@@ -174,6 +174,8 @@ class StreamWriter:
             if found is None and seq < mailbox.visible_id and seq not in self.removed:
                 keys = self.store.keys(Table.MESSAGE, *tier_range(mailbox.id, NORMAL, seq, mailbox.visible_id), 1)
                 seq = max(seq, int.from_bytes(keys[0][-8:]) - 1) if keys else mailbox.visible_id
+            elif found is None and seq not in self.added and seq > mailbox.visible_id:  # a gap in a mirror
+                seq = next((each - 1 for each in self.added if each > seq), mailbox.last_id)
         if is_first:
             self._floor = seq if found is None else seq - 1
         return found

@@ -14,7 +14,7 @@ from broker_node.jetstream.errors import JetStreamError, stream_not_found
 from broker_node.jetstream.stream import Stream
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import FOREVER, STREAM_PREFIX, Definition, Mailbox
-from mq9.access.principal import Principal
+from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import SLOTS, STREAMS_MAX
 from mq9.shares import share_of_one
@@ -90,15 +90,15 @@ class Streams:
 
     # --- Creating -------------------------------------------------------------------------------------------------
 
-    def create(self, config: StreamConfig, account: Principal, done: Done) -> None:
+    def create(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
         """Create a stream, unless it exists with the same configuration. Calls `done` when it is durable."""
         check_new(config)
         if config.name in self.streams:
-            self._create(config, account, done)
+            self._create(config, account, author, done)
         else:
-            self._reserve(config, account.name, partial(self._create, config, account, done), done)
+            self._reserve(config, account.name, partial(self._create, config, account, author, done), done)
 
-    def _create(self, config: StreamConfig, account: Principal, done: Done) -> None:
+    def _create(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
         partition, address = self._partition, STREAM_PREFIX + config.name.encode()
         is_taken = partition.mailboxes.lookup(address) is not None
         existing = self.streams.get(config.name)
@@ -111,7 +111,9 @@ class Streams:
         if len(self.streams) >= STREAMS_MAX or own >= share_of_one(STREAMS_MAX, len(self.streams) - own):
             raise JetStreamError(400, 10027, "maximum number of streams reached")
         is_memory = config.storage == "memory"
-        definition = Definition(0, partition.clock.wall_ms(), memory=is_memory, retention=FOREVER, stream=config.as_json())
+        definition = Definition(
+            0, partition.clock.wall_ms(), memory=is_memory, retention=FOREVER, stream=config.as_json(), author=author
+        )
 
         def on_durable(failure: Mq9Error | None) -> None:
             if failure is None:
@@ -130,13 +132,13 @@ class Streams:
 
     # --- Changing -------------------------------------------------------------------------------------------------
 
-    def update(self, config: StreamConfig, done: Done) -> None:
+    def update(self, config: StreamConfig, author: Author | None, done: Done) -> None:
         """Change the configuration. Calls `done` when it is durable, and the stream is within its new limits."""
         stream = self.find(config.name)
         updated(stream.config, config)
-        self._reserve(config, stream.mailbox.definition.account, partial(self._update, stream, config, done), done)
+        self._reserve(config, stream.mailbox.definition.account, partial(self._update, stream, config, author, done), done)
 
-    def _update(self, stream: Stream, config: StreamConfig, done: Done) -> None:
+    def _update(self, stream: Stream, config: StreamConfig, author: Author | None, done: Done) -> None:
         if stream.is_closed:
             raise stream.closed_error()
         old, new = stream.config, updated(stream.config, config)
@@ -153,7 +155,7 @@ class Streams:
                 stream.consumers.search_unneeded()
             stream.trimmer.run_in_turn(stream.trimmer.apply_limits(of_subjects=is_lower), done)
 
-        stream.configure(new, on_durable)
+        stream.configure(new, author, on_durable)
 
     # --- Deleting -------------------------------------------------------------------------------------------------
 

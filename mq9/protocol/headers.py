@@ -33,7 +33,7 @@ _SEND_HEADERS: Final = re.compile(
 )
 ONLY_MSG_ID: Final = re.compile(rb"NATS/1\.0\r\nmq9-msg-id: ([!-~]{1,%d})\r\n\r\n" % MSG_ID_HEADER_BYTES_MAX)
 _ANY: Final = re.compile(rb"\r\n([^:\r\n]*[^: \t\r\n])[ \t]*:[ \t]*([^\r\n]*)")
-_ORIGIN_LINES: Final = re.compile(rb"(?i)\r\nmq9-(?:dead-letter-[^\r\n]*|(?:to|original-id)[ \t]*:[^\r\n]*)")
+_ORIGIN_LINES: Final = re.compile(rb"(?i)\r\nmq9-(?:dead-letter-[^\r\n]*|(?:to|original-id|copied-from)[ \t]*:[^\r\n]*)")
 _WITH_ADDRESSES: Final = frozenset((b"session", b"alternatives"))
 _ADDRESSES: Final = re.compile(rb"(?i)\r\nmq9-(?:session|alternatives)[ \t]*:[^\r\n]*")
 _TOKEN: Final = re.compile(rb"~[\w-]*")

@@ -90,7 +90,6 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "broker_node.jetstream.calls": ("msgspec",),
     "broker_node.jetstream.grants": ("msgspec",),
     "broker_node.jetstream.acks": ("msgspec",),
-    "broker_node.jetstream.publish": ("msgspec",),
     "broker_node.jetstream.stream_gets": ("msgspec",),
     "broker_node.jetstream.stream_api": ("msgspec",),
     "broker_node.jetstream.consumer_api": ("msgspec",),

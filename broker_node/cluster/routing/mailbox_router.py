@@ -30,6 +30,7 @@ from broker_node.cluster.routing.stream_directory import DirectoryCopies
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.handlers.msg_send import SendRun
 from broker_node.commands.request import Agents, Request, Route, id_owner
+from broker_node.jetstream import copy_reads
 from broker_node.loop_hooks import Cancellable
 from broker_node.mailbox import context, transfers
 from broker_node.partition import Partition
@@ -87,6 +88,7 @@ class MailboxRouter:
             transfers.STORE: lambda slot, body, done: self._partition(slot).transfers.on_store(body, done),
             context.SELECT: lambda slot, body, done: self._partition(slot).contexts.on_request(body, done),
             OLD_DEAD_LETTER: _reject_dead_letter,
+            copy_reads.READ: lambda slot, body, done: copy_reads.on_read(self._partition(slot), body, done),
             **self._streams.handlers,
         }
         self.remote_requests = RemoteRequestHandler(broker, view, self.partitions_here, self.internal_handlers)

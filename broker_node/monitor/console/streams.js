@@ -38,7 +38,7 @@ export async function streamFacts(address) {
   const verb = `Remove the ${kindOf(name)}`;
   const columns = ["Consumer", "#Not delivered", "#Delivered, not acknowledged"];
   return [
-    h("p", `This ${kindOf(name)} stores ${config.subjects.join(", ")}`),
+    h("p", `This ${kindOf(name)} stores ${[...(config.subjects ?? []), ...[config.mirror ?? config.sources ?? []].flat().map((origin) => `copies of ${origin.name}`)].join(", ")}`),
     config.description && h("p", config.description),
     h("div.bar", askButton(verb, "Its messages and consumers are removed too.", verb, remove, { kind: "dangerous" })),
     section("Consumers", table(columns, rows, "It has no consumer now."), moreHint(rows.length, total)),
