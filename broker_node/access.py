@@ -29,6 +29,7 @@ from mq9.disk import sync_file
 from mq9.errors import Mq9Error, error
 from mq9.peers import ClusterNames
 from mq9.policy.checks import UNCHECKED, Action, Check, Checks, Finding, violation
+from mq9.protocol.priority import NAMES
 from mq9.settings import Settings
 from mq9.text_files import decode_text, read_text
 
@@ -208,6 +209,16 @@ class AccessControl:
             raise error("FORBIDDEN", reason=f"{author.name} may not send {where.decode('utf-8', 'replace')}")
         if not (is_counted or access.is_message_permitted(decision, size_bytes, priority)):
             raise error("LIMIT_EXCEEDED", reason="messages in one second")
+
+    def check_upload(self, author: Author | None, where: bytes, size_bytes: int, *, is_new: bool, is_owner: bool) -> None:
+        """`check_later` for a file that has this size so far. It counts as one message, with any priority."""
+        if author is None or self.policy is None:
+            return
+        access = self._access_of_author(self.policy, author)
+        decision = access.decide("send", where, is_owner=is_owner)
+        if decision.is_conditional and not access.decide("receive", where, is_owner=is_owner).is_permitted:
+            priority = next((name for name in NAMES if decision.is_ever_permitted(size_bytes, name)), "normal")
+            self.check_later(author, where, size_bytes, priority, is_counted=not is_new, is_owner=is_owner)
 
     def may_manage_later(self, author: Author | None, where: bytes, *, is_owner: bool) -> bool:
         """Whether the author of an earlier request may still manage the mailbox. `is_owner`: it had the owner token."""

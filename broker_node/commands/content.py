@@ -28,7 +28,18 @@ from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error
 from mq9.limits import POLICY_SEARCH_BYTES_MAX
 from mq9.nats.frames import Publish
-from mq9.policy.checks import INJECTION, UNCHECKED, Action, Check, Checks, Finding, describe, violation
+from mq9.policy.checks import (
+    INJECTION,
+    UNCHECKED,
+    Action,
+    Check,
+    Checks,
+    Finding,
+    describe,
+    is_sealed_value,
+    searched_content,
+    violation,
+)
 from mq9.policy.marks import quarantine_header, tagged
 from mq9.policy.texts import prose
 from mq9.protocol.headers import NO_OPTIONS, SendOptions
@@ -40,6 +51,7 @@ _PIECE_CHARS: Final = POLICY_SEARCH_BYTES_MAX // 4  # one search reads so many c
 _OVERLAP_CHARS: Final = 512
 _NO_TASK: Final = "; a message of a task cannot wait for a review"
 _NO_SCHEDULE: Final = "; a message of a schedule cannot wait for a review"
+_NO_OBJECT: Final = "; a message with a file cannot wait for a review"
 _NO_STREAM: Final = "; a message of a stream cannot wait for a review"
 _NOT_IN_MEMORY: Final = "; a message of a mailbox in memory cannot wait for a review"
 _NO_REVIEWER: Final = "; only the operator and the users in unless= can release it"
@@ -52,6 +64,13 @@ class Outgoing(NamedTuple):
     options: SendOptions
     is_held: bool = False  # it is a dead letter for the quarantine now
     is_scheduled: bool = False  # a schedule stores it again and again
+    beginning: bytes = b""  # of the object that the message refers to
+
+    @property
+    def content(self) -> bytes:
+        """What the lines read."""
+        message = self.message
+        return searched_content(message.header, message.payload, self.beginning) if self.options.reference else message.payload
 
 
 def _grantees(author: Author | None) -> set[str]:
@@ -81,22 +100,22 @@ def _rejection(request: Request, findings: list[Finding], remark: str = "") -> M
 
 
 def screen_send(
-    request: Request, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, *, is_v1: bool = False
+    request: Request, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, beginning: bytes = b""
 ) -> tuple[SendOptions, bytes] | None:
     """The options and the headers to store the message with. None: it goes to the quarantine, and then the client gets its reply.
 
-    Raises POLICY_VIOLATION.
+    `beginning`: that of its object. Raises POLICY_VIOLATION.
     """
     lines = _lines(request, mailbox.address, options.session)
     ids, request_id = request.partition.writer.ids, request.request_id() if lines else b""
     if not lines or (options.idempotency_id and ids.find(mailbox, options.idempotency_id) is not None):
         return options, header
-    done = partial(request.finish, reply=_QUARANTINED_V1 if is_v1 else _QUARANTINED)
+    done = partial(request.finish, reply=_QUARANTINED_V1 if request.is_v1 else _QUARANTINED)
     if request_id and request.partition.writer.reply_if_duplicate(mailbox, request_id, lambda failure, *_: done(failure)):
         return None
     account = request.author.name if request.author is not None else ""
     message = Transfer(mailbox.address, header, reply, request.payload, options.tier, tags=options.tags, account=account)
-    [result] = _screen(request, mailbox, [Outgoing(message, options)], [lines])
+    [result] = _screen(request, mailbox, [Outgoing(message, options, beginning=beginning)], [lines])
     if not result.is_held:
         return result.options, result.message.header
     commit = partial(
@@ -135,7 +154,7 @@ def screen_publication(request: Request, mailbox: Mailbox) -> bytes:
 def _screen(request: Request, mailbox: Mailbox, messages: list[Outgoing], lines: list[list[Check]]) -> list[Outgoing]:
     """Apply its lines to each message. If one is rejected, all are. Raises NotLoaded until the model has read them."""
     found = [
-        [finding for check in checks for finding in check.find(each.message.header, each.message.payload)]
+        [finding for check in checks for finding in check.find(each.message.header, each.content)]
         for each, checks in zip(messages, lines, strict=True)
     ]
     for each, findings in zip(messages, found, strict=True):
@@ -158,6 +177,8 @@ def _obstacle(mailbox: Mailbox, outgoing: Outgoing, check: Check) -> str:
         return _NO_STREAM
     if outgoing.options.task:
         return _NO_TASK
+    if outgoing.options.reference:
+        return _NO_OBJECT
     if check.into == mailbox.address != outgoing.message.address:  # it would return to where it comes from
         return _NO_REVIEWER
     return _NOT_IN_MEMORY if mailbox.backend.is_memory else ""
@@ -170,7 +191,7 @@ def _add_scores(
     scored = [[check for check in checks if INJECTION in check.actions] for checks in lines]
     if not any(scored):
         return
-    texts = [prose(each.message.payload) if checks else "" for each, checks in zip(messages, scored, strict=True)]
+    texts = [prose(each.content) if checks else "" for each, checks in zip(messages, scored, strict=True)]
     verdicts = request.broker.injection_scores.verdicts(request.author.name if request.author is not None else "", texts)
     for each, checks, text, findings in zip(messages, scored, texts, found, strict=True):
         is_injection = verdicts.get(text) if text else False
@@ -241,6 +262,20 @@ def screen_values(request: Request, mailbox: Mailbox, **values: bytes) -> None:
         for name, value in values.items()
         if value not in (b"", b"null")
         for finding in check.find_in_value(value, f"the {name}")
+    ]
+    if rejected := [each for each in findings if each.action is not Action.TAG]:
+        raise _rejection(request, rejected)
+    _record(request, findings)
+
+
+def screen_result(request: Request, mailbox: Mailbox, result: bytes, beginning: bytes) -> None:
+    """`screen_values` for a result. If it is a reference, the lines read the `beginning` of its object like a payload."""
+    if not beginning or is_sealed_value(result):
+        screen_values(request, mailbox, result=result)
+    findings = [
+        finding._replace(place="the result")
+        for check in (_lines(request, mailbox.address) if beginning else ())
+        for finding in (check.find_in_text(beginning, "") if is_sealed_value(result) else check.find(b"", beginning))
     ]
     if rejected := [each for each in findings if each.action is not Action.TAG]:
         raise _rejection(request, rejected)

@@ -94,7 +94,7 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
     where = request.argument if command.scope is Scope.ADDRESS else _object(request)
     decision = access.decide(command.permission, where, is_owner=bool(request.owner_hash))
     is_permitted = decision.is_permitted
-    if decision.is_conditional:
+    if decision.is_conditional and command.name != "OBJECT.PUT":  # only its handler knows the size of the whole file
         is_permitted = access.is_message_permitted(decision, len(request.payload), _priority(request))
     permission = command.permission
     if not is_permitted and command.is_for_receivers:

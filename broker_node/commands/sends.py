@@ -9,7 +9,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker_node.commands.content import Outgoing, screen_sends
+from broker_node.commands.references import find_object
 from broker_node.commands.request import Request, id_owner
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
@@ -19,7 +22,7 @@ from mq9.errors import Mq9Error, error
 from mq9.features import ATTEMPT_LIMITS, DELAY_IDS
 from mq9.limits import HEADERS_BYTES_MAX, SENDS_MAX
 from mq9.protocol.address import new_secret, split_token
-from mq9.protocol.headers import NEW_TASK, NO_OPTIONS, cleaned, parse_send_headers, with_task
+from mq9.protocol.headers import NEW_TASK, NO_OPTIONS, cleaned, parse_send_headers, with_task, without_object
 from mq9.protocol.replies import BASE64, TEXT
 from mq9.protocol.requests import SendItem
 
@@ -55,10 +58,41 @@ def commit_with_sends(
         request.partition.check_level(DELAY_IDS, "delayed tasks")
     if any(any(each.options.attempts) for each in sends):
         request.partition.check_level(ATTEMPT_LIMITS, "limits of attempts")
-    if sends and request.broker.access.checks is not None:
-        screen_sends(request, mailbox, sends, commit)
-    else:
-        commit(sends)
+    screen = (
+        partial(screen_sends, request, mailbox, then=commit) if sends and request.broker.access.checks is not None else commit
+    )
+    _with_objects(request, mailbox, sends, acknowledged, screen)
+
+
+def _with_objects(
+    request: Request, mailbox: Mailbox, sends: list[Outgoing], acknowledged: int, then: Callable[[list[Outgoing]], None]
+) -> None:
+    """Call `then` when each message by reference has its object. A repeated request stores nothing, and needs none."""
+    waiting = [index for index, each in enumerate(sends) if each.options.reference]
+    if len({sends[index].options.reference for index in waiting}) < len(waiting):
+        raise error("OBJECT_NOT_FOUND", reason="two messages in sends name it, and it can belong to only one")
+    request_id = request.request_id() if waiting else b""
+    if request_id and request.partition.writer.ids.find(mailbox, request_id) is not None:
+        waiting = []
+
+    def find_next() -> None:
+        if waiting:
+            find_object(request, mailbox, sends[waiting[-1]].message, sends[waiting[-1]].options, acknowledged, on_found)
+        else:
+            then([_without_object(each) if each.options.reference and each.message.link is None else each for each in sends])
+
+    def on_found(message: Transfer, beginning: bytes) -> None:
+        index = waiting.pop()
+        sends[index] = sends[index]._replace(message=message, beginning=beginning)
+        find_next()
+
+    find_next()
+
+
+def _without_object(repeated: Outgoing) -> Outgoing:
+    """Nobody has checked the reference of a duplicate, and its session still gets a copy."""
+    message = replace(repeated.message, header=without_object(repeated.message.header))
+    return Outgoing(message, repeated.options._replace(reference=b""))
 
 
 def _with_copy(outgoing: Outgoing) -> list[Transfer]:

@@ -27,6 +27,8 @@ from broker_node.commands.handlers import (
     msg_move,
     msg_query,
     msg_send,
+    object_get,
+    object_put,
     peer_data,
     peer_hello,
     peer_status,
@@ -95,6 +97,8 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"TASKGROUP", b"CREATE"): Command(taskgroup_create.handle, _S.ADDRESS, _P.SEND, repeat=_R.WITH_ID),
     (b"TASKGROUP", b"GET"): Command(taskgroup_get.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_long_poll=True),
     (b"TASKGROUP", b"CANCEL"): Command(taskgroup_cancel.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
+    (b"OBJECT", b"PUT"): Command(object_put.handle, _S.ADDRESS, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True),
+    (b"OBJECT", b"GET"): Command(object_get.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),  # the id is the permission
     (b"SCHEDULE", b"SET"): Command(schedule_set.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"SCHEDULE", b"LIST"): Command(schedule_list.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"SCHEDULE", b"PAUSE"): Command(schedule_pause.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),

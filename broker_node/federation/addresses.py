@@ -17,7 +17,7 @@ from mq9.errors import error
 from mq9.limits import HEADERS_BYTES_MAX
 from mq9.peers import ClusterNames
 from mq9.protocol.address import check_public_address
-from mq9.protocol.headers import IN_ARCHIVE, SendOptions, cleaned, header_dict, parse_send_headers, with_lines
+from mq9.protocol.headers import IN_ARCHIVE, SendOptions, cleaned, header_dict, parse_send_headers, with_lines, without_object
 from mq9.protocol.requests import SendItem, decode, sends_decoder
 
 _WITH_CLUSTER: Final = re.compile(rb"([^~]*)(~[^~@]*)?@([a-z0-9-]+)(~[^~@]*)?").fullmatch
@@ -97,6 +97,8 @@ def check_options(options: SendOptions) -> None:
     """Raise INVALID_HEADER for options that no message between clusters can have."""
     if options.context_bytes:
         raise error("INVALID_HEADER", name="mq9-context", reason="not possible for a mailbox in another cluster")
+    if options.reference:
+        raise error("INVALID_REQUEST", reason="a file (mq9-object) cannot go to a mailbox or a session in another cluster")
     if options.storage == IN_ARCHIVE:
         raise error("INVALID_HEADER", name="mq9-storage", reason="`archive` is not possible for a mailbox in another cluster")
 
@@ -125,6 +127,6 @@ def arriving_header(names: ClusterNames, header: bytes, sender: str, peer: str) 
         if not is_block or len(header) > HEADERS_BYTES_MAX + _BROKER_LINES_BYTES:
             raise error("INVALID_REQUEST", reason="the header block is not valid, or too large")
         copy_lines = b"".join([line + b"\r\n" for line in _COPY_LINES.findall(header)])
-        header = cleaned(header)
+        header = without_object(cleaned(header))
         header = _normalized_header(names, header, b"") if b"@" in header else header
     return with_lines(header, copy_lines + f"mq9-from: {sender}@{peer}\r\n".encode()), bool(copy_lines)

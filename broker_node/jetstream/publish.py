@@ -21,7 +21,7 @@ from broker_node.jetstream.subjects import ALL, Filter, is_literal, is_valid
 from broker_node.mailbox.mailboxes import ignore_result
 from mq9.errors import Mq9Error, error
 from mq9.limits import STREAM_CONDITION_STEPS_MAX, STREAM_HEADER_BYTES_MAX, STREAM_PURGES_MAX, STREAM_SUBJECT_BYTES_MAX
-from mq9.protocol.headers import cleaned
+from mq9.protocol.headers import cleaned, without_object
 from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def publish(request: Request, call: Call) -> None:
         request.reply_to = b""  # the empty reply still ends a forwarded request
     options = options_in(header) if header else _NO_OPTIONS
     if header and b"mq9-" in header.lower():
-        header = cleaned(header)
+        header = without_object(cleaned(header))
     try:
         _check_message(stream, subject, header, request.payload, options)
         if options and _reply_if_duplicate(request, stream, options):

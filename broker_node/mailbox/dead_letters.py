@@ -61,7 +61,10 @@ class DeadLetters:
         header = dead_letter_header(
             message.header, mailbox.address, reason, item.deliveries, item.msg_id, _history(group, item, self.mailboxes.clock)
         )
-        letter = Transfer(source.dead_letter.encode(), header, message.reply, message.payload, tier=item.tier, tags=message.tags)
+        letter = Transfer(
+            source.dead_letter.encode(), header, message.reply, message.payload, item.tier, tags=message.tags,
+            link=self.mailboxes.large_objects.of_message(mailbox, item.msg_id),
+        )  # fmt: skip
         # With access control, the owner of the old mailbox may send to the new one, and perhaps not read it.
         is_own = not self.mailboxes.access.has_grants() or letter.address == mailbox.address + b".dead"
         definition = Definition(
@@ -85,6 +88,8 @@ class DeadLetters:
         is_current = mailbox.has_group(group) and group.by_id.get(item.msg_id) is delivery and delivery.state == DELAYED
         if self.transfers.is_closed or not is_current or self._is_deleted(mailbox, item):
             return
+        if letter.link is not None and self.mailboxes.large_objects.of_message(mailbox, item.msg_id) is None:
+            return  # the commit that deletes the message is running
         if failure is not None and failure.code not in _FINAL:
             # Not the text of the failure: it contains the address of the dead-letter mailbox.
             log.warning("a dead letter of mailbox id %d cannot be moved, will retry: %s", mailbox.id, failure.code)
@@ -92,7 +97,7 @@ class DeadLetters:
             return
         with mailbox.backend.commit.atomic():
             if failure is None:
-                self.transfers.stage(mailbox, letter)
+                self.transfers.stage(mailbox, self.transfers.hold(mailbox, letter))
             else:
                 log.warning("a dead letter of mailbox id %d stays there: %s", mailbox.id, _FINAL[failure.code])
             self._stage_removal(mailbox, group, delivery, item, is_copied=failure is None)

@@ -155,6 +155,7 @@ class DelayQueue:
         row_key, record = self._read(mailbox, delay)
         with mailbox.backend.commit.atomic():
             self._remove(mailbox, row_key, record, delay_id, Delay(task=delay.task, ends_ms=ends_ms))
+            self.mailboxes.large_objects.release_messages(mailbox, (-delay_id,))
             if ends_ms:
                 _set_expiry(mailbox, delay_id, ends_ms, is_set=True)
             mailbox.after_ack_commit(self._on_changed, mailbox, 0, done)
@@ -267,7 +268,7 @@ class DelayQueue:
         """Stage the visible message in place of the delayed one. The sender already has its reply."""
         writer = self.writer
         options = parse_send_headers(cleaned(message.header))  # earlier releases accepted any value in mq9-context
-        task = _task_of(message)
+        task, delay_id = _task_of(message), message.expires_ms
         begin_ms = unpack_delayed_key(row_key)[1] if task else now_ms  # the caller of a task knows its deadline
         expires_ms = begin_ms + options.ttl_ms if options.ttl_ms else 0
         message = message._replace(create_ms=max(now_ms, mailbox.last_ms), expires_ms=expires_ms)
@@ -277,6 +278,10 @@ class DelayQueue:
         if current is None or not writer.reply_if_unchanged(mailbox, current, options.tier, message, ignore_result):
             replaced = writer.stage_replacement(mailbox, current)
             msg_id = writer.stage(mailbox, options.tier, message)
+        if options.reference and msg_id:
+            self.mailboxes.large_objects.rename(mailbox, -delay_id, msg_id)
+        elif options.reference:
+            self.mailboxes.large_objects.release_messages(mailbox, (-delay_id,))
         mailbox.after_commit(self._on_promoted, mailbox, row_key, options.key, msg_id, replaced)
         if task:
             self.on_task_due(mailbox, task, options.tier, msg_id)

@@ -66,6 +66,14 @@ class MessageDeleter:
 
     def stage(self, mailbox: Mailbox, message: MessageRef) -> None:
         """Remove the message with the open batch. The caller calls `on_deleted` when that is durable."""
+        if not self.mailboxes.large_objects.has_links(mailbox):
+            self._stage(mailbox, message)
+            return
+        with mailbox.backend.commit.atomic():
+            self._stage(mailbox, message)
+            self.mailboxes.large_objects.release_messages(mailbox, (message.msg_id,))
+
+    def _stage(self, mailbox: Mailbox, message: MessageRef) -> None:
         tier, msg_id, size, expires_ms, key = message
         batch = mailbox.backend.commit.batch
         row_key = message_key(mailbox.id, tier, msg_id)
@@ -125,8 +133,7 @@ class MessageDeleter:
         self._stage_keys(mailbox, dict.fromkeys([key for key, _ in rows]), msg_ids, size)
         return len(rows)
 
-    @staticmethod
-    def _stage_keys(mailbox: Mailbox, keys: dict[bytes, None], msg_ids: list[int], size: int) -> None:
+    def _stage_keys(self, mailbox: Mailbox, keys: dict[bytes, None], msg_ids: list[int], size: int) -> None:
         mailbox.staged_deletions.update(msg_ids)
         mailbox.size_bytes -= size
         batch = mailbox.backend.commit.batch
@@ -137,6 +144,7 @@ class MessageDeleter:
                 stage_key_removal(mailbox, key[8], msg_id, digest_of(mailbox, key[8], msg_id))
         if not mailbox.is_state_dirty:
             mailbox.backend.mark_dirty(mailbox)
+        self.mailboxes.large_objects.release_messages(mailbox, msg_ids)
         mailbox.after_ack_commit(_on_durable, mailbox, msg_ids)
 
     def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, message: MessageRef, done: Done) -> None:

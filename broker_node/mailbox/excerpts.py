@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from mq9.limits import CONTEXT_EXCERPT_BYTES_MAX, CONTEXT_TEXT_CHARS_MAX
-from mq9.protocol.headers import is_sealed
+from mq9.protocol.headers import is_sealed, object_in
 
 LATEST_SHARE: Final = 0.25  # of the budget, for the latest messages: "Change it to the evening one" has no words to search for
 FRAME_BYTES: Final = len(b'{"messages":[],"omitted":}') + 19  # with the largest number of messages
@@ -43,8 +43,8 @@ _events: Final = msgspec.json.Decoder(_Event)
 
 
 def text_of(header: bytes, payload: bytes) -> str:
-    """The first characters of a message; empty if it is binary or encrypted, or an event without content."""
-    if is_sealed(header):
+    """The first characters of a message; empty if it is binary, encrypted or a file, or an event without content."""
+    if is_sealed(header) or object_in(header):
         return ""
     if _TO.search(header) and not _is_copy(header):  # an event: the id of its task is a secret
         try:

@@ -223,13 +223,18 @@ class Reclaimer:
         elif kind == ExpiryKind.TASK:
             mailbox = self.mailboxes.by_mailbox_id(backend, unpack_u64(key[:8]))
             return self.tasks.on_due(mailbox, key[8:]) if mailbox is not None and not mailbox.is_removed else 0
-        elif kind in (ExpiryKind.TASK_GROUP, ExpiryKind.DELAYED):
+        elif kind in (ExpiryKind.TASK_GROUP, ExpiryKind.DELAYED, ExpiryKind.UPLOAD):
             mailbox = self.mailboxes.by_mailbox_id(backend, unpack_u64(key[:8]))
             if mailbox is None or mailbox.is_removed:
                 return 0
             if kind == ExpiryKind.TASK_GROUP:
                 return self.tasks.groups.on_due(mailbox, key[8:])
-            self.tasks.delays.on_expiry(mailbox, unpack_u64(key[8:]))
+            if kind == ExpiryKind.UPLOAD:
+                self.mailboxes.large_objects.on_upload_due(mailbox, key[8:])
+            else:
+                self.tasks.delays.on_expiry(mailbox, unpack_u64(key[8:]))
+        elif kind == ExpiryKind.PARTS:
+            return self.mailboxes.large_objects.delete_parts(backend, key)
         return 0
 
     def _expire_messages(self, backend: StorageBackend, mailbox: Mailbox | None, keys: list[bytes]) -> None:
@@ -261,7 +266,6 @@ class Reclaimer:
     def _empty_trash(self, backend: StorageBackend, limit: int) -> int:
         """Delete up to `limit` rows of removed mailboxes. Returns their number."""
         used = 0
-        batch = backend.commit.batch
         for trash_key, row in backend.store.scan(Table.TRASH, *slot_range(backend.slot), 16):
             try:
                 unseal(trash_key, row)
@@ -269,6 +273,9 @@ class Reclaimer:
                 self._report_damage(failure)
                 continue
             start, stop = mailbox_range(unpack_u64(trash_key))
+            if used < limit:
+                used += self.mailboxes.large_objects.release_all(backend, unpack_u64(trash_key), limit - used)
+            batch = backend.commit.batch
             for table in _MAILBOX_TABLES:
                 if used >= limit:
                     return used

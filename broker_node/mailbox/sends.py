@@ -44,6 +44,7 @@ from mq9.protocol.headers import (
     without_task,
 )
 from mq9.storage.layout import TIERS
+from mq9.storage.object_rows import Link, message_link_key
 
 _DELAY_LINES: Final = re.compile(rb"(?i)\r\nmq9-delay[ \t]*:[^\r\n]*")
 
@@ -205,7 +206,8 @@ class Sends:
             return  # the same message with the same key exists
         lines = b"mq9-original-id: %d\r\n" % msg_id if msg_id > 0 else b""
         if session:
-            self._transfers.stage(mailbox, copy_for_session(session, mailbox.address, message, options, lines))
+            copy = copy_for_session(session, mailbox.address, message, options, lines)
+            self._transfers.stage(mailbox, self._transfers.hold(mailbox, copy))
         elif task is not None and task.head.opening.session:
             opening = task.head.opening
             copy = copy_for_session(opening.session, mailbox.address, message, options, lines)
@@ -231,11 +233,30 @@ class Sends:
         if send.refusal:
             mailbox.backend.commit.then(on_stored, DELAYED_ID, False)
             return DELAYED_ID
+        return self.stage(mailbox, options, msgspec.structs.replace(message, header=header), on_stored)
+
+    def stage(self, mailbox: Mailbox, options: SendOptions, message: Transfer, done: SendDone) -> int:
+        """Stage a message with its object, in an atomic block. Returns its msg_id or negative delay id; 0: a duplicate."""
+        if options.reference:
+            if options.idempotency_id and self._tasks.delays.reply_if_duplicate(mailbox, options.idempotency_id, done):
+                return 0
+            self._writer.check_room(mailbox, len(message.header) + len(message.payload))  # this can delete an expired upload
+            self._check_upload(mailbox, message.link)
         if options.delay_ms:
-            return self._tasks.delays.send(mailbox, options, header, message.reply, message.payload, on_stored)
-        last_id = mailbox.last_id
-        self._writer.send(mailbox, options, header, message.reply, message.payload, on_stored)
-        return mailbox.last_id if mailbox.last_id != last_id else 0
+            msg_id = self._tasks.delays.send(mailbox, options, message.header, message.reply, message.payload, done)
+        else:
+            last_id = mailbox.last_id
+            self._writer.send(mailbox, options, message.header, message.reply, message.payload, done)
+            msg_id = mailbox.last_id if mailbox.last_id != last_id else 0
+        if msg_id and message.link is not None:
+            self._mailboxes.large_objects.attach(mailbox, message_link_key(mailbox.id, msg_id), message.link)
+        return msg_id
+
+    def _check_upload(self, mailbox: Mailbox, link: Link | None) -> None:
+        """While the request waited, its object may have got another owner, or more parts."""
+        if link is None:
+            raise error("OBJECT_NOT_FOUND", reason="it belongs to an earlier message with this id")
+        self._mailboxes.large_objects.find_upload(mailbox, link.digest, link.parts)
 
     def _task_of(self, mailbox: Mailbox, tier: int, msg_id: int) -> bytes:
         """The task that a stored message belongs to, or empty."""
@@ -296,7 +317,7 @@ class Sends:
         try:
             with mailbox.backend.commit.atomic():
                 change(done)
-                for transfer in sends:
+                for transfer in [self._transfers.hold(mailbox, each) for each in sends]:
                     self._transfers.stage(mailbox, transfer)
                 if request_id:
                     until_ms = self._writer.mailboxes.clock.wall_ms() + self._writer.dedup_window_ms
@@ -313,4 +334,13 @@ def without_delay(block: bytes) -> bytes:
 def copy_for_session(session: bytes, to: bytes, message: Transfer, options: SendOptions, lines: bytes = b"") -> Transfer:
     """The copy of a message for a session. `lines` contains additional header lines."""
     header = with_lines(without_task(message.header), b"mq9-to: %b\r\n" % to + lines)
-    return Transfer(session, header, message.reply, message.payload, options.tier, tags=options.tags, account=message.account)
+    return Transfer(
+        session,
+        header,
+        message.reply,
+        message.payload,
+        options.tier,
+        tags=options.tags,
+        account=message.account,
+        link=message.link,
+    )

@@ -27,6 +27,7 @@ from mq9.errors import Mq9Error
 from mq9.limits import TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 from mq9.storage.interface import Table
 from mq9.storage.layout import ExpiryKind, TaskRow, delay_id_key, expiry_key, pack_u64, task_key, task_order_key, task_range
+from mq9.storage.object_rows import ObjectRow, link_key
 from mq9.storage.records import seal, unseal
 
 _ROWS_BYTES: Final = 256  # the head, its EXPIRY row and its TASK_ORDER row, about
@@ -85,6 +86,8 @@ class TaskHead(msgspec.Struct, array_like=True):
     index: int = 0  # in this group
     delay_id: int = 0  # of its first message; 0: it had no delay
     delayed_ms: int = 0  # when this message is due; 0: it is not delayed any more
+    object_bytes: int | None = None  # the size of the object that the result refers to; None: the result is no reference
+    kept_id: int = 0  # its first message, whose object stays until the task ends; 0: none
 
     @property
     def has_ended(self) -> bool:
@@ -111,6 +114,11 @@ _events: Final = msgspec.msgpack.Decoder(TaskEvent)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
+def result_key(mailbox: Mailbox, task: bytes) -> bytes:
+    """The key of the link to the object of a result."""
+    return link_key(mailbox.id, ObjectRow.RESULT, task)
+
+
 def keep_ms(mailbox: Mailbox) -> int:
     """How long tasks stay after their end."""
     return (mailbox.definition.task_keep_s or TASK_KEEP_S_DEFAULT) * 1000
@@ -133,6 +141,7 @@ class TaskStore:
         self._clock = mailboxes.clock
         self._counters = mailboxes.counters
         self._outputs = mailboxes.outputs
+        self._objects = mailboxes.large_objects
         self._on_event = on_event
         self._notify = on_committed
         self._on_member = on_member
@@ -193,6 +202,9 @@ class TaskStore:
             head.result_size = len(result)
         if head.has_ended:
             snapshot = b""
+            if head.kept_id:
+                self._objects.keep(mailbox, head.kept_id, is_kept=False)
+                head.kept_id = 0
             if event is not None and (output := self._outputs.end(mailbox, task.id, head.attempt)):
                 head.size += self._put_json(mailbox, task, TaskRow.OUTPUT, output)
         if snapshot or (head.has_ended and head.snapshot_size):
@@ -291,5 +303,7 @@ class TaskStore:
         if task.head.delay_id:
             batch.delete(Table.DELAY_ID, delay_id_key(mailbox.id, task.head.delay_id))
         self.resize(mailbox, -task.head.size)
+        if task.head.object_bytes is not None:
+            self._objects.release(mailbox, result_key(mailbox, task.id))
         self._stage(mailbox, Task(task.id, task.head, is_deleted=True), done)
         return len(keys)

@@ -31,7 +31,7 @@ from broker_node.mailbox.group_store import GroupStore
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import ConnectionId, Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.task_groups import Member, TaskGroups
-from broker_node.mailbox.task_store import ENDED, Task, TaskEvent, TaskHead, TaskState, TaskStore
+from broker_node.mailbox.task_store import ENDED, Task, TaskEvent, TaskHead, TaskState, TaskStore, result_key
 from broker_node.mailbox.task_watches import TaskWatches
 from broker_node.mailbox.transfers import Transfers
 from broker_node.mailbox.writer import DELAYED_ID, MessageWriter
@@ -40,6 +40,7 @@ from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import SESSION_RESULT_BYTES_MAX, TASK_MESSAGES_MAX
 from mq9.protocol.headers import SendOptions, task_in, with_task, without_task
 from mq9.protocol.message import StoredMessage
+from mq9.storage.object_rows import Link
 
 _MOVE_RETRY_MS: Final = 5000
 _EVENT_TAG: Final = b"task"
@@ -57,6 +58,7 @@ class TaskUpdate(NamedTuple):
     snapshot: bytes = b""
     owner: ConnectionId = 0  # the connection that continues the lease
     lease_ms: int = 0
+    link: Link | None = None  # of the upload that the result refers to
 
 
 class Tasks:
@@ -69,6 +71,7 @@ class Tasks:
         self._writer = writer
         self._fetcher = writer.fetcher
         self._clock = writer.mailboxes.clock
+        self._objects = writer.mailboxes.large_objects
         self._transfers = transfers
         self.delays = transfers.delay_queue
         self.delays.on_task_due = self._on_promoted
@@ -109,6 +112,8 @@ class Tasks:
 
         if not result:
             stage()
+        elif task.head.object_bytes is not None:
+            stage(result_bytes=task.head.object_bytes)
         elif len(result) > SESSION_RESULT_BYTES_MAX or not stage(result=msgspec.Raw(result)):
             stage(result_bytes=len(result))
 
@@ -240,6 +245,8 @@ class Tasks:
 
     def _end_message(self, mailbox: Mailbox, task: Task, group: Group) -> None:
         """The current message is processed: the group can get the next one."""
+        if not task.head.processed and self._objects.keep(mailbox, task.current, is_kept=True):  # a worker may begin again
+            task.head.kept_id = task.current
         task.head.messages = task.head.messages[1:]
         task.head.processed += 1
         following = group.by_id.get(task.current)
@@ -251,6 +258,10 @@ class Tasks:
 
     def update(self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done) -> None:
         """Change a task. Raises an error before any change if the request is outdated."""
+        with mailbox.backend.commit.atomic():
+            self._update(mailbox, task_id, update, done)
+
+    def _update(self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done) -> None:
         is_new = update.if_generation == 0 and self.store.find(mailbox, task_id) is None
         if is_new:
             task = Task(task_id, TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, TaskOpening(task_id)))
@@ -259,11 +270,19 @@ class Tasks:
         size = len(update.event) + len(update.result) + len(update.snapshot)
         if size and (is_new or update.state not in ENDED):  # a full mailbox must not lose the result of finished work
             self._writer.check_room(mailbox, size)
+        if update.link is not None:  # while the request waited, the object may have got another owner
+            self._objects.find_upload(mailbox, update.link.digest, update.link.parts)
         state = update.state or task.head.state
         if update.fence:
             task, state = self._update_delivery(mailbox, task, update)
         elif update.if_generation != task.head.generation:
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
+        if update.link is not None:
+            self._objects.attach(mailbox, result_key(mailbox, task_id), update.link)
+            task.head.object_bytes = update.link.size
+        elif update.result and task.head.object_bytes is not None:
+            self._objects.release(mailbox, result_key(mailbox, task_id))
+            task.head.object_bytes = None
         has_event = update.state or update.reason or update.event or update.result or not task.head.generation
         if has_event or update.snapshot:
             event = TaskEvent(state, reason=update.reason, event=update.event) if has_event else None
@@ -403,7 +422,7 @@ class Tasks:
         if failure is None:
             with mailbox.backend.commit.atomic():
                 for transfer in transfers:
-                    self._transfers.stage(mailbox, transfer)
+                    self._transfers.stage(mailbox, self._transfers.hold(mailbox, transfer))
                 head.moved_to = address
                 self.store.change(mailbox, task, TaskEvent(TaskState.REJECTED, reason="another agent has the task"))
             return
@@ -420,12 +439,14 @@ class Tasks:
         """The messages of the task for the next agent."""
         now_ms = self._clock.wall_ms()
         ttl_ms = max(task.head.deadline_ms - now_ms, 1) if task.head.deadline_ms else 0
-        messages = ((tier, self._fetcher.reader.read(mailbox, tier, msg_id, now_ms)) for tier, msg_id in task.head.messages)
         return [
-            Transfer(address, each.header, each.reply, each.payload, tier, ttl_ms=ttl_ms, tags=each.tags, opening=opening)
-            for tier, each in messages
-            if each is not None
-        ]
+            Transfer(
+                address, each.header, each.reply, each.payload, tier, ttl_ms=ttl_ms, tags=each.tags, opening=opening,
+                link=self._objects.of_message(mailbox, msg_id),
+            )
+            for tier, msg_id in task.head.messages
+            if (each := self._fetcher.reader.read(mailbox, tier, msg_id, now_ms)) is not None
+        ]  # fmt: skip
 
 
 def _ended(task: Task) -> Mq9Error:

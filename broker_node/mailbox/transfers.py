@@ -45,12 +45,15 @@ from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import OWNED_IDS, TRANSFERS
 from mq9.limits import TRANSFER_BYTES_MAX, TRANSFER_MESSAGES_MAX, TRANSFERS_WAITING_MAX
+from mq9.policy.checks import searched_content
 from mq9.policy.marks import tagged
+from mq9.protocol.headers import without_object
 from mq9.protocol.priority import NAMES
 from mq9.registry.clients import MailboxOwner, OnMailboxOwner
 from mq9.shares import Shares
 from mq9.storage.interface import Table
 from mq9.storage.layout import Direction, pack_u64, slot_of, transfer_key, unpack_transfer_key, unpack_u64, without_owner
+from mq9.storage.object_rows import Link, message_link_key
 from mq9.storage.records import seal, unseal
 
 log = logging.getLogger("mq9.transfers")
@@ -66,12 +69,31 @@ _TIME_SHIFT: Final = 20  # a slot cannot send 2**20 messages in a millisecond
 ReplyDone = Callable[[Mq9Error | None, bytes], None]
 
 
+class ObjectInquiry(msgspec.Struct, array_like=True, frozen=True):
+    """Asks for the object of a new message. Brokers send it as a msgpack array: append fields with defaults."""
+
+    address: bytes
+    digest: bytes
+    parts: int
+    idempotency_id: bytes
+    is_searched: bool  # the content policy needs the beginning of the object
+    link: Link | None = None  # of a message that is passed on; None: the object is an upload
+
+
+class ObjectReply(msgspec.Struct, array_like=True, frozen=True):
+    """Brokers send it as a msgpack array: append fields with defaults."""
+
+    link: Link | None = None  # None: the mailbox has a message with this idempotency id
+    beginning: bytes = b""
+
+
 class Inquiry(msgspec.Struct, array_like=True, frozen=True):
     """A CHECK request. Brokers send it as a msgpack array: append fields with defaults."""
 
     addresses: tuple[bytes, ...]
     is_memory: bool  # the messages come from a mailbox in memory
     missing: Definition | None = None  # creates the mailboxes that do not exist
+    about: ObjectInquiry | None = None  # then the reply is an ObjectReply
 
 
 class Parcel(msgspec.Struct, array_like=True, frozen=True):
@@ -163,6 +185,8 @@ class Transfers:
         self._memory_stream = secrets.randbits(63) | 1
         self._queues: dict[tuple[bool, int], _Queue] = {}
         self._last_in: dict[bytes, int] = {}  # by LAST_IN key: numbers that are staged or stored
+        self._objects = self._mailboxes.large_objects
+        self._objects.send_hold = self._send_hold
         if self._slot is not None:
             self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, self._slot)
 
@@ -214,7 +238,7 @@ class Transfers:
             self._check_here(source.backend, here, missing, on_checked)
 
     def stage(self, source: Mailbox, transfer: Transfer) -> None:
-        """Store the message with the open batch of `source`. Call this inside an atomic block, after `check`."""
+        """Store the message with the open batch of `source`. Call this inside an atomic block, after `check` and `hold`."""
         if self.outbox is not None and self.outbox.is_remote(transfer.address):
             self.outbox.stage(source, transfer)
             return
@@ -227,9 +251,13 @@ class Transfers:
             transfer = msgspec.structs.replace(transfer, actor=self._mailboxes.audit.actor)
         if transfer.idempotency_id and self._owner.feature_level < OWNED_IDS:
             transfer = msgspec.structs.replace(transfer, idempotency_id=without_owner(transfer.idempotency_id))
+        self._enqueue(backend, slot, transfer, transfer.account or source.definition.account)
+
+    def _enqueue(self, backend: StorageBackend, slot: int, transfer: Transfer, account: str) -> None:
+        assert backend.slot is not None
         queue = self._queue(backend, slot)
         queue.last += 1
-        queue.accounts[queue.last] = account = transfer.account or source.definition.account
+        queue.accounts[queue.last] = account
         queue.waiting.add(account)
         batch = backend.commit.batch
         row_key = transfer_key(backend.slot, Direction.OUT, slot, queue.last)
@@ -245,7 +273,7 @@ class Transfers:
             self._check_remote(source, transfer.address, author.name if author is not None else "")
         except Mq9Error:
             return False
-        self.stage(source, msgspec.structs.replace(transfer, account=author.name if author is not None else ""))
+        self.stage(source, self.hold(source, msgspec.structs.replace(transfer, account=author.name if author else "")))
         return True
 
     def after_arrival(self, source: Mailbox, slot: int, done: Done) -> None:
@@ -269,9 +297,13 @@ class Transfers:
     def admit(self, source: Mailbox, transfer: Transfer, author: Author | None, *, is_counted: bool = False) -> Transfer:
         """The message with the tags of the content policy. Raises an error if this or the grants of `author` do not permit it:
         see `AccessControl.check_later`."""
-        access = self._mailboxes.access
-        access.check_later(author, transfer.address, len(transfer.payload), NAMES[transfer.tier], is_counted=is_counted)
-        findings = access.screen_later(source.address, transfer.address, transfer.header, transfer.payload)
+        access, content, link = self._mailboxes.access, transfer.payload, transfer.link
+        access.check_later(
+            author, transfer.address, link.size if link else len(content), NAMES[transfer.tier], is_counted=is_counted
+        )
+        if link is not None and access.other_line(source.address, transfer.address) is not None:
+            content = searched_content(transfer.header, content, self._objects.beginning(source.backend, link))
+        findings = access.screen_later(source.address, transfer.address, transfer.header, content)
         if not findings:
             return transfer
         header, tags = tagged(transfer.header, transfer.tags, findings)
@@ -355,6 +387,57 @@ class Transfers:
             raise error("UNAVAILABLE", reason="messages to this mailbox need the newest release on all brokers")
         if not self._queue(backend, slot).waiting.has_room(account):
             raise error("UNAVAILABLE", reason="too many messages are on their way to the broker of this mailbox")
+
+    # --- Objects --------------------------------------------------------------------------------------------------
+
+    def hold(self, source: Mailbox, transfer: Transfer) -> Transfer:
+        """The message with a link of its own to its object. Call this for all messages of a change, and then `stage`."""
+        if transfer.link is None:
+            return transfer
+        if self.outbox is not None and self.outbox.is_remote(transfer.address):  # the session of a task; it cannot read objects
+            return msgspec.structs.replace(transfer, header=without_object(transfer.header), link=None)
+        return msgspec.structs.replace(transfer, link=self._objects.hold(source.backend, transfer.link))
+
+    def _send_hold(self, backend: StorageBackend, link: Link, change: int) -> None:
+        slot = self.other_slot(link.address)
+        if slot is None:
+            self._objects.on_hold(backend, link, change)
+        else:
+            self._enqueue(backend, slot, Transfer(link.address, b"", b"", b"", link=link, hold_change=change), "")
+
+    def find_object(
+        self, backend: StorageBackend, inquiry: ObjectInquiry, done: Callable[[Mq9Error | None, ObjectReply], None]
+    ) -> None:
+        """`find_object_here` in the slot of the object."""
+
+        def on_reply(failure: Mq9Error | None, body: bytes) -> None:
+            if self.is_closed:
+                failure = error("UNAVAILABLE", reason="the mailbox is moving to another broker")
+            done(failure, ObjectReply() if failure is not None else msgspec.msgpack.decode(body, type=ObjectReply))
+
+        slot = self.other_slot(inquiry.address)
+        if slot is None or (inquiry.link is not None and not inquiry.is_searched):
+            done(None, self.find_object_here(backend, inquiry))
+            return
+        audit, body = self._mailboxes.audit, msgspec.msgpack.encode(Inquiry((), backend.is_memory, about=inquiry))
+        self._owner.request_slot(slot, CHECK, body, on_reply if audit is None else audit.bind(on_reply))
+
+    def find_object_here(self, backend: StorageBackend, inquiry: ObjectInquiry) -> ObjectReply:
+        """The object for a new message. Raises MAILBOX_NOT_FOUND or OBJECT_NOT_FOUND."""
+        link = inquiry.link
+        if link is None:
+            mailbox = self._mailboxes.find(inquiry.address, None)
+            if inquiry.idempotency_id and self._writer.ids.find(mailbox, inquiry.idempotency_id) is not None:
+                return ObjectReply()
+            link = self._objects.find_upload(mailbox, inquiry.digest, inquiry.parts)
+        return ObjectReply(link, self._objects.beginning(backend, link) if inquiry.is_searched else b"")
+
+    def _on_object_inquiry(self, backend: StorageBackend, inquiry: ObjectInquiry, done: ReplyDone) -> None:
+        found = self.find_object_here(backend, inquiry)
+        with backend.commit.atomic():
+            if found.link is not None and inquiry.link is None:
+                self._objects.close(self._mailboxes.find(inquiry.address, None), found.link)
+            backend.commit.then(done, msgspec.msgpack.encode(found))
 
     # --- Sending --------------------------------------------------------------------------------------------------
 
@@ -457,6 +540,9 @@ class Transfers:
         """The leader of another slot wants to send messages to mailboxes here. Raises an error if it cannot."""
         inquiry = _inquiries.decode(body)
         backend = self._mailboxes.memory if inquiry.is_memory else self._mailboxes.durable
+        if inquiry.about is not None:
+            self._on_object_inquiry(backend, inquiry.about, done)
+            return
 
         def on_checked(failure: Mq9Error | None) -> None:
             if failure is not None:
@@ -504,16 +590,24 @@ class Transfers:
         done(failure or problem, b"")
 
     def _store(self, backend: StorageBackend, transfer: Transfer) -> None:
-        """Put the message into the open batch, unless its mailbox was removed after the check."""
+        """Put the message into the open batch, with the link to its object."""
+        link = transfer.link
+        if link is not None and transfer.hold_change:
+            self._objects.on_hold(backend, link, transfer.hold_change)
+        elif not self._store_message(backend, transfer) and link is not None:
+            self._send_hold(backend, link, -1)
+
+    def _store_message(self, backend: StorageBackend, transfer: Transfer) -> bool:
+        """False: the message is a duplicate, or its mailbox was removed after the check."""
         try:
             mailbox = self._mailboxes.lookup(transfer.address)
         except StorageError as failure:
             if self._is_intact_elsewhere(failure):
                 raise
-            return
+            return False
         if mailbox is None or mailbox.backend is not backend or mailbox.definition.stream:
             self._mailboxes.counters.transfers_dropped += 1
-            return
+            return False
         options = transfer.options
         accept = self.delay_queue.accept if options.delay_ms else self._writer.accept
         last_id = mailbox.last_id
@@ -525,5 +619,10 @@ class Transfers:
             delayed = accept(mailbox, plain, transfer.header, transfer.reply, transfer.payload)
         if self._mailboxes.audit is not None and mailbox.last_id != last_id:
             self._mailboxes.audit.add_transfer(mailbox, transfer)
-        if transfer.opening is not None and (delayed or mailbox.last_id != last_id):
+        if not delayed and mailbox.last_id == last_id:
+            return False
+        if transfer.link is not None:
+            self._objects.attach(mailbox, message_link_key(mailbox.id, delayed or mailbox.last_id), transfer.link)
+        if transfer.opening is not None:
             self._on_task(transfer, mailbox, delayed or mailbox.last_id)
+        return True

@@ -42,6 +42,7 @@ SendDone = Callable[[Mq9Error | None, int, bool], None]
 RunDone = Callable[[Mq9Error | None, int, list[Publish]], None]
 DELAYED_ID: Final = -1
 ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # messages in one commit
+_NOTHING: Final = KeyedMessage(MessageRef(NORMAL, 0, 0), b"", b"", staged=False)
 
 
 class MessageWriter:
@@ -304,6 +305,10 @@ class MessageWriter:
         more_bytes = size - (replaced.row.size if replaced is not None else 0)
         if (more and messages >= self.max_messages) or mailbox.size_bytes + more_bytes > self.max_bytes:
             self.retention.make_room(mailbox, more, more_bytes)
+
+    def check_bytes(self, mailbox: Mailbox, size: int) -> None:
+        """`check_room` for bytes that are no new message."""
+        self.check_room(mailbox, size, _NOTHING)
 
     def _check_full(self, mailbox: Mailbox, size: int) -> None:
         """The disk or the account is full: raise an error, unless the message can replace others of the mailbox."""

@@ -38,7 +38,7 @@ _TECHNICAL_LINES: Final = re.compile(
     rb"(?i)\A[^\r]*|\r\n(?:mq9-(?:msg-id|task|session|alternatives|sealed)|nats-msg-id|traceparent|tracestate)[ \t]*:[^\r\n]*"
 )
 _has_sealed_header: Final = re.compile(rb"(?i)\r\nmq9-sealed[ \t]*:").search
-_is_sealed_value: Final = re.compile(rb'\{\s*"\$sealed"\s*:\s*"[\w +/=]+"\s*\}').fullmatch
+is_sealed_value: Final = re.compile(rb'\{\s*"\$sealed"\s*:\s*"[\w +/=]+"\s*\}').fullmatch
 _SEALED_START: Final = b"\4"  # a point of the curve, see docs/encryption.md
 
 
@@ -85,12 +85,11 @@ class Check:
         for kind in self.actions:
             if kind in FILE_KINDS and FILE_KINDS[kind](payload):
                 findings += self.found(kind)
-        is_sealed = payload.startswith(_SEALED_START) and _has_sealed_header(header)
-        return findings + self.found("sealed" if is_sealed else "unsealed")
+        return findings + self.found("sealed" if is_sealed_message(header, payload) else "unsealed")
 
     def find_in_value(self, value: bytes, place: str) -> list[Finding]:
         """Everything in a result, an event or a snapshot of a task, which are JSON."""
-        return self.find_in_text(value, place) + self.found("sealed" if _is_sealed_value(value) else "unsealed", place)
+        return self.find_in_text(value, place) + self.found("sealed" if is_sealed_value(value) else "unsealed", place)
 
     def find_in_text(self, text: bytes, place: str) -> list[Finding]:
         """The kinds that have an expression."""
@@ -104,6 +103,16 @@ class Check:
     def found(self, kind: str, place: str = "the payload") -> list[Finding]:
         """The finding of this kind, if the line has an action for it."""
         return [Finding(kind, 1, self.actions[kind], self, place)] if kind in self.actions else []
+
+
+def is_sealed_message(header: bytes, payload: bytes) -> bool:
+    """Whether the message has the form of an encrypted one."""
+    return payload.startswith(_SEALED_START) and _has_sealed_header(header) is not None
+
+
+def searched_content(header: bytes, payload: bytes, beginning: bytes) -> bytes:
+    """What the lines read of a message by reference: the beginning of its object. A sealed reference counts too."""
+    return payload + beginning if is_sealed_message(header, payload) else beginning
 
 
 def summary(findings: Iterable[Finding]) -> dict[str, int]:

@@ -10,7 +10,7 @@ from mq9.storage.interface import Table
 
 _BY_MAILBOX = frozenset({
     Table.STATE, Table.MESSAGE, Table.KEY, Table.DEDUP, Table.DELAYED, Table.GROUP, Table.ACKED, Table.TRASH, Table.ARCHIVE,
-    Table.SUBJECT, Table.CONSUMER,
+    Table.SUBJECT, Table.CONSUMER, Table.OBJECT,
 })  # fmt: skip
 
 

@@ -64,7 +64,7 @@ ID_POSITIONS: Final = {
         (
             Table.STATE, Table.MESSAGE, Table.KEY, Table.DEDUP, Table.DELAYED, Table.GROUP, Table.ACKED, Table.TRASH,
             Table.DELIVERY, Table.TASK, Table.TASK_ORDER, Table.ARCHIVE, Table.IDS, Table.SCHEDULE, Table.FAIR_KEY,
-            Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK, Table.SUBJECT, Table.CONSUMER,
+            Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK, Table.SUBJECT, Table.CONSUMER, Table.OBJECT,
         ),
         0,
     ),
@@ -82,6 +82,8 @@ class ExpiryKind(IntEnum):
     IDS = 5  # the IDS key
     TASK_GROUP = 8  # mailbox u64 | id of the task group
     DELAYED = 9  # the DELAY_ID key
+    UPLOAD = 10  # mailbox u64 | digest of an object
+    PARTS = 11  # the OBJECT key of the first part that is not deleted yet
 
 
 class TaskRow(IntEnum):

@@ -49,6 +49,8 @@ GRANTS: Final = {
     "TASK.STREAM": "send or receive ADDRESS",
     "TASK.LIST": "receive ADDRESS",
     "TASK.DELETE": "manage ADDRESS",
+    "OBJECT.PUT": "send or receive ADDRESS",
+    "OBJECT.GET": "no grant",  # the id of the object is the permission
     "SCHEDULE.SET": "manage ADDRESS",
     "SCHEDULE.LIST": "manage ADDRESS",
     "SCHEDULE.PAUSE": "manage ADDRESS",
@@ -79,6 +81,7 @@ OPTIONS: Final = {
     "storage": "", "context_bytes": "needs the grant to receive from the session", "session_hash": "replaces this grant",
     "capability": "AGENT.SEND finds the mailbox, and then sends like the client",
     "fair_key": "", "attempts": "can only lower the limits of the mailbox", "task_group": "a secret", "task_index": "",
+    "reference": "a secret; the conditions of grants and the content policy apply to the object",
 }  # fmt: skip
 
 KAFKA: Final = {
@@ -106,6 +109,7 @@ PLACES: Final = {
     "broker_node/commands/handlers/mailbox_create.py": "the gate decides about the name, and then the handler about the owner",
     "broker_node/commands/handlers/mailbox_remove.py": "the id of a mailbox, with a grant for $mailboxes.ID",
     "broker_node/commands/handlers/msg_send.py": "`Request.mailbox`",
+    "broker_node/commands/handlers/object_get.py": "only for the name in the audit log",
     "broker_node/commands/rejections.py": "the request before it has passed the gate, or this one is rejected by it too",
     "broker_node/commands/request.py": "`Request.mailbox`",
     "broker_node/commands/windows.py": "decides like the gate, and the connection has the message",
@@ -194,13 +198,14 @@ def test_commands_need_their_grant(broker: InProcessBroker) -> None:
     body: dict[str, Any] = {"name": "target", "mailbox": "target", "group_name": "g", "msg_id": 1, "document": "", "previous": ""}
     everything = "eve may send, receive, manage"
     others = (f"{everything} other", f"{everything} target.urgent", f"{everything} $agents.other", "eve may publish, subscribe >")
+    commands = [command for command in COMMANDS.values() if command.name != "OBJECT.GET"]
     for grants in ((), others):
         eve = _eve(broker, *grants)
-        for command in COMMANDS.values():
+        for command in commands:
             reply = eve.command(command.name + rest.get(command.scope, ""), body)
             assert reply["code"] in ("FORBIDDEN", 403), (command.name, grants)
     eve = _eve(broker, f"{everything} >", "eve never send, receive, manage target")
-    for command in COMMANDS.values():
+    for command in commands:
         if command.scope in rest and command.scope is not Scope.SLOT:
             assert eve.command(command.name + rest[command.scope], body)["code"] in ("FORBIDDEN", 403), command.name
 

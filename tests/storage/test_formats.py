@@ -16,10 +16,11 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from msgspec.msgpack import encode
 
 from broker_node.mailbox.idempotency import ENTRY
 from mq9.protocol.message import StoredMessage
-from mq9.storage import layout, records
+from mq9.storage import layout, object_rows, records
 from mq9.storage.format import COMMIT_KEY, FORMAT_ROW, FORMAT_VERSION
 from mq9.storage.interface import TABLE_COUNT, Batch, Store, Table
 from mq9.storage.layout import FORMAT_KEY
@@ -76,6 +77,11 @@ def one_of_each() -> Batch:
     put(Table.SUBJECT, layout.subject_head_key(MAILBOX, b"a.b"), layout.pack_u64(7) + layout.pack_u64(1))
     put(Table.SUBJECT, layout.subject_key(MAILBOX, b"a.b", 7), b"")
     put(Table.CONSUMER, layout.pack_u64(MAILBOX), b"\x90")
+    digest = object_rows.object_digest(b"box", b"0" * 32)
+    put(Table.OBJECT, object_rows.head_key(None, digest), encode(object_rows.ObjectHead(b"box", MAILBOX, 9, 4, 1, 1, 1)))
+    put(Table.OBJECT, object_rows.hold_key(None, digest, 0), encode(1))
+    put(Table.OBJECT, object_rows.part_key(MAILBOX, 9, 0), b"file")
+    put(Table.OBJECT, object_rows.message_link_key(MAILBOX, 7), encode(object_rows.Link(b"box", digest, 4, 1)))
     return batch
 
 

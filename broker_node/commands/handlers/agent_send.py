@@ -35,7 +35,10 @@ _candidates: Final = msgspec.json.Decoder(Candidates)
 
 def handle(request: Request) -> None:
     """The header mq9-capability describes the agent. Reply: that of SEND, with `agent` and `mail_address`."""
-    capability = parse_send_headers(request.header).capability
+    options = parse_send_headers(request.header)
+    capability = options.capability
+    if options.reference:
+        raise error("INVALID_REQUEST", reason="a file needs a known mailbox: find the agent with DISCOVER, and send to it")
     if not 0 < len(capability) <= CAPABILITY_BYTES_MAX:
         raise error("INVALID_HEADER", name="mq9-capability", reason=f"needs a text of up to {CAPABILITY_BYTES_MAX} bytes")
     query = {"semantic": capability.decode("utf-8", "replace"), "limit": ALTERNATIVES_MAX + 1}

@@ -11,8 +11,9 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.content import screen_reason, screen_values
+from broker_node.commands.content import screen_reason, screen_result
 from broker_node.commands.handlers.msg_ack import describe, lease_ms
+from broker_node.commands.references import link_of_result
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.ack_processor import SINGLE, Ack, Outcome
 from broker_node.mailbox.group import Group
@@ -105,9 +106,11 @@ def _task_of(group: Group, msg_id: int) -> bytes:
 def _complete(request: Request, mailbox: Mailbox, task: bytes, fence: int) -> None:
     """The payload is the result of a task. If the content policy rejects it, the task fails."""
     update = TaskUpdate(fence, state=TaskState.COMPLETED, result=_result(request), owner=request.client.id)
+    link, beginning = link_of_result(request, mailbox, task, update.result)
     refusal: Mq9Error | None = None
     try:
-        screen_values(request, mailbox, result=update.result)
+        screen_result(request, mailbox, update.result, beginning)
+        update = update._replace(link=link)
     except Forbidden as failure:  # most clients wait for no reply here, so the worker would repeat its work
         update, refusal = update._replace(state=TaskState.FAILED, reason=failure.text, result=b""), failure
         if request.event is not None:
@@ -121,7 +124,7 @@ def _result(request: Request) -> bytes:
     if len(payload) > JSON_BODY_BYTES_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=JSON_BODY_BYTES_MAX)
     headers = {name.lower(): value for name, value in header_dict(request.header).items()} if request.header else {}
-    kind = headers.get("mq9-type", "")
+    kind = "json" if "mq9-object" in headers else headers.get("mq9-type", "")  # then mq9-type describes the object
     if kind == "json" or (kind != "text" and payload[:1] in (b"{", b"[")):
         try:
             return msgspec.json.encode(msgspec.json.decode(payload))

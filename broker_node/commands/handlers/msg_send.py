@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from broker_node.commands.content import screen_send
+from broker_node.commands.references import link_of_send
 from broker_node.commands.request import Request, RequestRun, Route
 from broker_node.mailbox.delay_queue import delay_fields
 from broker_node.mailbox.model import Mailbox, Transfer
@@ -33,8 +34,9 @@ def handle(request: Request) -> None:
             header = cleaned(header)
         if options.task_group:
             options = _member_options(partition, options)
-    if request.broker.access.checks is not None:
-        screened = _screen(request, mailbox, options, header)
+    link, beginning = link_of_send(request, mailbox, options, header) if options.reference else (None, b"")
+    if request.broker.access.checks is not None and (link is not None or not options.reference):
+        screened = _screen(request, mailbox, options, header, beginning)
         if screened is None:
             return
         options, header = screened
@@ -44,10 +46,15 @@ def handle(request: Request) -> None:
             partition.check_level(DELAY_IDS, "delayed tasks")
         partition.check_storage(mailbox, options)
         account = request.author.name if request.author is not None else ""
-        message = Transfer(mailbox.address, header, request.reply_to, request.payload, account=account)
+        message = Transfer(mailbox.address, header, request.reply_to, request.payload, account=account, link=link)
         partition.sends.send(mailbox, options, message, request.author, partial(_on_sent, request))
-        return
-    _store(request, mailbox, options, header, request.reply_to, partial(_on_stored, request))
+    elif options.reference:
+        partition.check_storage(mailbox, options)
+        message = Transfer(mailbox.address, header, request.reply_to, request.payload, link=link)
+        with mailbox.backend.commit.atomic():
+            partition.sends.stage(mailbox, options, message, partial(_on_stored, request))
+    else:
+        _store(request, mailbox, options, header, request.reply_to, partial(_on_stored, request))
 
 
 def _member_options(partition: Partition, options: SendOptions) -> SendOptions:
@@ -58,10 +65,12 @@ def _member_options(partition: Partition, options: SendOptions) -> SendOptions:
     return options._replace(idempotency_id=b"")
 
 
-def _screen(request: Request, mailbox: Mailbox, options: SendOptions, header: bytes) -> tuple[SendOptions, bytes] | None:
+def _screen(
+    request: Request, mailbox: Mailbox, options: SendOptions, header: bytes, beginning: bytes
+) -> tuple[SendOptions, bytes] | None:
     """`screen_send`. A message for a task group that violates the content policy becomes a rejected task."""
     try:
-        return screen_send(request, mailbox, options, header, request.reply_to)
+        return screen_send(request, mailbox, options, header, request.reply_to, beginning)
     except Mq9Error as failure:
         if not options.task_group or failure.code != "POLICY_VIOLATION":
             raise
@@ -71,6 +80,8 @@ def _screen(request: Request, mailbox: Mailbox, options: SendOptions, header: by
 
 def store(request: Request, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, done: SendDone) -> None:
     """Store a message that belongs to no task and no session. Raises an Mq9Error before any change."""
+    if options.reference:
+        raise error("INVALID_HEADER", name="mq9-object", reason="use the SEND of the current protocol")
     _store(request, mailbox, options, header, reply, partial(_without_delay_id, done) if options.delay_ms else done)
 
 

@@ -97,6 +97,8 @@ def _admit_message(request: Request, mailbox: Mailbox, item: MessageItem) -> Sch
     payload, options = item_payload(SendItem("", item.payload, item.encoding)), parse_send_headers(header)
     if options.task not in (b"", NEW_TASK):
         raise error("INVALID_HEADER", name="mq9-task", reason="a schedule can open new tasks, and nothing else")
+    if options.reference:
+        raise error("INVALID_REQUEST", reason="a schedule cannot send a file (mq9-object): an object belongs to one message")
     if options.storage == IN_MEMORY:
         raise error("INVALID_HEADER", name="mq9-storage", reason="`memory` is not possible in a schedule")
     request.partition.check_storage(mailbox, options)

@@ -104,5 +104,6 @@ def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
         "deadline_ms": shown_ms(clock, head.deadline_ms),
         "due_ms": shown_ms(clock, head.delayed_ms),
         "moved_to": head.moved_to.decode("utf-8", "replace"),
+        "result_object": head.object_bytes is not None,
     }
     return fields | {name: value for name, value in optional.items() if value}

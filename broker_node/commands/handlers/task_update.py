@@ -5,8 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from broker_node.commands.content import screen_reason, screen_values
+from broker_node.commands.content import screen_reason, screen_result, screen_values
 from broker_node.commands.handlers.msg_ack import lease_ms
+from broker_node.commands.references import link_of_result
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.model import Mailbox
@@ -32,8 +33,11 @@ def handle(request: Request) -> None:
     mailbox = request.mailbox()
     partition.check_tasks()
     update = _update(request, body, mailbox)
+    link, beginning = link_of_result(request, mailbox, task, update.result)
+    update = update._replace(link=link)
     if request.broker.access.checks is not None:
-        screen_values(request, mailbox, result=update.result, event=update.event, snapshot=update.snapshot)
+        screen_result(request, mailbox, update.result, beginning)
+        screen_values(request, mailbox, event=update.event, snapshot=update.snapshot)
         update = update._replace(reason=screen_reason(request, mailbox, update.reason))
     change = partial(partition.tasks.update, mailbox, task, update)
     commit_with_sends(request, mailbox, body.sends, change, partial(_on_updated, request, mailbox, task))

@@ -28,7 +28,7 @@ def handle(request: Request) -> None:
     if options.task or options.session:
         raise error("INVALID_HEADER", name="mq9-task or mq9-session", reason="use the SEND of the current protocol")
     if request.broker.access.checks is not None:
-        screened = screen_send(request, mailbox, options, header, b"", is_v1=True)
+        screened = screen_send(request, mailbox, options, header, b"")
         if screened is None:
             return
         options, header = screened

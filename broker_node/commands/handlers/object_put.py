@@ -1,0 +1,61 @@
+"""OBJECT.PUT.{address}: store one part of a file that a message or a result will refer to."""
+
+from __future__ import annotations
+
+from broker_node.commands.references import is_object_id
+from broker_node.commands.request import Request
+from broker_node.mailbox.model import Mailbox
+from mq9.errors import error
+from mq9.features import OBJECTS
+from mq9.limits import OBJECT_BYTES_MAX, OBJECT_PART_BYTES_MAX, OBJECT_PARTS_MAX
+from mq9.protocol.headers import header_dict, object_in
+from mq9.storage.object_rows import ObjectHead, object_digest
+
+
+def handle(request: Request) -> None:
+    """The headers mq9-object and mq9-part name the part. Reply: `{error:""}`, once it is durable."""
+    partition, data = request.partition, request.payload
+    partition.check_level(OBJECTS, "objects")
+    object_id, part = _parse_headers(request.header)
+    if len(data) > OBJECT_PART_BYTES_MAX:
+        raise error("PAYLOAD_TOO_LARGE", size=len(data), limit=OBJECT_PART_BYTES_MAX)
+    mailbox = request.mailbox()
+    mailbox.check_not_stream()
+    objects, backend = partition.mailboxes.large_objects, mailbox.backend
+    digest = object_digest(mailbox.address, object_id)
+    head = objects.head(backend, digest)
+    stored = objects.read_part(backend, head, part) if head is not None else None
+    if stored is not None and stored != data:
+        raise error("INVALID_REQUEST", reason=f"part {part} exists with other bytes; each file needs a new random id")
+    with backend.commit.atomic():
+        if stored is None:
+            _check_room(request, mailbox, head)
+            if head is not None and objects.head(backend, digest) is None:  # to make room, the broker deletes expired data
+                raise error("OBJECT_NOT_FOUND", reason="its earlier parts have expired")
+            objects.put(mailbox, digest, part, data)
+        backend.commit.then(request.finish)
+
+
+def _parse_headers(header: bytes) -> tuple[bytes, int]:
+    object_id = object_in(header)
+    if not is_object_id(object_id):
+        raise error("INVALID_HEADER", name="mq9-object", reason="needs the id of the object: 32 random digits from 0-9 and a-f")
+    part = next((value for name, value in header_dict(header).items() if name.lower() == "mq9-part"), "")
+    if not (part.isascii() and part.isdigit() and len(part) < 10 and int(part) < OBJECT_PARTS_MAX):
+        raise error("INVALID_HEADER", name="mq9-part", reason=f"needs the number of the part, from 0 to {OBJECT_PARTS_MAX - 1}")
+    return object_id, int(part)
+
+
+def _check_room(request: Request, mailbox: Mailbox, head: ObjectHead | None) -> None:
+    """Raise an error unless the object, the grant and the mailbox have room for one more part."""
+    if head is not None and (head.is_closed or head.mailbox != mailbox.id):
+        raise error("INVALID_REQUEST", reason="the object is complete, and takes no more parts; each file needs a new random id")
+    size = len(request.payload) + (head.size if head is not None else 0)
+    limit = min(OBJECT_BYTES_MAX, request.broker.settings.max_mailbox_bytes)
+    if size > limit:
+        failure = error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
+        failure.text += " (--max-mailbox-bytes)" if limit < OBJECT_BYTES_MAX else ""
+        raise failure
+    is_owner = bool(request.owner_hash)
+    request.broker.access.check_upload(request.author, mailbox.address, size, is_new=head is None, is_owner=is_owner)
+    request.partition.writer.check_bytes(mailbox, len(request.payload))

@@ -1,0 +1,163 @@
+"""Requests with the header mq9-object: their message or result is a reference to an object (mailbox/large_objects.py).
+
+Readers follow the reference, and the broker keeps and checks the object in the header. So both must name the same one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from broker_node.commands.request import Request
+from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.transfers import ObjectInquiry, ObjectReply
+from mq9.errors import Mq9Error, error
+from mq9.features import OBJECTS
+from mq9.limits import OBJECT_PARTS_MAX
+from mq9.policy.checks import is_sealed_message, is_sealed_value
+from mq9.protocol.headers import SendOptions, object_in
+from mq9.protocol.priority import NAMES
+from mq9.storage.object_rows import Link, object_digest
+
+is_object_id: Final = re.compile(rb"[0-9a-f]{32}").fullmatch
+_ID_AND_COUNT: Final = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,9})")
+_is_sha256: Final = re.compile(r"[0-9a-f]{64}").fullmatch
+
+
+class _Reference(msgspec.Struct, forbid_unknown_fields=True):
+    """It has no room for other content, because the content policy reads the object instead."""
+
+    id: str
+    mailbox: str
+    size: int
+    parts: int
+    sha256: str
+    type: Literal["json", "text", "bytes"] | None = None
+
+
+class _Value(msgspec.Struct, forbid_unknown_fields=True):
+    reference: _Reference = msgspec.field(name="$object")
+
+
+_values: Final = msgspec.json.Decoder(_Value)
+
+
+class Named(NamedTuple):
+    """The value of mq9-object."""
+
+    id: bytes
+    parts: int
+
+
+def parse_named(request: Request, value: bytes) -> Named:
+    """Raises INVALID_HEADER or UNAVAILABLE."""
+    found = _ID_AND_COUNT.fullmatch(value)
+    if found is None or not 0 < int(found[2]) <= OBJECT_PARTS_MAX:
+        reason = f"needs the id (32 digits from 0-9 and a-f), a space, and the number of parts (1 to {OBJECT_PARTS_MAX})"
+        raise error("INVALID_HEADER", name="mq9-object", reason=reason)
+    request.partition.check_level(OBJECTS, "objects")
+    return Named(found[1], int(found[2]))
+
+
+def _check_reference(request: Request, named: Named, link: Link, value: bytes) -> None:
+    """Raise INVALID_REQUEST unless this JSON is a reference to the object."""
+    try:
+        reference = _values.decode(value).reference
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as failure:
+        reason = f'with mq9-object, the content is {{"$object":{{id, mailbox, size, parts, sha256}}}}: {str(failure)[:200]}'
+        raise error("INVALID_REQUEST", reason=reason) from None
+    names = request.broker.access.names
+    addresses = (link.address, link.address + b"@" + names.own) if names is not None else (link.address,)
+    problems = {
+        "id and parts must be those in mq9-object": (reference.id.encode(), reference.parts) != named
+        or named.parts != link.parts,
+        "mailbox must be the address with the object, without an owner token": reference.mailbox.encode() not in addresses,
+        f"size must be {link.size}, the bytes of all parts": reference.size != link.size,
+        "sha256 must have 64 digits from 0-9 and a-f": not _is_sha256(reference.sha256),
+    }
+    for text, is_wrong in problems.items():
+        if is_wrong:
+            raise error("INVALID_REQUEST", reason=f"in the reference, {text}")
+
+
+def _admit(request: Request, named: Named, found: ObjectReply, message: Transfer, options: SendOptions) -> Transfer:
+    """The message with its object. The conditions of grants apply to the size of the object."""
+    link, is_sealed = found.link, is_sealed_message(message.header, message.payload)
+    if link is None:
+        return message  # it is a duplicate
+    if not is_sealed:
+        _check_reference(request, named, link, message.payload)
+    is_owner = bool(request.owner_hash) and message.address == request.argument
+    for index, address in enumerate(filter(None, (message.address, options.session, *options.alternatives))):
+        request.broker.access.check_later(
+            request.author, address, link.size, NAMES[options.tier], is_counted=True, is_owner=is_owner and not index
+        )
+    return msgspec.structs.replace(message, link=link)
+
+
+def link_of_send(request: Request, mailbox: Mailbox, options: SendOptions, header: bytes) -> tuple[Link | None, bytes]:
+    """The object of a SEND, and its beginning for the content policy. None: the SEND is a repetition. Raises an Mq9Error."""
+    named, partition = parse_named(request, options.reference), request.partition
+    if options.task_group and partition.tasks.groups.find_member(mailbox, options.task_group, options.task_index) is not None:
+        return None, b""
+    inquiry = _inquiry(request, mailbox.address, named, options.idempotency_id)
+    found = partition.transfers.find_object_here(mailbox.backend, inquiry)
+    message = Transfer(mailbox.address, header, b"", request.payload)
+    return _admit(request, named, found, message, options).link, found.beginning
+
+
+def _inquiry(request: Request, address: bytes, named: Named, idempotency_id: bytes) -> ObjectInquiry:
+    is_searched = request.broker.access.checks is not None
+    return ObjectInquiry(address, object_digest(address, named.id), named.parts, idempotency_id, is_searched)
+
+
+def link_of_result(request: Request, mailbox: Mailbox, task: bytes, result: bytes) -> tuple[Link | None, bytes]:
+    """`link_of_send` for a result. None: it has no object, or the request will change nothing."""
+    value = object_in(request.header) if request.header else b""
+    if not value:
+        return None, b""
+    named, partition = parse_named(request, value), request.partition
+    known, request_id = partition.tasks.store.find(mailbox, task), request.request_id()
+    if (known is not None and known.head.has_ended) or (request_id and partition.writer.ids.find(mailbox, request_id)):
+        return None, b""
+    caller, names = known.head.opening.author if known is not None else None, request.broker.access.names
+    if caller is not None and names is not None and caller.name.encode() in names.peers:
+        raise error(
+            "INVALID_REQUEST", reason="the result cannot be a file (mq9-object), because the caller is in another cluster"
+        )
+    found = partition.transfers.find_object_here(mailbox.backend, _inquiry(request, mailbox.address, named, b""))
+    if found.link is not None and not is_sealed_value(result):
+        _check_reference(request, named, found.link, result)
+    return found.link, found.beginning
+
+
+def find_object(
+    request: Request,
+    mailbox: Mailbox,
+    message: Transfer,
+    options: SendOptions,
+    acknowledged: int,
+    then: Callable[[Transfer, bytes], None],
+) -> None:
+    """Call `then` with an element of `sends` that has its object, and with the beginning of the object; or reject the request.
+
+    The object is an upload in the mailbox that gets the message, or that of the `acknowledged` message of `mailbox`.
+    """
+    named = parse_named(request, options.reference)
+    inquiry = _inquiry(request, message.address, named, message.idempotency_id)
+    link = request.partition.mailboxes.large_objects.of_message(mailbox, acknowledged)
+    if link is not None and link.digest == object_digest(link.address, named.id):
+        inquiry = msgspec.structs.replace(inquiry, address=link.address, link=link)
+
+    def on_found(failure: Mq9Error | None, found: ObjectReply) -> None:
+        try:
+            if failure is not None:
+                raise failure
+            then(_admit(request, named, found, message, options), found.beginning)
+        except Mq9Error as refusal:
+            request.fail(refusal)
+
+    request.partition.transfers.find_object(mailbox.backend, inquiry, on_found)
