@@ -23,12 +23,19 @@ from mq9.storage.records import seal, unseal
 
 if TYPE_CHECKING:
     from broker_node.jetstream.stream import Stream
+    from broker_node.partition import Partition
 
 _DIGEST_BYTES: Final = 16
 
 
 def _position_key(mailbox: int, digest: bytes) -> bytes:
     return b"%b\4%b" % (pack_u64(mailbox), digest)
+
+
+def check_places(partition: Partition, account: str, more: int) -> None:
+    """Raise 10026 if the account cannot have so many more origins. Each causes work like a consumer, and counts as one."""
+    if more > 0 and not partition.consumer_places.has_room(account, more):
+        raise JetStreamError(400, 10026, "maximum consumers limit reached: each mirror and each source counts as a consumer")
 
 
 class Copies:
@@ -41,7 +48,10 @@ class Copies:
     def use(self, config: StreamConfig) -> None:
         """Begin again at the stored positions, with this configuration."""
         self.stop()
+        if self._stream.is_closed:
+            return
         self._copiers = [Copier(self._stream, source) for source in config.origins]
+        self._stream.partition.consumer_places.add(self._stream.mailbox.definition.account, len(self._copiers))
         if self._copiers and not config.sealed:
             self._stream.partition.hooks.call_soon(partial(self._start, self._copiers))  # the partition may still be loading
 
@@ -59,12 +69,14 @@ class Copies:
     def stop(self) -> None:
         """Store no more copies."""
         for copier in self._copiers:
-            copier.is_stopped = True
+            if not copier.is_stopped:
+                copier.is_stopped = True
+                self._stream.partition.consumer_places.add(self._stream.mailbox.definition.account, -1)
 
     def info(self) -> dict[str, Any]:
         """The fields `mirror` and `sources` of STREAM.INFO."""
         infos = [copier.info() for copier in self._copiers]
-        if self._stream.config.mirror is not None:
+        if infos and self._stream.config.mirror is not None:
             return {"mirror": infos[0]}
         return {"sources": infos} if infos else {}
 
