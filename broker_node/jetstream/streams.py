@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from broker_node.jetstream.advisories import advise_stream
 from broker_node.jetstream.config import StreamConfig, check_new, updated
+from broker_node.jetstream.copies import check_places
 from broker_node.jetstream.errors import JetStreamError, stream_not_found
 from broker_node.jetstream.stream import Stream
 from broker_node.mailbox.mailboxes import Done, ignore_result
@@ -110,6 +111,7 @@ class Streams:
         own = sum(each.mailbox.definition.account == account.name for each in self.streams.values())
         if len(self.streams) >= STREAMS_MAX or own >= share_of_one(STREAMS_MAX, len(self.streams) - own):
             raise JetStreamError(400, 10027, "maximum number of streams reached")
+        check_places(partition, account.name, len(config.origins))
         is_memory = config.storage == "memory"
         definition = Definition(
             0, partition.clock.wall_ms(), memory=is_memory, retention=FOREVER, stream=config.as_json(), author=author
@@ -143,6 +145,7 @@ class Streams:
             raise stream.closed_error()
         old, new = stream.config, updated(stream.config, config)
         stream.consumers.check_limits(new.consumer_limits)
+        check_places(self._partition, stream.mailbox.definition.account, len(new.origins) - len(old.origins))
         is_lower = new.max_msgs_per_subject > 0 and not 0 < old.max_msgs_per_subject <= new.max_msgs_per_subject
 
         def on_durable(failure: Mq9Error | None) -> None:
