@@ -1,4 +1,4 @@
-"""`republish`: subscribers get each message of a stream when it is durable, at most once. No other stream stores it."""
+"""`republish`: subscribers get each message when it is durable, at most once."""
 
 from __future__ import annotations
 
@@ -24,10 +24,18 @@ class Republisher:
         """A message is durable."""
         stream, message = self._stream, step.message
         to = self._transform.apply(message.reply)
-        if not to or stream.partition.mailboxes.access.has_grants():  # a subscriber may lack the grant for the stream
+        if not to or not self._is_permitted(to):
             return
         more = b"Nats-Last-Sequence: %d\r\n" % step.previous
         if self._is_headers_only:
             more += b"Nats-Msg-Size: %d\r\n" % len(message.payload)
         header = with_place(message, stream.name, step.seq, stream.time_of(message.create_ms), more)
-        stream.partition.outlet.send(to, to, b"", header, b"" if self._is_headers_only else message.payload)
+        payload, outlet = b"" if self._is_headers_only else message.payload, stream.partition.outlet
+        outlet.send(to, to, b"", header, payload)
+
+    def _is_permitted(self, to: bytes) -> bool:
+        """The stream publishes for the user who has configured it. Without one, it is older than the grants."""
+        mailbox, access = self._stream.mailbox, self._stream.partition.mailboxes.access
+        if (author := mailbox.definition.author) is None:
+            return not access.has_grants()
+        return access.may_later(author, "receive", mailbox.address) and access.may_later(author, "publish", to)
