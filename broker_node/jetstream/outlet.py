@@ -60,7 +60,7 @@ class Outlet:
         store: Callable[[Publish, bytes], None],
         random_unit: Callable[[], float] = random.random,
     ) -> None:
-        """`store` publishes an advisory to the stream with this name."""
+        """`store` publishes a message to the stream with this name."""
         self.others: OtherBrokers | None = None
         self._directory = directory
         self._store = store
@@ -91,6 +91,11 @@ class Outlet:
         match = self._match(to)
         is_here = bool(match.plain or match.queues or self._stream_of(to))
         return is_here or (self.others is not None and self.others.has_interest(to))
+
+    def store(self, message: Publish) -> None:
+        """Publish to the stream that has the subject of the message, if there is one."""
+        if stream := self._directory.stream_of(message.subject):
+            self._hooks.call_soon(lambda: self._store(message, stream))
 
     def _stream_of(self, to: bytes) -> bytes:
         return self._directory.stream_of(to) if to.startswith(JS_EVENT_PREFIX) else b""

@@ -1,15 +1,22 @@
-"""`republish`: subscribers get each message when it is durable, at most once."""
+"""`republish`: subscribers, and the stream with the new subject, get each message when it is durable, at most once."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import re
+from typing import TYPE_CHECKING, Final
 
 from broker_node.jetstream.config import Republish
 from broker_node.jetstream.stream_headers import with_place
 from broker_node.jetstream.stream_writer import Step
+from mq9.limits import STREAM_COPY_HOPS_MAX
+from mq9.nats.frames import Publish
+from mq9.protocol.headers import with_lines, without_lines
 
 if TYPE_CHECKING:
     from broker_node.jetstream.stream import Stream
+
+_PASSED: Final = re.compile(rb"\r\nmq9-republished-by:([^\r\n]*)")
+_OF_FIRST_STREAM: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|Nats-Schedule|mq9-republished-by:)[^\r\n]*")
 
 
 class Republisher:
@@ -22,8 +29,8 @@ class Republisher:
 
     def on_added(self, step: Step) -> None:
         """A message is durable."""
-        stream, message = self._stream, step.message
-        to = self._transform.apply(message.reply)
+        stream, message, name = self._stream, step.message, self._stream.name.encode()
+        to, passed = self._transform.apply(message.reply), b" ".join(_PASSED.findall(message.header)).split()
         if not to or not self._is_permitted(to):
             return
         more = b"Nats-Last-Sequence: %d\r\n" % step.previous
@@ -32,6 +39,9 @@ class Republisher:
         header = with_place(message, stream.name, step.seq, stream.time_of(message.create_ms), more)
         payload, outlet = b"" if self._is_headers_only else message.payload, stream.partition.outlet
         outlet.send(to, to, b"", header, payload)
+        if name not in passed and len(passed) < STREAM_COPY_HOPS_MAX:  # otherwise streams could pass it on without end
+            line = b"mq9-republished-by: %b\r\n" % b" ".join([*passed, name])
+            outlet.store(Publish(to, b"", with_lines(without_lines(header, _OF_FIRST_STREAM), line), payload))
 
     def _is_permitted(self, to: bytes) -> bool:
         """The stream publishes for the user who has configured it. Without one, it is older than the grants."""

@@ -182,6 +182,13 @@ def test_copies_follow_changes_of_leaders() -> None:
     cluster.close()
 
 
+def test_streams_store_republished_messages(js: JsClient) -> None:
+    create(js, "A", subjects=["a.*"], republish={"src": "a.*", "dest": "b.$1"})
+    create(js, "B", subjects=["b.*"], republish={"src": "b.*", "dest": "a.$1"})
+    js.put("a.x", b"m", {"Nats-Expected-Stream": "A"})
+    assert (stored(js, "A"), stored(js, "B")) == ([(1, "a.x"), (2, "a.x")], [(1, "b.x")])
+
+
 def test_republish_needs_the_grants_of_its_author(guarded: InProcessBroker) -> None:
     operator, config = JsClient(guarded), {"subjects": ["s.*"], "republish": {"src": "s.*", "dest": "r.$1"}}
     received = operator.listen("r.*")
