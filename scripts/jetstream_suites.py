@@ -189,6 +189,8 @@ def outcomes(report: Path) -> dict[str, tuple[str, str]]:
         outcome = "passed" if not reasons else "skipped" if reasons[0].tag == "skipped" else "failed"
         reason = reasons[0].get("message", "").partition("\n")[0] if reasons else ""
         test = case.get("name", "")
+        if " > " in test and test.partition(" > ")[0] in found:  # Deno also lists the steps of a test
+            continue
         while test in found:  # several tests can have one name
             test += "'"
         found[test] = (outcome, reason)
