@@ -14,8 +14,10 @@ from broker_node.jetstream.consumer import Consumer
 from broker_node.jetstream.consumer_config import SECOND_NS, Number
 from broker_node.jetstream.errors import bad_request
 from broker_node.jetstream.pull import Pull
+from mq9.nats.frames import Publish
 
 _NUMBERS: Final = 5  # deliveries, stream sequence, consumer sequence, time, pending
+_PLAIN: Final = (b"+ACK", b"")
 _DURATION_BYTES_MAX: Final = 64
 _REASON_BYTES_MAX: Final = 1024
 _UNITS_S: Final = {b"ns": 1e-9, b"us": 1e-6, "µs".encode(): 1e-6, b"ms": 1e-3, b"s": 1.0, b"m": 60.0, b"h": 3600.0}
@@ -31,6 +33,8 @@ class _Nak(msgspec.Struct):
 def on_ack(request: Request, call: Call) -> None:
     """The handler. With a reply subject, the client gets an empty message when the result is durable."""
     consumer = request.partition.streams.find(call.stream).consumers.find(call.consumer)
+    if consumer.config.ack_policy == "none":
+        raise bad_request("the consumer takes no acknowledgements")
     numbers = call.rest.split(b".")
     if len(numbers) != _NUMBERS or not numbers[1].isdigit() or len(numbers[1]) > 20:
         raise bad_request("this is not the reply subject of a message")
@@ -55,6 +59,26 @@ def on_ack(request: Request, call: Call) -> None:
         request.end()
     else:
         consumer.save(lambda failure: request.finish(failure, b""))
+
+
+def plain_seqs(consumer: Consumer, start: bytes, run: list[Publish]) -> list[int]:
+    """The sequences in the first messages that are valid, only say +ACK, and whose subjects begin with `start`."""
+    config, seqs, after = consumer.config, [], consumer.unacked.after
+    if config.sample_freq or config.ack_policy == "none" or (config.ack_policy == "all" and consumer.owner.removes_acked):
+        return []
+    for message in run:
+        tokens = message.subject.split(b".")
+        if (
+            message.payload not in _PLAIN
+            or message.header
+            or len(tokens) != 4 + _NUMBERS
+            or not message.subject.startswith(start)
+        ):
+            break
+        if not tokens[5].isdigit() or len(tokens[5]) > 20 or (seq := int(tokens[5])) > after:
+            break
+        seqs.append(seq)
+    return seqs
 
 
 def _acknowledge(consumer: Consumer, seq: int) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final, NamedTuple, Protocol, cast
 
 from broker_node.client import Client
@@ -16,6 +17,7 @@ from broker_node.jetstream.directory import Directory
 from broker_node.loop_hooks import LoopHooks
 from broker_node.permissions import INBOX_PREFIX, JS_ACK_PREFIX, JS_EVENT_PREFIX, STREAM_PREFIX
 from broker_node.pubsub.sublist import Match, Sublist, Subscription
+from mq9.loops import Parts
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import has_wildcard
 
@@ -85,6 +87,17 @@ class Outlet:
         here = [members for members in match.queues if self._is_turn_here(self.others, to, members)]
         is_sent = self.others.send(message, [members[0].queue for members in here])
         return self.deliver(message, match.plain, here) or is_sent
+
+    def only_receiver(self, to: bytes, reply: bytes) -> Callable[[Parts], None] | None:
+        """What delivers many messages with reply subjects like this one, if only one subscription gets them, and is ready."""
+        match = self._match(to)
+        if len(match.plain) != 1 or match.queues or (self.others is not None and self.others.has_interest(to)):
+            return None
+        [sub] = match.plain
+        receive = getattr(sub.client, "receive_parts", None)  # of a session
+        if receive is None or sub.limit or self._stream_of(to) or not _may_read(sub, reply) or not _client(sub).is_ready():
+            return None
+        return partial(receive, sub)
 
     def has_interest(self, to: bytes) -> bool:
         """Whether a client has subscribed to the subject, or a stream stores these advisories."""

@@ -208,6 +208,8 @@ class Pull:
     def is_ready(self, now_s: float) -> bool:
         """Whether a request can take a message now. This request is then the first one."""
         requests = self._requests
+        while requests and (request := next(iter(requests))).expires_s <= now_s and request.timer is not None:
+            self._end(request, _ENDED % (b"408 Request Timeout", request.messages, request.size))  # its timer is late
         if self._consumer.config.priority_groups:
             return self._choose()
         for _ in range(len(requests)):
@@ -258,12 +260,28 @@ class Pull:
             self._requests.move_to_end(request)
         return True
 
+    def only_request(self, now_s: float) -> tuple[bytes, int]:
+        """The reply subject of the only request, and how many messages of any size it takes. Otherwise these are 0."""
+        if len(self._requests) != 1 or self._consumer.config.priority_groups:
+            return b"", 0
+        request = next(iter(self._requests))
+        return request.to, 0 if request.size or request.expires_s <= now_s else request.messages
+
+    def on_run_sent(self, count: int, now_s: float) -> None:
+        """The only request has got so many messages."""
+        request = next(iter(self._requests))
+        request.messages -= count
+        self._wanted -= count
+        request.sent_s, request.has_messages = now_s, True
+        if not request.messages:
+            self._end(request)
+
     # --- Time -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_s: float) -> float:
         """End a step: requests with `no_wait` end if there are no more messages. Each request has a timer of its own."""
         consumer = self._consumer
-        if self._no_wait and consumer.is_filled and (not consumer.available or consumer.pause_s()):
+        if self._no_wait and consumer.is_filled and (not consumer.available or consumer.is_blocked or consumer.pause_s()):
             for request in [each for each in self._no_wait if each.has_messages or each.expires_s == inf]:
                 self._end(request, status("404 No Messages"))
         return self.priorities.tick(now_s)

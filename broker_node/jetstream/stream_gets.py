@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from datetime import datetime
+from functools import lru_cache
+from itertools import takewhile
 from typing import Annotated, Final
 
 import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.jetstream.calls import Call, respond
-from broker_node.jetstream.config import Sequence, fields_in, milliseconds, typed
+from broker_node.jetstream.config import Sequence, fields_in, milliseconds, timestamp, typed
 from broker_node.jetstream.errors import JetStreamError, bad_request, stream_not_found
 from broker_node.jetstream.stream import Stream
 from broker_node.jetstream.stream_headers import with_place
@@ -30,6 +32,10 @@ Time = Annotated[datetime, msgspec.Meta(tz=True)]
 
 _BATCH_LINES: Final = b"Nats-Num-Pending: %d\r\nNats-Last-Sequence: %d\r\n"
 _END_OF_BATCH: Final = b"NATS/1.0 204 EOB\r\n%b%b\r\n"
+_ONLY_PLACE: Final = (
+    b"NATS/1.0\r\nNats-Stream: %b\r\nNats-Subject: %%b\r\nNats-Sequence: %%d\r\nNats-Time-Stamp: %%b.%%03d000Z\r\n\r\n"
+)
+_RUN_BYTES: Final = 256 * 1024  # of the replies to a run; then the session checks whether its client reads them
 _LINES_BYTES: Final = 256  # about the headers that a reply adds to a message
 
 
@@ -101,6 +107,8 @@ def _find(stream: Stream, get: Get) -> Generator[int, None, Entry | None]:
                 return entries[0]
             yield STREAM_STEP_ROWS
         return None
+    if get.last_by_subj and not is_valid(get.last_by_subj.encode()):
+        return None  # clients ask so for an object with an empty name
     seq = (yield from stream.last_match(filter_of(get.last_by_subj))) if get.last_by_subj else _first_seq(stream, get)
     message = stream.read(seq)
     return None if message is None else Entry(seq, message)
@@ -147,6 +155,28 @@ def get_directly(request: Request, call: Call) -> None:
         _send_one(request, stream, Get(), None if message is None else Entry(seq, message))
     else:
         run_scan(request, stream, _get_directly(request, stream, _direct_request(request.payload, subject)))
+
+
+def last_values(stream: Stream, subjects: list[bytes]) -> tuple[list[bytes], list[bytes]]:
+    """The headers and payloads of the replies for the first of these keys. They end before a key without a value."""
+    if not stream.config.allow_direct or stream.mailbox.staged_ops:
+        return [], []
+    seqs = list(takewhile(bool, [head[0] for head in stream.stored_heads(subjects)]))
+    messages, shift_ms = stream.read_many(seqs, _RUN_BYTES), stream.partition.clock.shift_ms
+    form = _ONLY_PLACE % stream.name.encode().replace(b"%", b"%%")
+    headers = [
+        _header(stream, Entry(seq, message))
+        if message.header or not message.create_ms
+        else form % (message.reply, seq, _second((time_ms := message.create_ms + shift_ms) // 1000), time_ms % 1000)
+        for seq, message in zip(seqs, messages, strict=False)
+    ]
+    return headers, [message.payload for message in messages]
+
+
+@lru_cache(maxsize=1024)
+def _second(time_s: int) -> bytes:
+    """A time, up to its decimal point."""
+    return timestamp(time_s * 1000 + 1).partition(".")[0].encode()
 
 
 def _direct_request(payload: bytes, subject: bytes) -> Get:

@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Generator, Iterator
-from itertools import islice
+from itertools import islice, repeat
 from typing import Final, NamedTuple
 
 from broker_node.jetstream.stream_writer import PAIR, Entry, Step, StreamWriter
 from broker_node.jetstream.subjects import Filter
 from mq9.limits import STREAM_STEP_BYTES, STREAM_STEP_ROWS
+from mq9.loops import read_heads, read_messages
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 from mq9.storage.interface import Table
-from mq9.storage.layout import subject_head_key, subject_key, tier_range
+from mq9.storage.layout import message_key, subject_head_key, subject_key, tier_range
 from mq9.storage.records import unseal
 
 _SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
 _FEW_SUBJECTS: Final = 16  # a filter that includes no more is faster with the index than with the messages
 _SORTED_ROWS: Final = 16 * STREAM_STEP_ROWS  # numbers that one step sorts
+_ROWS_AT_ONCE: Final = 32  # messages that are read before their size is known
 _AFTER_ALL: Final = b"\xff" * 512  # greater than the rest of any key
 
 
@@ -113,6 +115,27 @@ class StreamReader:
             return None
         return self.writer.removed.get(seq) or self.writer.stored_message(seq)
 
+    def read_many(self, seqs: list[int], bytes_max: int) -> list[StoredMessage]:
+        """`read` for durable messages. They end before one that is absent, and after the one that reaches `bytes_max`."""
+        found: list[StoredMessage] = []
+        start, table = message_key(self.mailbox.id, NORMAL, 0)[:-8], Table.MESSAGE
+        for position in range(0, len(seqs), _ROWS_AT_ONCE):
+            part = seqs[position : position + _ROWS_AT_ONCE]
+            keys = [start + seq.to_bytes(8) for seq in part]
+            rows = [row or b"" for row in self._store.get_many(zip(repeat(table), keys))]
+            fetched, size = read_messages(list(zip(keys, rows, strict=True)), 0)
+            if size < bytes_max:
+                found += [each[2] for each in fetched]
+                bytes_max -= size
+                part = part[len(fetched) :]
+            for seq in part:
+                if (message := self.read(seq)) is None:
+                    return found
+                found.append(message)
+                if (bytes_max := bytes_max - len(message.header) - len(message.payload)) <= 0:
+                    return found
+        return found
+
     def read_after(self, after: int, wanted: Filter, limit: int, bytes_max: int = STREAM_STEP_BYTES) -> tuple[list[Entry], int]:
         """One step: up to `limit` messages after a sequence, and the sequence up to which no other message matches.
 
@@ -163,6 +186,12 @@ class StreamReader:
         """The last sequence of a subject or 0, and the number of its messages."""
         changing = self.writer.changing.get(subject)
         return self.writer.stored_head(subject) if changing is None else changing.durable
+
+    def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
+        """`head` for subjects without staged changes. They end before a damaged row."""
+        form = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT].replace(b"%", b"%%") + b"%b\0"
+        keys = [form % subject for subject in subjects]
+        return read_heads(keys, self._store.get_many(zip(repeat(Table.SUBJECT), keys)))
 
     def last_of(self, subject: bytes) -> int:
         """The last sequence of a subject, or 0."""

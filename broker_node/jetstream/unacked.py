@@ -69,6 +69,14 @@ class Unacked:
         self.redelivered += message.deliveries == 2
         self.postpone(seq, due_s)
 
+    def on_run_delivered(self, seqs: list[int], due_s: float) -> None:
+        """`on_delivered` for new messages. The last one was sent with the number `consumer_seq`."""
+        opened, changed, deadlines = self.open, self.changed, self._deadlines
+        self._drop_deadlines()
+        for number, seq in enumerate(seqs, self.consumer_seq - len(seqs) + 1):
+            opened[seq] = changed[seq] = Delivered(number, 1, due_s)
+            heappush(deadlines, (due_s, seq))
+
     def postpone(self, seq: int, due_s: float) -> None:
         """Set the time of the next delivery, if the message is open."""
         message = self.open.get(seq)
@@ -79,8 +87,12 @@ class Unacked:
         if self.due.count:
             self.due.discard(seq)
         heappush(self._deadlines, (due_s, seq))
-        if len(self._deadlines) > 2 * len(self.open) + 1024:
-            self._deadlines = [(each.due_s, number) for number, each in self.open.items()]
+        self._drop_deadlines()
+
+    def _drop_deadlines(self) -> None:
+        """Keep the times that are not valid any more from filling the heap."""
+        if len(self._deadlines) > 2 * len(self.open) + 64:
+            self._deadlines[:] = [(each.due_s, number) for number, each in self.open.items()]
             heapify(self._deadlines)
 
     def finish(self, seq: int) -> Delivered | None:
@@ -96,6 +108,20 @@ class Unacked:
         else:
             self.changed.pop(seq, None)
         return message
+
+    def finish_all(self, seqs: list[int]) -> list[int]:
+        """`finish` for several messages. Returns those that were not finished."""
+        if self.redelivered or self.due.count or self.exhausted:
+            return [seq for seq in seqs if self.finish(seq) is not None]
+        finished, take, changed = [], self.open.pop, self.changed
+        for seq in seqs:
+            if (message := take(seq, None)) is not None:
+                finished.append(seq)
+                if message.has_row:
+                    changed[seq] = None
+                else:
+                    changed.pop(seq, None)
+        return finished
 
     def up_to(self, last: int) -> list[int]:
         """The unfinished messages up to a sequence."""
