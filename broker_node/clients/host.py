@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from broker_node.access import AccessControl
 from broker_node.audit import Audit
-from broker_node.client import Client
+from broker_node.client import Client, ReplyToRun
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.connection import ConnectionHost
 from broker_node.clients.turns import Turns
@@ -36,6 +36,8 @@ class Commands(Protocol):
     def on_stream_message(self, client: Client, message: Publish, stream: bytes = b"") -> None: ...
 
     def on_stream_run(self, client: Client, run: list[Publish], stream: bytes) -> None: ...
+
+    def process_stream_run(self, client: Client, reply: ReplyToRun, run: list[Publish]) -> int: ...
 
     def on_run(self, client: Client, run: list[Publish]) -> None: ...
 

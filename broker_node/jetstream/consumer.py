@@ -13,6 +13,7 @@ from broker_node.jetstream.advisories import advise
 from broker_node.jetstream.backlog import Steps, fill_all, fill_last
 from broker_node.jetstream.consumer_config import SECOND_NS, ConsumerConfig, parse_time_ms
 from broker_node.jetstream.consumer_store import Head
+from broker_node.jetstream.delivery_runs import deliver_run
 from broker_node.jetstream.pull import Pull
 from broker_node.jetstream.push import Push
 from broker_node.jetstream.sequences import Sequences
@@ -250,8 +251,9 @@ class Consumer:
         limit = self.config.max_ack_pending
         limit = min(limit, CONSUMER_UNACKED_MAX) if limit > 0 else CONSUMER_UNACKED_MAX
         is_crowded = self._has_acks and not self.owner.items.has_room(self.head.account, _STEP_MESSAGES)
-        size = 0
-        for _ in range(_STEP_MESSAGES):
+        room = min(_STEP_MESSAGES, (1 if is_crowded else limit) - len(unacked.open))
+        count, size = deliver_run(self, self._ack_subject, room, _STEP_BYTES, now_s)
+        for _ in range(_STEP_MESSAGES - count):
             if size >= _STEP_BYTES:
                 break
             if unacked.due.count:
@@ -305,10 +307,13 @@ class Consumer:
 
     def acknowledge(self, seq: int) -> Delivered | None:
         """A client has finished a message; with `ack_policy: all`, also the earlier ones. Returns it, if it was unfinished."""
-        unacked = self.unacked
-        seqs = unacked.up_to(seq) if self.config.ack_policy == "all" else [seq]
-        message = unacked.open.get(seq) or unacked.exhausted.get(seq)
-        finished = [each for each in seqs if unacked.finish(each) is not None]
+        message = self.unacked.open.get(seq) or self.unacked.exhausted.get(seq)
+        self.acknowledge_all([seq])
+        return message
+
+    def acknowledge_all(self, seqs: list[int]) -> None:
+        """`acknowledge` for several messages."""
+        finished = self.unacked.finish_all(self.unacked.up_to(max(seqs)) if self.config.ack_policy == "all" else seqs)
         self._acked_ms = self.partition.clock.wall_ms()
         if finished and self.owner.removes_acked:
             with self.owner.store.commit.atomic():
@@ -318,7 +323,6 @@ class Consumer:
             self._save_soon()
         if self.backlog.count and self.sender.is_wanted:
             self.wake()
-        return message
 
     def postpone(self, seq: int, delay_s: float | None) -> None:
         """Deliver a message again after this time. None: the client is still working, and gets its whole time again."""

@@ -1,78 +1,105 @@
-"""Consecutive publications with one subject and without options: a stream stores them in one step."""
+"""Consecutive publications that a stream stores in one step. A message that may be rejected ends the run: see publish.py."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-import msgspec
-
+from broker_node.jetstream.config import MILLISECOND_NS
+from broker_node.jetstream.run_writer import RunWriter
 from broker_node.jetstream.stream import Stream
-from broker_node.jetstream.subjects import is_valid
+from broker_node.jetstream.stream_headers import number_in, options_in
+from broker_node.mailbox.idempotency import NewIds
+from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.writer import ROWS_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import HEADERS_BYTES_MAX, STREAM_REMOVED_ROWS, STREAM_SUBJECT_BYTES_MAX
+from mq9.limits import HEADERS_BYTES_MAX
+from mq9.loops import PLAIN_RECORD_BYTES
 from mq9.nats.frames import Publish
+from mq9.protocol.message import StoredMessage
 from mq9.storage.interface import Table
 
-if TYPE_CHECKING:
-    from broker_node.partition import Partition
+Stored = Callable[[list[Publish], int, Mq9Error | None], None]  # gets the messages, and the first sequence
 
-Reply = Callable[[bytes, bytes, bytes], None]  # subject, header, payload
-Fail = Callable[[Publish, Mq9Error], None]
-
-RUN_MAX: Final = STREAM_REMOVED_ROWS // 2  # so that one step can remove the messages that a run replaces
-
-
-def store(partition: Partition, name: bytes, run: list[Publish], reply: Reply, fail: Fail) -> bool:
-    """Stage all messages, and reply when they are durable. False: nothing has changed, and each needs `publish`."""
-    stream = partition.streams.streams.get(name.decode())
-    if stream is None or not _is_plain(stream, run) or not _has_room(stream, run):
-        return False
-    writer, commit = stream.writer, stream.mailbox.backend.commit
-    try:
-        first = writer.add_run(run, max(partition.clock.wall_ms(), stream.mailbox.last_ms))
-    except Mq9Error:
-        return False  # the row of the subject is damaged
-    writer.last_msg_id = b""
-    done = partial(_acknowledge, stream.name, run, first, reply, fail)
-    stream.trimmer.run(stream.trimmer.apply_limits(of_subjects=False), done)
-    stream.trimmer.watch_age()
-    if len(commit.batch.tables[Table.MESSAGE]) > ROWS_MAX:
-        commit.seal()
-    return True
+_ID_START: Final = b"j"  # as in publish.py
+_ID: Final = b"Nats-Msg-Id"
+_STREAM: Final = b"Nats-Expected-Stream"
+_LAST: Final = b"Nats-Expected-Last-Subject-Sequence"
+_KNOWN: Final = frozenset((_ID, _STREAM, _LAST))
+_BEFORE_ID: Final = b"NATS/1.0\r\nNats-Msg-Id: "
 
 
-def _is_plain(stream: Stream, run: list[Publish]) -> bool:
-    config, subject = stream.config, run[0].subject
-    if config.sealed or config.no_ack or config.republish or config.max_msgs_per_subject > 0:
-        return False
-    if stream.transform is not None or not stream.accepted.matches(subject):
-        return False
-    if len(subject) > STREAM_SUBJECT_BYTES_MAX or not is_valid(subject):
-        return False
-    headers = b"".join([each.header for each in run]).lower()
-    if b"nats-" in headers or b"mq9-" in headers:
-        return False
-    return len(headers) <= HEADERS_BYTES_MAX or all(len(each.header) <= HEADERS_BYTES_MAX for each in run)
+def store(stream: Stream, run: list[Publish], done: Stored) -> int:
+    """Stage the first messages, whose subjects the stream accepts. Returns how many, and calls `done` after their commit."""
+    if not _is_plain(stream) or b".$FI" in b"".join([each.reply for each in run]):  # it ends a reply subject of fast ingest
+        return 0
+    headers = [each.header for each in run if each.header]
+    joined = b"".join(headers)
+    if len(joined) > HEADERS_BYTES_MAX and max(map(len, headers)) > HEADERS_BYTES_MAX:
+        return 0
+    config, writer, commit = stream.config, stream.writer, stream.mailbox.backend.commit
+    size = sum([len(each.subject) + len(each.payload) for each in run]) + len(joined) + len(run) * PLAIN_RECORD_BYTES
+    size = writer.size_of_records(len(run), size, len(headers))
+    is_over = 0 < config.max_msgs < stream.mailbox.messages + len(run) or 0 < config.max_bytes < writer.size_bytes + size
+    if is_over and (config.discard == "new" or config.max_msgs_per_subject > 0 or _LAST in joined):
+        return 0  # the result depends on the order of additions and removals
+    if b"mq9-" in joined.lower() or not _has_room(stream, run, size):
+        return 0
+    create_ms, change = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms), RunWriter(stream)
+    options = _Options(stream, create_ms) if b"Nats-" in joined else None
+    with commit.atomic():
+        count = change.stage(run, create_ms, options.admit if options is not None else None)
+        if not count:
+            return 0
+        writer.last_msg_id = options.last_id if options is not None else b""
+        on_stored = partial(done, run[:count], change.first)
+        change.commit(ignore_result if is_over else on_stored)
+        if is_over:
+            stream.trimmer.run(stream.trimmer.apply_limits(of_subjects=False), on_stored)
+        if len(commit.batch.tables[Table.MESSAGE]) > ROWS_MAX:
+            commit.seal()
+    if config.max_age:
+        stream.trimmer.watch_age()
+    return count
 
 
-def _has_room(stream: Stream, run: list[Publish]) -> bool:
-    config, mailbox, size = stream.config, stream.mailbox, stream.writer.size_of_run(run)
-    backend, account = mailbox.backend, mailbox.definition.account
+def _is_plain(stream: Stream) -> bool:
+    """Whether the stream only stores a publication, and replies with its sequence."""
+    config = stream.config
+    return not (config.sealed or config.no_ack or config.republish or stream.transform is not None)
+
+
+def _has_room(stream: Stream, run: list[Publish], size: int) -> bool:
+    config, backend, account = stream.config, stream.mailbox.backend, stream.mailbox.definition.account
     if not backend.is_writable or account in stream.partition.writer.full_accounts or not backend.has_room(account, size):
         return False
     if config.max_msg_size > 0 and any(len(each.header) + len(each.payload) > config.max_msg_size for each in run):
         return False
-    messages, size_bytes = (mailbox.messages, stream.writer.size_bytes) if config.discard == "new" else (0, 0)
-    return not (0 < config.max_msgs < messages + len(run) or 0 < config.max_bytes < size_bytes + size)
+    return not 0 < config.max_bytes < size
 
 
-def _acknowledge(name: str, run: list[Publish], first: int, reply: Reply, fail: Fail, failure: Mq9Error | None) -> None:
-    start = b'{"stream":%b,"seq":' % msgspec.json.encode(name)
-    for seq, message in enumerate(run, first):
-        if failure is not None:
-            fail(message, failure)
-        elif message.reply:
-            reply(message.reply, b"", b"%b%d}" % (start, seq))
+class _Options:
+    """Checks the conditions of messages, and stages their ids."""
+
+    def __init__(self, stream: Stream, create_ms: int) -> None:
+        self._mailbox, self._name = stream.mailbox, stream.name.encode()
+        self._ids = NewIds(stream.partition.writer.ids, _ID_START, create_ms + stream.config.duplicate_window // MILLISECOND_NS)
+        self._keeps_ids = bool(stream.config.duplicate_window)
+        self.last_id = b""
+
+    def admit(self, message: StoredMessage, seq: int, last: int) -> bool:
+        header = message.header
+        if header.startswith(_BEFORE_ID) and header.count(b"\r") == header.count(b"\n") == 3:  # it has no other line
+            msg_id = header[len(_BEFORE_ID) :].strip()
+        else:
+            options = options_in(header)
+            if not options.keys() <= _KNOWN or options.get(_STREAM, self._name) != self._name:
+                return False
+            if _LAST in options and number_in(options[_LAST]) != last:
+                return False
+            msg_id = options.get(_ID, b"")
+        if msg_id and not (self._keeps_ids and self._ids.add(self._mailbox, msg_id, seq)):
+            return False
+        self.last_id = msg_id
+        return True

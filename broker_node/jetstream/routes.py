@@ -11,19 +11,16 @@ from typing import Final
 
 import msgspec
 
-from broker_node.client import Client
 from broker_node.commands.content import screen_publication
-from broker_node.commands.request import Broker, Command, Repeat, Request, Route, Scope
-from broker_node.jetstream import account_api, consumer_api, publish_runs, stream_api
+from broker_node.commands.request import Command, Repeat, Request, Route, Scope
+from broker_node.jetstream import account_api, consumer_api, stream_api
 from broker_node.jetstream.api_levels import check_required_level
 from broker_node.jetstream.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
 from broker_node.jetstream.errors import JetStreamError, bad_request, converted
-from broker_node.partition import Partition
 from broker_node.permissions import JS_API_PREFIX, JS_PUBLISH_PREFIX, STREAM_PREFIX
 from mq9.errors import Mq9Error
 from mq9.features import JETSTREAM
 from mq9.nats.encoder import NO_RESPONDERS
-from mq9.nats.frames import Publish
 
 _HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = account_api.HANDLERS | stream_api.HANDLERS | consumer_api.HANDLERS
 _NOT_FOUND: Final = (10059, 10014)  # the stream, the consumer
@@ -45,20 +42,6 @@ def publication_route(stream: bytes, subject: bytes, header: bytes) -> Route:
     """The route of a message for a stream."""
     command = _REPEATABLE_PUBLISH if header and _is_repeatable(header) else _PUBLISH
     return Route(b"%b%b.%b" % (JS_PUBLISH_PREFIX, stream, subject), command, STREAM_PREFIX + stream)
-
-
-def store_run(broker: Broker, partition: Partition | None, client: Client, run: list[Publish], stream: bytes) -> bool:
-    """Store publications together, without a request for each. False: this is not possible."""
-
-    def fail(message: Publish, failure: Mq9Error) -> None:
-        route = publication_route(stream, message.subject, message.header)
-        Request(broker, client, route, message.reply, message.header, message.payload).reply_error(failure)
-
-    if partition is None or broker.audit is not None or broker.access.checks is not None:
-        return False
-    is_stored = publish_runs.store(partition, stream, run, client.reply, fail)
-    broker.counters.commands += len(run) * is_stored
-    return is_stored
 
 
 def _is_repeatable(header: bytes) -> bool:

@@ -73,6 +73,22 @@ class Sequences:
             heappop(order)
         return 0
 
+    def lowest(self, limit: int) -> list[int]:
+        """Some of the lowest sequences: those of the first block."""
+        first = self.first()
+        bits = self._blocks.get(first >> _SHIFT, 0) >> (first & _MASK)
+        if not ~bits & ((1 << limit) - 1):
+            return list(range(first, first + limit))
+        return [seq for seq, bit in enumerate(reversed(f"{bits:b}"), first) if bit == "1"][:limit]
+
+    def discard_lowest(self, last: int) -> None:
+        """Remove the result of `lowest`, up to this sequence."""
+        number, shift = last >> _SHIFT, (last & _MASK) + 1
+        bits = self._blocks.pop(number)
+        if rest := bits >> shift << shift:
+            self._blocks[number] = rest
+        self.count -= (bits ^ rest).bit_count()
+
     def take(self, limit: int) -> list[int]:
         """Remove the lowest sequences, and return them."""
         taken: list[int] = []

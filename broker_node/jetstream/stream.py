@@ -132,7 +132,7 @@ class Stream(StreamReader):
         for step in steps:
             self.settle(step)
             if step.is_added and self._republisher is not None:
-                _tell(self._republisher.on_added, step)
+                tell(self._republisher.on_added, step)
             if step.is_added:
                 partition.writer.counters.sends += step.difference
                 partition.writer.on_committed(None, mailbox, b"", step.last, None)
@@ -140,9 +140,9 @@ class Stream(StreamReader):
                 partition.deleter.on_deleted(mailbox, MessageRef(NORMAL, step.seq, 0))
             for listener in self.listeners:
                 if step.is_added:
-                    _tell(listener.on_stored, step.seq, step.last)
+                    tell(listener.on_stored, step.seq, step.last)
                 else:
-                    _tell(listener.on_removed, step.seq, step.message.reply)
+                    tell(listener.on_removed, step.seq, step.message.reply)
 
     def close(self, *, is_deleted: bool) -> None:
         """The stream is deleted, or this broker does not serve it any more."""
@@ -152,7 +152,7 @@ class Stream(StreamReader):
             self.trimmer.stop()
             listeners, self.listeners = self.listeners, []
             for listener in listeners:
-                _tell(listener.on_closed, is_deleted)
+                tell(listener.on_closed, is_deleted)
 
     # --- Events of the mailbox: see `StreamHooks` -----------------------------------------------------------------
 
@@ -180,7 +180,8 @@ class Stream(StreamReader):
         self.trimmer.watch_age()
 
 
-def _tell(event: Callable[..., None], *args: object) -> None:
+def tell(event: Callable[..., None], *args: object) -> None:
+    """Pass an event to a listener."""
     try:
         event(*args)
     except Exception:  # the stream must apply the other steps of the commit, whatever happens in a consumer

@@ -12,14 +12,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
-from zlib import crc32
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reader import MessageReader
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_STEP_ROWS
-from mq9.loops import SEAL, pack_messages
-from mq9.nats.frames import Publish
+from mq9.loops import PLAIN_RECORD_BYTES, pack_heads
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 from mq9.storage.interface import Table
@@ -27,16 +25,14 @@ from mq9.storage.layout import (
     ExpiryKind,
     expiry_key,
     message_key,
-    pack_u64,
     stream_state_key,
     subject_head_key,
     subject_key,
     tier_range,
 )
-from mq9.storage.records import VERSION, message_size, pack_message, seal, unseal
+from mq9.storage.records import message_size, pack_message, seal, unseal
 
 PAIR: Final = struct.Struct(">QQ")  # begins the rows of the state and of a subject
-_new: Final = tuple.__new__  # makes a named tuple in a third of the time
 _MEMORY_BYTES: Final = 16  # what nats-server adds to the size of a message in memory,
 _FILE_BYTES: Final = 30  # in a file,
 _FILE_HEADER_BYTES: Final = 4  # and for its headers in a file
@@ -50,10 +46,7 @@ class Entry(NamedTuple):
 
 
 class Step(NamedTuple):
-    """A message is added or removed. Then its subject has this last sequence and so many messages.
-
-    A run is one step: it adds the messages from `seq` to `last`, and `message` is the first one.
-    """
+    """A message is added or removed. Then its subject has this last sequence and so many messages."""
 
     seq: int
     message: StoredMessage
@@ -104,7 +97,7 @@ class StreamWriter:
         self.added: dict[int, StoredMessage] = {}
         self.removed: dict[int, StoredMessage] = {}
         self.changing: dict[bytes, Changing] = {}
-        self._unwritten: dict[bytes, Changing] = {}  # the open batch lacks their rows
+        self.unwritten: dict[bytes, Changing] = {}  # the open batch lacks their rows
         self._steps: list[Step] = []
         self._floor = 0  # in the staged state, there is no message up to this sequence
         key = stream_state_key(mailbox.id)
@@ -121,11 +114,10 @@ class StreamWriter:
             return size + _MEMORY_BYTES
         return size + _FILE_BYTES + (_FILE_HEADER_BYTES if message.header else 0)
 
-    def size_of_run(self, run: list[Publish]) -> int:
-        """`size_of` for all messages of a run."""
-        is_memory, headers = self.mailbox.backend.is_memory, [len(each.header) for each in run if each.header]
-        size = sum([len(each.payload) for each in run]) + sum(headers) + len(run) * len(run[0].subject)
-        return size + (len(run) * _MEMORY_BYTES if is_memory else len(run) * _FILE_BYTES + len(headers) * _FILE_HEADER_BYTES)
+    def size_of_records(self, count: int, size: int, headers: int) -> int:
+        """`size_of` for plain messages whose records have this size together. `headers`: how many have them."""
+        added = count * _MEMORY_BYTES if self.mailbox.backend.is_memory else count * _FILE_BYTES + headers * _FILE_HEADER_BYTES
+        return size - count * PLAIN_RECORD_BYTES + added
 
     # --- The store ------------------------------------------------------------------------------------------------
 
@@ -219,7 +211,7 @@ class StreamWriter:
             head = self.stored_head(subject)
             changing = self.changing[subject] = Changing(head, *head)
         changing.steps += 1
-        self._unwritten[subject] = changing
+        self.unwritten[subject] = changing
         return changing
 
     def add(self, message: StoredMessage, previous: int = 0) -> int:
@@ -245,31 +237,6 @@ class StreamWriter:
         self.size_bytes += (counted := self.size_of(message))
         self._steps.append(Step(seq, message, True, seq, changing.total, counted, previous))
         return seq
-
-    def add_run(self, run: list[Publish], create_ms: int) -> int:
-        """`add` for messages with one subject and no time to live, in a fraction of the time. Returns the first sequence."""
-        mailbox, subject, count = self.mailbox, run[0].subject, len(run)
-        changing = self._change(subject)
-        seqs = range(mailbox.last_id + 1, mailbox.last_id + 1 + count)
-        mailbox.last_id = changing.last = seqs[-1]
-        mailbox.last_ms = create_ms
-        batch = mailbox.backend.commit.batch
-        stored = [Publish(subject, subject, each.header, each.payload) for each in run]
-        size = pack_messages(batch.tables[Table.MESSAGE], mailbox.id, NORMAL, seqs[0], create_ms, stored)
-        prefix = subject_key(mailbox.id, subject, 0)[:-8]
-        keys = [prefix + pack_u64(seq) for seq in seqs]
-        batch.tables[Table.SUBJECT].update({key: SEAL.pack(VERSION, crc32(key)) for key in keys})
-        batch.bytes_staged += size + count * (len(keys[0]) + SEAL.size)
-        self.subjects += not changing.total
-        changing.total += count
-        changing.added.update(dict.fromkeys(seqs))
-        messages = [_new(StoredMessage, (create_ms, 0, each.header, b"", b"", subject, each.payload)) for each in run]
-        self.added.update(zip(seqs, messages, strict=True))
-        mailbox.counts[NORMAL] += count
-        mailbox.size_bytes += size
-        self.size_bytes += (counted := self.size_of_run(run))
-        self._steps.append(Step(seqs[0], messages[0], True, seqs[-1], changing.total, counted))
-        return seqs[0]
 
     def remove(self, entry: Entry) -> None:
         """Stage the removal of a message of the staged state."""
@@ -333,12 +300,7 @@ class StreamWriter:
     def write_state(self) -> None:
         """Put the rows that many changes share into the open batch."""
         batch, number = self.mailbox.backend.commit.batch, self.mailbox.id
-        for subject, changing in self._unwritten.items():
-            key = subject_head_key(number, subject)
-            if changing.total:
-                batch.put(Table.SUBJECT, key, seal(key, PAIR.pack(changing.last, changing.total)))
-            else:
-                batch.delete(Table.SUBJECT, key)
-        self._unwritten.clear()
+        batch.bytes_staged += pack_heads(batch.tables[Table.SUBJECT], number, self.unwritten)
+        self.unwritten.clear()
         key = stream_state_key(number)
         batch.put(Table.SUBJECT, key, seal(key, PAIR.pack(self.size_bytes, self.subjects) + self.last_msg_id))

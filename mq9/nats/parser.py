@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from mq9.limits import CONNECT_BYTES_MAX, CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX
-from mq9.loops import read_publications
+from mq9.loops import read_mixed, read_publications
 from mq9.nats.frames import (
     CONNECT_FIRST,
     CONTROL_LINE_TOO_LONG,
@@ -91,10 +91,16 @@ class Parser:
         """Number of buffered bytes of an incomplete frame."""
         return len(self._line) + (len(self._body) if self._body is not None else 0)
 
-    def feed(self, data: bytes, is_run: Callable[[bytes], bool] = _never) -> Iterator[Frame | list[Publish]]:
+    def feed(
+        self,
+        data: bytes,
+        is_run: Callable[[bytes], bool] = _never,
+        split: Callable[[list[Publish]], Iterator[Publish | list[Publish]]] | None = None,
+    ) -> Iterator[Frame | list[Publish]]:
         """Yield the frames that `data` completes, in order. Raises ProtocolError after the last valid frame.
 
         Consecutive publications to one subject come in a list if `is_run(subject)`, except those with large headers.
+        With `split`, this function divides consecutive publications outside `$mq9.`, whatever their subjects are.
 
         The caller must exhaust the iterator before the next `feed`. The iterator parses a frame only when the
         caller requests it. A caller that must pause (the client does not read its replies, the store is slow)
@@ -104,10 +110,13 @@ class Parser:
         end = len(data)
         if self._head is not None or self._line or not self._connected:
             position = yield from self._resume(data)
+        read = read_publications if split is None else read_mixed
         while position < end:
-            messages, position = read_publications(data, position, HEADERS_BYTES_MAX, self.max_payload, RUN_MAX)
+            messages, position = read(data, position, HEADERS_BYTES_MAX, self.max_payload, RUN_MAX)
             if not messages:
                 position = yield from self._parse_line(data, position)
+            elif split is not None and not messages[0].subject.startswith(b"$mq9."):
+                yield from split(messages)
             elif len(messages) > 1 and is_run(messages[0].subject):
                 yield messages
             else:

@@ -95,6 +95,7 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "broker_node.jetstream.consumer_api": ("msgspec",),
     "broker_node.jetstream.account_api": ("msgspec",),
     "broker_node.jetstream.routes": ("msgspec",),
+    "broker_node.jetstream.runs": ("msgspec",),
     "broker_node.commands.table": (),
     "broker_node.cluster.routing.requests": (),
     "broker_node.federation": ("msgspec",),
