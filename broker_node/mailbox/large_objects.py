@@ -66,6 +66,19 @@ class LargeObjects:
         payload = _read(backend, head_key(backend.slot, digest))
         return None if payload is None else decode_head(payload)
 
+    def _intact_head(self, backend: StorageBackend, digest: bytes) -> ObjectHead | None:
+        """`head` in the middle of a change, which must not fail."""
+        payload = self._read_intact(backend, head_key(backend.slot, digest))
+        return None if payload is None else decode_head(payload)
+
+    def _read_intact(self, backend: StorageBackend, key: bytes) -> bytes | None:
+        """A damaged row counts as missing: its owner can still be removed, and the parts stay."""
+        try:
+            return _read(backend, key)
+        except StorageError as failure:
+            self._on_damaged(failure)
+            return None
+
     @staticmethod
     def read_part(backend: StorageBackend, head: ObjectHead, part: int) -> bytes | None:
         """The bytes of a part, or None."""
@@ -100,7 +113,7 @@ class LargeObjects:
     def find_upload(self, mailbox: Mailbox, digest: bytes, parts: int) -> Link:
         """The link of an object that has exactly these parts, and belongs to nothing. Raises OBJECT_NOT_FOUND."""
         head, link = self.head(mailbox.backend, digest), self.link(mailbox, _upload_key(mailbox, digest))
-        if head is None:
+        if head is None or mailbox.is_removed:
             raise error("OBJECT_NOT_FOUND", reason="put its parts into this mailbox first; unused parts stay for an hour")
         if link is None:
             raise error("OBJECT_NOT_FOUND", reason="it belongs to another message or task; put the file again with a new id")
@@ -119,9 +132,10 @@ class LargeObjects:
     def attach(self, mailbox: Mailbox, key: bytes, link: Link) -> None:
         """Give an object to the owner with this key. `link` is that of the upload, or one from `hold`."""
         self.release(mailbox, key)
-        self._set_link(mailbox, key, link)
         upload_key = _upload_key(mailbox, link.digest)
-        head = self.head(mailbox.backend, link.digest) if self.link(mailbox, upload_key) is not None else None
+        upload = self.link(mailbox, upload_key)  # it may have got more parts while the message waited
+        self._set_link(mailbox, key, link if upload is None else replace(upload, hold=link.hold))
+        head = self._intact_head(mailbox.backend, link.digest) if upload is not None else None
         if head is None:
             return
         head.is_closed = True
@@ -141,17 +155,14 @@ class LargeObjects:
         return mailbox.has_links
 
     def link(self, mailbox: Mailbox, key: bytes) -> Link | None:
-        """The link of an owner. If its row is damaged, the owner can still be removed, and the object stays."""
-        try:
-            payload = _read(mailbox.backend, key) if self.has_links(mailbox) else None
-        except StorageError as failure:
-            self._on_damaged(failure)
-            return None
+        """The link of an owner, or None."""
+        payload = self._read_intact(mailbox.backend, key) if self.has_links(mailbox) else None
         return None if payload is None else decode_link(payload)
 
     def of_message(self, mailbox: Mailbox, msg_id: int) -> Link | None:
         """The link of a visible message."""
-        return self.link(mailbox, message_link_key(mailbox.id, msg_id)) if 0 < msg_id <= mailbox.last_id else None
+        is_possible = self.has_links(mailbox) and 0 < msg_id <= mailbox.last_id
+        return self.link(mailbox, message_link_key(mailbox.id, msg_id)) if is_possible else None
 
     def _set_link(self, mailbox: Mailbox, key: bytes, link: Link | None) -> None:
         old = self.link(mailbox, key)
@@ -205,11 +216,7 @@ class LargeObjects:
     def on_hold(self, backend: StorageBackend, link: Link, change: int) -> None:
         """The hold of a link begins (1) or ends (-1). The object is in this partition."""
         key = hold_key(backend.slot, link.digest, link.hold)
-        try:
-            head, row = self.head(backend, link.digest), _read(backend, key)
-        except StorageError as failure:
-            self._on_damaged(failure)
-            return
+        head, row = self._intact_head(backend, link.digest), self._read_intact(backend, key)
         if head is None:
             return
         before = 0 if row is None else msgspec.msgpack.decode(row, type=int)
@@ -239,11 +246,7 @@ class LargeObjects:
         """End up to `limit` links of a removed mailbox. Returns their number."""
         keys = backend.store.keys(Table.OBJECT, *link_range(mailbox_id), limit)
         for key in keys:
-            try:
-                payload = _read(backend, key)
-            except StorageError as failure:
-                self._on_damaged(failure)
-                payload = None
+            payload = self._read_intact(backend, key)
             with backend.commit.atomic():
                 _write(backend, key, None)
                 if payload is not None:

@@ -240,7 +240,8 @@ class Sends:
         if options.reference:
             if options.idempotency_id and self._tasks.delays.reply_if_duplicate(mailbox, options.idempotency_id, done):
                 return 0
-            self._writer.check_room(mailbox, len(message.header) + len(message.payload))  # this can delete an expired upload
+            current = self._writer.current_for_key(mailbox, options.key) if options.key and not options.delay_ms else None
+            self._writer.check_room(mailbox, len(message.header) + len(message.payload), current)  # can delete an expired upload
             self._check_upload(mailbox, message.link)
         if options.delay_ms:
             msg_id = self._tasks.delays.send(mailbox, options, message.header, message.reply, message.payload, done)

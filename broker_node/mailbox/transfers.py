@@ -556,7 +556,7 @@ class Transfers:
         """Messages from another slot: store those that are new, and reply when they are durable."""
         parcel = _parcels.decode(body)
         backend = self._mailboxes.memory if parcel.stream else self._mailboxes.durable
-        if not backend.is_writable:
+        if not (backend.is_writable or all(each.hold_change for _, each in parcel.transfers)):  # holds can free space
             raise error("STORAGE_FULL")
         assert backend.slot is not None
         row_key = transfer_key(backend.slot, Direction.LAST_IN, parcel.source, parcel.stream)

@@ -7,7 +7,8 @@ line is missing.
 
 It checks: both meta pages; the structure of LMDB, including the free list; every page of every table; the
 checksum of every record; the number of rows of each table against the number in its tree; and the number of
-messages of each mailbox (by tier, and delayed) against its STATE row and, for a stream, against its index.
+messages of each mailbox (by tier, and delayed) against its STATE row and, for a stream, against its index; and the
+number of parts of each object.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from mq9.storage.interface import Table
 from mq9.storage.journal import commits_after, unfinished_checkpoint
 from mq9.storage.lmdb_file import DATA_FILE, check_file
 from mq9.storage.lmdb_tables import read_commit_row
+from mq9.storage.object_rows import ObjectRow, decode_head, part_key
 from mq9.storage.pages import BadPage, PageReader, Tree
 
 Report = Callable[[Finding], None]
@@ -51,6 +53,7 @@ class _Checker:
         self._indexed: dict[int, list[int]] = {}  # by stream: messages in the rows of subjects, and rows of messages
         self._trash: set[int] = set()
         self._contents: set[bytes] = set()  # keys of the contents of archived blocks that the file must have
+        self._parts: dict[bytes, int] = {}  # by the start of their keys: parts of an object that were not found yet
         self._txn = 0
         self._format = FORMAT  # until the format row is read
         self._row_handlers: dict[Table, Callable[[bytes, bytes], None]] = {
@@ -61,6 +64,7 @@ class _Checker:
             Table.TRASH: self._on_trash,
             Table.SUBJECT: self._on_subject,
             Table.ARCHIVE: self._on_archive,
+            Table.OBJECT: self._on_object,
         }
         self._is_state_damaged = False  # if True, a mailbox without a STATE row is no separate finding
 
@@ -199,6 +203,14 @@ class _Checker:
         if not block.object and block.ranges:
             self._contents.add(layout.archive_content_key(mailbox, tier, last_id))
 
+    def _on_object(self, key: bytes, value: bytes) -> None:
+        """Heads come before the parts of their slot. Parts without a head wait for the reclaimer."""
+        if key[8:9] == bytes((ObjectRow.HEAD,)):
+            head = decode_head(records.unseal(key, value))
+            self._parts[part_key(head.mailbox, head.number, 0)[:-4]] = head.parts
+        elif key[:-4] in self._parts:
+            self._parts[key[:-4]] -= 1
+
     # --- Counts -------------------------------------------------------------------------------------------------
 
     def _check_counts(self) -> None:
@@ -206,6 +218,12 @@ class _Checker:
             where = describe_key(Table.ARCHIVE, key)
             mailbox = mailbox_of(Table.ARCHIVE, key)
             self._report(Finding("record", "the content is missing", table=Table.ARCHIVE.name, mailbox=mailbox, first=where))
+        for start, missing in self._parts.items():
+            if missing:
+                detail = f"{missing} parts of an object are missing"
+                finding = Finding("count", detail, Table.OBJECT.name, mailbox_of(Table.OBJECT, start), count=missing)
+                self._add_address(finding)
+                self._report(finding)
         for mailbox, state in self._states.items():
             counts = self._counts.pop(mailbox, [0] * (layout.TIERS + 1))
             for tier, (count, expected) in enumerate(zip(counts, (*state.counts, state.delayed), strict=True)):

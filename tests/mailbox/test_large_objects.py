@@ -8,13 +8,19 @@ import json
 import secrets
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from mq9.limits import OBJECT_PART_BYTES_MAX, OBJECT_UNUSED_S
-from mq9.storage.interface import Table
-from mq9.testing.broker import InProcessClient, header_block
+from mq9.storage.interface import Batch, Table
+from mq9.storage.lmdb_store import LmdbStore
+from mq9.storage.object_rows import ObjectRow
+from mq9.storage.verify import verify_directory
+from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
+from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.mailbox.test_tasks import fetch, get, update
 from tests.mailbox.unreliable import Cluster, OneBroker, World, rows
 
@@ -366,3 +372,68 @@ def test_open_task_keeps_the_file_of_its_first_message(broker: OneBroker) -> Non
     assert file.exists(client)
     update(client, answer, state="completed")
     assert_gone(broker, file)
+
+
+def test_full_mailbox_takes_a_file_with_the_same_key() -> None:
+    broker = OneBroker(max_mailbox_messages=1)
+    create(broker)
+    client = broker.client()
+    old, new = File().put(client), File().put(client)
+    assert [file.send(client, key="k")["msg_id"] for file in (old, new)] == [1, 2]
+    assert (old.exists(client), new.exists(client)) == (False, True)
+    broker.close()
+
+
+def test_archived_message_keeps_its_file() -> None:
+    broker = ArchivingBroker(embedding="none")
+    client = broker.client()
+    client.command("MAILBOX.CREATE", {"name": "box", "storage": "archive"})
+    files = [File().put(client) for _ in range(2)]
+    for file in files:
+        file.send(client)
+    broker.archive()
+    assert broker.broker.counters.archived == 2
+    assert client.command("MSG.DELETE.box.1")["deleted"]
+    assert [file.exists(client) for file in files] == [False, True]
+    broker.close()
+
+
+def test_context_contains_no_reference(broker: OneBroker) -> None:
+    client = broker.client()
+    client.send("box", b"the report follows", session="talk")
+    File().put(client).send(client, session="talk")
+    reply = client.publish("MSG.SEND.other", b"where is the report?", header_block(session="talk", context=2000))
+    broker.loop.run_until(lambda: any(subject == reply for subject, _, _ in client.received))
+    context = json.loads(fetch(client, box="other")[0]["headers"]["mq9-context"])
+    assert [each["text"] for each in context["messages"]] == ["the report follows"]
+
+
+def test_holds_of_many_slots_can_arrive_in_any_order(broker: OneBroker) -> None:
+    client = broker.client()
+    file = File().put(client)
+    file.send(client)
+    objects, backend = broker.broker.partition.mailboxes.large_objects, broker.broker.partition.durable
+    link = objects.of_message(broker.broker.partition.mailboxes.find(b"box", None), 1)
+    assert link is not None
+    letter = objects.hold(backend, link)
+    client.command("MSG.DELETE.box.1")
+    copy = replace(letter, hold=letter.hold ^ 2)
+    for each, change in ((copy, -1), (copy, 1), (letter, -1)):
+        assert file.exists(client)
+        objects.on_hold(backend, each, change)
+    assert_gone(broker, file)
+
+
+@pytest.mark.slow
+def test_verify_finds_a_missing_part(tmp_path: Path) -> None:
+    broker = InProcessBroker(tmp_path, sync=False, embedding="none")
+    broker.client().command("MAILBOX.CREATE", {"name": "box"})
+    File().put(broker.client()).send(broker.client())
+    broker.close()
+    store, batch = LmdbStore(tmp_path, ballast_bytes=0), Batch()
+    batch.delete(Table.OBJECT, next(key for key in store.keys(Table.OBJECT, b"", b"\xff", 9) if key[8] == ObjectRow.PART))
+    store.commit(batch)
+    store.close()
+    assert [(each.address, each.detail) for each in verify_directory(tmp_path).findings] == [
+        ("box", "1 parts of an object are missing")
+    ]
