@@ -9,9 +9,10 @@ from typing import Any, Final
 import pytest
 
 from mq9.limits import POLICY_SEARCH_BYTES_MAX
-from mq9.testing.broker import header_block
+from mq9.testing.broker import InProcessBroker, header_block
 from tests.access.test_ways import Site
-from tests.mailbox.test_audit_log import audited
+from tests.jetstream.clients import JsClient
+from tests.mailbox.test_audit_log import audited, events
 from tests.mailbox.test_large_objects import File, ack
 from tests.policy.samples import CARD
 from tests.policy.test_ways import site  # noqa: F401  # a fixture
@@ -41,7 +42,7 @@ def test_lines_read_the_file(site: Site, way: Callable[[Site, File], dict[str, A
     large = bytes(POLICY_SEARCH_BYTES_MAX)
     assert send("card=reject", *SPLIT_CARD)["findings"] == {"card": 1}
     assert "cannot wait for a review" in send("card=quarantine into=review", *SPLIT_CARD)["error"]
-    assert send("executable=reject", b"\x7fELF\2\1\1" + bytes(100))["findings"] == {"executable": 1}
+    assert send("program=reject", b"\x7fELF\2\1\1" + bytes(100))["findings"] == {"program": 1}
     assert send("card=reject partial=reject", large, b"x")["findings"] == {"partial": 1}
     assert send("unsealed=reject", b"text")["findings"] == {"unsealed": 1}
     assert [send("card=tag", *parts)["error"] for parts in ((large,), SPLIT_CARD, (large, b"x"))] == [""] * 3
@@ -58,11 +59,12 @@ def test_sealed_reference_does_not_hide_a_plain_file(site: Site) -> None:
 
 
 def test_lines_read_a_result(site: Site) -> None:
-    site.grant("check own.> card=reject")
+    site.grant("check own.> card=reject program=reject")
     box = site.own_box()
-    site.eve.send(box, b"job", task="new")
+    site.eve.send(box, b"{}", task="new")
     job = site.fetch(box, fence=True)
     assert "card (1) in the result" in File(box, SPLIT_CARD).put(site.eve).complete(site.eve, job)["error"]
+    assert "program (1)" in File(box, (b"\x7fELF\2\1\1",)).put(site.eve).complete(site.eve, job)["error"]
     assert File(box).put(site.eve).complete(site.eve, job)["state"] == "completed"
 
 
@@ -93,12 +95,22 @@ def test_grants_decide_about_the_whole_file(site: Site) -> None:
 
 
 def test_quota_counts_parts(site: Site) -> None:
-    site.grant("quota eve bytes=64KiB")
+    site.grant("limit eve bytes=64KiB")
     site.eve.account = site.eve.access.identity.principal if site.eve.access else site.eve.account
     file = File(site.own_box(), (bytes(70_000), b"x"))
     assert file.put_part(site.eve, 0, file.parts[0]) == {"error": ""}
     site.brokers[0].advance(1)
     assert file.put_part(site.eve, 1, b"x")["code"] == "LIMIT_EXCEEDED"
+
+
+def test_stream_does_not_store_the_header() -> None:
+    broker = InProcessBroker(embedding="none")
+    js, file = JsClient(broker), File()
+    js.api("STREAM.CREATE.orders", {"name": "orders", "subjects": ["orders"]})
+    js.put("orders", file.reference(), {"mq9-object": file.header, "other": "kept"})
+    assert [each["headers"] for each in broker.client().command("MSG.QUERY.$js.orders")["messages"]] == [{"other": "kept"}]
+    assert "is a stream" in File("$js.orders").put_part(broker.client(), 0, b"x")["error"]
+    broker.close()
 
 
 def test_audit_log_has_the_sizes_and_no_id() -> None:
@@ -110,9 +122,8 @@ def test_audit_log_has_the_sizes_and_no_id() -> None:
     file.send(client)
     assert file.exists(client)
     client.command("OBJECT.PUT.box", b"other", header_block(object=file.id, part=0))
-    broker.advance(2)
-    events = client.command("AUDIT.READ.0")["events"]
-    found = [(each["command"], each["mailbox"], each["bytes"], each["result"]) for each in events if "OBJECT" in each["command"]]
+    log = events(broker)
+    found = [(each["command"], each["mailbox"], each["bytes"], each["result"]) for each in log if "OBJECT" in each["command"]]
     assert found == [("OBJECT.PUT", "box", 5, "ok"), ("OBJECT.GET", "box", 5, "ok"), ("OBJECT.PUT", "box", 5, "INVALID_REQUEST")]
-    assert file.id not in json.dumps(events)
+    assert file.id not in json.dumps(log)
     broker.close()
