@@ -276,6 +276,7 @@ def screen_result(request: Request, mailbox: Mailbox, result: bytes, beginning: 
         finding._replace(place="the result")
         for check in (_lines(request, mailbox.address) if beginning else ())
         for finding in (check.find_in_text(beginning, "") if is_sealed_value(result) else check.find(b"", beginning))
+        if finding.kind not in ("any", "not-json")  # they do not apply to small results
     ]
     if rejected := [each for each in findings if each.action is not Action.TAG]:
         raise _rejection(request, rejected)

@@ -38,7 +38,7 @@ _TECHNICAL_LINES: Final = re.compile(
     rb"(?i)\A[^\r]*|\r\n(?:mq9-(?:msg-id|task|session|alternatives|sealed)|nats-msg-id|traceparent|tracestate)[ \t]*:[^\r\n]*"
 )
 _has_sealed_header: Final = re.compile(rb"(?i)\r\nmq9-sealed[ \t]*:").search
-is_sealed_value: Final = re.compile(rb'\{\s*"\$sealed"\s*:\s*"[\w +/=]+"\s*\}').fullmatch
+_is_sealed_value: Final = re.compile(rb'\{\s*"\$sealed"\s*:\s*"[\w +/=]+"\s*\}').fullmatch
 _SEALED_START: Final = b"\4"  # a point of the curve, see docs/encryption.md
 
 
@@ -108,6 +108,11 @@ class Check:
 def is_sealed_message(header: bytes, payload: bytes) -> bool:
     """Whether the message has the form of an encrypted one."""
     return payload.startswith(_SEALED_START) and _has_sealed_header(header) is not None
+
+
+def is_sealed_value(value: bytes) -> bool:
+    """Whether a JSON value has the form of an encrypted one."""
+    return _is_sealed_value(value) is not None
 
 
 def searched_content(header: bytes, payload: bytes, beginning: bytes) -> bytes:

@@ -59,7 +59,7 @@ def test_sealed_reference_does_not_hide_a_plain_file(site: Site) -> None:
 
 
 def test_lines_read_a_result(site: Site) -> None:
-    site.grant("check own.> card=reject program=reject")
+    site.grant("check own.> card=reject program=reject not-json=reject")
     box = site.own_box()
     site.eve.send(box, b"{}", task="new")
     job = site.fetch(box, fence=True)
