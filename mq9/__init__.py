@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from mq9.client.client import Client, connect
     from mq9.client.compat import Mq9Client
     from mq9.client.consumer import Consumer
+    from mq9.client.content import Content
     from mq9.client.live_output import Part
     from mq9.client.message import Agents, Capability, GroupInfo, Mailbox, MailboxInfo, MailboxPage, Message, Priority, Receipt
     from mq9.client.running_task import RunningTask, SyncRunningTask
@@ -54,6 +55,7 @@ __all__ = [
     "CapacityError",
     "Client",
     "Consumer",
+    "Content",
     "DeliveryLost",
     "Forbidden",
     "GroupInfo",

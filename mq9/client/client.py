@@ -25,6 +25,7 @@ from mq9.client.tail import watch
 from mq9.client.task import Task, TaskPage, task_status
 from mq9.client.task_group import GroupSender, TaskGroup
 from mq9.client.termination import DRAIN_TIMEOUT_S
+from mq9.client.values import is_file
 from mq9.client.webhooks import WebhookCommands
 from mq9.client.wire import Payload, SendOptions, StartOptions, TaskFilters, check_options
 from mq9.protocol.address import public_address
@@ -115,9 +116,11 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
     ) -> Task:
         """Send a message that opens a task: `task = await client.submit("translator", "bonjour"); await task.result()`
 
-        The options are those of `send`. `ttl_s` is the deadline of the task. With the same `msg_id`, a caller that was
-        restarted gets its task again, for one day.
+        The payload and the options are those of `send`. `ttl_s` is the deadline of the task. With the same `msg_id`,
+        a caller that was restarted gets its task again, for one day.
         """
+        if is_file(payload):
+            payload, options = await self.objects.file_message(mail_address, payload, options, timeout_s)
         fields = await self.post(mail_address, payload, options, {"mq9-task": "new"}, timeout_s)
         if (name := options.get("seal_for")) is not None:  # the id says what the values of the task must belong to
             seal = f"{self.sealer.recipient(name).id}.{fields['sealed_id']}"
@@ -168,6 +171,7 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         The function gets what the sender sent, in the type of its first parameter. What it returns is the result of the
         task. If it raises an exception, the group gets the message again, after a pause that grows with each attempt;
         TaskFailed ends the task. A second parameter gets a RunningTask, for progress, snapshots and questions.
+        The result can be a file: a `Path`, or a binary file object, which the client closes.
 
         A function without `async` runs in a thread. `await` returns only when the work ends, for example with an error
         of the mailbox. To work in the background, use `async with client.work(address, function): ...`

@@ -17,11 +17,13 @@ import msgspec
 from mq9.client.agent_addresses import finds_agent, open_with_key
 from mq9.client.connection import Connection, ConnectOptions, server_list
 from mq9.client.message import AgentAddress, Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
+from mq9.client.objects import ObjectStore
 from mq9.client.older_forms import accepts_older
 from mq9.client.repeats import RepeatedMessages
 from mq9.client.retry import Attempts
 from mq9.client.sealing import Head, Sealer, new_head, new_id
 from mq9.client.times import moment_s, seconds
+from mq9.client.values import is_file
 from mq9.client.wire import (
     STATUS,
     STREAM_END,
@@ -46,7 +48,7 @@ from mq9.client.wire import (
     subject,
     take_context,
 )
-from mq9.errors import AlreadyExists, DeliveryLost, Mq9Error, NotFound, UnavailableError, error
+from mq9.errors import AlreadyExists, DeliveryLost, Mq9Error, NotFound, RequestError, UnavailableError, error, from_reply
 from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_DEFAULT, FETCH_MESSAGES_MAX, RECONNECT_S
 from mq9.nats.replies import publish
 from mq9.protocol.address import public_address
@@ -96,6 +98,7 @@ class CommandClient:
         self.sealer = sealer or Sealer(options.get("key"), options.get("agents"))
         self._connection = Connection(server_list(servers), options)
         self._options = options
+        self.objects = ObjectStore(self)
         self._ids = IdSource()
         self._reply_form = ReplyForm()
         self._repeated = RepeatedMessages()
@@ -177,16 +180,16 @@ class CommandClient:
     @finds_agent(1)
     async def command(
         self, name: str, *arguments: str, fields: Mapping[str, object], msg_id: str | None = None, wait_s: float = 0,
-        timeout_s: float | None = None,
+        timeout_s: float | None = None, headers: Mapping[str, str] | None = None,
     ) -> dict[str, Any]:  # fmt: skip
         """Send a command that has no method of its own, for example `command("TASK.DELETE", address, id, fields={})`.
 
         `wait_s` is added to the deadline. Returns the fields of the reply.
         """
         attempts = self._attempts((self.timeout_s if timeout_s is None else timeout_s) + wait_s)
-        headers = {"mq9-msg-id": msg_id} if msg_id else None
+        all_headers = {**({"mq9-msg-id": msg_id} if msg_id else {}), **(headers or {})}
         target = self._subject(name, *arguments) if arguments else subject(name)
-        return await self._request(attempts, target, json_body(fields), reply_fields, headers)
+        return await self._request(attempts, target, json_body(fields), reply_fields, all_headers or None)
 
     async def _remove(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> None:
         """Send a command that removes something.
@@ -273,10 +276,14 @@ class CommandClient:
     ) -> Receipt:
         """Store a message and return its id once it is durable. The id of a message with `delay_s` is -1.
 
-        The payload is bytes, text (sent as UTF-8), or any value that JSON can represent. Retries within the call
-        are safe, because every attempt has the same `mq9-msg-id`. To make retries safe across calls and
-        processes, pass your own `msg_id`.
+        The payload is bytes, text (sent as UTF-8), any value that JSON can represent, or a file of up to 4 GiB: a `Path` or
+        a binary file object. For a file, `timeout_s` is the deadline of each part.
+
+        Retries within the call are safe, because every attempt has the same `mq9-msg-id`. To make retries safe across calls
+        and processes, pass your own `msg_id`.
         """
+        if is_file(payload):
+            payload, options = await self.objects.file_message(mail_address, payload, options, timeout_s)
         return _as_receipt(await self.post(mail_address, payload, options, {}, timeout_s))
 
     @finds_agent()
@@ -297,7 +304,12 @@ class CommandClient:
         if (name := options.get("seal_for")) is not None:  # once for all attempts
             head = head or new_head("message", self._destination(mail_address), new_id(options.get("msg_id")))
             raw, headers = self.sealer.seal_message(name, head, raw, headers)
-        fields = await self._request(self._attempts(timeout_s), target, raw, reply_fields, headers)
+        try:
+            fields = await self._request(self._attempts(timeout_s), target, raw, reply_fields, headers)
+        except RequestError as failure:
+            if failure.code != "PAYLOAD_TOO_LARGE" or "mq9-if-generation" in extra:  # an answer cannot be a file
+                raise
+            raise from_reply(failure.code, f"{failure.text}; send it as a file: a `Path`, or `io.BytesIO(data)`") from None
         if head is not None:
             fields["sealed_id"] = head.id
         return fields
@@ -426,6 +438,8 @@ class CommandClient:
         if message.headers:
             self.sealer.open_message(message, self._complete(mail_address), has_group=has_group)
             take_context(message)
+            if message.is_reference:
+                message._objects = self.objects  # noqa: SLF001  # for this package
         return message
 
     @finds_agent()

@@ -116,6 +116,7 @@ class Connection:
         self.is_closed = True  # also before `open`, and after the last attempt to reconnect
         self.nats = PubSub(self, options.get("inbox_prefix", "_INBOX"))
         self.urls = urls
+        self.payload_max: int = PAYLOAD_BYTES_MAX  # of the latest server
         self._options = options
         self._servers = Servers(urls)
         self._last_failure: Exception | None = None
@@ -154,7 +155,7 @@ class Connection:
 
     def open_on_demand(self, other: Connection) -> None:
         """Connect with the first request, if the `other` connection of the program is open."""
-        self.is_closed = other.is_closed
+        self.is_closed, self.payload_max = other.is_closed, other.payload_max
         self.nats.stats = other.nats.stats
 
     def _start(self, link: Link | None) -> None:
@@ -237,6 +238,7 @@ class Connection:
 
     def _on_link(self, link: Link) -> None:
         self.generation += 1
+        self.payload_max = link.info.get("max_payload", PAYLOAD_BYTES_MAX)
         self.exchange.on_link(link)
 
     async def _connect(self, rounds: float, *, is_first: bool) -> Link | None:

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from mq9.client.inputs import converter
+from mq9.client.inputs import converter, itself
 from mq9.client.running_task import RunningTask, Suspended, SyncRunningTask
 from mq9.client.threads import FunctionThreads
 from mq9.errors import error
@@ -51,7 +51,10 @@ class Function:
 
     async def __call__(self, task: RunningTask) -> Any:
         """Run the function for the message of a task, and return its result."""
-        arguments: list[Any] = [self._convert(task.message)]
+        message = task.message
+        if message.is_reference and self._convert is not itself:
+            message = await message.loaded()
+        arguments: list[Any] = [self._convert(message)]
         if self._has_task:
             arguments.append(task if self._threads is None else SyncRunningTask(task))
         if self._threads is None:

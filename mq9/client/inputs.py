@@ -34,7 +34,7 @@ def converter(kind: Any) -> Convert:
         kind = kind.__bound__ or Any
     members = list(_members(kind))
     if Message in members:
-        return lambda message: message
+        return itself
     if any(member in _ANY for member in members):
         return lambda message: message.value
     if members == [bytes]:
@@ -47,6 +47,11 @@ def converter(kind: Any) -> Convert:
         if len(members) == 1:
             raise error("INVALID_REQUEST", reason=f"no payload can become a {kind}: {failure}") from None
     return partial(_first_that_fits, members, [converter(member) for member in members])  # msgspec cannot combine these types
+
+
+def itself(message: Message) -> Message:
+    """The converter for a function that reads the content itself."""
+    return message
 
 
 def _first_that_fits(members: list[Any], converters: list[Convert], message: Message) -> Any:

@@ -7,18 +7,23 @@ SDK returns the plain types, and its programs compare and format them and pass t
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+import os
+from collections.abc import Awaitable
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 import msgspec
 
+from mq9.client.content import Content, Download
 from mq9.client.older_forms import RenamedAttribute
+from mq9.client.reference import OBJECT, read_reference, too_large
 from mq9.client.values import decode_payload
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
+    from mq9.client.objects import ObjectStore
     from mq9.client.sealing import Head
 
 
@@ -67,6 +72,8 @@ class Message:
     Of a sealed message, `sender` is the agent whose key has signed it, and `sealed_id` is the same if the broker repeats it. Both
     are empty for other messages. If the client cannot open a sealed message, `seal_error` says why, `payload` stays encrypted,
     and `value`, `text` and `json` raise NOT_SEALED.
+
+    The `payload` of a large file is only a reference. Use `size`, `open` and `save`, which work for all messages.
     """
 
     msg_id: int
@@ -89,6 +96,7 @@ class Message:
     sealed_id: str = ""
     seal_error: str = ""
     _head: Head | None = field(default=None, repr=False, compare=False)
+    _objects: ObjectStore | None = field(default=None, repr=False, compare=False)
 
     @property
     def value(self) -> Any:
@@ -107,7 +115,42 @@ class Message:
     def _content(self) -> bytes:
         if self.seal_error:
             raise error("NOT_SEALED", reason=self.seal_error)
+        if self.is_reference:
+            raise too_large(f"the message has {self.size} bytes in the object store; read them with `open()` or `save(path)`")
         return self.payload
+
+    @property
+    def is_reference(self) -> bool:
+        """Whether the content is in the object store of the mailbox. `value`, `text` and `json` then raise PAYLOAD_TOO_LARGE."""
+        return bool(self.headers) and not self.seal_error and OBJECT in map(str.lower, self.headers)
+
+    @property
+    def size(self) -> int:
+        """The number of bytes of the content."""
+        try:
+            return read_reference(self.payload).size if self.is_reference else len(self.payload)
+        except Mq9Error:  # `open` reports it
+            return len(self.payload)
+
+    def open(self) -> Content:
+        """The content as a stream, for `async for` or as a binary file. Read it before the message is acknowledged."""
+        if not self.is_reference:
+            return Content(self._content())
+        if self._objects is None:
+            raise error("INVALID_REQUEST", reason="only a message that a client has received can read its content")
+        return Content(Download(self._objects, read_reference(self.payload)))
+
+    def save(self, path: str | os.PathLike[str]) -> Awaitable[None]:
+        """Write the content to a file, which appears only when it is complete. With `async`, await the result."""
+        return self.open().save(path)
+
+    async def loaded(self) -> Message:
+        """The message with its content as the payload. Raises PAYLOAD_TOO_LARGE above 256 MiB."""
+        if not self.is_reference:
+            return self
+        payload = await self.open().load("use a parameter of the type `mq9.Message`, and its `open()` or `save(path)`")
+        headers = {name: value for name, value in self.headers.items() if name.lower() != OBJECT}
+        return replace(self, payload=payload, headers=headers)
 
     async def ack(self) -> bool:
         """Acknowledge this message now. Returns once the acknowledgement is durable.

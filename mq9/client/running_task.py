@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import inspect
+import io
 import logging
 import math
 import threading
@@ -27,10 +29,12 @@ from mq9.client.commands import CommandClient
 from mq9.client.leases import Lease
 from mq9.client.live_output import PartSender
 from mq9.client.message import Message
+from mq9.client.objects import read_file
+from mq9.client.reference import BYTES, OBJECT, Reference
 from mq9.client.retry import Closed, backoff_s
 from mq9.client.sealing import Head, TaskSeal, is_sealed_value, new_head, new_id
 from mq9.client.task import ENDED, GENERATION_MAX, WAIT_S, TaskFailed
-from mq9.client.values import encode_json
+from mq9.client.values import JSON, TEXT, encode_json, is_file
 from mq9.client.wire import Payload, SendOptions, message_from, message_item, send_item, take_context
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, RequestError, TaskEnded, UnavailableError, error
 from mq9.protocol.reason import describe, short_reason
@@ -194,6 +198,8 @@ class RunningTask:
             record = stored[RECORD]
             self.message = message_from(record["message"])
             take_context(self.message)
+            if self.message.is_reference:
+                self.message._objects = self._client.objects  # noqa: SLF001  # for this package
             self.message.sender, self.message.sealed_id = self._current.sender, first_id
             self.snapshot, self._questions = record["snapshot"], record["questions"]
             if len(self._questions[-1]) == 1:
@@ -220,16 +226,41 @@ class RunningTask:
         sends = self._take_sends()
         try:
             if self.id:
-                await self._update(state="completed", result=_json(result, "result"), sends=sends)
+                await self._store_result(result, sends)
             elif sends:
                 await self.acknowledge(outcome="done", sends=sends)
         except (Closed, DeliveryLost, TaskEnded):
             raise
         except Exception as failure:  # the program's own classes can raise anything while they become JSON
             text = failure.text if isinstance(failure, Mq9Error) else describe(failure)
-            hint = "; the setting max_payload of the broker is the limit" if "payload too large" in text else ""
+            hint = "; the setting max_payload of the broker is the limit" if "payload too large" in text and sends else ""
             raise TaskFailed(f"the function has ended, but its result cannot be stored: {text}{hint}") from failure
+        finally:
+            if is_file(result) and hasattr(result, "close") and inspect.isawaitable(closing := result.close()):
+                await closing
         return bool(self.id or sends)
+
+    async def _store_result(self, result: Any, sends: list[dict[str, Any]] | None) -> None:
+        """A value goes by reference only if it must, because clients of earlier releases cannot follow a reference."""
+        source, kind = result, BYTES
+        if not is_file(result):
+            encoded = encode_json(result, "result")
+            try:
+                if len(encoded) <= self._client.objects.payload_max:
+                    return await self._update(state="completed", result=msgspec.Raw(encoded), sends=sends)
+            except RequestError as failure:
+                if failure.code != "PAYLOAD_TOO_LARGE":
+                    raise
+            kind = TEXT if encoded[:1] == b'"' else JSON
+            source = io.BytesIO(msgspec.json.decode(encoded).encode() if kind == TEXT else encoded)
+        objects = self._client.objects
+
+        def put(part: bytes, headers: dict[str, str]) -> Coroutine[Any, Any, None]:
+            return self._repeat(lambda lease: objects.put_part(lease.mail_address, part, headers))
+
+        async with read_file(source) as reader:
+            reference = await objects.upload(self.id.rpartition("/")[0], reader, put, is_sealed=self._head is not None, kind=kind)
+        return await self._update(reference, state="completed", result=msgspec.Raw(reference.encoded()), sends=sends)
 
     async def fail(self, failure: TaskFailed) -> None:
         """Report that another attempt would fail too."""
@@ -287,22 +318,28 @@ class RunningTask:
         sends, self._sends = self._sends, []
         return sends or None
 
-    async def _update(self, **fields: Any) -> None:
+    async def _update(self, reference: Reference | None = None, /, **fields: Any) -> None:
+        """With `reference`, the result is this reference."""
         if self._head is not None:
-            fields |= self._sealed_values(fields, self._head.to)
-        await self._command("TASK.UPDATE", msg_id=self._client.next_id(), **fields)
+            fields |= self._sealed_values(fields, self._head.to, is_reference=reference is not None)
+        await self._command(
+            "TASK.UPDATE", {OBJECT: reference.header} if reference else None, msg_id=self._client.next_id(), **fields
+        )
 
-    def _sealed_values(self, fields: dict[str, Any], address: str) -> dict[str, Any]:
+    def _sealed_values(self, fields: dict[str, Any], address: str, *, is_reference: bool) -> dict[str, Any]:
         """The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record."""
         sealer, update_id, sealed = self._client.sealer, new_id(), {}
         for name in fields.keys() & VALUES:
             kind = "reason" if name == "result" and fields.get("state") in ENDED[1:] else name
             recipient, caller = (sealer.own_name, self.message.sender) if name == "snapshot" else (self.message.sender, "")
             head = new_head(kind, address, update_id, self.message.sealed_id, caller)
+            head = msgspec.structs.replace(head, object=is_reference and name == "result")
             sealed[name] = sealer.seal_value(recipient, head, msgspec.json.encode(fields[name]))
         return sealed
 
-    async def _command(self, name: str, *, msg_id: str | None = None, **fields: Any) -> dict[str, Any]:
+    async def _command(
+        self, name: str, headers: dict[str, str] | None = None, /, *, msg_id: str | None = None, **fields: Any
+    ) -> dict[str, Any]:
         """Send a command about the task, with the fencing token of its current message."""
         _, _, task = self.id.rpartition("/")
         wait_s = fields.get("max_wait_ms", 0) / 1000
@@ -311,7 +348,9 @@ class RunningTask:
             body = {**fields, "fence": lease.fence}
             if name == "TASK.UPDATE":
                 body["ack_wait_ms"] = round(lease.length_s * 1000)
-            return self._client.command(name, lease.mail_address, task, fields=body, msg_id=msg_id, wait_s=wait_s)
+            return self._client.command(
+                name, lease.mail_address, task, fields=body, msg_id=msg_id, wait_s=wait_s, headers=headers
+            )
 
         return await self._repeat(command)
 

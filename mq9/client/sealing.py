@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from mq9.client.message import Capability, Message
+from mq9.client.reference import OBJECT, Reference, read_reference
 from mq9.client.values import TYPE
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address
@@ -32,7 +33,7 @@ VERSION: Final = "1"
 _EXCLUDED: Final = ("mq9-context", "mq9-alternatives", "mq9-capability")
 # The broker has copied a message with one of these headers from the mailbox that it names. The first one counts.
 _ORIGINS: Final = ("mq9-to", "mq9-dead-letter-from")
-_NOT_SIGNED: Final = (SEALED, TYPE, "mq9-context")  # an opened message does not have these headers of the broker
+_NOT_SIGNED: Final = (SEALED, TYPE, OBJECT, "mq9-context")  # an opened message does not have these headers of the broker
 
 
 class Head(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -45,6 +46,7 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     re: str = ""
     type: str = ""  # of a message: its `mq9-type`
     caller: str = ""  # of a snapshot: the agent that has submitted the task
+    object: bool = False  # the body is a reference, with the key of its parts
 
 
 class Opened(NamedTuple):
@@ -168,8 +170,10 @@ class Sealer:
             if header(headers, excluded) is not None:
                 what = Capability.__name__ if excluded == "mq9-capability" else excluded.removeprefix("mq9-")
                 raise error("INVALID_REQUEST", reason=f"`seal_for` and `{what}` exclude each other")
-        label, envelope = self._seal(name, msgspec.structs.replace(head, type=header(headers, TYPE) or ""), payload)
-        return envelope, {**_other_headers(headers), SEALED: label}
+        stored = header(headers, OBJECT)  # the broker needs it to keep the object
+        head = msgspec.structs.replace(head, type=header(headers, TYPE) or "", object=stored is not None)
+        label, envelope = self._seal(name, head, payload)
+        return envelope, {**_other_headers(headers), **({OBJECT: stored} if stored else {}), SEALED: label}
 
     def open_message(self, message: Message, address: str, *, has_group: bool) -> None:
         """Replace the payload of a sealed message by its content. If that fails, set `seal_error` and change nothing else."""
@@ -182,11 +186,12 @@ class Sealer:
             sender, head, body = self._open(label, message.payload)
             _check(head.kind in ("message", "answer"), "it is not a message")
             _check(head.to == signed_address(address if origin is None else origin), "it was sent to another address")
+            stored = {OBJECT: _sealed_reference(body).header} if head.object else {}
         except Mq9Error as failure:
             message.seal_error = failure.text.partition(": ")[2]
             return
         message.payload, message.sender, message.sealed_id, message._head = body, sender, head.id, head  # noqa: SLF001
-        message.headers = {**_other_headers(message.headers), **({TYPE: head.type} if head.type else {})}
+        message.headers = {**_other_headers(message.headers), **({TYPE: head.type} if head.type else {}), **stored}
 
     # --- Values of tasks --------------------------------------------------------------------------------------
 
@@ -211,7 +216,18 @@ class Sealer:
             task.id or head.re,
         )
         _check(is_expected, f"the {kind} belongs to another task, or is from another agent")
+        if head.object:
+            _sealed_reference(body)
         return content, head
+
+
+def _sealed_reference(body: bytes) -> Reference:
+    try:
+        reference = read_reference(body)
+    except Mq9Error:
+        raise error("NOT_SEALED", reason="its reference is invalid") from None
+    _check(bool(reference.key), "its reference is invalid")
+    return reference
 
 
 def _other_headers(headers: Mapping[str, str]) -> dict[str, str]:

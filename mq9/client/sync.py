@@ -12,6 +12,7 @@ Any number of threads can call the client. Methods, arguments, results and error
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +27,7 @@ from mq9.client.client import Client
 from mq9.client.commands import TIMEOUT_S
 from mq9.client.connection import ConnectOptions
 from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
+from mq9.client.content import Content
 from mq9.client.live_output import Part
 from mq9.client.loop_signals import LoopSignals
 from mq9.client.message import Message
@@ -61,6 +63,7 @@ class SyncClient:
         self, servers: str | Iterable[str] | None = None, *, timeout_s: float = TIMEOUT_S, **options: Unpack[ConnectOptions]
     ) -> None:
         self._client = Client(servers, timeout_s=timeout_s, **options)
+        self._client.objects.is_sync = True
         self._process = process_number()
         self._thread = acquire()
         self._is_closed = False
@@ -274,6 +277,14 @@ class SyncTask:
     def result(self, *, timeout_s: float | None = None) -> Any:
         """Wait until the task has ended, and return its result; see `Task.result`."""
         return self._client.run(lambda _: self._task.result(timeout_s=timeout_s))
+
+    def open_result(self, *, timeout_s: float | None = None) -> Content:
+        """The result as a binary file; see `Task.open_result`."""
+        return self._client.run(lambda _: self._task.open_result(timeout_s=timeout_s))
+
+    def save_result(self, path: str | os.PathLike[str], *, timeout_s: float | None = None) -> None:
+        """Write the result to a file; see `Task.save_result`."""
+        self._client.run(lambda _: self._task.save_result(path, timeout_s=timeout_s))
 
     def events(self, *, after: int = 0, follow: bool = True) -> Iterator[TaskEvent]:
         """What has happened to the task, and then new events until it has ended; see `Task.events`."""

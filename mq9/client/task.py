@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -15,11 +16,13 @@ from typing import Any, Final
 import msgspec
 
 from mq9.client.commands import CommandClient
+from mq9.client.content import Content, Download
 from mq9.client.live_output import Part
+from mq9.client.reference import BYTES, OBJECT, read_reference
 from mq9.client.retry import Closed
 from mq9.client.sealing import SEALED, TaskSeal, header, is_sealed_value, new_head, new_id
 from mq9.client.times import Duration, Moment, due_fields, moment_s
-from mq9.client.values import decode_payload
+from mq9.client.values import TEXT, decode_payload
 from mq9.client.wire import Payload, SendOptions, message_payload
 from mq9.errors import Mq9Error, RequestTimeout, TaskChanged, TaskEnded, UnavailableError, error
 from mq9.limits import DELAY_S_MAX
@@ -89,7 +92,7 @@ class TaskEvent(msgspec.Struct, frozen=True):
 
 class TaskStatus(msgspec.Struct, frozen=True):
     """The state of a task, and its result if it is completed. Times are in milliseconds since 1970.
-    `due_ms` is when a delayed task becomes due."""
+    `due_ms` is when a delayed task becomes due. With `result_object`, `result` is only a reference: see `Task.result`."""
 
     id: str
     state: str
@@ -102,6 +105,7 @@ class TaskStatus(msgspec.Struct, frozen=True):
     session: str = ""
     result: Any = None
     due_ms: int = 0
+    result_object: bool = False
 
     @property
     def has_ended(self) -> bool:
@@ -142,20 +146,24 @@ class Task:
     def _status(self, fields: dict[str, Any]) -> TaskStatus:
         """Of a sealed task, `result` contains the result, or the reason for a failure. Raises NOT_SEALED."""
         if self._seal is not None:
-            sealed = fields.pop("result", None)
+            sealed, fields["result_object"] = fields.pop("result", None), False
             if fields["state"] == "completed":
-                fields["result"], _ = self._client.sealer.open_value(sealed, "result", self._seal)
+                fields["result"], head = self._client.sealer.open_value(sealed, "result", self._seal)
+                fields["result_object"] = head.object
             elif sealed is not None:
                 fields["reason"] = str(self._client.sealer.open_value(sealed, "reason", self._seal)[0])
+        elif is_sealed_value(fields.get("result")):  # with the short id, it stays as it is stored
+            fields["result_object"] = False
         return task_status(self.id, fields)
 
     def _event(self, fields: dict[str, Any]) -> TaskEvent:
-        """A sealed message has no value here, because only the worker can open it."""
+        """A sealed message has no value here, because only the worker can open it. A large file has none either."""
         value = fields.get("event")
         if "message" in fields:
             headers = fields["message"].get("headers") or {}
             is_sealed = self._seal is not None or header(headers, SEALED) is not None
-            value = None if is_sealed else decode_payload(message_payload(fields["message"]), headers)
+            is_file = header(headers, OBJECT) is not None
+            value = None if is_sealed or is_file else decode_payload(message_payload(fields["message"]), headers)
         elif self._seal is not None and value is not None:
             value, _ = self._client.sealer.open_value(value, "event", self._seal)
         return msgspec.convert({**fields, "value": value}, TaskEvent)
@@ -164,7 +172,34 @@ class Task:
         """Wait until the task has ended, and return its result.
 
         Raises TaskFailed if there is none, and RequestTimeout after `timeout_s`. The task continues in this case.
+        A file is returned as bytes. Above 256 MiB, this raises PAYLOAD_TOO_LARGE: use `open_result` or `save_result`.
         """
+        status = await self._completed(timeout_s)
+        if not status.result_object:
+            return status.result
+        download = self._download(status)
+        content = await Content(download).load("use `open_result()` or `save_result(path)`")
+        kind = download.reference.type
+        try:
+            return content if kind == BYTES else content.decode() if kind == TEXT else msgspec.json.decode(content)
+        except (ValueError, RecursionError):
+            raise error("DATA_DAMAGED", reason="the result does not have the type of its reference") from None
+
+    async def open_result(self, *, timeout_s: float | None = None) -> Content:
+        """Wait as `result` does, and return the result as a stream: the bytes of a file, text in UTF-8, or else JSON."""
+        status = await self._completed(timeout_s)
+        if status.result_object:
+            return Content(self._download(status))
+        return Content(status.result.encode() if isinstance(status.result, str) else msgspec.json.encode(status.result))
+
+    async def save_result(self, path: str | os.PathLike[str], *, timeout_s: float | None = None) -> None:
+        """Write what `open_result` returns to a file, which appears only when it is complete."""
+        await (await self.open_result(timeout_s=timeout_s)).asave(path)
+
+    def _download(self, status: TaskStatus) -> Download:
+        return Download(self._client.objects, read_reference(msgspec.json.encode(status.result)))
+
+    async def _completed(self, timeout_s: float | None) -> TaskStatus:
         end_s = math.inf if timeout_s is None else _now_s() + timeout_s
         is_question_logged = False
         while True:
@@ -172,7 +207,7 @@ class Task:
             getting = partial(self._get, after=GENERATION_MAX, limit=0, max_wait_ms=round(wait_s * 1000))
             status = self._status(await self._follow(getting, end_s))
             if status.state == "completed":
-                return status.result
+                return status
             if status.has_ended:
                 raise TaskFailed(status.reason, state=status.state)
             if _now_s() >= end_s:

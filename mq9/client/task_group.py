@@ -11,14 +11,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from mq9.client.commands import CommandClient, EncodedMessage
+from mq9.client.objects import all_results
 from mq9.client.sealing import new_head, new_id
 from mq9.client.task import WAIT_S, Task, TaskFailed, follow, split_id
 from mq9.client.wire import Payload, SendOptions, check_mailbox, encode_message, reply_fields, send_headers, subject
@@ -30,8 +31,6 @@ TASKS_MAX: Final = 100_000  # the limit of the broker
 BATCH_REQUESTS_MAX: Final = 100  # requests in flight; they share a commit
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024  # of their payloads, so that the last one is answered before its deadline
 _OF_RECORDS: Final = ("keys", "model_dump")  # a loop over a dict, a table or a pydantic model returns its fields
-
-Result = TypeVar("Result")
 
 
 class TaskGroupStatus(msgspec.Struct, frozen=True):
@@ -78,7 +77,7 @@ class TaskGroup:
         try:
             async with asyncio.timeout(timeout_s):
                 async for tasks, count in self._pages():  # noqa: B007  # for the end
-                    results.update(zip((task.index for task in tasks), await _all(map(_result, tasks)), strict=True))
+                    results.update(zip((task.index for task in tasks), await all_results(map(_result, tasks)), strict=True))
         except TimeoutError:
             text = f"not all results after {timeout_s:g} s: {len(results)} tasks are completed"
             raise RequestTimeout("TIMEOUT", text, status=409) from None
@@ -142,7 +141,7 @@ class GroupSender:
             return group
         try:
             for batch in self._batches():
-                await _all(self._send(reply["group"], index, timeout_s) for index in batch)
+                await all_results(self._send(reply["group"], index, timeout_s) for index in batch)
         except TaskEnded:  # somebody has canceled the group
             return group
         except Mq9Error:
@@ -210,16 +209,6 @@ def _naming(index: int | None) -> Iterator[None]:
     except Mq9Error as failure:
         failure.add_note(f"This concerns the task for payloads[{index}].")
         raise
-
-
-async def _all(calls: Iterable[Awaitable[Result]]) -> list[Result]:
-    """Run calls at the same time, and wait for all of them. Raises the error of the first one that has failed."""
-    results: list[Result] = []
-    for result in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result
-        results.append(result)
-    return results
 
 
 def _first_id(sealed_id: str, index: int) -> str:

@@ -13,6 +13,7 @@ place of the value.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -30,6 +31,7 @@ JSON: Final = "json"
 TEXT: Final = "text"
 
 _SCALARS: Final = frozenset({str, int, bool, type(None)})  # msgspec encodes them exactly; a float may be NaN
+_COMMON: Final = _SCALARS | {bytes, dict, list}
 _KEYS: Final = frozenset({str})
 _BYTES: Final = (bytes, bytearray, memoryview)
 _NAMED: Final = (date, time, timedelta, UUID, Decimal)  # msgspec has a text for them; a datetime is a date
@@ -51,6 +53,14 @@ def encode_payload(value: Any) -> tuple[bytes, str]:
         return encode_payload(value.value)
     payload = encode_json(value, "payload")
     return payload, "" if payload[:1] in (b"{", b"[") else JSON
+
+
+def is_file(value: Any) -> bool:
+    """Whether the value is a path or a file object. objects.py sends their content."""
+    if type(value) in _COMMON:
+        return False
+    is_stream = callable(getattr(value, "read", None)) and (hasattr(value, "readable") or hasattr(value, "seek"))
+    return is_stream or isinstance(value, os.PathLike)
 
 
 def decode_payload(payload: bytes, headers: Mapping[str, str]) -> Any:
@@ -162,6 +172,8 @@ def _converted(value: Any, path: str) -> Any:
     if isinstance(value, _BYTES):
         raise _invalid(f"JSON cannot represent bytes ({path}): send them as a message, or convert them to text")
     hint = ": use a list" if isinstance(value, set | frozenset) else ""
+    if is_file(value):
+        hint = ": a file can only be the whole payload of `Client.send` or `submit`, or the whole result"
     raise _invalid(f"JSON cannot represent a {type(value).__name__} ({path}){hint}")
 
 

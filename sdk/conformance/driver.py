@@ -11,6 +11,7 @@ from collections import defaultdict
 from datetime import datetime
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import mq9
@@ -49,6 +50,8 @@ def to_json(value: object) -> dict[str, Any]:
     """A value that JSON cannot represent."""
     if isinstance(value, datetime):
         return {"$time": value.timestamp()}
+    if isinstance(value, Path):
+        return {"$file": str(value)}
     assert isinstance(value, bytes), value
     return {"$bytes": base64.b64encode(value).decode()}
 

@@ -14,6 +14,7 @@ from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime
 from itertools import count
 from operator import itemgetter
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -43,7 +44,7 @@ def to_json(value: Any) -> Any:
         return {"$bytes": base64.b64encode(value).decode()}
     if isinstance(value, msgspec.Struct):
         names = (*value.__struct_fields__, *(name for name in ("has_ended", "text") if hasattr(value, name)))
-        record = {name: getattr(value, name) for name in names}
+        record = {name: getattr(value, name) for name in names if name != "result_object" or getattr(value, name)}
     elif is_dataclass(value):
         record = {field.name: getattr(value, field.name) for field in fields(value) if not field.name.startswith("_")}
         del record["create_time"]  # of a message: only for programs of the published SDK
@@ -69,6 +70,8 @@ def argument(value: Any) -> Any:
     """The inverse, for the arguments of a call."""
     if "$bytes" in value:
         return base64.b64decode(value["$bytes"])
+    if "$file" in value:
+        return Path(value["$file"])
     if "$time" in value:
         return datetime.fromtimestamp(value["$time"], UTC)
     if "$number" in value:
@@ -239,6 +242,11 @@ async def answer(request: dict[str, Any], target: Any) -> None:
         value = await anext(loops.setdefault(request["on"], aiter(target)), None)
     elif call == "leave":
         value = await loops[request["on"]].aclose()  # type: ignore[attr-defined]  # these loops are generators
+    elif call in ("read", "read_result"):
+        value = await (target.open() if call == "read" else await target.open_result()).aread()
+    elif call == "save" and isinstance(target, mq9.Message):
+        value = None
+        await target.save(*arguments)
     elif call == "work":
         value = target.work(*arguments, Runs(name), **options)
         value.start()

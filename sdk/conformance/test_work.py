@@ -20,14 +20,13 @@ async def box(client: Any) -> str:
 
 
 async def test_result_that_cannot_be_stored(client: Any, box: str) -> None:
-    """W1: the task fails at once. The reason names the place in the value, or the limit and its setting."""
+    """W1: the task fails at once. The reason names the place in the value."""
     worker = await client.work(box)
-    for result, reason in (({"score": NAN}, "score"), ("x" * 1_100_000, "1048576.*max_payload")):
-        task = await client.submit(box, "go")
-        await (await worker.event("run")).finish(result)
-        with pytest.raises(DriverError, match=rf"(?s)TaskFailed: .*{reason}"):
-            await task.result()
-        assert (await task.status()).attempt == 1
+    task = await client.submit(box, "go")
+    await (await worker.event("run")).finish({"score": NAN})
+    with pytest.raises(DriverError, match=r"(?s)TaskFailed: .*score"):
+        await task.result()
+    assert (await task.status()).attempt == 1
 
 
 async def test_long_reason(client: Any, box: str) -> None:

@@ -7,6 +7,7 @@ import functools
 import logging
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
@@ -186,14 +187,14 @@ async def test_forgotten_await_is_reported(client: mq9.Client) -> None:
 
 async def test_result_that_cannot_be_sent_fails_at_once(client: mq9.Client, box: mq9.Mailbox) -> None:
     """Also the messages of a function: the message becomes a dead letter, and is not processed again."""
-    results: list[Any] = [object(), "x" * 1_100_000]
+    results: list[Any] = [object(), Path("no-such-file")]
 
     async def run(index: int, task: mq9.RunningTask) -> Any:
         if index == 2:
             task.send("no.such.mailbox", "x")
         return results[index] if index < 2 else None
 
-    reasons = ["a object (result)", "max_payload", "no.such.mailbox does not exist"]
+    reasons = ["a object (result)", "no-such-file", "no.such.mailbox does not exist"]
     async with asyncio.timeout(DEADLINE_S), client.work(box, run):
         for index, reason in enumerate(reasons):
             task = await client.submit(box, index)

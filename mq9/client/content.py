@@ -1,0 +1,172 @@
+"""Reads the content of a message or a result as a stream, whether it is inline or an object of the mailbox.
+
+Programs with and without `async` get the same messages, so one class serves both. It requests a few parts at a time, and only
+when the program needs them. So nothing runs in the background, and a stream that the program leaves needs no clean-up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Generator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self
+
+from mq9.client.background import acquire, release, running_loop
+from mq9.client.reference import PartChecker, Reference, too_large
+from mq9.errors import Mq9Error, error
+
+if TYPE_CHECKING:
+    from mq9.client.objects import ObjectStore
+
+LOADED_BYTES_MAX: Final = 256 * 1024 * 1024  # what the client holds in memory without an explicit request
+
+
+class Download:
+    """The parts of one object."""
+
+    def __init__(self, store: ObjectStore, reference: Reference) -> None:
+        self.store = store
+        self.reference = reference
+        self._checker = PartChecker(reference)
+        self._damage: Mq9Error | None = None
+
+    async def read(self) -> bytes:
+        """More of the content; nothing at its end. After an error of the connection, the next call continues."""
+        content = b""
+        while not content and self._checker.count < self.reference.parts:
+            if self._damage is not None:
+                raise self._damage
+            parts = await self.store.get_parts(self.reference, self._checker.count)
+            try:
+                content = b"".join(map(self._checker.add, parts))
+            except Mq9Error as failure:
+                self._damage = failure
+                raise
+        return content
+
+    def read_sync(self) -> bytes:
+        """The same for a thread that may wait."""
+        if self.store.would_deadlock():
+            raise error("INVALID_REQUEST", reason="this would block the client: use `async for` or `await content.aread()`")
+        thread = acquire()
+        future = asyncio.run_coroutine_threadsafe(self.read(), thread.loop)
+        try:
+            return future.result()
+        finally:
+            future.cancel()  # after Ctrl-C
+            release(thread)
+
+
+class _Source(io.RawIOBase):
+    """Inline bytes or a download, as the raw stream of a `Content`."""
+
+    def __init__(self, source: bytes | Download) -> None:
+        self.rest = memoryview(source if isinstance(source, bytes) else b"")
+        self.download = None if isinstance(source, bytes) else source
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        if not self.rest and self.download is not None:
+            self.rest = memoryview(self.download.read_sync())
+        count = min(len(buffer), len(self.rest))
+        buffer[:count], self.rest = self.rest[:count], self.rest[count:]
+        return count
+
+
+class Content(io.BufferedReader):
+    """The content of a message or a result, with `size` bytes. Read it in one of two ways:
+
+        async for chunk in message.open(): ...          or `await message.open().aread()`
+        with message.open() as file: file.read(4096)    a binary file that waits, and cannot seek
+
+    Instead of the last bytes, it raises DATA_DAMAGED if the size or the SHA-256 is wrong.
+    """
+
+    def __init__(self, source: bytes | Download) -> None:
+        self._source = _Source(source)
+        self.size = len(source) if isinstance(source, bytes) else source.reference.size
+        super().__init__(self._source)
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        source = self._source
+        if source.rest:
+            chunk, source.rest = bytes(source.rest), memoryview(b"")
+            yield chunk
+        while source.download is not None and (chunk := await source.download.read()):
+            yield chunk
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    async def aread(self) -> bytes:
+        """All of the content."""
+        return b"".join([chunk async for chunk in self])
+
+    async def load(self, hint: str) -> bytes:
+        """All of the content, for the client itself. Above the limit, raises PAYLOAD_TOO_LARGE with the hint."""
+        if self.size > LOADED_BYTES_MAX:
+            raise too_large(f"{self.size} bytes, and the client loads up to {LOADED_BYTES_MAX}; {hint}")
+        return await self.aread()
+
+    def save(self, path: str | os.PathLike[str]) -> Awaitable[None]:
+        """Write the content to a file, which appears only when it is complete. With `async`, await the result."""
+        download = self._source.download
+        if download is not None and not download.store.is_sync and running_loop() is not None:
+            return self.asave(path)
+        with _replacing(path) as file:
+            while chunk := self.read1(1 << 21):
+                file.write(chunk)
+            _flush(file)
+        return _Done()
+
+    async def asave(self, path: str | os.PathLike[str]) -> None:
+        """As `save`, and never blocks the event loop for long."""
+        with _replacing(path) as file:
+            async for chunk in self:
+                await asyncio.to_thread(file.write, chunk)
+            await asyncio.to_thread(_flush, file)
+
+
+class _Done:
+    """The result of a call that has done its work. A program can await it, or ignore it."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
+
+
+def _flush(file: BinaryIO) -> None:
+    """The program acknowledges the message next, so the file must survive a crash."""
+    file.flush()
+    if os.path.isfile(file.name):  # noqa: PTH113  # the name is text; a pipe or a device has nothing to store
+        os.fsync(file.fileno())
+
+
+@contextmanager
+def _replacing(path: str | os.PathLike[str]) -> Iterator[BinaryIO]:
+    """A temporary file that replaces `path` at the end of the block. A device or a pipe is written directly."""
+    target = Path(path)
+    if target.exists() and not target.is_file():  # for a directory, this raises the right error
+        with target.open("wb") as file:
+            yield file
+        return
+    target = target.resolve()  # keeps a symbolic link
+    temporary = target.with_name(f".mq9-{secrets.token_hex(8)}.part")
+    try:
+        temporary.touch(target.stat().st_mode & 0o777 if target.exists() else 0o666, exist_ok=False)
+    except OSError as failure:
+        raise OSError(failure.errno, failure.strerror, os.fspath(path)) from None
+    try:
+        with temporary.open("wb") as file:
+            yield file
+        temporary.replace(target)
+    finally:
+        temporary.unlink(missing_ok=True)

@@ -1,0 +1,187 @@
+"""Uploads files to the object store of a mailbox, and requests their parts. reference.py has the format, content.py reads.
+
+Memory is bounded: the client holds PARTS_IN_FLIGHT parts of a file. Each part is a request with its own deadline and retries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import inspect
+import io
+import os
+import secrets
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from mq9.client.agent_addresses import finds_agent
+from mq9.client.background import running_loop
+from mq9.client.message import Capability
+from mq9.client.reference import KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
+from mq9.client.wire import SendOptions, json_body, reply_fields, send_headers, subject
+from mq9.errors import Mq9Error, error
+from mq9.protocol.address import public_address
+
+if TYPE_CHECKING:
+    from mq9.client.commands import CommandClient
+
+OBJECT_BYTES_MAX: Final = 4 * 1024**3  # the limit of the broker
+PART_BYTES_MAX: Final = 512 * 1024  # in base64, it still fits into a reply of the usual size
+PARTS_IN_FLIGHT: Final = 4  # they share a commit
+PART_TIMEOUT_S: Final = 30.0  # at least: a part needs longer than other requests, and a failure loses the whole upload
+SLOW_S: Final = 1.0  # on a slower connection, several parts would delay a PING until the client reconnects
+
+Result = TypeVar("Result")
+Put = Callable[[bytes, dict[str, str]], Awaitable[None]]  # stores one part with these headers
+
+
+class FileReader:
+    """Reads a binary file from its current position, without blocking the event loop."""
+
+    def __init__(self, file: Any) -> None:
+        self._file = file
+        self._ahead = bytearray()
+        self._has_ended = False
+
+    async def has_more_than(self, count: int) -> bool:
+        """Read ahead. A pipe or a socket returns fewer bytes than requested before its end."""
+        while len(self._ahead) <= count and not self._has_ended:
+            chunk = await asyncio.to_thread(self._file.read, max(count + 1 - len(self._ahead), io.DEFAULT_BUFFER_SIZE))
+            if inspect.isawaitable(chunk):
+                chunk = await chunk
+            if not isinstance(chunk, bytes | bytearray | memoryview):
+                raise error("INVALID_REQUEST", reason='the file must be binary and blocking: open it with "rb"')
+            self._ahead += chunk
+            self._has_ended = not chunk
+        return len(self._ahead) > count
+
+    async def read(self, count: int) -> bytes:
+        """`count` bytes, or fewer at the end."""
+        await self.has_more_than(count)
+        chunk = bytes(self._ahead[:count])
+        del self._ahead[:count]
+        return chunk
+
+
+@asynccontextmanager
+async def read_file(source: Any) -> AsyncIterator[FileReader]:
+    """A reader for a path or a file object. A file object stays open."""
+    if isinstance(source, os.PathLike):
+        with await asyncio.to_thread(Path(source).open, "rb") as file:
+            _check_size(os.fstat(file.fileno()).st_size)
+            yield FileReader(file)
+        return
+    if isinstance(source, io.TextIOBase):
+        raise error("INVALID_REQUEST", reason='the file must be binary: open it with "rb"')
+    reader = FileReader(source)
+    if not await reader.has_more_than(0) and isinstance(source, io.IOBase) and source.seekable() and source.tell():
+        raise error("INVALID_REQUEST", reason="the file is at its end: call `seek(0)` first")
+    yield reader
+
+
+class ObjectStore:
+    """The objects of all mailboxes, for one client. `is_sync`: the program has no `async`, even if its thread has a loop."""
+
+    def __init__(self, client: CommandClient) -> None:
+        self.is_sync = False
+        self._client = client
+        self._connection = client._connection  # noqa: SLF001  # for this package
+
+    @property
+    def payload_max(self) -> int:
+        return self._connection.payload_max
+
+    def would_deadlock(self) -> bool:
+        """Whether the connection needs the thread of the caller."""
+        return running_loop() is not None and running_loop() is self._connection.loop
+
+    async def file_message(
+        self, mail_address: str, source: Any, options: SendOptions, timeout_s: float | None
+    ) -> tuple[bytes, SendOptions]:
+        """The payload and the options of the message for a file: its bytes if they are few, else a reference to its upload."""
+        send_headers(options)  # wrong options must fail before a long upload
+        if (name := options.get("seal_for")) is not None:
+            self._client.sealer.recipient(name)
+        headers = {key: value for key, value in (options.get("headers") or {}).items() if key.lower() != OBJECT}
+        inline_max = self.payload_max // 2
+        async with read_file(source) as reader:
+            if not await reader.has_more_than(inline_max):
+                return await reader.read(inline_max), {**options, "headers": headers}
+            if isinstance(mail_address, Capability):
+                reason = f"a file above {inline_max} bytes needs an address, not a Capability: find one with `agent_discover`"
+                raise error("INVALID_REQUEST", reason=reason)
+            put = partial(self.put_part, mail_address, timeout_s=timeout_s)
+            reference = await self.upload(mail_address, reader, put, is_sealed=name is not None)
+        return reference.encoded(), {**options, "headers": {**headers, OBJECT: reference.header}}
+
+    async def upload(self, mail_address: str, reader: FileReader, put: Put, *, is_sealed: bool, kind: str = "") -> Reference:
+        """Store the content as a new object. Empty content is one empty part."""
+        object_id, key = secrets.token_hex(16), secrets.token_bytes(KEY_BYTES) if is_sealed else b""
+        part_bytes = max(1, min(PART_BYTES_MAX, self.payload_max // 2))
+        digest, size, count, width = hashlib.sha256(), 0, 0, 1
+        while not count or await reader.has_more_than(0):
+            parts: list[tuple[bytes, dict[str, str]]] = []
+            while len(parts) < width and (not count or await reader.has_more_than(0)):
+                content = await reader.read(part_bytes)
+                digest.update(content)
+                parts.append((encrypt_part(key, count, content), {OBJECT: object_id, "mq9-part": str(count)}))
+                size, count = size + len(content), count + 1
+            _check_size(size)
+            began_s = time.monotonic()
+            await all_results(put(*part) for part in parts)
+            width = PARTS_IN_FLIGHT if (time.monotonic() - began_s) / len(parts) < SLOW_S / PARTS_IN_FLIGHT else 1
+        mailbox = public_address(self._client._destination(mail_address))  # noqa: SLF001  # for this package
+        return Reference(object_id, str(mailbox), size, count, digest.hexdigest(), kind, key)
+
+    async def put_part(self, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float | None = None) -> None:
+        """Returns once the part is durable."""
+        try:
+            await _put(self._client, mail_address, part, headers, self._timeout_s if timeout_s is None else timeout_s)
+        except Mq9Error as failure:
+            if failure.code != "UNKNOWN_COMMAND":
+                raise
+            raise too_large(f"this broker stores no files, and its max_payload is {self.payload_max}; upgrade it") from None
+
+    async def get_parts(self, reference: Reference, first: int) -> list[bytes]:
+        """The next few parts, as the broker has them."""
+        numbers = range(first, min(first + PARTS_IN_FLIGHT, reference.parts))
+        return await all_results(self._get_part(reference, number) for number in numbers)
+
+    async def _get_part(self, reference: Reference, number: int) -> bytes:
+        client, body = self._client, json_body({"id": reference.id, "part": number})
+        attempts = client._attempts(self._timeout_s)  # noqa: SLF001  # for this package
+        reply = await client._request(attempts, subject("OBJECT.GET", reference.mailbox), body, reply_fields)  # noqa: SLF001
+        try:
+            return base64.b64decode(reply["data"], validate=True)
+        except (TypeError, ValueError):
+            raise error("DATA_DAMAGED", reason=f"part {number} of the content is not base64") from None
+
+    @property
+    def _timeout_s(self) -> float:
+        return max(self._client.timeout_s, PART_TIMEOUT_S)
+
+
+@finds_agent()
+async def _put(client: CommandClient, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float) -> None:
+    target = subject("OBJECT.PUT", client._destination(mail_address))  # noqa: SLF001  # for this package
+    await client._request(client._attempts(timeout_s), target, part, reply_fields, headers)  # noqa: SLF001
+
+
+def _check_size(size: int) -> None:
+    if size > OBJECT_BYTES_MAX:
+        raise too_large(f"a file can have {OBJECT_BYTES_MAX} bytes, and this one has at least {size}")
+
+
+async def all_results(calls: Iterable[Awaitable[Result]]) -> list[Result]:
+    """Run calls at the same time, and wait for all of them. Raises the error of the first one that has failed."""
+    results: list[Result] = []
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results

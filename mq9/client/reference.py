@@ -1,0 +1,111 @@
+"""The reference that stands for a large payload or result, and the checks of its parts: no IO. docs/files.md is the manual.
+
+The content is an *object* in the store of the mailbox. The message or the result contains only this JSON:
+
+    {"$object": {"id": ..., "mailbox": ..., "size": ..., "parts": ..., "sha256": ...}}
+
+A value of a program can look the same. So only the header `mq9-object`, or `result_object` of a task, makes it a reference.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Annotated, Final
+
+import msgspec
+
+from mq9.errors import Mq9Error, error, from_reply
+
+OBJECT: Final = "mq9-object"  # the header
+BYTES: Final = "bytes"  # the type of a result that is a file
+KEY_BYTES: Final = 32
+
+_match_id: Final = re.compile(r"[0-9a-f]{32}").fullmatch
+
+
+class Reference(msgspec.Struct, frozen=True, omit_defaults=True):
+    """`size` and `sha256` are those of the plain content. Only a result has a `type`, and only sealed content has a `key`."""
+
+    id: str
+    mailbox: str
+    size: Annotated[int, msgspec.Meta(ge=0)]
+    parts: Annotated[int, msgspec.Meta(ge=1)]
+    sha256: str
+    type: str = ""
+    key: bytes = b""
+
+    def __repr__(self) -> str:
+        return f"Reference({self.size} bytes)"  # the id and the key are secrets
+
+    @property
+    def header(self) -> str:
+        """The value of `mq9-object`."""
+        return f"{self.id} {self.parts}"
+
+    def encoded(self) -> bytes:
+        """The JSON for a payload or a result."""
+        return msgspec.json.encode(_Payload(self))
+
+
+class _Payload(msgspec.Struct):
+    reference: Reference = msgspec.field(name="$object")
+
+
+def read_reference(payload: bytes) -> Reference:
+    """The inverse of `Reference.encoded`. Raises DATA_DAMAGED."""
+    try:
+        reference = msgspec.json.decode(payload, type=_Payload).reference
+    except (ValueError, RecursionError):
+        reference = None
+    if reference is None or not _match_id(reference.id) or len(reference.key) not in (0, KEY_BYTES):
+        raise error("DATA_DAMAGED", reason="the reference to the content is invalid")
+    return reference
+
+
+def too_large(reason: str) -> Mq9Error:
+    """PAYLOAD_TOO_LARGE with a text that says what to do."""
+    return from_reply("PAYLOAD_TOO_LARGE", f"payload too large: {reason}")
+
+
+def encrypt_part(key: bytes, number: int, content: bytes) -> bytes:
+    """A part as the broker gets it. Each object has its own key, so the number of the part is a safe nonce."""
+    if not key:
+        return content
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415  # an optional library
+
+    return AESGCM(key).encrypt(number.to_bytes(12), content, None)
+
+
+def _decrypt_part(key: bytes, number: int, part: bytes) -> bytes:
+    from cryptography.exceptions import InvalidTag  # noqa: PLC0415  # an optional library
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
+
+    try:
+        return AESGCM(key).decrypt(number.to_bytes(12), part, None)
+    except InvalidTag:
+        raise error("DATA_DAMAGED", reason=f"part {number} of the content is altered") from None
+
+
+class PartChecker:
+    """Turns the parts of one object, in their order, into its content. `count` is the number of the next part."""
+
+    def __init__(self, reference: Reference) -> None:
+        self.count = 0
+        self._reference = reference
+        self._size = 0
+        self._hash = hashlib.sha256()
+
+    def add(self, part: bytes) -> bytes:
+        """The content of the next part. Raises DATA_DAMAGED; so the last part is returned only if everything is right."""
+        reference = self._reference
+        content = _decrypt_part(reference.key, self.count, part) if reference.key else part
+        self._size += len(content)
+        self._hash.update(content)
+        is_last = self.count + 1 == reference.parts
+        if self._size > reference.size or (is_last and self._size < reference.size):
+            raise error("DATA_DAMAGED", reason=f"the content does not have the {reference.size} bytes of its reference")
+        if is_last and self._hash.hexdigest() != reference.sha256:
+            raise error("DATA_DAMAGED", reason="the content does not have the SHA-256 of its reference")
+        self.count += 1
+        return content
