@@ -45,6 +45,7 @@ func Connect(servers string, options ConnectOptions) (*Client, error) {
 	client := &Client{consumers: map[*Consumer]struct{}{}, inboxes: map[[2]string]*inbox{}}
 	client.connection, client.timeout = connection, orDefault(options.Timeout, 5*time.Second)
 	client.ids, client.logger, client.own, client.keys = newIDSource(), logger, ownAgentsOf(connection.where), keys
+	client.partTurns = make(chan struct{}, clientPartsInFlight)
 	client.keeper = newLeaseKeeper(&client.commands)
 	return client, nil
 }
@@ -94,7 +95,7 @@ func (c *Client) inboxOf(ctx context.Context, mailAddress, groupName string) *in
 // Submit sends a message that opens a task. TTL is the deadline of the task. With the same MsgID, a caller that was
 // restarted gets its task again, for one day.
 func (c *Client) Submit(ctx context.Context, mailAddress string, payload any, options SendOptions) (*Task, error) {
-	reply, err := c.post(ctx, mailAddress, payload, options, postOptions{headers: map[string]string{"mq9-task": "new"}})
+	reply, err := c.postAny(ctx, mailAddress, payload, options, postOptions{headers: map[string]string{"mq9-task": "new"}})
 	if err != nil {
 		return nil, err
 	}
@@ -202,7 +203,9 @@ func (c *Client) drain(ctx context.Context) {
 		defer close(finished)
 		each(c.running(), (*Consumer).Drain)
 		c.closeReaders(ctx, true)
+		c.sendingFiles.Lock()
 		c.isClosing.Store(true)
+		c.sendingFiles.Unlock()
 		c.connection.waitIdle()
 	}()
 	select {

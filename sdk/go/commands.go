@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -30,6 +31,9 @@ type commands struct {
 	logger     *slog.Logger
 	own        *ownAgents
 	keys       *keyring
+	// sendingFiles has a reader for each call that sends a file, so that Drain can wait for all requests of these calls.
+	sendingFiles sync.RWMutex
+	partTurns    chan struct{} // has an item for each request for a part of an object
 }
 
 func (c *commands) attempts(ctx context.Context, wait time.Duration) (*attempts, error) {
@@ -74,15 +78,26 @@ func (c *commands) openWithKey(ctx context.Context, failure error, address strin
 func (c *commands) call(
 	ctx context.Context, wait time.Duration, msgID string, body fields, into any, command string, tokens ...string,
 ) error {
-	err := c.callOnce(ctx, wait, msgID, body, into, command, tokens...)
+	var headers map[string]string
+	if msgID != "" {
+		headers = map[string]string{"mq9-msg-id": msgID}
+	}
+	return c.callWith(ctx, wait, headers, body, into, command, tokens...)
+}
+
+// callWith sends a command with any headers.
+func (c *commands) callWith(
+	ctx context.Context, wait time.Duration, headers map[string]string, body fields, into any, command string, tokens ...string,
+) error {
+	err := c.callOnce(ctx, wait, headers, body, into, command, tokens...)
 	if err != nil && len(tokens) > 0 && c.openWithKey(ctx, err, tokens[0]) {
-		return c.callOnce(ctx, wait, msgID, body, into, command, tokens...)
+		return c.callOnce(ctx, wait, headers, body, into, command, tokens...)
 	}
 	return err
 }
 
 func (c *commands) callOnce(
-	ctx context.Context, wait time.Duration, msgID string, body fields, into any, command string, tokens ...string,
+	ctx context.Context, wait time.Duration, headers map[string]string, body fields, into any, command string, tokens ...string,
 ) error {
 	if len(tokens) > 0 {
 		tokens = append([]string{c.own.complete(tokens[0])}, tokens[1:]...)
@@ -98,10 +113,6 @@ func (c *commands) callOnce(
 	payload, err := body.body()
 	if err != nil {
 		return err
-	}
-	var headers map[string]string
-	if msgID != "" {
-		headers = map[string]string{"mq9-msg-id": msgID}
 	}
 	err = c.send(a, target, payload, headers, into)
 	// If an earlier attempt lost its response, "not found" means that this attempt has removed the object.
@@ -278,7 +289,7 @@ func (c *commands) MailboxInfo(ctx context.Context, mailAddress string) (*Mailbo
 // exactMailboxInfo does the same without the agent key.
 func (c *commands) exactMailboxInfo(ctx context.Context, mailAddress string) (*MailboxInfo, error) {
 	var reply wireMailbox
-	if err := c.callOnce(ctx, 0, "", nil, &reply, "MAILBOX.INFO", mailAddress); err != nil {
+	if err := c.callOnce(ctx, 0, nil, nil, &reply, "MAILBOX.INFO", mailAddress); err != nil {
 		return nil, err
 	}
 	info := reply.info()
@@ -297,12 +308,13 @@ func (c *commands) GroupRemove(ctx context.Context, mailAddress, groupName strin
 
 // --- Messages -------------------------------------------------------------------------------------------------------
 
-// Send stores a message and returns its id once it is durable. The payload is bytes, text, or a value that is sent as JSON.
+// Send stores a message and returns its id once it is durable. The payload is bytes, text, a File, or a value that is sent as
+// JSON.
 //
 // Retries within the call are safe, because every attempt has the same mq9-msg-id. To make retries safe across calls and
 // processes, pass your own MsgID.
 func (c *commands) Send(ctx context.Context, mailAddress string, payload any, options SendOptions) (*Receipt, error) {
-	reply, err := c.post(ctx, mailAddress, payload, options, postOptions{})
+	reply, err := c.postAny(ctx, mailAddress, payload, options, postOptions{})
 	if err != nil {
 		return nil, err
 	}
@@ -459,6 +471,7 @@ func (c *commands) fetchOnce(ctx context.Context, mailAddress string, options Fe
 		return fetched{messages, length, size}, err
 	})
 	for _, message := range result.messages {
+		message.client = c
 		c.keys.openMessage(message, mailAddress, options.GroupName != "")
 		if message.Task != "" {
 			message.Task = publicAddress(mailAddress) + "/" + message.Task
@@ -575,6 +588,7 @@ func (c *commands) Query(ctx context.Context, mailAddress string, options QueryO
 	}
 	messages, err := jsonMessages(reply)
 	for _, message := range messages {
+		message.client = c
 		c.keys.openMessage(message, mailAddress, false)
 	}
 	return messages, err

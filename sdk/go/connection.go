@@ -248,6 +248,9 @@ func (c *connection) link() *nats.Conn {
 	return c.latest
 }
 
+// payloadMax returns the setting max_payload of the server.
+func (c *connection) payloadMax() int { return int(c.link().MaxPayload()) }
+
 // generation returns the number of connections so far.
 func (c *connection) generation() int {
 	c.mu.Lock()
@@ -503,8 +506,7 @@ func checkSizes(subject string, payload []byte, headers map[string]string, paylo
 		return invalidHeader(longest, fmt.Sprintf("all headers together have %d bytes, and the limit is %d", size, headersBytesMax))
 	}
 	if len(payload)+size > payloadMax {
-		text := fmt.Sprintf("payload too large: %d bytes with its headers, limit %d", len(payload)+size, payloadMax)
-		return &Error{Kind: ErrRequest, Code: "PAYLOAD_TOO_LARGE", Text: text}
+		return tooLarge("%d bytes with its headers, limit %d", len(payload)+size, payloadMax)
 	}
 	return nil
 }

@@ -154,6 +154,9 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		return ownerToken(each.Args[0].(string), each.Args[1].(string)), nil
 	case "value":
 		if message, isMessage := target.(*Message); isMessage {
+			if _, err := message.content(); err != nil && message.IsReference() { // Value has no error, but Decode has this one
+				return nil, err
+			}
 			return plain(message.Value()), nil
 		}
 		payload := toArgument(each.Args[0], reflect.TypeFor[any]()).Interface().([]byte)
@@ -186,10 +189,19 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		return target.(*Client).Work(each.Args[0].(string), scripted(each.ID), options), nil
 	case "result":
 		var result any
-		return &result, target.(*Task).Result(ctx, &result)
+		err := target.(*Task).Result(ctx, &result)
+		return plain(result), err
+	case "read":
+		return readAll(target.(*Message).Open(ctx))
+	case "read_result":
+		return readAll(target.(*Task).OpenResult(ctx))
 	case "results":
 		var results []any
-		return &results, target.(*TaskGroup).Results(ctx, &results)
+		err := target.(*TaskGroup).Results(ctx, &results)
+		for index, result := range results {
+			results[index] = plain(result)
+		}
+		return results, err
 	case "stream":
 		return target.(*Task).Stream(context.Background()), nil
 	case "as_completed":
@@ -210,6 +222,14 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		return target.(*Client).Command(ctx, each.Args[0].(string), each.Options["fields"].(map[string]any), tokens...)
 	}
 	return invoke(ctx, each, target)
+}
+
+func readAll(content io.ReadCloser, err error) ([]byte, error) {
+	if err != nil {
+		return nil, err
+	}
+	defer content.Close()
+	return io.ReadAll(content)
 }
 
 func connect(each request) (any, error) {
@@ -317,20 +337,23 @@ func goName(name string) string {
 	return result
 }
 
-// withNumbers replaces {"$number": ...} by the numbers that JSON does not have.
-func withNumbers(value any) any {
+// revived replaces {"$number": ...} by the numbers that JSON does not have, and {"$file": ...} by a File.
+func revived(value any) any {
 	switch value := value.(type) {
 	case map[string]any:
 		if name, isNumber := value["$number"].(string); isNumber {
 			number, _ := strconv.ParseFloat(name, 64)
 			return number
 		}
+		if path, isFile := value["$file"].(string); isFile {
+			return File{Path: path}
+		}
 		for key, item := range value {
-			value[key] = withNumbers(item)
+			value[key] = revived(item)
 		}
 	case []any:
 		for index, item := range value {
-			value[index] = withNumbers(item)
+			value[index] = revived(item)
 		}
 	}
 	return value
@@ -340,7 +363,7 @@ func toArgument(value any, kind reflect.Type) reflect.Value {
 	if kind == reflect.TypeFor[When]() {
 		return reflect.ValueOf(toWhen(value))
 	}
-	value = withNumbers(value)
+	value = revived(value)
 	if item, isObject := value.(map[string]any); isObject && item["$capability"] != nil {
 		value = Capability(item["$capability"].(string))
 	}
@@ -445,7 +468,7 @@ func toJSON(value reflect.Value) any {
 	case time.Time:
 		return item.UnixMilli()
 	case Part:
-		record := map[string]any{"kind": item.Kind, "value": item.Value, "omitted": item.Omitted, "text": item.Text()}
+		record := map[string]any{"kind": item.Kind, "value": plain(item.Value), "omitted": item.Omitted, "text": item.Text()}
 		return map[string]any{"$record": record}
 	case ContextMessage:
 		return wireEarlier{item.ID, item.Time.UnixMilli(), item.To, item.Text, item.Cut, item.Summary}
@@ -484,6 +507,10 @@ func toJSON(value reflect.Value) any {
 				record[name] = max(0, item.Unix())
 			default:
 				record[name+"_ms"] = max(0, item.UnixMilli())
+			}
+		case bool:
+			if name != "result_object" || item {
+				record[name] = item
 			}
 		case int:
 			if name != "index" || item >= 0 {
@@ -546,7 +573,7 @@ func scripted(worker string) WorkFunc {
 					emit(map[string]any{"id": each.ID, "ok": nil})
 				}
 				if each.Call == "finish" {
-					return withNumbers(each.Args[0]), nil
+					return revived(each.Args[0]), nil
 				}
 				if each.Call == "fail" {
 					return nil, failureOf(each.Args[0].(string), each.Options)

@@ -23,7 +23,7 @@ func (k *Kind) Error() string { return k.name }
 var (
 	// ErrRequest: the request is wrong; the same request fails again.
 	ErrRequest = &Kind{name: "RequestError"}
-	// ErrNotFound: the mailbox, message, task, agent, schedule or webhook does not exist, or it has expired.
+	// ErrNotFound: the mailbox, message, object, task, agent, schedule or webhook does not exist, or it has expired.
 	ErrNotFound = &Kind{name: "NotFound", parent: ErrRequest}
 	// ErrAlreadyExists: a mailbox with this name exists.
 	ErrAlreadyExists = &Kind{name: "AlreadyExists", parent: ErrRequest}
@@ -43,7 +43,7 @@ var (
 	ErrUnavailable = &Kind{name: "UnavailableError", retryable: true}
 	// ErrTimeout: the client sent the request and got no reply before the deadline. The broker may have executed it.
 	ErrTimeout = &Kind{name: "RequestTimeout", parent: ErrUnavailable, retryable: true}
-	// ErrStorage: the store of the broker failed.
+	// ErrStorage: the store of the broker failed, or content is damaged.
 	ErrStorage = &Kind{name: "StorageError"}
 	// ErrInternal: the broker has a defect.
 	ErrInternal = &Kind{name: "InternalError"}
@@ -138,7 +138,7 @@ var kinds = map[string]*Kind{
 	"DELIVERY_LOST": ErrDeliveryLost, "TASK_ENDED": ErrTaskEnded, "TASK_CHANGED": ErrTaskChanged, "MAILBOX_FULL": ErrCapacity,
 	"LIMIT_EXCEEDED": ErrCapacity, "STORAGE_FULL": ErrCapacity, "UNAVAILABLE": ErrUnavailable, "TIMEOUT": ErrTimeout,
 	"STORAGE_FAILED": ErrStorage, "DATA_DAMAGED": ErrStorage, "INTERNAL": ErrInternal, "POLICY_VIOLATION": ErrForbidden,
-	"SCHEDULE_NOT_FOUND": ErrNotFound, "WEBHOOK_NOT_FOUND": ErrNotFound,
+	"SCHEDULE_NOT_FOUND": ErrNotFound, "WEBHOOK_NOT_FOUND": ErrNotFound, "OBJECT_NOT_FOUND": ErrNotFound,
 }
 
 // The v1 dialect has numbers instead of codes; a CREATE with Public gets such a reply.
@@ -165,6 +165,10 @@ func errorFromReply(code any, text string) *Error {
 
 func invalidRequest(format string, values ...any) *Error {
 	return &Error{Kind: ErrRequest, Code: "INVALID_REQUEST", Text: "invalid request: " + fmt.Sprintf(format, values...)}
+}
+
+func tooLarge(format string, values ...any) *Error {
+	return &Error{Kind: ErrRequest, Code: "PAYLOAD_TOO_LARGE", Text: "payload too large: " + fmt.Sprintf(format, values...)}
 }
 
 // noKey: the client has no key, or does not know the agent.

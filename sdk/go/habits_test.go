@@ -6,11 +6,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"runtime"
 	"slices"
 	"strings"
 	"testing"
+	"testing/iotest"
 	"time"
 )
 
@@ -128,6 +130,58 @@ func TestGroupWithTypedSlices(t *testing.T) {
 	}, ConsumeOptions{Concurrency: 20})
 	if err := group.Results(ctx, &results); err != nil || !slices.Equal(results, jobs) {
 		t.Fatalf("results %v, error %v", results, err)
+	}
+}
+
+// A file can be any reader. One that was cut off sends nothing, although its error resembles the end of a file.
+func TestFileFromAReader(t *testing.T) {
+	ctx, client, box := open(t)
+	text := strings.Repeat("x", 2*objectPartBytesMax)
+	cutOff := io.MultiReader(strings.NewReader(text), iotest.ErrReader(io.ErrUnexpectedEOF))
+	if _, err := client.Send(ctx, box, File{Reader: cutOff}, SendOptions{}); !errors.Is(err, io.ErrUnexpectedEOF) {
+		t.Fatal(err)
+	}
+	for _, wrong := range []any{File{}, strings.NewReader(text), []File{{Path: "report.pdf"}}, text + text} {
+		if _, err := client.Send(ctx, box, wrong, SendOptions{}); !errors.Is(err, ErrRequest) || !strings.Contains(err.Error(), "File") {
+			t.Fatalf("payload %T: error %v", wrong, err)
+		}
+	}
+	if _, err := client.Send(ctx, box, &File{Reader: iotest.DataErrReader(strings.NewReader(text))}, SendOptions{}); err != nil {
+		t.Fatal(err)
+	}
+	messages, err := client.Query(ctx, box, QueryOptions{})
+	if err != nil || len(messages) != 1 || messages[0].Text() != "" {
+		t.Fatalf("%d messages, error %v", len(messages), err)
+	}
+	content, err := messages[0].Open(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer content.Close()
+	if err := iotest.TestReader(content, []byte(text)); err != nil {
+		t.Fatalf("%.200v", err)
+	}
+}
+
+// Text has no error. If it cannot load the content, the result that the function has made from nothing does not count.
+func TestInputThatCannotBeLoaded(t *testing.T) {
+	ctx, client, box := open(t)
+	client.Work(box, func(_ context.Context, task *RunningTask) (any, error) {
+		return len(task.Message.Text()), nil
+	}, ConsumeOptions{})
+	object, err := client.upload(ctx, box, strings.NewReader("text"), false, func(ctx context.Context, data []byte, headers map[string]string) error {
+		return client.putPart(ctx, box, data, headers)
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	object.SHA256 = strings.Repeat("0", 64)
+	task, err := client.Submit(ctx, box, object.value(), SendOptions{Headers: object.headers(), MaxDeliver: 1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := task.Result(ctx, nil); err == nil || !strings.Contains(err.Error(), "DATA_DAMAGED") {
+		t.Fatal(err)
 	}
 }
 

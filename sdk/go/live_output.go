@@ -6,7 +6,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"iter"
 	"sync"
 	"time"
@@ -33,7 +32,7 @@ type Part struct {
 	Value   any
 	Omitted int
 
-	data json.RawMessage
+	decode func(into any) error
 }
 
 // Text returns the text that this item adds to the output. It is empty for other values, a restart and the result.
@@ -45,7 +44,12 @@ func (p *Part) Text() string {
 }
 
 // Decode stores the value in `into`, a pointer.
-func (p *Part) Decode(into any) error { return decodeInto(p.data, into) }
+func (p *Part) Decode(into any) error {
+	if p.decode == nil {
+		return decodeInto(nil, into)
+	}
+	return p.decode(into)
+}
 
 type wireStream struct {
 	Parts   []wirePart `json:"parts"`
@@ -61,7 +65,11 @@ type wirePart struct {
 }
 
 func (w wirePart) part() (*Part, error) {
-	part := &Part{Kind: w.Kind, Omitted: w.Omitted, data: w.Value}
+	return newPart(w.Kind, w.Omitted, func(into any) error { return decodeInto(w.Value, into) })
+}
+
+func newPart(kind string, omitted int, decode func(into any) error) (*Part, error) {
+	part := &Part{Kind: kind, Omitted: omitted, decode: decode}
 	if err := part.Decode(&part.Value); err != nil {
 		return nil, err
 	}
@@ -91,12 +99,12 @@ func (t *Task) Stream(ctx context.Context) iter.Seq2[*Part, error] {
 				address, t.address = reply.MovedTo, reply.MovedTo
 			}
 		}
-		result := wirePart{Kind: "result"}
-		if err := t.Result(ctx, &result.Value); err != nil {
+		decode, err := t.loadResult(ctx)
+		if err != nil {
 			yield(nil, err)
 			return
 		}
-		yield(result.part())
+		yield(newPart("result", 0, decode))
 	}
 }
 
@@ -143,8 +151,7 @@ func (t *RunningTask) Emit(value any) error {
 		part, _ = json.Marshal(sealed) // it has only texts
 	}
 	if len(part) > partBytesMax {
-		text := fmt.Sprintf("payload too large: the part has %d bytes, and the limit is %d", len(part), partBytesMax)
-		return &Error{Kind: ErrRequest, Code: "PAYLOAD_TOO_LARGE", Text: text}
+		return tooLarge("the part has %d bytes, and the limit is %d", len(part), partBytesMax)
 	}
 	t.output.add(part)
 	return nil

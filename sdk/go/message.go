@@ -60,6 +60,8 @@ type Message struct {
 
 	head   *sealedHead // if the message was sealed and is opened
 	source messageSource
+	client *commands              // reads the content of a message by reference
+	load   func() ([]byte, error) // see loadOnUse
 	// isOverdue: the attempt has passed its time limit, so a lease for MsgID belongs to the next one. The lock of the keeper
 	// protects it.
 	isOverdue bool
@@ -80,26 +82,29 @@ type ContextMessage struct {
 }
 
 // Text returns the payload as text.
+//
+// In the function of a worker, Text, Value and Decode load the content of a message by reference, up to 256 MiB. If that fails, the
+// attempt fails. Elsewhere, Text and Value return nothing for such a message, and Decode returns an error: use Open or Save.
 func (m *Message) Text() string {
-	if m.SealError != "" {
-		return ""
-	}
-	return string(m.Payload)
+	data, _ := m.content() // Decode returns the error
+	return string(data)
 }
 
 // Value returns what the sender has sent: text, a value from JSON, or bytes. Numbers are float64, or json.Number if they are
 // integers that a float64 cannot represent.
 func (m *Message) Value() any {
-	if m.SealError != "" {
+	data, err := m.content()
+	if err != nil {
 		return nil
 	}
-	return decodePayload(m.Payload, m.Headers)
+	return decodePayload(data, m.Headers)
 }
 
 // Decode decodes the payload as JSON. Into a string, it also decodes text.
 func (m *Message) Decode(into any) error {
-	if m.SealError != "" {
-		return notSealed("%s", m.SealError)
+	data, err := m.content()
+	if err != nil {
+		return err
 	}
 	if text, isText := into.(*string); isText {
 		if value, isSent := m.Value().(string); isSent {
@@ -107,7 +112,7 @@ func (m *Message) Decode(into any) error {
 			return nil
 		}
 	}
-	return json.Unmarshal(m.Payload, into)
+	return json.Unmarshal(data, into)
 }
 
 // Ack acknowledges this message now. It returns once the acknowledgement is durable.

@@ -45,9 +45,10 @@ type RunningTask struct {
 	output      partSender
 	isLoaded    bool
 	isSuspended bool
-	hasEnded    atomic.Bool         // the function
-	questions   [][]json.RawMessage // the question, its answer if there is one, and isBase64 if the answer is bytes
-	answered    map[int]bool        // the questions that this run has asked again
+	loadFailure atomic.Pointer[error] // see loadOnUse
+	hasEnded    atomic.Bool           // the function
+	questions   [][]json.RawMessage   // the question, its answer if there is one, and isBase64 if the answer is bytes
+	answered    map[int]bool          // the questions that this run has asked again
 	mu          sync.Mutex
 	sends       []SendItem
 }
@@ -64,6 +65,7 @@ func newRunningTask(consumer *Consumer, message *Message, ctx context.Context, c
 		ID: message.Task, Message: message, consumer: consumer, current: message, ctx: ctx, cancel: cancel, answered: map[int]bool{},
 	}
 	task.output.task = task
+	task.loadOnUse(message)
 	return task
 }
 
@@ -180,7 +182,7 @@ func (t *RunningTask) load(ctx context.Context) error {
 		Snapshot json.RawMessage `json:"snapshot"`
 	}
 	if t.ID != "" && t.current.Attempt != 1 {
-		if err := t.command(ctx, 0, "", fields{"limit": 0}, &reply, "TASK.GET"); err != nil {
+		if err := t.command(ctx, 0, nil, fields{"limit": 0}, &reply, "TASK.GET"); err != nil {
 			return err
 		}
 	}
@@ -238,12 +240,16 @@ func (t *RunningTask) restore(saved *taskRecord) error {
 	if err != nil {
 		return err
 	}
+	t.loadOnUse(first)
 	if t.seal != nil {
 		first.Sender, first.SealedID = t.seal.agent, t.seal.id
 	}
 	t.Message, t.questions, t.Snapshot = first, saved.Questions, nullable(saved.Snapshot)
 	if latest := len(t.questions) - 1; len(t.questions[latest]) == 1 {
 		value := t.current.Value()
+		if err := t.loadError(); err != nil {
+			return err
+		}
 		answer, err := json.Marshal(value) // bytes become base64
 		if err != nil {
 			return err
@@ -265,23 +271,24 @@ func (t *RunningTask) complete(ctx context.Context, result any) (bool, error) {
 	if t.ID == "" && sends == nil {
 		return false, nil
 	}
-	var data json.RawMessage
 	var err error
 	if t.ID == "" {
 		err = t.acknowledge(ctx, AckOptions{Outcome: "done", Sends: sends.([]SendItem)})
-	} else if data, err = encodeJSON(result, "result"); err == nil {
-		err = t.update(ctx, fields{"state": "completed", "result": data, "sends": sends})
+	} else {
+		err = t.storeResult(ctx, result, sends)
 	}
-	failure := (*Error)(nil)
 	isLost := errors.Is(err, ErrDeliveryLost) || errors.Is(err, ErrTaskEnded) || errors.Is(err, errClosed)
-	if isLost || !errors.As(err, &failure) {
+	if err == nil || isLost || ctx.Err() != nil {
 		return true, err
 	}
-	reason := "the function has ended, but its result cannot be stored: " + failure.Text
-	if failure.Code == "PAYLOAD_TOO_LARGE" {
-		reason += "; the setting max_payload of the broker is the limit"
+	text := err.Error() // for example of a file that cannot be read
+	if failure := (*Error)(nil); errors.As(err, &failure) {
+		text = failure.Text
 	}
-	return true, &TaskFailed{Reason: reason, State: "failed"}
+	if withCode(err, "PAYLOAD_TOO_LARGE") != nil && sends != nil {
+		text += "; the setting max_payload of the broker is the limit for the messages of Send"
+	}
+	return true, &TaskFailed{Reason: "the function has ended, but its result cannot be stored: " + text, State: "failed"}
 }
 
 // fail reports that another attempt would fail too.
@@ -310,7 +317,7 @@ func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed) error {
 // waitForEnd stops the function when somebody cancels the task, or its deadline passes.
 func (t *RunningTask) waitForEnd() {
 	body := fields{"after": generationMax, "limit": 0, "max_wait_ms": taskWait.Milliseconds()}
-	for t.ID != "" && t.command(t.ctx, taskWait, "", body, &struct{}{}, "TASK.GET") == nil {
+	for t.ID != "" && t.command(t.ctx, taskWait, nil, body, &struct{}{}, "TASK.GET") == nil {
 	}
 }
 
@@ -329,17 +336,26 @@ func (t *RunningTask) takeSends() any {
 }
 
 func (t *RunningTask) update(ctx context.Context, body fields) error {
+	return t.updateWith(ctx, body, map[string]string{})
+}
+
+// updateWith sends a TASK.UPDATE with these headers, to which it adds an idempotency id.
+func (t *RunningTask) updateWith(ctx context.Context, body fields, headers map[string]string) error {
+	if err := t.loadError(); err != nil {
+		return err
+	}
 	if t.seal != nil {
-		if err := t.sealValues(body); err != nil {
+		if err := t.sealValues(body, headers[objectHeader] != ""); err != nil {
 			return err
 		}
 	}
-	return t.command(ctx, 0, t.consumer.client.ids.next(), body, &struct{}{}, "TASK.UPDATE")
+	headers["mq9-msg-id"] = t.consumer.client.ids.next()
+	return t.command(ctx, 0, headers, body, &struct{}{}, "TASK.UPDATE")
 }
 
 // sealValues replaces the values of one TASK.UPDATE. They have the same id: so an answer that names its question also names the
 // record.
-func (t *RunningTask) sealValues(body fields) error {
+func (t *RunningTask) sealValues(body fields, isObject bool) error {
 	keys, id := t.consumer.client.keys, envelopeID("")
 	for _, name := range []string{"event", "result", "snapshot"} {
 		if body[name] == nil {
@@ -351,6 +367,7 @@ func (t *RunningTask) sealValues(body fields) error {
 		} else if name == "result" && body["state"] != "completed" {
 			head.Kind = "reason"
 		}
+		head.Object = isObject && name == "result"
 		value, err := encodeJSON(body[name], name)
 		if err != nil {
 			return err
@@ -370,13 +387,15 @@ func (t *RunningTask) acknowledge(ctx context.Context, options AckOptions) error
 }
 
 // command sends a command about the task, with the fencing token of its current message.
-func (t *RunningTask) command(ctx context.Context, wait time.Duration, msgID string, body fields, into any, name string) error {
+func (t *RunningTask) command(
+	ctx context.Context, wait time.Duration, headers map[string]string, body fields, into any, name string,
+) error {
 	return t.repeat(ctx, func(lease *lease) error {
 		body["fence"] = lease.fence
 		if name == "TASK.UPDATE" {
 			body["ack_wait_ms"] = lease.length.Milliseconds()
 		}
-		return t.consumer.client.call(ctx, wait, msgID, body, into, name, lease.mailAddress, t.name())
+		return t.consumer.client.callWith(ctx, wait, headers, body, into, name, lease.mailAddress, t.name())
 	})
 }
 

@@ -11,6 +11,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"errors"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -40,6 +41,7 @@ type sealedHead struct {
 	Re     string `json:"re,omitempty"`     // the ID of the envelope that this one refers to
 	Type   string `json:"type,omitempty"`   // of a message: its mq9-type
 	Caller string `json:"caller,omitempty"` // of a snapshot: the agent that has submitted the task
+	Object bool   `json:"object,omitempty"` // the body is the reference to an object
 }
 
 // opened is the content of an envelope, and the agent that has signed it.
@@ -83,9 +85,10 @@ func parseHead(data []byte) (head sealedHead, isValid bool) {
 	}
 	for name, into := range map[string]any{
 		"id": &head.ID, "time": &head.Time, "to": &head.To, "kind": &head.Kind, "re": &head.Re, "type": &head.Type, "caller": &head.Caller,
+		"object": &head.Object,
 	} {
 		value, isPresent := object[name]
-		if !isPresent && slices.Contains([]string{"re", "type", "caller"}, name) {
+		if !isPresent && slices.Contains([]string{"re", "type", "caller", "object"}, name) {
 			continue
 		}
 		if nullable(value) == nil || json.Unmarshal(value, into) != nil {
@@ -162,6 +165,7 @@ func (k *keyring) sealMessage(name string, head sealedHead, payload []byte, head
 		}
 	}
 	head.Type, _ = header(headers, typeHeader)
+	_, head.Object = header(headers, objectHeader)
 	label, envelope, err := k.seal(name, head, payload)
 	deleteHeaders(headers, notSigned...)
 	headers[sealedHeader] = label
@@ -193,12 +197,28 @@ func (k *keyring) openMessage(message *Message, address string, hasGroup bool) {
 	case content.head.To != signedAddress(origin):
 		message.SealError = "it was sent to another address"
 	default:
-		message.Payload, message.Sender, message.SealedID, message.head = content.body, content.sender, content.head.ID, &content.head
-		deleteHeaders(message.Headers, notSigned...)
-		if content.head.Type != "" {
-			message.Headers[typeHeader] = content.head.Type
-		}
+		message.setOpened(content)
 	}
+}
+
+// setOpened also replaces the headers that describe the payload by what the sender has signed.
+func (m *Message) setOpened(content opened) {
+	signed := map[string]string{}
+	if content.head.Object {
+		object, err := parseReference(content.body)
+		if err != nil || object.Key == nil {
+			m.SealError = "its reference is invalid"
+			return
+		}
+		signed = object.headers()
+	}
+	if content.head.Type != "" {
+		signed[typeHeader] = content.head.Type
+	}
+	m.Payload, m.Sender, m.SealedID, m.head = content.body, content.sender, content.head.ID, &content.head
+	deleteHeaders(m.Headers, notSigned...)
+	deleteHeaders(m.Headers, objectHeader)
+	maps.Copy(m.Headers, signed)
 }
 
 // --- Values of tasks ------------------------------------------------------------------------------------------------

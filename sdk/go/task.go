@@ -52,6 +52,8 @@ type TaskStatus struct {
 	Result     json.RawMessage
 	// Due is when a delayed task becomes due.
 	Due time.Time
+	// ResultObject: the result is large or a file, and Result only says where it is. Use Task.Result or Task.OpenResult.
+	ResultObject bool
 }
 
 // TaskPage contains tasks, the latest change first. Pass Next as After to get the next page.
@@ -62,19 +64,20 @@ type TaskPage struct {
 
 // wireTask is the state of a task in a reply.
 type wireTask struct {
-	Task       string          `json:"task"`
-	State      string          `json:"state"`
-	Generation int64           `json:"generation"`
-	Attempt    int             `json:"attempt"`
-	CreatedMs  int64           `json:"created_ms"`
-	UpdatedMs  int64           `json:"updated_ms"`
-	DeadlineMs int64           `json:"deadline_ms"`
-	DueMs      int64           `json:"due_ms"`
-	Reason     string          `json:"reason"`
-	Session    string          `json:"session"`
-	Result     json.RawMessage `json:"result"`
-	MovedTo    string          `json:"moved_to"`
-	Events     []wireEvent     `json:"events"`
+	Task         string          `json:"task"`
+	State        string          `json:"state"`
+	Generation   int64           `json:"generation"`
+	Attempt      int             `json:"attempt"`
+	CreatedMs    int64           `json:"created_ms"`
+	UpdatedMs    int64           `json:"updated_ms"`
+	DeadlineMs   int64           `json:"deadline_ms"`
+	DueMs        int64           `json:"due_ms"`
+	Reason       string          `json:"reason"`
+	Session      string          `json:"session"`
+	Result       json.RawMessage `json:"result"`
+	ResultObject bool            `json:"result_object"`
+	MovedTo      string          `json:"moved_to"`
+	Events       []wireEvent     `json:"events"`
 }
 
 type wireEvent struct {
@@ -95,7 +98,7 @@ func (w *wireTask) status(id string) TaskStatus {
 		ID: id, State: w.State, HasEnded: hasEnded(w.State), Generation: w.Generation, Attempt: w.Attempt,
 		Created: time.UnixMilli(w.CreatedMs),
 		Updated: time.UnixMilli(w.UpdatedMs), Reason: w.Reason, Session: w.Session, Result: nullable(w.Result),
-		Deadline: momentMs(w.DeadlineMs), Due: momentMs(w.DueMs),
+		Deadline: momentMs(w.DeadlineMs), Due: momentMs(w.DueMs), ResultObject: w.ResultObject,
 	}
 }
 
@@ -178,14 +181,19 @@ func (t *Task) Status(ctx context.Context) (*TaskStatus, error) {
 // status opens the field result of a sealed task, which contains the result, or the reason for a failure.
 func (t *Task) status(reply *wireTask) (*TaskStatus, error) {
 	status := reply.status(t.ID)
+	status.ResultObject = status.ResultObject && t.seal == nil // only the signed head counts
 	switch {
 	case t.seal == nil:
+		if status.ResultObject { // without the complete ID, a sealed result stays as it is stored
+			_, isSealed := sealedText(status.Result)
+			status.ResultObject = !isSealed
+		}
 	case status.State == "completed":
 		result, err := t.client.keys.openValue(status.Result, "result", *t.seal)
 		if err != nil {
 			return nil, err
 		}
-		status.Result = nullable(result.body)
+		status.Result, status.ResultObject = nullable(result.body), result.head.Object
 	case status.Result != nil:
 		reason, err := t.client.keys.openValue(status.Result, "reason", *t.seal)
 		if err != nil {
@@ -223,8 +231,20 @@ func (t *Task) eventValue(event wireEvent) (any, error) {
 // Result waits until the task has ended, and stores its result in `into`, a pointer, or nil to ignore it.
 //
 // The error is a *TaskFailed if there is no result, and ErrTimeout at the deadline of the context. The task continues
-// in this case.
+// in this case. A large result is loaded, up to 256 MiB; OpenResult has no such limit.
 func (t *Task) Result(ctx context.Context, into any) error {
+	if into == nil {
+		_, err := t.waitForResult(ctx)
+		return err
+	}
+	decode, err := t.loadResult(ctx)
+	if err != nil {
+		return err
+	}
+	return decode(into)
+}
+
+func (t *Task) waitForResult(ctx context.Context) (*TaskStatus, error) {
 	for isQuestionLogged := false; ; {
 		wait, isLast := taskWait, false
 		if deadline, ok := ctx.Deadline(); ok {
@@ -235,22 +255,20 @@ func (t *Task) Result(ctx context.Context, into any) error {
 			return t.get(ctx, wait, fields{"after": generationMax, "limit": 0, "max_wait_ms": wait.Milliseconds()})
 		})
 		if err != nil {
-			return err
+			return nil, err
 		}
 		status, err := t.status(reply)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		switch {
-		case status.State == "completed" && into == nil:
-			return nil
 		case status.State == "completed":
-			return decodeInto(status.Result, into)
+			return status, nil
 		case status.HasEnded:
-			return &TaskFailed{status.Reason, status.State}
+			return nil, &TaskFailed{status.Reason, status.State}
 		case isLast:
 			text := "the task has not ended before the deadline"
-			return &Error{Kind: ErrTimeout, Code: "TIMEOUT", Text: text, Cause: context.DeadlineExceeded}
+			return nil, &Error{Kind: ErrTimeout, Code: "TIMEOUT", Text: text, Cause: context.DeadlineExceeded}
 		case status.State == "input-required" && !isQuestionLogged:
 			t.client.logger.Warn("mq9: a task waits for an answer: use Events and Answer, or `mq9 task answer`", "mailbox", t.address)
 			isQuestionLogged = true

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"math/big"
 	"reflect"
 	"strings"
@@ -71,6 +72,9 @@ func encodeJSON(value any, name string) (json.RawMessage, error) {
 	encoder.SetEscapeHTML(false)
 	if err := encoder.Encode(value); err != nil {
 		return nil, invalidRequest("JSON cannot represent %s: %v", failingPart(reflect.ValueOf(value), name, 0), err)
+	}
+	if _, isReader := value.(io.Reader); isReader && buffer.String() == "{}\n" {
+		return nil, invalidRequest("JSON cannot represent a %T (%s): use mq9.File{Reader: ...}", value, name)
 	}
 	return bytes.TrimSuffix(buffer.Bytes(), []byte("\n")), nil
 }

@@ -15,7 +15,7 @@ const watchAfter = 500 * time.Millisecond // a cancellation would not stop a sho
 
 var errPanic = errors.New("panic")
 
-// WorkFunc processes a message. The result is a value that JSON can represent. The consumer reports the outcome:
+// WorkFunc processes a message. The result is a value that JSON can represent, or a File. The consumer reports the outcome:
 //
 //	the function                     a task                                an ordinary message
 //	returns a result                 completed, with this result           acknowledged
@@ -98,6 +98,10 @@ func (w *workers) process(message *Message) {
 	watcher := time.AfterFunc(watchAfter, task.waitForEnd)
 	endLimit := w.beginLimit(task)
 	result, err := w.call(ctx, task)
+	defer closeResult(result)
+	if failure := task.loadError(); failure != nil {
+		err = failure
+	}
 	endLimit()
 	watcher.Stop()
 	w.mu.Lock()

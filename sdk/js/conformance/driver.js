@@ -1,7 +1,8 @@
 /** The driver of the JavaScript client: calls the client as JSON lines on standard input say. See sdk/conformance/README.md. */
 
 import { createInterface } from "node:readline";
-import { Capability, connect, Mailbox, Mq9Error, RetryLater, TaskFailed } from "mq9";
+import { buffer } from "node:stream/consumers";
+import { Capability, connect, FileResult, Mailbox, Mq9Error, RetryLater, TaskFailed } from "mq9";
 import { ownKey } from "../dist/esm/agent-key.js";
 import { addressOf, ownerToken } from "../dist/esm/agent-names.js";
 import { InflightMessages } from "../dist/esm/inflight.js";
@@ -40,6 +41,7 @@ function toJson(value) {
 }
 
 function plain(value) {
+  if (Array.isArray(value)) return value.map(plain);
   return value instanceof Uint8Array ? toJson(value) : (value ?? null);
 }
 
@@ -57,6 +59,7 @@ function toOptions(given) {
 
 function reviveArgument(_, value) {
   if (value?.$bytes !== undefined) return new Uint8Array(Buffer.from(value.$bytes, "base64"));
+  if (value?.$file !== undefined) return new FileResult(value.$file);
   if (value?.$time !== undefined) return new Date(value.$time * 1000);
   if (value?.$number !== undefined) return { nan: Number.NaN, "-inf": Number.NEGATIVE_INFINITY }[value.$number];
   return value?.$capability !== undefined ? new Capability(value.$capability) : value;
@@ -195,6 +198,11 @@ async function answer({ id, on, call, args, options: given }, target) {
       await loops.get(on).return();
     } else if (call === "work") {
       value = target.work(...args, scriptedFunction(id), options);
+    } else if (args[1] instanceof FileResult && ["send", "submit"].includes(call)) {
+      value = await target[`${call}File`](args[0], args[1].source, options);
+    } else if (call === "read" || call === "read_result") {
+      const stream = call === "read" ? target.open(options) : await target.openResult(options);
+      value = await buffer(stream);
     } else if (call === "schedule") {
       const [address, when, payload] = args;
       value = await target.schedule(address, typeof when === "number" ? when * 1000 : when, payload, options);

@@ -3,10 +3,12 @@
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
 import { once } from "node:events";
+import { createReadStream } from "node:fs";
 import { createRequire } from "node:module";
 import { createServer } from "node:net";
+import { PassThrough, Readable } from "node:stream";
 import { inspect } from "node:util";
-import { connect } from "mq9";
+import { connect, FileResult } from "mq9";
 import { webhookFrom } from "../dist/esm/webhooks.js";
 import { KEY } from "./key.js";
 
@@ -75,6 +77,25 @@ const large = await client.mailboxCreate();
 await client.send(large, "first", { priority: "low" });
 await Promise.all(Array.from({ length: 300 }, () => client.send(large, "", { headers: { large: "x".repeat(15_000) } })));
 assert.equal((await client.watch(large).next()).value.text, "first");
+
+// A file can be any stream. One that breaks or stalls sends nothing, and `drain` waits for a running upload.
+const files = await client.mailboxCreate();
+async function* pieces(failure) {
+  for (let count = 0; count < 12; count++) yield "x".repeat(100_000);
+  if (failure) throw failure;
+}
+await assert.rejects(client.sendFile(files, Readable.from(pieces(new Error("cut off")))), /cut off/);
+await assert.rejects(client.sendFile(files, new PassThrough(), { signal: AbortSignal.timeout(10) }), { name: "TimeoutError" });
+await assert.rejects(client.sendFile(files, { path: "report.pdf" }), /a file is a path/);
+await assert.rejects(client.send(files, new PassThrough()), /sendFile/);
+const uploading = await connect(undefined, DEADLINE);
+await Promise.all([uploading.sendFile(files, ReadableStream.from(pieces())), uploading.drain()]);
+assert.deepEqual(
+  (await client.query(files)).map(({ size }) => size),
+  [1_200_000],
+);
+client.work(files, () => new FileResult(createReadStream("no-such-file")), { loadInput: false });
+await assert.rejects((await client.submit(files, "go")).result(DEADLINE), { name: "TaskFailed", text: /no-such-file/ });
 
 // WebCrypto is asynchronous. Calls that nobody awaits keep their order and their bytes, and `drain` waits for them.
 const logged = [];

@@ -1,6 +1,6 @@
 /** A program for browsers: a worker and its caller. It posts the result, or the error, to the server of the page. */
 
-import { connect } from "mq9";
+import { connect, FileResult } from "mq9";
 import { KEY } from "./key.js";
 
 async function main() {
@@ -11,6 +11,11 @@ async function main() {
   const sealed = await client.submit(box.sendAddress, "hello", { sealFor: "tester" });
   const result = await task.result();
   if ((await sealed.result()) !== result) throw new Error("the sealed task has another result");
+  const files = await client.mailboxCreate();
+  client.work(files, (_, { message }) => new FileResult(message.open()), { loadInput: false });
+  const text = "large ".repeat(200_000);
+  const copy = await client.submitFile(files.sendAddress, new Blob([text]), { sealFor: "tester" });
+  if ((await new Response(await copy.openResult()).text()) !== text) throw new Error("the copy of the file differs");
   await client.drain();
   return result;
 }

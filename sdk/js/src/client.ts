@@ -1,9 +1,10 @@
 /** The client: connects, closes, reads mailboxes, and adds the calls for tasks, schedules and webhooks to commands.ts. */
 
 import { Agent, type AgentOptions } from "./agent.js";
-import { CommandClient } from "./commands.js";
+import { CommandClient, recommend } from "./commands.js";
 import { type ConnectOptions, DEFAULT_URL } from "./connection.js";
 import { type ConsumeOptions, Consumer, type WorkOptions } from "./consumer.js";
+import type { FileSource } from "./content.js";
 import { isInFunction, runOutside } from "./context.js";
 import { variable } from "./files.js";
 import { LeaseKeeper } from "./leases.js";
@@ -15,10 +16,11 @@ import { type WatchOptions, watch } from "./tail.js";
 import { Task, type TaskPage, type TaskState, taskStatus } from "./task.js";
 import { submitGroup, TaskGroup } from "./task-group.js";
 import { type Webhook, webhookFrom } from "./webhooks.js";
-import { checkMailbox, type SendOptions } from "./wire.js";
+import { checkMailbox, type Fields, type SendOptions } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
 const DRAIN_TIMEOUT_MS = 20_000; // Kubernetes kills a container after 30 s, and closing may take some seconds
+const NEW_TASK = { "mq9-task": "new" };
 
 export interface TaskListOptions extends CallOptions {
   /** One or several states, or `open` for all tasks that have not ended. */
@@ -83,7 +85,16 @@ export class Client extends CommandClient {
    * `ttlMs` is the deadline of the task. With the same `msgId`, a caller that was restarted gets its task again, for one day.
    */
   async submit(mailAddress: Address | Capability, payload: Payload, options: SendOptions = {}): Promise<Task> {
-    const reply = await this.post(mailAddress, payload, options, { "mq9-task": "new" });
+    const reply = await this.post(mailAddress, payload, options, NEW_TASK).catch(recommend("submitFile"));
+    return this.#submitted(mailAddress, reply, options);
+  }
+
+  /** Open a task whose input is a file; see `sendFile` and `submit`. */
+  async submitFile(mailAddress: Address | Capability, file: FileSource, options: SendOptions = {}): Promise<Task> {
+    return this.#submitted(mailAddress, await this.postFile(mailAddress, file, options, NEW_TASK), options);
+  }
+
+  #submitted(mailAddress: Address | Capability, reply: Fields, options: SendOptions): Task {
     if (typeof options.sealFor === "string") {
       const seal = `${this.sealer.recipient(options.sealFor).id}.${reply.sealed_id}`; // what the values of the task must belong to
       return new Task(this, `${publicAddress(String(mailAddress))}/${reply.task}.${seal}`);
@@ -270,6 +281,7 @@ export class Client extends CommandClient {
     await Promise.all([...this.#consumers].map((consumer) => consumer.drain()));
     await this.#inboxes.close(true);
     await this.#closeReaders();
+    await Promise.allSettled(this.fileCalls);
     this.isClosing = true;
     await Promise.allSettled(this.sealedCalls);
     await this.connection.waitIdle();

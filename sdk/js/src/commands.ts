@@ -9,7 +9,17 @@ import { knownKey } from "./agent-key.js";
 import { OwnAgents } from "./agent-mailbox.js";
 import { ownerToken } from "./agent-names.js";
 import { Connection, type ConnectOptions, type Logger } from "./connection.js";
-import { AlreadyExists, DeliveryLost, Forbidden, invalidRequest, NotFound, UnavailableError } from "./errors.js";
+import type { FileSource } from "./content.js";
+import {
+  AlreadyExists,
+  DeliveryLost,
+  Forbidden,
+  invalidRequest,
+  isError,
+  NotFound,
+  RequestError,
+  UnavailableError,
+} from "./errors.js";
 import { type MailboxOptions, type MailboxSettings, mailboxInfo, settingsFields } from "./mailbox-options.js";
 import {
   type Address,
@@ -23,6 +33,7 @@ import {
   publicAddress,
   type Receipt,
 } from "./message.js";
+import { Objects, referenceFields } from "./objects.js";
 import { shortReason } from "./reason.js";
 import { Attempts, type CallOptions } from "./retry.js";
 import { checkSealOptions, type Head, newHead, newId, Sealer } from "./sealing.js";
@@ -104,6 +115,8 @@ export interface DiscoverOptions extends CallOptions {
 
 export interface CommandOptions extends CallOptions {
   msgId?: string;
+  /** @internal */
+  headers?: Record<string, string>;
   /** Added to the deadline. */
   waitMs?: number;
 }
@@ -126,9 +139,16 @@ export class CommandClient {
   /** @internal */
   readonly sealer = new Sealer();
   /** @internal */
+  readonly objects = new Objects(
+    (target, payload, options, headers) => this.#request(this.#attempts(options), target, payload, replyFields, headers),
+    () => this.connection.payloadMax,
+  );
+  /** @internal */
   protected readonly connection: Connection;
   /** The running calls with `sealFor`. The connection does not know them until they are sealed. @internal */
   protected readonly sealedCalls = new Set<Promise<unknown>>();
+  /** The running calls that send a file. They make more requests, so the client must not close before their end. @internal */
+  protected readonly fileCalls = new Set<Promise<unknown>>();
   protected isClosing = false;
   readonly #ids = new IdSource();
   readonly #timeoutMs: number;
@@ -180,7 +200,7 @@ export class CommandClient {
   }
 
   async #command(name: string, tokens: string[], fields: object, options: CommandOptions): Promise<Fields> {
-    const headers = options.msgId ? { "mq9-msg-id": options.msgId } : undefined;
+    const headers = options.msgId ? { ...options.headers, "mq9-msg-id": options.msgId } : undefined;
     const attempts = this.#attempts(options, options.waitMs);
     const [address, ...others] = tokens;
     const target = address === undefined ? subject(name) : this.#target(name, address, ...others);
@@ -316,10 +336,42 @@ export class CommandClient {
    * processes, pass your own `msgId`.
    */
   async send(mailAddress: Address | Capability, payload: Payload, options: SendOptions = {}): Promise<Receipt> {
-    const reply = await this.post(mailAddress, payload, options);
-    const { msg_id: msgId, duplicate, quarantined } = reply;
-    const delayed = msgId < 0 && !quarantined;
-    return { msgId, duplicate: Boolean(duplicate), delayed, quarantined: Boolean(quarantined), delayId: reply.delay_id ?? "" };
+    return receiptFrom(await this.post(mailAddress, payload, options).catch(recommend("sendFile")));
+  }
+
+  /**
+   * Send a file of up to 4 GiB, which the client reads piece by piece. The receiver uses `message.open` or `message.save`.
+   *
+   * A file with at most half of max_payload becomes an ordinary message. `timeoutMs` is the deadline of each request.
+   */
+  async sendFile(mailAddress: Address | Capability, file: FileSource, options: SendOptions = {}): Promise<Receipt> {
+    return receiptFrom(await this.postFile(mailAddress, file, options));
+  }
+
+  /** The same as `post`, for a file. @internal */
+  protected async postFile(
+    mailAddress: Address | Capability,
+    file: FileSource,
+    options: SendOptions,
+    extra: Record<string, string> = {},
+  ): Promise<Fields> {
+    // Wrong options must not cost an upload.
+    checkSealOptions(options, "sealFor");
+    sendHeaders(options);
+    const { sealFor, timeoutMs, signal } = options;
+    const isSealed = sealFor !== undefined && sealFor !== null;
+    if (isSealed) this.sealer.recipient(sealFor);
+    const store = (content: FileSource) => {
+      if (mailAddress instanceof Capability)
+        throw invalidRequest("a large file needs an address, not a Capability: find one with `agentDiscover`");
+      return this.objects.store(String(mailAddress), content, { isSealed, timeoutMs, signal });
+    };
+    const call = this.objects.inlineOr(file, signal, store).then((stored) => {
+      const [payload, headers] = stored instanceof Uint8Array ? [stored, {}] : referenceFields(stored);
+      return this.post(mailAddress, payload, options, { ...extra, ...headers });
+    });
+    this.fileCalls.add(call);
+    return call.finally(() => this.fileCalls.delete(call));
   }
 
   /**
@@ -400,6 +452,7 @@ export class CommandClient {
     });
     await this.sealer.openMessages(messages, address, Boolean(options.groupName));
     for (const message of messages) {
+      this.objects.attach(message);
       if (message.task) message.task = `${publicAddress(address)}/${message.task}`;
     }
     return { messages, leaseMs: options.ackWaitMs ?? leaseMs, sizeBytes };
@@ -470,6 +523,7 @@ export class CommandClient {
       this.#request(this.#attempts(options), this.#target("MSG.QUERY", mailAddress), body, jsonMessages),
     );
     await this.sealer.openMessages(messages, String(mailAddress), false);
+    for (const message of messages) this.objects.attach(message);
     return messages;
   }
 
@@ -540,6 +594,20 @@ export class CommandClient {
     attempts.final = UnavailableError; // the same request would fail again
     await this.#request(attempts, subject("ACCESS.SET"), jsonBody({ document, previous }), replyFields);
   }
+}
+
+function receiptFrom(reply: Fields): Receipt {
+  const { msg_id: msgId, duplicate, quarantined } = reply;
+  const delayed = msgId < 0 && !quarantined;
+  return { msgId, duplicate: Boolean(duplicate), delayed, quarantined: Boolean(quarantined), delayId: reply.delay_id ?? "" };
+}
+
+/** A handler that throws its error again, and names the call for files in PAYLOAD_TOO_LARGE. @internal */
+export function recommend(call: string): (failure: unknown) => never {
+  return (failure) => {
+    if (!isError(failure, "PAYLOAD_TOO_LARGE")) throw failure;
+    throw new RequestError(failure.code, `${failure.text}; send large content as a file, with \`${call}\``);
+  };
 }
 
 function delayToken(delayId: string | Receipt): string {

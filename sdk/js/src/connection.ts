@@ -129,6 +129,7 @@ export class Connection {
   readonly #connected = new Event(); // also set when the connection is closed
   readonly #idle = new Event();
   #inbox = "";
+  #firstPayloadMax = 0; // nats.js does not know the setting while it reconnects
   #serverError = ""; // the last one of this connection
   #checking: Promise<void> = Promise.resolve(); // one suspect at a time
   #nats?: NatsConnection;
@@ -180,6 +181,7 @@ export class Connection {
     }
     this.#inbox = `${this.#options.inboxPrefix}.${randomHex(11)}.`;
     this.#nats.subscribe(`${this.#inbox}*`, { callback: (_, msg) => this.#onReply(msg) });
+    this.#firstPayloadMax = this.#nats.info?.max_payload ?? 0;
     this.generation = 1;
     this.#connected.set();
     void this.#followStatus(this.#nats);
@@ -203,6 +205,11 @@ export class Connection {
   /** Whether the server checks who its clients are. */
   get needsCredentials(): boolean {
     return this.#nats?.info?.auth_required ?? false;
+  }
+
+  /** The setting max_payload of the server. */
+  get payloadMax(): number {
+    return this.#nats?.info?.max_payload ?? this.#firstPayloadMax;
   }
 
   get isClosed(): boolean {

@@ -46,6 +46,11 @@ export interface ConsumeOptions extends StartOptions {
 export interface WorkOptions extends ConsumeOptions {
   /** How many calls of the function run at the same time: 1. */
   concurrency?: number;
+  /**
+   * By default, the function gets the content of a message by reference, up to 256 MiB. With false, its input is always
+   * undefined, and it reads `task.message.open()`.
+   */
+  loadInput?: boolean;
 }
 
 /**
@@ -100,7 +105,7 @@ export class Consumer implements AsyncIterable<Message> {
     this.#groupName = options.groupName || GROUP_DEFAULT;
     this.#inflight = new InflightMessages(Math.min(numMsgs, FETCH_MESSAGES_MAX), concurrency);
     this.#acks = new AckSender(client, this.#inflight, () => this.#hasRoom.set());
-    if (work) this.#workers = new Workers(client, this, work, concurrency);
+    if (work) this.#workers = new Workers(client, this, work, concurrency, options.loadInput ?? true);
   }
 
   // --- Starting and stopping ------------------------------------------------------------------------------------

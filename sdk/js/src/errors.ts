@@ -26,7 +26,7 @@ export class RequestError extends Mq9Error {
   override name = "RequestError";
 }
 
-/** The mailbox, message, task, agent, schedule or webhook does not exist, or it has expired. */
+/** The mailbox, message, object, task, agent, schedule or webhook does not exist, or it has expired. */
 export class NotFound extends RequestError {
   override name = "NotFound";
 }
@@ -73,7 +73,7 @@ export class RequestTimeout extends UnavailableError {
   override name = "RequestTimeout";
 }
 
-/** The store of the broker failed. */
+/** The store of the broker failed, or content is damaged. */
 export class StorageError extends Mq9Error {
   override name = "StorageError";
 }
@@ -139,6 +139,7 @@ const CLASSES: Record<string, typeof Mq9Error> = {
   TASK_NOT_FOUND: NotFound,
   SCHEDULE_NOT_FOUND: NotFound,
   WEBHOOK_NOT_FOUND: NotFound,
+  OBJECT_NOT_FOUND: NotFound,
   NO_AGENT: NotFound,
   MAILBOX_EXISTS: AlreadyExists,
   FORBIDDEN: Forbidden,
@@ -176,6 +177,16 @@ export function errorFromReply(code: unknown, text: string): Mq9Error {
 
 export function invalidRequest(reason: string, cause?: unknown): RequestError {
   return new RequestError("INVALID_REQUEST", `invalid request: ${reason}`, { cause });
+}
+
+/** @internal */
+export function payloadTooLarge(reason: string): RequestError {
+  return new RequestError("PAYLOAD_TOO_LARGE", `payload too large: ${reason}`);
+}
+
+/** Whether this is an error of the broker or the client with this code. @internal */
+export function isError(failure: unknown, code: string): failure is Mq9Error {
+  return failure instanceof Mq9Error && failure.code === code;
 }
 
 /** The client has no key, or does not know the agent. @internal */

@@ -7,14 +7,23 @@ export interface Node {
   fs: {
     link(from: string, to: string): Promise<void>;
     mkdir(path: string, options: object): Promise<unknown>;
+    open(path: string | URL, flags: string): Promise<FileHandle>;
     readFile(path: string): Promise<Uint8Array>;
     realpath(path: string): Promise<string>;
+    rename(from: string, to: string): Promise<void>;
     rm(path: string, options: object): Promise<void>;
-    stat(path: string): Promise<{ mode: number }>;
+    stat(path: string | URL): Promise<{ mode: number; isDirectory(): boolean }>;
     writeFile(path: string, text: string, options: object): Promise<void>;
   };
   path: { dirname(path: string): string; join(...parts: string[]): string; resolve(path: string): string };
   homedir(): string;
+}
+
+interface FileHandle {
+  close(): Promise<void>;
+  createReadStream(options: object): AsyncIterable<Uint8Array>;
+  sync(): Promise<void>;
+  writeFile(chunks: AsyncIterable<Uint8Array>): Promise<void>;
 }
 
 export async function loadNode(): Promise<Node> {

@@ -12,6 +12,7 @@ export type {
 } from "./commands.js";
 export type { ConnectOptions, Logger, TlsOptions } from "./connection.js";
 export type { ConsumeOptions, Consumer, WorkOptions } from "./consumer.js";
+export { FileResult, type FileSource } from "./content.js";
 export * from "./errors.js";
 export type { MailboxOptions, MailboxSettings } from "./mailbox-options.js";
 export {

@@ -1,6 +1,8 @@
 /** The records that the client returns. All times are in milliseconds, as everywhere in JavaScript. */
 
-import { invalidRequest, notSealed } from "./errors.js";
+import { type Content, inlineContent, loadContent, openContent, saveContent } from "./content.js";
+import { invalidRequest, notSealed, payloadTooLarge } from "./errors.js";
+import type { CallOptions } from "./retry.js";
 import type { Head } from "./sealing.js";
 import type { Moment } from "./times.js";
 import { decodePayload, parseJson } from "./values.js";
@@ -48,6 +50,7 @@ export interface ContextMessage {
 /** The fields of a message. */
 export interface MessageFields {
   msgId: number;
+  /** If `isReference` is true, it only says where the content is. */
   payload: Uint8Array;
   priority: Priority;
   createTimeMs: number;
@@ -91,6 +94,7 @@ export interface Message extends MessageFields {}
 export class Message {
   #source?: MessageSource;
   #head?: Head;
+  #object?: Content;
 
   constructor(fields: MessageFields) {
     Object.assign(this, fields);
@@ -115,7 +119,47 @@ export class Message {
 
   #content(): Uint8Array {
     if (this.sealError) throw notSealed(this.sealError);
-    return this.payload;
+    if (!this.#object) return this.payload;
+    throw payloadTooLarge(
+      `the content has ${this.size} bytes, and is not in the message: read it with \`open()\` or \`save()\``,
+    );
+  }
+
+  /** Whether the content is too large for the message. Then `value`, `text` and `json` throw: use `open` or `save`. */
+  get isReference(): boolean {
+    return this.#object !== undefined;
+  }
+
+  /** The number of bytes of the content, also if it is not in `payload`. */
+  get size(): number {
+    return this.#object?.size ?? this.payload.length;
+  }
+
+  /**
+   * The content as a stream. `timeoutMs` is the deadline of each request.
+   *
+   * If the content differs from what was sent, the stream ends with DATA_DAMAGED. Read it before the message is acknowledged:
+   * the content disappears with its message.
+   */
+  open(options: CallOptions = {}): ReadableStream<Uint8Array> {
+    return openContent(this.#object ?? inlineContent(this.#content()), options);
+  }
+
+  /** Write the content to a file. The path gets the complete content, or stays unchanged. Browsers have only `open`. */
+  async save(path: string, options: CallOptions = {}): Promise<void> {
+    await saveContent(this.#object ?? inlineContent(this.#content()), path, options);
+  }
+
+  /** The same as `value`, also for a message by reference. @internal */
+  async loadValue(options: CallOptions): Promise<unknown> {
+    if (!this.#object) return this.value;
+    const advice = "give `work` the option `loadInput: false`, and read it with `task.message.open()`";
+    return decodePayload(await loadContent(this.#object, advice, options), this.headers);
+  }
+
+  /** @internal */
+  setObject(content: Content): void {
+    this.#object = content;
   }
 
   /** The signed head, if the message was sealed and is opened. @internal */

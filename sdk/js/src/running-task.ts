@@ -9,10 +9,12 @@
  * **A sealed task** has a sealed first message. Its events, parts and result are sealed for the caller, its snapshot for this agent.
  */
 
-import type { AckOptions, CommandClient } from "./commands.js";
+import type { AckOptions, CommandClient, CommandOptions } from "./commands.js";
+import { type FileSource, isFileResult, resultContent } from "./content.js";
 import {
   DeliveryLost,
   invalidRequest,
+  isError,
   Mq9Error,
   notSealed,
   RequestError,
@@ -23,6 +25,7 @@ import {
 import { type Lease, nowS } from "./leases.js";
 import { PartSender } from "./live-output.js";
 import { type Address, Capability, type Message, type Payload } from "./message.js";
+import { referenceFields } from "./objects.js";
 import { describe, shortReason } from "./reason.js";
 import { Backoff, Closed, Event } from "./retry.js";
 import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
@@ -256,13 +259,14 @@ export class RunningTask {
     const record = this.snapshot?.[RECORD];
     if (!record) return;
     this.message = messageFrom(record.message);
+    this.client.objects.attach(this.message);
     this.message.sender = sender;
     this.message.sealedId = this.#seal?.id ?? "";
     this.snapshot = record.snapshot;
     this.#questions = record.questions;
     const latest = this.#questions.at(-1);
     if (latest?.length === 1) {
-      const answer = this.#current.value;
+      const answer = await this.#current.loadValue({ signal: this.signal });
       if (answer instanceof Uint8Array) latest.push(base64(answer), BASE64);
       else latest.push(answer);
     }
@@ -293,15 +297,39 @@ export class RunningTask {
   async complete(result: unknown): Promise<boolean> {
     const sends = this.#takeSends();
     try {
-      if (this.id) await this.#update({ state: "completed", result: result ?? null, sends });
+      if (this.id) await this.#storeResult(result ?? null, sends);
       else if (sends) await this.#acknowledge({ outcome: "done", sends: await Promise.all(sends) });
     } catch (failure) {
       if (failure instanceof Closed || failure instanceof DeliveryLost || failure instanceof TaskEnded) throw failure;
       const text = failure instanceof Mq9Error ? failure.text : describe(failure);
-      const hint = text.includes("payload too large") ? "; the setting max_payload of the broker is the limit" : "";
+      const hint =
+        sends && isError(failure, "PAYLOAD_TOO_LARGE")
+          ? "; the setting max_payload of the broker is the limit for `task.send`"
+          : "";
       throw new TaskFailed(`the function has ended, but its result cannot be stored: ${text}${hint}`);
     }
     return Boolean(this.id || sends);
+  }
+
+  /** The result is in the request if it fits, so that also older clients can read it. */
+  async #storeResult(result: unknown, sends?: Sends): Promise<void> {
+    if (isFileResult(result)) return this.#storeObject(result.source, "bytes", sends);
+    const content = this.#seal && resultContent(result); // sealing a very large value for nothing would block the program
+    if (content && content[0].length > this.client.objects.payloadMax()) return this.#storeObject(...content, sends);
+    try {
+      await this.#update({ state: "completed", result, sends });
+    } catch (failure) {
+      if (!isError(failure, "PAYLOAD_TOO_LARGE")) throw failure;
+      await this.#storeObject(...resultContent(result), sends);
+    }
+  }
+
+  async #storeObject(source: FileSource, type: string, sends?: Sends): Promise<void> {
+    const address = await this.#repeat(async (lease) => lease.mailAddress);
+    const options = { isSealed: Boolean(this.#seal), signal: this.signal };
+    const reference = await this.client.objects.store(address, source, options, (put) => this.#repeat(put));
+    const [result, headers] = referenceFields({ ...reference, type });
+    await this.#update({ state: "completed", result, sends }, headers);
   }
 
   /** Report that another attempt would fail too. @internal */
@@ -347,13 +375,15 @@ export class RunningTask {
     return sends.length ? sends : undefined;
   }
 
-  async #update(fields: Fields): Promise<void> {
-    const body = this.#seal || this.#hasSealedSends ? await this.client.sealer.inOrder(this.#sealed(fields)) : fields;
-    await this.#command("TASK.UPDATE", body, { msgId: this.client.nextId() });
+  /** `headers` are those of a result by reference. */
+  async #update(fields: Fields, headers?: Record<string, string>): Promise<void> {
+    const needsSeal = this.#seal || this.#hasSealedSends;
+    const body = needsSeal ? await this.client.sealer.inOrder(this.#sealed(fields, Boolean(headers))) : fields;
+    await this.#command("TASK.UPDATE", body, { msgId: this.client.nextId(), headers });
   }
 
   /** The fields for the broker. All values have the same id: so an answer that names its question also names the record. */
-  async #sealed(fields: Fields): Promise<Fields> {
+  async #sealed(fields: Fields, isObject: boolean): Promise<Fields> {
     const { sealer } = this.client;
     const updateId = newId();
     const values = VALUES.filter((name) => fields[name] !== undefined).map(async (name) => {
@@ -361,6 +391,7 @@ export class RunningTask {
       const { address, id, agent } = this.#seal;
       const head = newHead(name === "result" && fields.state !== "completed" ? "reason" : name, address, updateId, id);
       if (name === "snapshot") head.caller = agent;
+      if (name === "result" && isObject) head.object = true;
       return [name, await sealer.sealValue(name === "snapshot" ? sealer.ownName : agent, head, encodeJson(fields[name], name))];
     });
     const sealed = Object.fromEntries(await Promise.all(values));
@@ -375,11 +406,7 @@ export class RunningTask {
   }
 
   /** Send a command about the task, with the fencing token of its current message. */
-  async #command(
-    name: string,
-    fields: Fields,
-    options: { msgId?: string; waitMs?: number; signal?: AbortSignal } = {},
-  ): Promise<Fields> {
+  async #command(name: string, fields: Fields, options: CommandOptions = {}): Promise<Fields> {
     return this.#repeat((lease) => {
       const ackWaitMs = name === "TASK.UPDATE" ? lease.lengthMs : undefined;
       const body = { ...fields, fence: lease.fence, ack_wait_ms: ackWaitMs };

@@ -13,8 +13,9 @@ import { invalidRequest, Mq9Error, noKey, notSealed } from "./errors.js";
 import { variable } from "./files.js";
 import type { Keyring } from "./keys.js";
 import type { Message } from "./message.js";
+import { parseReference, referenceFields } from "./objects.js";
 import { parseJson, TYPE } from "./values.js";
-import { base64, CONTEXT, type Encoded, fromBase64, header, randomHex, SEALED, withoutHeaders } from "./wire.js";
+import { base64, CONTEXT, type Encoded, fromBase64, header, OBJECT, randomHex, SEALED, withoutHeaders } from "./wire.js";
 
 const VALUE = "$sealed"; // the only key of a sealed value
 const VERSION = "1";
@@ -40,6 +41,8 @@ export interface Head {
   type?: string;
   /** Of a snapshot: the agent that has submitted the task. */
   caller?: string;
+  /** Whether the body is the reference to an object. */
+  object?: boolean;
 }
 
 /** What the values of a sealed task belong to: its first message, and the agent at the other end. */
@@ -159,7 +162,8 @@ export class Sealer {
     for (const [excluded, what] of Object.entries(EXCLUDED)) {
       if (header(headers, excluded) !== undefined) throw invalidRequest(`\`sealFor\` and \`${what}\` exclude each other`);
     }
-    const sealing = this.#seal(name, { ...head, type: header(headers, TYPE) || undefined }, payload);
+    const object = header(headers, OBJECT) !== undefined || undefined;
+    const sealing = this.#seal(name, { ...head, type: header(headers, TYPE) || undefined, object }, payload);
     return sealing.then(([label, envelope]) => [envelope, { ...withoutHeaders(headers, NOT_SIGNED), [SEALED]: label }]);
   }
 
@@ -177,7 +181,7 @@ export class Sealer {
       const { sender, head, body } = await this.#open(header(headers, SEALED) ?? "", message.payload);
       check(head.kind === "message" || head.kind === "answer", "it is not a message");
       check(head.to === signedAddress(origin ?? address), "it was sent to another address");
-      message.headers = { ...withoutHeaders(headers, NOT_SIGNED), ...(head.type ? { [TYPE]: head.type } : {}) };
+      message.headers = { ...withoutHeaders(headers, [...NOT_SIGNED, OBJECT]), ...signedHeaders(head, body) };
       message.setOpened(sender, head, body);
     } catch (failure) {
       message.sealError = failure instanceof Mq9Error ? failure.text.replace(/^.*?: /, "") : "it is altered";
@@ -209,12 +213,21 @@ export class Sealer {
   }
 }
 
+/** The headers that describe the payload, from what the sender has signed. */
+function signedHeaders(head: Head, body: Uint8Array): Record<string, string> {
+  const headers: Record<string, string> = head.type ? { [TYPE]: head.type } : {};
+  if (!head.object) return headers;
+  const reference = parseReference(body);
+  check(reference?.key, "its reference is invalid");
+  return { ...headers, ...referenceFields(reference)[1] };
+}
+
 function parseHead(data: Uint8Array): Head {
   try {
-    const { id, time, to, kind, re = "", type = "", caller = "" } = JSON.parse(decoder.decode(data));
-    if (Number.isInteger(time) && [id, to, kind, re, type, caller].every((field) => typeof field === "string")) {
-      return { id, time, to, kind, re, type, caller };
-    }
+    const { id, time, to, kind, re = "", type = "", caller = "", object = false } = JSON.parse(decoder.decode(data));
+    const hasTexts = [id, to, kind, re, type, caller].every((field) => typeof field === "string");
+    if (hasTexts && Number.isInteger(time) && typeof object === "boolean")
+      return { id, time, to, kind, re, type, caller, object };
   } catch {
     // The error could quote the head.
   }

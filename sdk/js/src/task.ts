@@ -1,8 +1,19 @@
 /** A task as its caller sees it: the caller can disconnect, and any client can continue with the id of the task. */
 
 import type { CommandClient } from "./commands.js";
-import { invalidRequest, noKey, RequestTimeout, TaskChanged, TaskEnded, TaskFailed, UnavailableError } from "./errors.js";
+import { type Content, inlineContent, loadContent, openContent, resultContent, resultValue, saveContent } from "./content.js";
+import {
+  invalidRequest,
+  noKey,
+  notSealed,
+  RequestTimeout,
+  TaskChanged,
+  TaskEnded,
+  TaskFailed,
+  UnavailableError,
+} from "./errors.js";
 import type { Payload } from "./message.js";
+import { type Reference, referenceIn } from "./objects.js";
 import { describe, shortReason } from "./reason.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
@@ -50,6 +61,8 @@ export interface TaskStatus {
   session: string;
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   result: any;
+  /** Present if the result is large or a file. Then `result` only says where it is: use `Task.result` or `Task.openResult`. */
+  resultObject?: true;
 }
 
 /** One item of `Task.stream`. */
@@ -111,8 +124,12 @@ export class Task {
   /** In a sealed task, the field `result` contains the result, or the reason for a failure. */
   async #status(fields: Fields): Promise<TaskStatus> {
     const status = taskStatus(this.id, fields);
+    // Of a sealed result, only its signed head says that it is a reference.
+    if (this.#seal || isSealedValue(status.result)) delete status.resultObject;
     if (this.#seal && status.state === "completed") {
-      status.result = (await this.client.sealer.openValue(status.result, "result", this.#seal)).value;
+      const { value, head } = await this.client.sealer.openValue(status.result, "result", this.#seal);
+      status.result = value;
+      if (head.object) status.resultObject = true;
     } else if (this.#seal && status.result !== null) {
       status.reason = describe((await this.client.sealer.openValue(status.result, "reason", this.#seal)).value);
       status.result = null;
@@ -136,15 +153,47 @@ export class Task {
    * Wait until the task has ended, and return its result.
    *
    * Throws TaskFailed if there is none, and RequestTimeout after `timeoutMs`, which is unlimited by default. The task continues
-   * in this case.
+   * in this case. A large result is loaded, up to 256 MiB; `openResult` has no such limit. A file is a Uint8Array.
    */
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
-  async result({ timeoutMs = Number.POSITIVE_INFINITY, signal }: CallOptions = {}): Promise<any> {
+  async result(options: CallOptions = {}): Promise<any> {
+    const { result, resultObject } = await this.#completed(options);
+    if (!resultObject) return result;
+    const reference = this.#referenceIn(result);
+    const advice = "read it with `openResult` or `saveResult`";
+    return resultValue(
+      await loadContent(this.client.objects.content(reference), advice, { signal: options.signal }),
+      reference.type,
+    );
+  }
+
+  /** Wait as `result` does, and return the result as a stream: a file, the UTF-8 of a text, or the JSON of another value. */
+  async openResult(options: CallOptions = {}): Promise<ReadableStream<Uint8Array>> {
+    return openContent(await this.#resultContent(options), { signal: options.signal });
+  }
+
+  /** Write what `openResult` returns to a file. The path gets the complete content, or stays unchanged. */
+  async saveResult(path: string, options: CallOptions = {}): Promise<void> {
+    await saveContent(await this.#resultContent(options), path, { signal: options.signal });
+  }
+
+  async #resultContent(options: CallOptions): Promise<Content> {
+    const { result, resultObject } = await this.#completed(options);
+    return resultObject ? this.client.objects.content(this.#referenceIn(result)) : inlineContent(resultContent(result)[0]);
+  }
+
+  #referenceIn(result: unknown): Reference {
+    const reference = referenceIn(result);
+    if (this.#seal && !reference.key) throw notSealed("its reference is invalid");
+    return reference;
+  }
+
+  async #completed({ timeoutMs = Number.POSITIVE_INFINITY, signal }: CallOptions): Promise<TaskStatus> {
     const endMs = performance.now() + timeoutMs;
     for (let isQuestionLogged = false; ; ) {
       const fields = { after: GENERATION_MAX, limit: 0, max_wait_ms: waitMsUntil(endMs) };
       const status = await this.#status(await this.#follow(endMs, () => this.#get(fields, { signal })));
-      if (status.state === "completed") return status.result;
+      if (status.state === "completed") return status;
       if (status.hasEnded) throw new TaskFailed(status.reason, status.state as TaskFailed["state"]);
       if (performance.now() >= endMs) {
         const text = `no result after ${timeoutMs / 1000} s: the task is ${status.state}`;
@@ -332,5 +381,6 @@ export function taskStatus(id: string, fields: Fields): TaskStatus {
     reason: fields.reason ?? "",
     session: fields.session ?? "",
     result: fields.result ?? null,
+    ...(fields.result_object ? { resultObject: true } : {}),
   };
 }

@@ -66,14 +66,14 @@ function looksLikeJson(text: string): boolean {
 }
 
 /** The bytes of a buffer or a view of one, also from another window or worker. */
-function bytesOf(value: unknown): Uint8Array | undefined {
+export function bytesOf(value: unknown): Uint8Array | undefined {
   if (value instanceof Uint8Array) return value;
   if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
   return ["ArrayBuffer", "SharedArrayBuffer"].includes(kindOf(value)) ? new Uint8Array(value as ArrayBuffer) : undefined;
 }
 
 /** For example `Object`, `Set` or `Promise`. */
-function kindOf(value: unknown): string {
+export function kindOf(value: unknown): string {
   return Object.prototype.toString.call(value).slice(8, -1);
 }
 
@@ -149,6 +149,9 @@ class JsonWriter {
     const kind = kindOf(value);
     if (["Uint8Array", "Uint8ClampedArray", "DataView", "ArrayBuffer", "SharedArrayBuffer", "Blob", "File"].includes(kind)) {
       throw this.#invalid("bytes", "send them as a message, or convert them to text");
+    }
+    if (kind === "FileResult" || kind === "ReadableStream" || (Symbol.asyncIterator in value && "pipe" in value)) {
+      throw this.#invalid("a file or a stream", "use `sendFile` or `submitFile`, or return a FileResult");
     }
     if (ArrayBuffer.isView(value)) return this.#array([...(value as unknown as Iterable<unknown>)]); // for example a Float32Array
     if (value instanceof Date && Number.isNaN(value.getTime())) throw this.#invalid("an invalid date");

@@ -8,6 +8,7 @@ import { encodeJson, encodePayload, parseJson, TYPE } from "./values.js";
 const PREFIX = "$mq9.AI.";
 export const CONTEXT = "mq9-context";
 export const SEALED = "mq9-sealed";
+export const OBJECT = "mq9-object";
 export const ATTEMPT_TIMEOUT = "mq9-attempt-timeout";
 const PRIORITIES: readonly string[] = ["critical", "urgent", "normal", "low"];
 
@@ -132,7 +133,7 @@ export function base64(data: Uint8Array): string {
   return btoa(text);
 }
 
-export function fromBase64(text: string): Uint8Array {
+export function fromBase64(text: string): Uint8Array<ArrayBuffer> {
   const characters = atob(text);
   const data = new Uint8Array(characters.length);
   for (let index = 0; index < data.length; index++) data[index] = characters.charCodeAt(index); // much faster than `from`

@@ -15,6 +15,7 @@
 
 import type { CommandClient } from "./commands.js";
 import type { Consumer } from "./consumer.js";
+import { discard, isFileResult } from "./content.js";
 import { runFunction } from "./context.js";
 import { DeliveryLost, type Mq9Error, type RetryLater, TaskFailed, unavailable } from "./errors.js";
 import { nowS } from "./leases.js";
@@ -30,7 +31,7 @@ const LEFT_FUNCTIONS_MAX = 16; // functions that still run after this time; with
 
 /**
  * `input` is what the sender sent: text, a value from JSON, or bytes. The function returns the result, which JSON can
- * represent.
+ * represent, or a FileResult.
  */
 // biome-ignore lint/suspicious/noExplicitAny: the program knows the type of its messages
 export type WorkFunction<Input = any> = (input: Input, task: RunningTask) => unknown;
@@ -45,6 +46,7 @@ export class Workers {
     private readonly consumer: Consumer,
     private readonly work: WorkFunction,
     private readonly concurrency: number,
+    private readonly loadsInput: boolean,
   ) {}
 
   /** Process messages until the consumer has no more. */
@@ -74,8 +76,9 @@ export class Workers {
     for (let message = await this.consumer.nextMessage(); message; message = await this.consumer.nextMessage()) {
       const { msgId } = message;
       const task = new RunningTask(this.client, message, () => this.consumer.leaseOf(msgId));
+      let result: unknown;
       try {
-        const result = await this.#run(task, msgId);
+        result = await this.#run(task, msgId);
         await task.flushOutput();
         if (!task.stoppedBy) await this.#report(task, message, result);
       } catch (failure) {
@@ -83,6 +86,7 @@ export class Workers {
         if (!task.stoppedBy) await this.#onFailed(task, message, failure);
       }
       task.closeOutput();
+      if (isFileResult(result)) discard(result.source);
       if (task.stoppedBy) this.consumer.onDropped(message);
     }
   }
@@ -98,8 +102,9 @@ export class Workers {
     const limit = this.#beginLimit(task, msgId, isLate);
     try {
       await task.load();
+      const input = this.loadsInput ? await task.message.loadValue({ signal: task.signal }) : undefined;
       task.signal.throwIfAborted();
-      const result = runFunction(() => this.work(task.message.value, task));
+      const result = runFunction(() => this.work(input, task));
       return await (limit === undefined ? result : this.#waitOrLeave(Promise.resolve(result), isLate));
     } catch (failure) {
       await task.end();

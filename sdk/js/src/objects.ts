@@ -1,0 +1,233 @@
+/**
+ * Content that is too large for one message. docs/files.md has the rules.
+ *
+ * The client stores it in parts, as an *object* of the mailbox, and the message or the result contains only a *reference*. The id
+ * of an object is the permission to read it, so no error and no log contains it.
+ */
+
+import { sha256 } from "@noble/hashes/sha2.js";
+import { bytesToHex } from "@noble/hashes/utils.js";
+import { type Content, type FileSource, partsOf } from "./content.js";
+import { isError, payloadTooLarge, StorageError } from "./errors.js";
+import { publicAddress } from "./mailbox.js";
+import type { Message } from "./message.js";
+import type { CallOptions } from "./retry.js";
+import { base64, type Fields, fromBase64, header, jsonBody, OBJECT, randomHex, subject } from "./wire.js";
+
+const PART_BYTES_MAX = 512 * 1024; // as base64, it fits into a reply with the default max_payload
+const OBJECT_BYTES_MAX = 4 * 1024 ** 3; // the limit of the broker
+const PARTS_IN_FLIGHT = 4; // of one object
+const CLIENT_PARTS_IN_FLIGHT = 8; // so that no request waits behind many parts, for example the renewal of a lease
+const KEY_BYTES = 32;
+const FIELD = "$object"; // the only key of a reference
+const ID = /^[0-9a-f]{32}$/;
+const KEY = /^[A-Za-z0-9+/]{43}=$/;
+
+/** Where an object is, and what it contains. */
+export interface Reference {
+  id: string;
+  mailbox: string;
+  /** `size` and `sha256` are those of the plain content. */
+  size: number;
+  parts: number;
+  sha256: string;
+  /** Of a result: what its bytes mean. */
+  type?: string;
+  /** Of sealed content: the key of its parts, as base64. */
+  key?: string;
+}
+
+/** Stores one part, with these headers. */
+type PutPart = (data: Uint8Array, headers: Record<string, string>) => Promise<unknown>;
+
+/** Returns one part as the broker has it. */
+type GetPart = (part: number) => Promise<Uint8Array<ArrayBuffer>>;
+
+/** Sends a request until its deadline, and returns the fields of the reply. */
+type Request = (target: string, payload: Uint8Array, options: CallOptions, headers?: Record<string, string>) => Promise<Fields>;
+
+/** The value of a message or a result by reference, and the header that ties the object to it. */
+export function referenceFields(reference: Reference): [value: object, headers: Record<string, string>] {
+  return [{ [FIELD]: reference }, { [OBJECT]: `${reference.id} ${reference.parts}` }];
+}
+
+/** The reference in the payload of a message, if it is valid. */
+export function parseReference(payload: Uint8Array): Reference | undefined {
+  try {
+    return referenceIn(JSON.parse(new TextDecoder().decode(payload)));
+  } catch {
+    return undefined;
+  }
+}
+
+/** The reference in a value. Throws DATA_DAMAGED if it has another form. */
+export function referenceIn(value: unknown): Reference {
+  const { id, mailbox, size, parts, sha256, type = "", key = "" } = Object(Object(value)[FIELD]);
+  const hasTexts = [id, mailbox, sha256, type, key].every((field) => typeof field === "string");
+  const hasNumbers = Number.isSafeInteger(size) && size >= 0 && Number.isSafeInteger(parts) && parts >= 1;
+  if (!hasTexts || !hasNumbers || !ID.test(id) || (key && !KEY.test(key))) throw damaged("its reference is invalid");
+  return { id, mailbox, size, parts, sha256, type, key };
+}
+
+/** The objects that one client stores and reads. @internal */
+export class Objects {
+  readonly #waiting: (() => void)[] = [];
+  #inFlight = 0;
+
+  constructor(
+    private readonly request: Request,
+    readonly payloadMax: () => number,
+  ) {}
+
+  /** A file up to this size is an ordinary message. The other half is for headers and encodings. */
+  get #inlineBytesMax(): number {
+    return Math.max(1, Math.floor(this.payloadMax() / 2));
+  }
+
+  /** The bytes of a file that fits into a message. Otherwise, what `store` returns for all of its content. */
+  async inlineOr(
+    source: FileSource,
+    signal: AbortSignal | undefined,
+    store: (content: FileSource) => Promise<Reference>,
+  ): Promise<Uint8Array | Reference> {
+    const inlineMax = this.#inlineBytesMax;
+    const pieces = partsOf(source, inlineMax + 1, signal);
+    try {
+      const first = (await pieces.next()).value as Uint8Array;
+      if (first.length <= inlineMax) return first;
+      const all = async function* () {
+        yield first;
+        yield* pieces;
+      };
+      return await store(all());
+    } finally {
+      await pieces.return(); // closes the source
+    }
+  }
+
+  /** Store a new object in the mailbox. `repeat` can make the request for a part more than once. */
+  async store(
+    address: string,
+    source: FileSource,
+    { isSealed, ...options }: CallOptions & { isSealed: boolean },
+    repeat = (request: () => Promise<unknown>) => request(),
+  ): Promise<Reference> {
+    const target = subject("OBJECT.PUT", address);
+    const parts = partsOf(source, Math.min(PART_BYTES_MAX, this.#inlineBytesMax), options.signal);
+    return upload(address, parts, isSealed, (data, headers) => repeat(() => this.#inTurn(target, data, options, headers)));
+  }
+
+  /** The content of an object. Reading it throws DATA_DAMAGED if it differs from the reference, at the latest at its end. */
+  content(reference: Reference): Content {
+    const get = async (part: number, options: CallOptions) => {
+      const reply = await this.#inTurn(subject("OBJECT.GET", reference.mailbox), jsonBody({ id: reference.id, part }), options);
+      return fromBase64(reply.data ?? "");
+    };
+    return { size: reference.size, chunks: (options) => download(reference, (part) => get(part, options)) };
+  }
+
+  /** Give a message by reference its content. A sealed message must be opened before. */
+  attach(message: Message): void {
+    if (message.sealError || header(message.headers, OBJECT) === undefined) return;
+    const reference = parseReference(message.payload);
+    const chunks = () => {
+      throw damaged("its reference is invalid");
+    };
+    message.setObject(reference ? this.content(reference) : { size: message.payload.length, chunks });
+  }
+
+  /** Send a request for a part when few others are in flight. Its deadline begins then. */
+  async #inTurn(...request: Parameters<Request>): Promise<Fields> {
+    if (this.#inFlight < CLIENT_PARTS_IN_FLIGHT) this.#inFlight += 1;
+    else await new Promise<void>((resolve) => this.#waiting.push(resolve));
+    try {
+      return await this.request(...request);
+    } finally {
+      const next = this.#waiting.shift();
+      if (next) next();
+      else this.#inFlight -= 1;
+    }
+  }
+}
+
+// --- Uploading ----------------------------------------------------------------------------------------------------
+
+/** Store the parts as a new object of the mailbox. It disappears after an hour if no message or result refers to it. */
+async function upload(
+  address: string,
+  parts: AsyncIterable<Uint8Array<ArrayBuffer>>,
+  isSealed: boolean,
+  put: PutPart,
+): Promise<Reference> {
+  const secret = isSealed ? crypto.getRandomValues(new Uint8Array(KEY_BYTES)) : undefined;
+  const key = secret && (await crypto.subtle.importKey("raw", secret, "AES-GCM", false, ["encrypt"]));
+  const id = randomHex(16);
+  const hash = sha256.create();
+  const running: Promise<unknown>[] = [];
+  let size = 0;
+  let count = 0;
+  try {
+    for await (const part of parts) {
+      size += part.length;
+      if (size > OBJECT_BYTES_MAX) throw payloadTooLarge(`a file can have up to ${OBJECT_BYTES_MAX} bytes`);
+      hash.update(part);
+      const data = key ? new Uint8Array(await crypto.subtle.encrypt(cipherOf(count), key, part)) : part;
+      if (running.length === PARTS_IN_FLIGHT) await running.shift();
+      running.push(handled(put(data, { [OBJECT]: id, "mq9-part": String(count) })));
+      count += 1;
+    }
+    await Promise.all(running);
+  } catch (failure) {
+    if (!isError(failure, "UNKNOWN_COMMAND")) throw failure;
+    throw payloadTooLarge("the content exceeds max_payload, and this broker cannot store it in parts: upgrade the broker");
+  }
+  const digest = bytesToHex(hash.digest());
+  return { id, mailbox: publicAddress(address), size, parts: count, sha256: digest, key: secret && base64(secret) };
+}
+
+// --- Downloading --------------------------------------------------------------------------------------------------
+
+async function* download(reference: Reference, get: GetPart): AsyncGenerator<Uint8Array, void, void> {
+  const key = reference.key && (await crypto.subtle.importKey("raw", fromBase64(reference.key), "AES-GCM", false, ["decrypt"]));
+  const hash = sha256.create();
+  const running: Promise<Uint8Array>[] = [];
+  let size = 0;
+  for (let number = 0, requested = 0; number < reference.parts; number++) {
+    for (; requested < reference.parts && running.length < PARTS_IN_FLIGHT; requested++) {
+      running.push(handled(get(requested)));
+    }
+    const stored = (await running.shift()) as Uint8Array<ArrayBuffer>;
+    const part = key ? await decrypt(key, number, stored) : stored;
+    size += part.length;
+    if (size > reference.size) throw damaged(`it has more than the ${reference.size} bytes of its reference`);
+    hash.update(part);
+    if (part.length) yield part;
+  }
+  if (size < reference.size) throw damaged(`it has ${size} bytes, and its reference says ${reference.size}`);
+  if (bytesToHex(hash.digest()) !== reference.sha256) throw damaged("its SHA-256 differs from that of its reference");
+}
+
+async function decrypt(key: CryptoKey, number: number, stored: Uint8Array<ArrayBuffer>): Promise<Uint8Array> {
+  try {
+    return new Uint8Array(await crypto.subtle.decrypt(cipherOf(number), key, stored));
+  } catch {
+    throw damaged(`part ${number} is altered`);
+  }
+}
+
+/** Each object has its own key, so the number of a part is a unique nonce. It also fixes the order of the parts. */
+function cipherOf(number: number): AesGcmParams {
+  const iv = new Uint8Array(12);
+  new DataView(iv.buffer).setBigUint64(4, BigInt(number));
+  return { name: "AES-GCM", iv };
+}
+
+/** A request whose error must not end the process while the transfer waits for an earlier one, or has ended. */
+function handled<T>(request: Promise<T>): Promise<T> {
+  request.catch(() => {});
+  return request;
+}
+
+function damaged(reason: string): StorageError {
+  return new StorageError("DATA_DAMAGED", `the content is damaged: ${reason}`);
+}
