@@ -27,8 +27,12 @@ final class Bytes {
     }
 
     static byte[] sha256(byte[] data) {
+        return newSha256().digest(data);
+    }
+
+    static MessageDigest newSha256() {
         try {
-            return MessageDigest.getInstance("SHA-256").digest(data);
+            return MessageDigest.getInstance("SHA-256");
         } catch (NoSuchAlgorithmException impossible) { // each Java platform has it
             throw new IllegalStateException(impossible);
         }

@@ -1,5 +1,8 @@
 package mq9;
 
+import java.io.IOException;
+import java.io.InputStream;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
@@ -64,8 +67,14 @@ public class Commands {
 
     /** Sends a command. {@code wait} is added to the deadline. */
     final Fields call(Duration wait, String msgId, String command, Map<String, ?> body, String... tokens) {
+        return callWith(wait, msgId == null ? Map.of() : Map.of("mq9-msg-id", msgId), command, body, tokens);
+    }
+
+    /** The same with any headers. */
+    final Fields callWith(
+            Duration wait, Map<String, String> headers, String command, Map<String, ?> body, String... tokens) {
         String address = tokens.length == 0 ? "" : tokens[0];
-        return withAgentKey(address, () -> callOnce(wait, msgId, command, body, tokens));
+        return withAgentKey(address, () -> callOnce(wait, headers, command, body, tokens));
     }
 
     /**
@@ -101,10 +110,10 @@ public class Commands {
         return true;
     }
 
-    private Fields callOnce(Duration wait, String msgId, String command, Map<String, ?> body, String... tokens) {
+    private Fields callOnce(
+            Duration wait, Map<String, String> headers, String command, Map<String, ?> body, String... tokens) {
         String subject = Wire.subject(command, ownAgents.complete(tokens));
         Attempts attempts = attempts(wait);
-        Map<String, String> headers = msgId == null ? Map.of() : Map.of("mq9-msg-id", msgId);
         byte[] payload = Wire.body(body);
         try {
             return attempts.run(() -> Wire.decode(connection.request(attempts, subject, payload, headers)));
@@ -172,7 +181,7 @@ public class Commands {
 
     /** The same, without the agent key. */
     final MailboxInfo exactMailboxInfo(String mailAddress) {
-        return MailboxInfo.from(callOnce(Duration.ZERO, null, "MAILBOX.INFO", Map.of(), mailAddress));
+        return MailboxInfo.from(callOnce(Duration.ZERO, Map.of(), "MAILBOX.INFO", Map.of(), mailAddress));
     }
 
     /** Changes these settings of a mailbox, and keeps the others. Returns what {@link #mailboxInfo} returns. */
@@ -208,6 +217,52 @@ public class Commands {
         return Receipt.from(post(mailAddress, payload, options, Map.of(), null));
     }
 
+    /** Stores a message with the content of a file. */
+    public Receipt sendFile(String mailAddress, Path file) throws IOException {
+        return sendFile(mailAddress, file, new SendOptions());
+    }
+
+    /**
+     * Stores a message with the content of a file of up to 4 GiB. Readers use {@link Message#open} or {@link Message#save}.
+     *
+     * <p>Content up to half of the setting {@code max_payload} of the broker is an ordinary message. Larger content is sent in
+     * parts, each with the deadline of a call, and the message refers to them. This needs an address in this cluster, and no
+     * capability.
+     *
+     * @throws IOException if the file cannot be read. Then no message is stored.
+     */
+    public Receipt sendFile(String mailAddress, Path file, SendOptions options) throws IOException {
+        try (InputStream content = Upload.open(file)) {
+            return sendFile(mailAddress, content, options);
+        }
+    }
+
+    /** The same for the rest of a stream, whose size need not be known. The stream stays open. */
+    public Receipt sendFile(String mailAddress, InputStream content) throws IOException {
+        return sendFile(mailAddress, content, new SendOptions());
+    }
+
+    /** The same with options. */
+    public Receipt sendFile(String mailAddress, InputStream content, SendOptions options) throws IOException {
+        return send(mailAddress, payloadOf(mailAddress, content, options), options);
+    }
+
+    /** The content as bytes if it fits into a message; otherwise the reference, after the upload. */
+    private Object payloadOf(String mailAddress, InputStream content, SendOptions options) throws IOException {
+        Map<String, String> headers = Wire.sendHeaders(options, null); // wrong options must fail before the upload
+        if (options.recipient != null) {
+            sealer.recipientOf(options.recipient, Head.ofMessage(mailAddress, options), headers);
+        }
+        int inlineBytesMax = Upload.inlineBytesMax(this);
+        byte[] start = content.readNBytes(inlineBytesMax + 1);
+        if (start.length <= inlineBytesMax) {
+            return start;
+        }
+        Wire.checkMailbox(mailAddress, "sendFile");
+        return new Upload(this, mailAddress, options.recipient != null)
+                .store(Upload.joined(start, content), "", Supplier::get);
+    }
+
     /** Sends a message with extra headers of the protocol. If it is sealed, {@code head} can replace the usual one. */
     final Fields post(String mailAddress, Object payload, SendOptions options, Map<String, String> extra, Head head) {
         Map<String, String> headers = Wire.sendHeaders(options, ids.next());
@@ -219,7 +274,11 @@ public class Commands {
         } else {
             subject = Wire.subject("MSG.SEND", mailAddress);
         }
-        Values.Encoded encoded = Values.encode(payload);
+        if (payload instanceof ObjectReference reference) {
+            headers.put(ObjectReference.HEADER, reference.header());
+        }
+        Values.Encoded encoded =
+                Values.encode(payload instanceof ObjectReference reference ? reference.value() : payload);
         encoded.addTo(headers);
         byte[] data = options.recipient == null // a message is sealed once for all attempts
                 ? encoded.data()
@@ -281,6 +340,7 @@ public class Commands {
     /** Opens a sealed message, or reads the context of a plain one. */
     private void open(Message message, String mailAddress, boolean hasGroup) {
         if (!message.headers().isEmpty()) {
+            message.client = this;
             sealer.openMessage(message, mailAddress, hasGroup);
             ContextHeader.take(message);
         }
@@ -409,6 +469,28 @@ public class Commands {
         }
         String address = reply.has("mail_address") ? reply.text("mail_address") : mailAddress;
         return task(Wire.publicAddress(address) + "/" + reply.text("task"));
+    }
+
+    /** Opens a task whose input is the content of a file. */
+    public Task submitFile(String mailAddress, Path file) throws IOException {
+        return submitFile(mailAddress, file, new SendOptions());
+    }
+
+    /** The same with the options of {@code submit}. {@link #sendFile(String, Path, SendOptions)} has the rules for the file. */
+    public Task submitFile(String mailAddress, Path file, SendOptions options) throws IOException {
+        try (InputStream content = Upload.open(file)) {
+            return submitFile(mailAddress, content, options);
+        }
+    }
+
+    /** The same for the rest of a stream, whose size need not be known. The stream stays open. */
+    public Task submitFile(String mailAddress, InputStream content) throws IOException {
+        return submitFile(mailAddress, content, new SendOptions());
+    }
+
+    /** The same with options. */
+    public Task submitFile(String mailAddress, InputStream content, SendOptions options) throws IOException {
+        return submit(mailAddress, payloadOf(mailAddress, content, options), options);
     }
 
     /** The task with this id, for example one that another process has submitted. */

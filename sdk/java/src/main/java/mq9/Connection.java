@@ -29,6 +29,7 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.Semaphore;
 import java.util.concurrent.ThreadFactory;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
@@ -68,6 +69,8 @@ final class Connection implements ConnectionListener, ErrorListener {
     final Executor executor;
     /** The number of connections so far. */
     final AtomicInteger generation = new AtomicInteger(1);
+    /** See {@link Transfers#inTurn}. */
+    final Semaphore partPlaces = new Semaphore(Transfers.CLIENT_PARTS_MAX, true);
 
     private final io.nats.client.Connection nats;
     private final String inbox;
@@ -193,6 +196,11 @@ final class Connection implements ConnectionListener, ErrorListener {
     /** Whether the server checks who its clients are. */
     boolean needsCredentials() {
         return nats.getServerInfo().isAuthRequired();
+    }
+
+    /** The size limit of a request, with its headers. */
+    long maxPayload() {
+        return nats.getMaxPayload();
     }
 
     boolean isClosed() {
@@ -345,8 +353,9 @@ final class Connection implements ConnectionListener, ErrorListener {
         checkSizes(subject, headers, block);
         long size = payload.length + (headers.isEmpty() ? 0L : block.serializedLength());
         if (size > nats.getMaxPayload()) {
-            String text = "payload too large: " + size + " bytes, limit " + nats.getMaxPayload();
-            throw new Mq9Exception.RequestError("PAYLOAD_TOO_LARGE", text);
+            boolean isSend = subject.startsWith(Wire.PREFIX + "MSG.SEND.");
+            String hint = isSend ? "; send larger content as a file, with sendFile or submitFile" : "";
+            throw Mq9Exception.tooLarge(size + " bytes, limit " + nats.getMaxPayload() + hint);
         }
         String token = attempts.token;
         Pending request = new Pending(subject, new CompletableFuture<>());

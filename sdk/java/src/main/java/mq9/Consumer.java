@@ -57,7 +57,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private final Event ended = new Event();
     private final Event fetched = new Event(); // the last FETCH has its response
     private final AtomicBoolean isStarted = new AtomicBoolean();
-    private final String mailAddress;
+    final String mailAddress;
     private final String groupName;
     private final Duration ackWait;
     private final ConsumeOptions options;

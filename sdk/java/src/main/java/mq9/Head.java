@@ -5,13 +5,14 @@ import java.util.LinkedHashMap;
 import java.util.Map;
 
 /**
- * What the sender says about an envelope. The last three fields can be empty.
+ * What the sender says about an envelope. {@code re}, {@code type} and {@code caller} can be empty.
  *
  * @param re the id of the envelope that this one refers to
  * @param type of a message: its {@code mq9-type}
  * @param caller of a snapshot: the agent that has submitted the task
+ * @param isObject whether the body is an {@link ObjectReference}
  */
-record Head(String id, String to, String kind, String re, String type, String caller) {
+record Head(String id, String to, String kind, String re, String type, String caller, boolean isObject) {
     private static final int ID_BYTES = 16;
 
     /** What a head contains of an address: neither the owner token nor the cluster, whose name a reader does not know. */
@@ -20,7 +21,7 @@ record Head(String id, String to, String kind, String re, String type, String ca
     }
 
     static Head of(String kind, String address, String id, String re) {
-        return new Head(id, signedAddress(address), kind, re, "", "");
+        return new Head(id, signedAddress(address), kind, re, "", "", false);
     }
 
     /** A caller that submits again with the same {@code msgId} gets the same id, as it gets the same task. */
@@ -38,11 +39,15 @@ record Head(String id, String to, String kind, String re, String type, String ca
     }
 
     Head withType(String valueType) {
-        return new Head(id, to, kind, re, valueType, caller);
+        return new Head(id, to, kind, re, valueType, caller, isObject);
     }
 
     Head withCaller(String agent) {
-        return new Head(id, to, kind, re, type, agent);
+        return new Head(id, to, kind, re, type, agent, isObject);
+    }
+
+    Head withObject(boolean isReference) {
+        return new Head(id, to, kind, re, type, caller, isReference);
     }
 
     /** The JSON, with the time of this call. */
@@ -50,6 +55,9 @@ record Head(String id, String to, String kind, String re, String type, String ca
         Map<String, Object> fields = new LinkedHashMap<>(Map.of("re", re, "type", type, "caller", caller));
         fields.values().removeIf(""::equals);
         fields.putAll(Map.of("id", id, "time", System.currentTimeMillis(), "to", to, "kind", kind));
+        if (isObject) {
+            fields.put("object", true);
+        }
         return Wire.body(fields);
     }
 
@@ -63,7 +71,8 @@ record Head(String id, String to, String kind, String re, String type, String ca
                         text(fields, "kind", null),
                         text(fields, "re", ""),
                         text(fields, "type", ""),
-                        text(fields, "caller", ""));
+                        text(fields, "caller", ""),
+                        flag(fields, "object"));
             }
         } catch (IllegalArgumentException notJson) {
             // Its text can contain a part of the head.
@@ -74,6 +83,13 @@ record Head(String id, String to, String kind, String re, String type, String ca
     private static String text(Map<?, ?> fields, String name, String preset) {
         if ((fields.containsKey(name) ? fields.get(name) : preset) instanceof String text) {
             return text;
+        }
+        throw invalid();
+    }
+
+    private static boolean flag(Map<?, ?> fields, String name) {
+        if ((fields.containsKey(name) ? fields.get(name) : Boolean.FALSE) instanceof Boolean isSet) {
+            return isSet;
         }
         throw invalid();
     }

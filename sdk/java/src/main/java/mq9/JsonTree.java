@@ -9,10 +9,13 @@ import com.google.gson.JsonParseException;
 import com.google.gson.JsonParser;
 import com.google.gson.JsonPrimitive;
 import com.google.gson.stream.JsonWriter;
+import java.io.File;
 import java.io.IOException;
+import java.io.InputStream;
 import java.io.StringWriter;
 import java.lang.reflect.Array;
 import java.lang.reflect.Modifier;
+import java.nio.file.Path;
 import java.util.ArrayDeque;
 import java.util.Collection;
 import java.util.Deque;
@@ -92,6 +95,13 @@ final class JsonTree {
                 throw invalid(number + " (" + path + ")");
             }
             return new JsonPrimitive(number);
+        }
+        if (value instanceof Path
+                || value instanceof File
+                || value instanceof InputStream
+                || value instanceof ResultFile) {
+            throw invalid(
+                    "a file (" + path + "): use sendFile or submitFile, or return a ResultFile as the whole result");
         }
         Class<?> type = value.getClass();
         boolean isInner = type.isAnonymousClass() || type.isLocalClass() && !Modifier.isStatic(type.getModifiers());

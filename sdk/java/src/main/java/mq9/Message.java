@@ -1,7 +1,11 @@
 package mq9;
 
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.io.InputStream;
 import java.lang.reflect.Type;
 import java.nio.charset.StandardCharsets;
+import java.nio.file.Path;
 import java.time.Instant;
 import java.util.List;
 import java.util.Map;
@@ -60,6 +64,7 @@ public final class Message {
     String sealedId = "";
     String sealError = "";
     Head head; // of a sealed message that the client has opened
+    Commands client; // reads content that is sent by reference
 
     Message(
             long msgId,
@@ -93,12 +98,54 @@ public final class Message {
         return msgId;
     }
 
-    /** The content. */
+    /** The content. Of a large file, this is only the reference to it: {@link #open} reads both kinds. */
     public byte[] payload() {
         return payload;
     }
 
-    /** The content as text. */
+    /** The size of the content in bytes, also of a large file. */
+    public long size() {
+        return isByReference() ? ObjectReference.parse(payload).size() : payload.length;
+    }
+
+    /**
+     * The content as a stream, also that of a large file. Read it before the message is acknowledged: the file disappears with
+     * its message.
+     *
+     * <p>The methods of the stream throw an {@link Mq9Exception} if they cannot get a part. Its code is {@code DATA_DAMAGED} if
+     * the content does not have the size and the SHA-256 that the sender has stated; only the end of the stream can show this.
+     */
+    public InputStream open() {
+        return isByReference()
+                ? new Download(client, ObjectReference.parse(payload))
+                : new ByteArrayInputStream(content());
+    }
+
+    /** Writes the content to a file. It creates or replaces the file only when the content is complete and checked. */
+    public void save(Path file) throws IOException {
+        Download.save(open(), file);
+    }
+
+    /** See {@link RunningTask#input(Class)}. */
+    Object load(Type type) {
+        byte[] data = isByReference()
+                ? Download.load(client, ObjectReference.parse(payload), "open() or save(path)")
+                : content();
+        if (type == byte[].class) {
+            return data;
+        }
+        if (type == Object.class) {
+            return Values.decode(data, headers);
+        }
+        String text = new String(data, StandardCharsets.UTF_8);
+        return type == String.class ? text : json(text, type);
+    }
+
+    private boolean isByReference() {
+        return sealError.isEmpty() && Wire.header(headers, ObjectReference.HEADER, null) != null;
+    }
+
+    /** The content as text. For a large file, this, {@code value} and {@code json} throw {@code PAYLOAD_TOO_LARGE}. */
     public String text() {
         return new String(content(), StandardCharsets.UTF_8);
     }
@@ -113,17 +160,17 @@ public final class Message {
 
     /** The content, which is JSON, as a record, a class, a map, a list or a simple type. */
     public <T> T json(Class<T> type) {
-        return json((Type) type);
+        return json(text(), type);
     }
 
     /** The content, which is JSON, as a type with parameters: {@code message.json(new JsonType<List<Order>>() {})}. */
     public <T> T json(JsonType<T> type) {
-        return json(type.type);
+        return json(text(), type.type);
     }
 
-    private <T> T json(Type type) {
+    private <T> T json(String text, Type type) {
         try {
-            return isSealed() ? Json.parseSealed(text(), type) : Json.parse(text(), type);
+            return isSealed() ? Json.parseSealed(text, type) : Json.parse(text, type);
         } catch (IllegalArgumentException failure) {
             throw new Mq9Exception.InvalidPayload(this, "the payload is " + failure.getMessage());
         }
@@ -132,6 +179,11 @@ public final class Message {
     private byte[] content() {
         if (!sealError.isEmpty()) {
             throw new Mq9Exception.NotSealed(sealError);
+        }
+        if (isByReference()) {
+            throw Mq9Exception.tooLarge(
+                    "the content of this message is a file: read it with open() or save(path), or in a worker"
+                            + " with task.input(type)");
         }
         return payload;
     }

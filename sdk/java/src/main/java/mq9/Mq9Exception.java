@@ -5,6 +5,7 @@ import java.util.Map;
 /** An error of the broker or the client, with a stable code. The subclass says what a program can do about it. */
 public abstract class Mq9Exception extends RuntimeException {
     static final String POLICY_VIOLATION = "POLICY_VIOLATION";
+    static final String PAYLOAD_TOO_LARGE = "PAYLOAD_TOO_LARGE";
 
     /** The v1 dialect has numbers instead of codes; a CREATE of a public mailbox gets such a reply. */
     private static final Map<Long, String> CODES_BY_STATUS = Map.of(
@@ -17,7 +18,7 @@ public abstract class Mq9Exception extends RuntimeException {
             409L,
             "MAILBOX_EXISTS",
             413L,
-            "PAYLOAD_TOO_LARGE",
+            PAYLOAD_TOO_LARGE,
             429L,
             "LIMIT_EXCEEDED",
             503L,
@@ -61,6 +62,7 @@ public abstract class Mq9Exception extends RuntimeException {
                     "TASK_NOT_FOUND",
                     "SCHEDULE_NOT_FOUND",
                     "WEBHOOK_NOT_FOUND",
+                    "OBJECT_NOT_FOUND",
                     "NO_AGENT" -> new NotFound(known, text);
             case "MAILBOX_EXISTS" -> new AlreadyExists(known, text);
             case "FORBIDDEN", POLICY_VIOLATION -> new Forbidden(known, text);
@@ -78,6 +80,10 @@ public abstract class Mq9Exception extends RuntimeException {
 
     static Mq9Exception invalidRequest(String reason) {
         return new RequestError("INVALID_REQUEST", "invalid request: " + reason);
+    }
+
+    static Mq9Exception tooLarge(String reason) {
+        return new RequestError(PAYLOAD_TOO_LARGE, "payload too large: " + reason);
     }
 
     static Mq9Exception noKey(String reason) {
@@ -120,7 +126,7 @@ public abstract class Mq9Exception extends RuntimeException {
         }
     }
 
-    /** The mailbox, message, task, schedule, webhook or agent does not exist, or it has expired. */
+    /** The mailbox, message, task, object, schedule, webhook or agent does not exist, or it has expired. */
     public static final class NotFound extends RequestError {
         NotFound(String code, String text) {
             super(code, text);
@@ -255,7 +261,7 @@ public abstract class Mq9Exception extends RuntimeException {
         }
     }
 
-    /** The store of the broker failed. */
+    /** The store of the broker failed. With the code {@code DATA_DAMAGED}, content is not what its sender has sent. */
     public static final class StorageError extends Mq9Exception {
         StorageError(String code, String text) {
             super(code, text);

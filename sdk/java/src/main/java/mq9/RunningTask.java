@@ -1,6 +1,11 @@
 package mq9;
 
 import com.google.gson.JsonElement;
+import com.google.gson.JsonPrimitive;
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.io.InputStream;
+import java.io.UncheckedIOException;
 import java.lang.reflect.Type;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -31,6 +36,7 @@ public final class RunningTask {
     private static final String BASE64 = "base64"; // marks an answer that is bytes in a record
     private static final Duration ROOM_WAIT = Duration.ofHours(1); // for a broker that cannot store a finished result
 
+    private static final String NOT_STORED = "the function has ended, but its result cannot be stored: ";
     private static final Set<String> ENDS = Set.of("failed", "rejected", "canceled");
     private static final List<String> VALUES = List.of("event", "result", "snapshot"); // in a TASK.UPDATE
 
@@ -97,6 +103,21 @@ public final class RunningTask {
     /** The first message of the task. */
     public Message message() {
         return message;
+    }
+
+    /**
+     * The content of the first message: as {@code byte[]}, as a {@code String}, as an {@code Object} like {@link Message#value},
+     * or as another type like {@link Message#json(Class)}. Unlike those methods, it also loads a file of up to 256 MiB.
+     */
+    @SuppressWarnings("unchecked")
+    public <T> T input(Class<T> type) {
+        return (T) message.load(type);
+    }
+
+    /** The same for a type with parameters. */
+    @SuppressWarnings("unchecked")
+    public <T> T input(JsonType<T> type) {
+        return (T) message.load(type.type);
     }
 
     /** What an earlier run has saved, or null. */
@@ -303,14 +324,14 @@ public final class RunningTask {
         Map<String, Object> body =
                 Map.of("after", Task.GENERATION_MAX, "limit", 0, "max_wait_ms", Task.WAIT.toMillis());
         while (!isStopped()) {
-            command("TASK.GET", Task.WAIT, null, body);
+            command("TASK.GET", Task.WAIT, Map.of(), body);
         }
     }
 
     /** Gets what an earlier run has saved. Throws NOT_SEALED if the message and the snapshot do not belong together. */
     private void load() {
         if (!id().isEmpty() && current.attempt() != 1) {
-            snapshot = command("TASK.GET", Duration.ZERO, null, Map.of("limit", 0))
+            snapshot = command("TASK.GET", Duration.ZERO, Map.of(), Map.of("limit", 0))
                     .map()
                     .get("snapshot");
         }
@@ -326,6 +347,7 @@ public final class RunningTask {
         }
         message = Json.as(record.map().get("message"), WireMessage.class).message();
         ContextHeader.take(message);
+        message.client = consumer.client;
         message.sender = current.sender;
         message.sealedId = firstId;
         snapshot = record.map().get("snapshot");
@@ -334,7 +356,7 @@ public final class RunningTask {
         }
         List<Object> latest = questions.get(questions.size() - 1);
         if (latest.size() == 1) {
-            Object answer = current.value();
+            Object answer = current.load(Object.class);
             if (answer instanceof byte[] data) {
                 latest.add(Base64.getEncoder().encodeToString(data));
                 latest.add(BASE64);
@@ -380,9 +402,7 @@ public final class RunningTask {
     boolean complete(Object result) {
         try {
             if (!id().isEmpty()) {
-                Map<String, Object> body = new HashMap<>(Map.of("state", "completed"));
-                body.put("result", Json.tree(result, "result"));
-                update(body, true);
+                storeResult(result);
                 return true;
             }
             if (sends.isEmpty()) {
@@ -393,11 +413,51 @@ public final class RunningTask {
         } catch (Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded | Mq9Exception.Closed over) {
             throw over;
         } catch (Mq9Exception failure) {
-            boolean isTooLarge = failure.code().equals("PAYLOAD_TOO_LARGE");
-            String hint = isTooLarge ? "; the setting max_payload of the broker is the limit" : "";
-            throw new Mq9Exception.TaskFailed(
-                    "the function has ended, but its result cannot be stored: " + failure.text() + hint);
+            throw new Mq9Exception.TaskFailed(NOT_STORED + failure.text());
+        } catch (IOException | UncheckedIOException unreadable) {
+            throw new Mq9Exception.TaskFailed(NOT_STORED + Wire.describe(unreadable));
         }
+    }
+
+    /** Completes the task. A file, and a value that is too large for a request, are sent by reference. */
+    private void storeResult(Object result) throws IOException {
+        Map<String, Object> body = new HashMap<>(new AckOptions().sends(takeSends()).fields);
+        body.put("state", "completed");
+        ObjectReference reference;
+        if (result instanceof ResultFile file) {
+            try (InputStream content = file.open()) {
+                reference = upload(content, "bytes");
+            }
+        } else {
+            JsonElement value = Json.tree(result, "result");
+            body.put("result", value);
+            if (updateIfFits(body)) {
+                return;
+            }
+            boolean isText = value instanceof JsonPrimitive single && single.isString();
+            byte[] content = Bytes.utf8(isText ? value.getAsString() : value.toString());
+            reference = upload(new ByteArrayInputStream(content), isText ? "text" : "json");
+        }
+        body.put("result", reference.value());
+        update(body, Map.of(ObjectReference.HEADER, reference.header()));
+    }
+
+    private boolean updateIfFits(Map<String, Object> body) {
+        try {
+            update(body, false);
+            return true;
+        } catch (Mq9Exception.RequestError failure) {
+            if (failure.code().equals(Mq9Exception.PAYLOAD_TOO_LARGE)) {
+                return false;
+            }
+            throw failure;
+        }
+    }
+
+    private ObjectReference upload(InputStream content, String type) throws IOException {
+        Commands client = consumer.client;
+        return new Upload(client, client.ownAgents.complete(consumer.mailAddress), current.isSealed())
+                .store(content, type, put -> repeat(lease -> put.get()));
     }
 
     /** Reports that another attempt would fail too. */
@@ -450,23 +510,31 @@ public final class RunningTask {
 
     private void update(Map<String, Object> fields, boolean hasSends) {
         Map<String, Object> body = new HashMap<>(fields);
-        if (current.isSealed()) {
-            sealValues(body);
-        }
         if (hasSends) {
             body.putAll(new AckOptions().sends(takeSends()).fields);
         }
-        command("TASK.UPDATE", Duration.ZERO, consumer.client.ids.next(), body);
+        update(body, Map.of());
+    }
+
+    private void update(Map<String, Object> fields, Map<String, String> extra) {
+        Map<String, Object> body = new HashMap<>(fields);
+        if (current.isSealed()) {
+            sealValues(body, extra.containsKey(ObjectReference.HEADER));
+        }
+        Map<String, String> headers = new HashMap<>(extra);
+        headers.put("mq9-msg-id", consumer.client.ids.next());
+        command("TASK.UPDATE", Duration.ZERO, headers, body);
     }
 
     /** The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record. */
-    private void sealValues(Map<String, Object> body) {
+    private void sealValues(Map<String, Object> body, boolean isObject) {
         Sealer sealer = consumer.client.sealer;
         String updateId = Head.newId();
         for (String name : VALUES) {
             if (body.containsKey(name)) {
                 String kind = name.equals("result") && !"completed".equals(body.get("state")) ? "reason" : name;
-                Head head = Head.of(kind, current.head.to(), updateId, message.sealedId);
+                Head head = Head.of(kind, current.head.to(), updateId, message.sealedId)
+                        .withObject(isObject);
                 body.put(
                         name,
                         name.equals("snapshot")
@@ -486,7 +554,7 @@ public final class RunningTask {
     }
 
     /** Sends a command about the task, with the fencing token of its current message. */
-    private Fields command(String name, Duration wait, String msgId, Map<String, Object> fields) {
+    private Fields command(String name, Duration wait, Map<String, String> headers, Map<String, Object> fields) {
         String task = id().substring(id().lastIndexOf('/') + 1);
         return repeat(lease -> {
             Map<String, Object> body = new HashMap<>(fields);
@@ -494,7 +562,7 @@ public final class RunningTask {
             if (name.equals("TASK.UPDATE")) {
                 body.put("ack_wait_ms", lease.length.toMillis());
             }
-            return consumer.client.call(wait, msgId, name, body, lease.mailAddress, task);
+            return consumer.client.callWith(wait, headers, name, body, lease.mailAddress, task);
         });
     }
 

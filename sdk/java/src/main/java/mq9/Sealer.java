@@ -21,7 +21,8 @@ final class Sealer {
     /** With these headers, the broker would need to read the message, or could give it to another agent. */
     private static final List<String> EXCLUDED = List.of(ContextHeader.NAME, "mq9-alternatives", "mq9-capability");
     /** An opened message does not have these headers of the broker. */
-    private static final List<String> NOT_SIGNED = List.of(SEALED, Values.TYPE, ContextHeader.NAME);
+    private static final List<String> NOT_SIGNED =
+            List.of(SEALED, Values.TYPE, ContextHeader.NAME, ObjectReference.HEADER);
 
     /**
      * What the values of a sealed task belong to.
@@ -86,8 +87,8 @@ final class Sealer {
 
     // --- Messages ---------------------------------------------------------------------------------------------------
 
-    /** The payload for the broker. The type of the value moves from the headers into the head. */
-    byte[] sealMessage(String name, Head head, byte[] payload, Map<String, String> headers) {
+    /** The key for which a message is sealed. Throws NO_KEY, and if the headers exclude a seal. */
+    SealKey recipientOf(String name, Head head, Map<String, String> headers) {
         for (String excluded : EXCLUDED) {
             boolean isCapability =
                     excluded.equals("mq9-capability") && head.to().startsWith(Mq9.CAPABILITY);
@@ -96,10 +97,19 @@ final class Sealer {
                         "`sealFor` and `" + excluded.replace("mq9-", "") + "` exclude each other");
             }
         }
-        SealKey recipient = recipient(name);
-        byte[] envelope =
-                Envelope.seal(ownKey(), recipient, head.withType(Wire.header(headers, Values.TYPE, "")), payload);
+        return recipient(name);
+    }
+
+    /** The payload for the broker. The type of the value moves from the headers into the head. */
+    byte[] sealMessage(String name, Head head, byte[] payload, Map<String, String> headers) {
+        SealKey recipient = recipientOf(name, head, headers);
+        String object = Wire.header(headers, ObjectReference.HEADER, null);
+        Head complete = head.withType(Wire.header(headers, Values.TYPE, "")).withObject(object != null);
+        byte[] envelope = Envelope.seal(ownKey(), recipient, complete, payload);
         removeNotSigned(headers);
+        if (object != null) { // only for the broker
+            headers.put(ObjectReference.HEADER, object);
+        }
         headers.put(SEALED, label(recipient));
         return envelope;
     }
@@ -123,7 +133,11 @@ final class Sealer {
             check(
                     head.to().equals(Head.signedAddress(origin == null ? address : origin)),
                     "it was sent to another address");
+            ObjectReference reference = head.isObject() ? referenceIn(content.body()) : null;
             removeNotSigned(headers);
+            if (reference != null) {
+                headers.put(ObjectReference.HEADER, reference.header());
+            }
             if (!head.type().isEmpty()) {
                 headers.put(Values.TYPE, head.type());
             }
@@ -133,6 +147,16 @@ final class Sealer {
             message.head = head;
         } catch (Mq9Exception.NotSealed failure) {
             message.sealError = failure.reason;
+        }
+    }
+
+    private static ObjectReference referenceIn(byte[] body) {
+        try {
+            ObjectReference reference = ObjectReference.parse(body);
+            check(reference.key() != null, "its reference is invalid");
+            return reference;
+        } catch (Mq9Exception.StorageError invalid) {
+            throw new Mq9Exception.NotSealed("its reference is invalid");
         }
     }
 

@@ -1,6 +1,11 @@
 package mq9;
 
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.io.InputStream;
 import java.lang.reflect.Type;
+import java.nio.charset.StandardCharsets;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
@@ -69,8 +74,11 @@ public final class Task {
         }
         Map<String, Object> fields = new HashMap<>(reply.map());
         Object sealed = fields.remove("result");
+        fields.remove("result_object"); // only the seal can say it
         if (reply.text("state").equals("completed")) {
-            fields.put("result", client.sealer.openValue(sealed, "result", seal).value());
+            Sealer.Opened opened = client.sealer.openValue(sealed, "result", seal);
+            fields.put("result", opened.value());
+            fields.put("result_object", opened.head().isObject());
         } else if (sealed != null) {
             fields.put(
                     "reason",
@@ -81,7 +89,8 @@ public final class Task {
     }
 
     /**
-     * Waits until the task has ended, and returns its result as a record, a class, a map, a list or a simple type.
+     * Waits until the task has ended, and returns its result as a record, a class, a map, a list or a simple type. A file
+     * is a {@code byte[]}. This loads up to 256 MiB; {@link #openResult} and {@link #saveResult} read results of any size.
      *
      * @throws Mq9Exception.TaskFailed if there is no result
      */
@@ -108,7 +117,58 @@ public final class Task {
         return result(type.type, timeout);
     }
 
+    /**
+     * Waits until the task has ended, and returns its result as a stream: a file as it is, text as UTF-8, and another value as
+     * JSON. {@link Message#open} describes the errors of the stream.
+     *
+     * @throws Mq9Exception.TaskFailed if there is no result
+     */
+    public InputStream openResult() {
+        return openResult(NO_LIMIT);
+    }
+
+    /** The same with a deadline for the end of the task. */
+    public InputStream openResult(Duration timeout) {
+        TaskStatus status = awaitCompleted(timeout);
+        if (status.resultObject()) {
+            return new Download(client, ObjectReference.from(status.result()));
+        }
+        return new ByteArrayInputStream(
+                Bytes.utf8(status.result() instanceof String text ? text : Json.write(status.result())));
+    }
+
+    /** Writes what {@link #openResult} returns to a file. It creates or replaces the file only when the content is complete. */
+    public void saveResult(Path file) throws IOException {
+        saveResult(file, NO_LIMIT);
+    }
+
+    /** The same with a deadline for the end of the task. */
+    public void saveResult(Path file, Duration timeout) throws IOException {
+        Download.save(openResult(timeout), file);
+    }
+
     <T> T result(Type type, Duration timeout) {
+        TaskStatus status = awaitCompleted(timeout);
+        Object value = status.resultObject() ? load(ObjectReference.from(status.result()), type) : status.result();
+        return Json.as(value, type, seal != null);
+    }
+
+    private Object load(ObjectReference reference, Type type) {
+        byte[] content = Download.load(client, reference, "openResult() or saveResult(path)");
+        if (reference.type().equals("json")) {
+            try {
+                return Json.parseUtf8(content);
+            } catch (IllegalArgumentException notJson) {
+                throw ObjectReference.damaged("it is not JSON");
+            }
+        }
+        if (reference.type().equals("text") || type == String.class) {
+            return new String(content, StandardCharsets.UTF_8);
+        }
+        return type == byte[].class || type == Object.class ? content : Values.decode(content, Map.of());
+    }
+
+    private TaskStatus awaitCompleted(Duration timeout) {
         long end = System.nanoTime() + timeout.toNanos();
         boolean isQuestionLogged = false;
         while (true) {
@@ -118,7 +178,7 @@ public final class Task {
             Map<String, Object> body = Map.of("after", GENERATION_MAX, "limit", 0, "max_wait_ms", wait.toMillis());
             TaskStatus status = status(follow(() -> get(wait, body), end));
             if (status.state().equals("completed")) {
-                return Json.as(status.result(), type, seal != null);
+                return status;
             }
             if (status.hasEnded()) {
                 throw new Mq9Exception.TaskFailed(status.reason(), status.state());
@@ -176,7 +236,8 @@ public final class Task {
             WireMessage message = Json.as(item.map().get("message"), WireMessage.class);
             Map<String, String> headers = message.headers() == null ? Map.of() : message.headers();
             boolean isSealed = seal != null || Wire.header(headers, Sealer.SEALED, null) != null;
-            value = isSealed ? null : Values.decode(message.data(), headers);
+            boolean isFile = Wire.header(headers, ObjectReference.HEADER, null) != null;
+            value = isSealed || isFile ? null : Values.decode(message.data(), headers);
         } else if (seal != null && value != null) {
             value = client.sealer.openValue(value, "event", seal).value();
         }

@@ -33,6 +33,12 @@ public record TaskStatus(
         Object result) {
     private static final Set<String> ENDS = Set.of("completed", "failed", "rejected", "canceled");
     private static final AddedFields<TaskStatus, Instant> DUE = new AddedFields<>(null);
+    private static final AddedFields<TaskStatus, Boolean> RESULT_OBJECT = new AddedFields<>(false);
+
+    /** Whether {@link #result} is only the reference to a file or a large value. The methods of {@link Task} read it. */
+    public boolean resultObject() {
+        return RESULT_OBJECT.of(this);
+    }
 
     /** When a delayed task becomes due, or null. */
     public Instant due() {
@@ -52,6 +58,7 @@ public record TaskStatus(
                 reply.text("reason"),
                 reply.text("session"),
                 reply.map().get("result"));
+        RESULT_OBJECT.attach(status, reply.flag("result_object") && !Sealer.isSealedValue(status.result));
         return DUE.attach(status, reply.timeMs("due_ms"));
     }
 }

@@ -1,7 +1,8 @@
 package mq9;
 
 /**
- * Processes a message. The result is a value that JSON can represent, or null. The consumer reports the outcome:
+ * Processes a message. The result is a value that JSON can represent, a {@link ResultFile}, or null. The
+ * consumer reports the outcome:
  *
  * <table>
  * <caption>Outcomes</caption>

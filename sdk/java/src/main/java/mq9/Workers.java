@@ -158,9 +158,21 @@ final class Workers {
         running.put(message.msgId(), run);
         task.run();
         running.remove(message.msgId(), run);
-        if (!run.end()) {
-            return false;
+        try {
+            boolean isOwner = run.end();
+            if (isOwner) {
+                finish(task, message);
+            }
+            return isOwner;
+        } finally {
+            if (task.result() instanceof ResultFile file) {
+                file.close();
+            }
         }
+    }
+
+    /** Ends the attempt after the end of its function. */
+    private void finish(RunningTask task, Message message) {
         boolean isDropped = task.isStopped();
         if (!isDropped) {
             try {
@@ -177,7 +189,6 @@ final class Workers {
         if (isDropped || task.isStopped()) {
             consumer.onReported(message, true);
         }
-        return true;
     }
 
     /** Watches the time limit of the attempt, if it has one. */

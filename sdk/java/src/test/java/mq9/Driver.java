@@ -2,12 +2,14 @@ package mq9;
 
 import java.io.BufferedReader;
 import java.io.IOException;
+import java.io.InputStream;
 import java.io.InputStreamReader;
 import java.io.PrintStream;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.lang.reflect.RecordComponent;
 import java.nio.charset.StandardCharsets;
+import java.nio.file.Path;
 import java.security.KeyPair;
 import java.security.PublicKey;
 import java.time.Duration;
@@ -51,7 +53,7 @@ final class Driver {
     private static final Map<String, Thread> CALLS = new ConcurrentHashMap<>();
     private static final Map<String, String> NAMES = Map.of(
             "public", "isPublic", "private", "isPrivate", "stop", "close", "wait", "join", "is_public", "public");
-    private static final List<String> DATA = List.of("result", "results", "command", "backoff_s", "inflight");
+    private static final List<String> DATA = List.of("command", "backoff_s", "inflight");
     private static final Map<Class<?>, List<String>> NOT_COMPONENTS = Map.of(
             Receipt.class,
             List.of("quarantined", "delayId"),
@@ -227,6 +229,11 @@ final class Driver {
                 return options.containsKey("timeout_s")
                         ? ((Task) target).result(Object.class, duration(options.get("timeout_s")))
                         : ((Task) target).result(Object.class);
+            case "send", "submit", "save", "read", "save_result", "read_result":
+                if (!(target instanceof RunningTask) && (!(target instanceof Client) || args.get(1) instanceof Path)) {
+                    return transfer(request, target);
+                }
+                break;
             case "results":
                 return options.containsKey("timeout_s")
                         ? ((TaskGroup) target).results(Object.class, duration(options.get("timeout_s")))
@@ -254,6 +261,34 @@ final class Driver {
             default:
         }
         return invoke(request, target);
+    }
+
+    /** The calls for files. */
+    private static Object transfer(Request request, Object target) throws Exception {
+        if (target instanceof Client) {
+            Commands client = commands(target, request.options);
+            String address = (String) request.args.get(0);
+            Path file = (Path) request.args.get(1);
+            SendOptions options = options(new SendOptions(), request.options);
+            return request.call.equals("send")
+                    ? client.sendFile(address, file, options)
+                    : client.submitFile(address, file, options);
+        }
+        Duration timeout =
+                request.options.containsKey("timeout_s") ? duration(request.options.get("timeout_s")) : Task.NO_LIMIT;
+        if (request.call.startsWith("read")) {
+            try (InputStream content =
+                    target instanceof Task task ? task.openResult(timeout) : ((Message) target).open()) {
+                return content.readAllBytes();
+            }
+        }
+        Path file = Path.of((String) request.args.get(0));
+        if (target instanceof Task task) {
+            task.saveResult(file, timeout);
+        } else {
+            ((Message) target).save(file);
+        }
+        return null;
     }
 
     /** The client, with the deadline of the call. */
@@ -434,11 +469,14 @@ final class Driver {
         return NAMES.getOrDefault(result, result);
     }
 
-    /** Bytes, times and capabilities in the arguments. */
+    /** Bytes, files, times and capabilities in the arguments. */
     private static Object decoded(Object value) {
         if (value instanceof Map<?, ?> fields) {
             if (fields.containsKey("$bytes")) {
                 return Base64.getDecoder().decode((String) fields.get("$bytes"));
+            }
+            if (fields.containsKey("$file")) {
+                return Path.of((String) fields.get("$file"));
             }
             if (fields.containsKey("$time")) {
                 return instant(fields.get("$time"));
@@ -526,6 +564,9 @@ final class Driver {
             Method method = value.getClass().getMethod(name);
             put(record, name, method.getReturnType(), method.invoke(value));
         }
+        if (value instanceof TaskStatus status && status.resultObject()) {
+            record.put("result_object", true);
+        }
         return Map.of("$record", record);
     }
 
@@ -562,7 +603,7 @@ final class Driver {
             String run = worker + "." + runs.incrementAndGet();
             OBJECTS.put(run, requests);
             Map<String, Object> record = new LinkedHashMap<>();
-            record.put("value", encoded(task.message().value(), ""));
+            record.put("value", encoded(task.input(Object.class), ""));
             record.put("snapshot", task.snapshot(Object.class));
             record.put("task", task.id());
             record.put("message", encoded(task.message(), ""));
@@ -597,7 +638,7 @@ final class Driver {
 
     private static Object finish(Request request) throws Exception {
         if (request.call.equals("finish")) {
-            return request.args.get(0);
+            return request.args.get(0) instanceof Path file ? ResultFile.of(file) : request.args.get(0);
         }
         String reason = (String) request.args.get(0);
         if (request.options.containsKey("state")) {

@@ -1,0 +1,73 @@
+package mq9;
+
+import java.util.ArrayDeque;
+import java.util.Queue;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.Semaphore;
+import java.util.function.Supplier;
+
+/** The parts of one object that are in flight, in the order of their numbers. */
+final class Transfers<T> {
+    /** For all objects of a client together, so that its other requests, for example to renew a lease, wait only briefly. */
+    static final int CLIENT_PARTS_MAX = 8;
+
+    private static final int PARTS_MAX = 4;
+
+    private final Connection connection;
+    private final Queue<FutureTask<T>> running = new ArrayDeque<>();
+
+    Transfers(Connection connection) {
+        this.connection = connection;
+    }
+
+    /** Sends the request for a part when the client has room for it. Its deadline begins then. */
+    static Fields inTurn(Commands client, Supplier<Fields> request) {
+        Semaphore places = client.connection.partPlaces;
+        try {
+            places.acquire();
+        } catch (InterruptedException interrupt) {
+            throw Event.interrupted();
+        }
+        try {
+            return request.get();
+        } finally {
+            places.release();
+        }
+    }
+
+    boolean isFull() {
+        return running.size() >= PARTS_MAX;
+    }
+
+    boolean isEmpty() {
+        return running.isEmpty();
+    }
+
+    void start(Callable<T> transfer) {
+        FutureTask<T> call = new FutureTask<>(transfer);
+        running.add(call);
+        connection.executor.execute(call);
+    }
+
+    /** Waits for the oldest part, and throws its error. */
+    T take() {
+        try {
+            return running.remove().get();
+        } catch (ExecutionException failure) {
+            throw failure.getCause() instanceof RuntimeException cause
+                    ? cause
+                    : new CompletionException(failure.getCause());
+        } catch (InterruptedException interrupt) {
+            throw Event.interrupted();
+        }
+    }
+
+    /** Forgets all parts. Requests that have begun end by their deadline. */
+    void cancel() {
+        running.forEach(call -> call.cancel(false));
+        running.clear();
+    }
+}
