@@ -30,7 +30,7 @@ public abstract class Mq9Exception(string code, string text, Exception? cause = 
 /// <inheritdoc cref="Mq9Exception" path="/param"/>
 public class RequestException(string code, string text, Exception? cause = null) : Mq9Exception(code, text, cause);
 
-/// <summary>The mailbox, message, task, agent, schedule or webhook does not exist, or it has expired.</summary>
+/// <summary>The mailbox, message, task, object, agent, schedule or webhook does not exist, or it has expired.</summary>
 public sealed class NotFoundException(string code, string text) : RequestException(code, text);
 
 /// <summary>A mailbox with this name exists.</summary>
@@ -67,7 +67,7 @@ public class UnavailableException(string code, string text, Exception? cause = n
 /// <summary>The client sent the request and got no reply before the deadline. The broker may have executed it.</summary>
 public sealed class RequestTimeoutException(string code, string text) : UnavailableException(code, text);
 
-/// <summary>The store of the broker failed.</summary>
+/// <summary>The store of the broker failed. With the code DATA_DAMAGED, content is not what its sender has sent.</summary>
 public sealed class StorageException(string code, string text) : Mq9Exception(code, text);
 
 /// <summary>The broker has a defect.</summary>
@@ -134,7 +134,7 @@ internal static class Errors
     public static Mq9Exception Create(string code, string text) => code switch
     {
         "MAILBOX_NOT_FOUND" or "MESSAGE_NOT_FOUND" or "AGENT_NOT_FOUND" or "GROUP_NOT_FOUND" or "TASK_NOT_FOUND" or "NO_AGENT"
-            or "SCHEDULE_NOT_FOUND" or "WEBHOOK_NOT_FOUND" => new NotFoundException(code, text),
+            or "SCHEDULE_NOT_FOUND" or "WEBHOOK_NOT_FOUND" or "OBJECT_NOT_FOUND" => new NotFoundException(code, text),
         "MAILBOX_EXISTS" => new AlreadyExistsException(code, text),
         "FORBIDDEN" or "POLICY_VIOLATION" => new ForbiddenException(code, text),
         "DELIVERY_LOST" => new DeliveryLostException(code, text),
@@ -169,6 +169,8 @@ internal static class Errors
 
     public static RequestException InvalidHeader(string name, string reason) =>
         new("INVALID_HEADER", $"invalid header {name}: {reason}");
+
+    public static RequestException TooLarge(string reason) => new("PAYLOAD_TOO_LARGE", $"payload too large: {reason}");
 
     public static RequestException NoKey(string reason) => new("NO_KEY", $"no key: {reason}");
 

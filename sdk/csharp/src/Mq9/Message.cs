@@ -1,5 +1,6 @@
 using System.Text;
 using System.Text.Json.Nodes;
+using Mq9.Objects;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -38,8 +39,11 @@ public sealed class Message
     /// <summary>Its number in the mailbox.</summary>
     public long MsgId { get; internal init; }
 
-    /// <summary>The content as bytes.</summary>
+    /// <summary>The content. Of a large file, this is only the reference: <see cref="Open"/> reads both kinds.</summary>
     public ReadOnlyMemory<byte> Payload { get; internal set; }
+
+    /// <summary>The size of the content in bytes, also of a large file.</summary>
+    public long Size => Object?.Size ?? Payload.Length;
 
     /// <summary>Its urgency.</summary>
     public Priority Priority { get; internal init; }
@@ -88,12 +92,13 @@ public sealed class Message
     public string SealError { get; internal set; } = "";
 
     /// <summary>The payload as UTF-8 text. Invalid bytes are replaced.</summary>
+    /// <remarks>For a large file, this, <see cref="Value"/> and <see cref="As{T}"/> throw PAYLOAD_TOO_LARGE.</remarks>
     public string Text => Encoding.UTF8.GetString(Content.Span);
 
     /// <summary>What the sender has sent: a <c>string</c>, a <c>byte[]</c>, null, or a <c>JsonElement</c>.</summary>
     public object? Value => Values.Decode(Content, Headers);
 
-    internal Values Values { get; init; } = Values.Default;
+    internal Mq9Client Client { get; init; } = null!;
 
     internal IMessageSource? Source { get; set; }
 
@@ -105,11 +110,34 @@ public sealed class Message
     /// <summary>That of the envelope, if the client has opened one.</summary>
     internal Head? Head { get; set; }
 
-    private ReadOnlyMemory<byte> Content => SealError.Length == 0 ? Payload : throw Errors.NotSealed(SealError);
+    /// <summary>Where the content is, if it is not the payload.</summary>
+    private Reference? Object =>
+        SealError.Length == 0 && Headers.ContainsKey(Reference.Header) ? Reference.From(Values.TryParse(Payload.Span)) : null;
+
+    private ReadOnlyMemory<byte> Content =>
+        SealError.Length > 0 ? throw Errors.NotSealed(SealError)
+        : !Headers.ContainsKey(Reference.Header) ? Payload
+        : throw Errors.TooLarge(
+            "the content of this message is a file: read it with Open() or SaveAsync(path), or in a worker with task.InputAsync");
 
     /// <summary>What the sender has sent, in a type of the program.</summary>
     /// <exception cref="System.Text.Json.JsonException">The value does not have this type.</exception>
-    public T As<T>() => typeof(T) == typeof(byte[]) ? (T)(object)Content.ToArray() : Values.Convert<T>(Value);
+    public T As<T>() => Convert<T>(Content);
+
+    /// <summary>The content as a stream, also that of a large file, which disappears with its message.</summary>
+    /// <remarks>
+    /// The stream throws an <see cref="Mq9Exception"/> if it cannot get a part. Its code is DATA_DAMAGED if the content does not
+    /// have the size and the SHA-256 that the sender has stated; only the end of the stream can show this.
+    /// </remarks>
+    public Stream Open() =>
+        Object is { } reference ? new Download(Client, reference) : new MemoryStream(Content.ToArray(), writable: false);
+
+    /// <summary>Writes the content to a file, which is created or replaced only when the content is complete.</summary>
+    public async Task SaveAsync(string path, CancellationToken cancellationToken = default)
+    {
+        using var content = Open();
+        await Download.SaveAsync(content, path, cancellationToken).ConfigureAwait(false);
+    }
 
     /// <summary>Acknowledges this message now, and returns once this is durable.</summary>
     /// <returns>False if the lease has ended. Then another worker has the message, or will get it.</returns>
@@ -128,6 +156,14 @@ public sealed class Message
 
     /// <summary>The id and the size, without the content.</summary>
     public override string ToString() => $"message {MsgId} ({Payload.Length} bytes)";
+
+    /// <summary>As <see cref="As{T}"/>, also for a large file.</summary>
+    internal async Task<T> LoadAsync<T>(CancellationToken cancellation) => Convert<T>(Object is { } reference
+        ? await Download.LoadAsync(Client, reference, "Open() or SaveAsync(path)", cancellation).ConfigureAwait(false)
+        : Content);
+
+    private T Convert<T>(ReadOnlyMemory<byte> content) =>
+        typeof(T) == typeof(byte[]) ? (T)(object)content.ToArray() : Client.Values.Convert<T>(Values.Decode(content, Headers));
 
     private IMessageSource LeasedBy() => Source ?? throw Errors.InvalidRequest(
         "this message was read without a lease, so it cannot be acknowledged; use ReceiveAsync or Consume");

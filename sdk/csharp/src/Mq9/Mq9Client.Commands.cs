@@ -2,6 +2,7 @@ using System.Globalization;
 using System.Text.Json.Nodes;
 using System.Text.Json.Serialization.Metadata;
 using Mq9.Nats;
+using Mq9.Objects;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -15,6 +16,9 @@ internal sealed record Command(string Name, JsonObject Body, params string[] Tok
     /// <summary>The idempotency id, for a command that must not have its effect twice.</summary>
     public string? MsgId { get; init; }
 
+    /// <summary>The object that the command ties to a task.</summary>
+    public Reference? Object { get; init; }
+
     public bool Retries { get; init; } = true;
 
     /// <summary>Changes the body before each attempt that follows a lost response.</summary>
@@ -24,7 +28,7 @@ internal sealed record Command(string Name, JsonObject Body, params string[] Tok
 /// <summary>The messages of a FETCH, the length of their lease if the broker says it, and the size of the reply.</summary>
 internal sealed record Fetched(IReadOnlyList<Message> Messages, TimeSpan? Lease, int Bytes);
 
-// One method for each command of the protocol. More are in Schedules.cs, Delays.cs and Webhooks.cs.
+// One method for each command of the protocol. More are in Schedules.cs, Delays.cs, Webhooks.cs and Files.cs.
 public sealed partial class Mq9Client
 {
     private const int AckIdsMax = 1000; // in one request
@@ -397,7 +401,7 @@ public sealed partial class Mq9Client
     private Message[] MessagesOf(MessagesReply reply, string address, string taskPrefix, bool hasGroup) =>
         Array.ConvertAll(reply.Messages ?? [], each =>
         {
-            var message = each?.ToMessage(Values, taskPrefix)
+            var message = each?.ToMessage(this, taskPrefix)
                 ?? throw Errors.InvalidRequest("the reply contains an empty message");
             Sealer.OpenMessage(message, address, hasGroup);
             MessageContext.Take(message);
@@ -426,6 +430,10 @@ public sealed partial class Mq9Client
         var subject = Wire.Subject(
             command.Name, command.Tokens is [{ } first, .. var rest] ? [OwnAgents.Complete(first), .. rest] : command.Tokens);
         var headers = command.MsgId is null ? null : new Dictionary<string, string> { [Wire.MsgIdHeader] = command.MsgId };
+        if (command.Object is { } reference)
+        {
+            (headers ??= [])[Reference.Header] = reference.HeaderValue;
+        }
         var attempts = NewAttempts(command.Wait, command.Retries, cancellation);
         // Not MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.
         var isRemoval = command.Name is "MAILBOX.REMOVE" or "GROUP.REMOVE" or "MSG.DELETE" or "AGENT.UNREGISTER"

@@ -1,7 +1,9 @@
 using System.Globalization;
 using System.Runtime.CompilerServices;
+using System.Text;
 using System.Text.Json;
 using System.Text.Json.Nodes;
+using Mq9.Objects;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -70,6 +72,9 @@ public sealed record Mq9TaskStatus(
     /// <summary>When a delayed task becomes due.</summary>
     public DateTimeOffset? Due { get; init; }
 
+    /// <summary>Whether the result is only the reference to a file or a large value. <see cref="Mq9Task"/> reads it.</summary>
+    public bool ResultObject { get; init; }
+
     /// <summary>Whether the task never changes again.</summary>
     public bool HasEnded => State is TaskState.Completed or TaskState.Failed or TaskState.Rejected or TaskState.Canceled;
 }
@@ -119,7 +124,8 @@ public sealed class Mq9Task
         return StatusOf(reply);
     }
 
-    /// <summary>Waits until the task has ended, and returns its result.</summary>
+    /// <summary>Waits until the task has ended, and returns its result. A file is a <c>byte[]</c>.</summary>
+    /// <remarks>This loads up to 256 MiB. <see cref="OpenResultAsync"/> reads a result of any size.</remarks>
     /// <exception cref="TaskFailedException">The task has ended without a result.</exception>
     /// <exception cref="RequestTimeoutException">The task has not ended within the timeout. It continues.</exception>
     /// <exception cref="System.Text.Json.JsonException">The result does not have this type.</exception>
@@ -129,36 +135,38 @@ public sealed class Mq9Task
     /// <summary>The same, for a result of any type, as in <see cref="Message.Value"/>.</summary>
     public async Task<object?> ResultAsync(TimeSpan? timeout = null, CancellationToken cancellationToken = default)
     {
-        var end = timeout is null ? TimeSpan.MaxValue : Clock.Now + Clock.Bounded(timeout.Value);
-        var (pauses, isQuestionLogged) = (new Backoff(), false);
-        do
+        var status = await WaitCompletedAsync(timeout, cancellationToken).ConfigureAwait(false);
+        if (!status.ResultObject)
         {
-            try
-            {
-                var wait = Clock.Max(TimeSpan.Zero, Clock.Min(Wait, end - Clock.Now));
-                var reply = await GetAsync(WaitForEnd(wait), wait, cancellationToken).ConfigureAwait(false);
-                var status = StatusOf(reply);
-                if (status.HasEnded)
-                {
-                    return status.State == TaskState.Completed
-                        ? status.Result
-                        : throw new TaskFailedException(status.Reason, status.State);
-                }
-                if (status.State == TaskState.InputRequired && !isQuestionLogged)
-                {
-                    _client.Log.Warning(
-                        $"a task of {_address} waits for an answer: use EventsAsync and AnswerAsync, or `mq9 task answer`");
-                    isQuestionLogged = true;
-                }
-            }
-            catch (UnavailableException failure) when (failure.Retryable && Clock.Now < end)
-            {
-                _client.Log.Warning($"cannot follow a task of {_address}; retrying: {failure.Message}");
-                await Task.Delay(pauses.Next(), cancellationToken).ConfigureAwait(false);
-            }
+            return status.Result;
         }
-        while (Clock.Now < end);
-        throw Errors.Timeout("the task has not ended", timeout!.Value);
+        var reference = Reference.From(status.Result);
+        var content = await Download.LoadAsync(_client, reference, "OpenResultAsync or SaveResultAsync", cancellationToken)
+            .ConfigureAwait(false);
+        return reference.Type switch
+        {
+            "json" => Values.FromJson(Values.TryParse(content) ?? throw Reference.Damaged("it is not JSON")),
+            "text" => Encoding.UTF8.GetString(content),
+            _ => content,
+        };
+    }
+
+    /// <summary>Waits like <c>ResultAsync</c>, and returns the result as a stream: a file, text as UTF-8, or JSON.</summary>
+    /// <remarks><see cref="Message.Open"/> describes the errors of the stream.</remarks>
+    public async Task<Stream> OpenResultAsync(TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+    {
+        var status = await WaitCompletedAsync(timeout, cancellationToken).ConfigureAwait(false);
+        return status.ResultObject
+            ? new Download(_client, Reference.From(status.Result))
+            : new MemoryStream(Values.ContentOf(status.Result).Content, writable: false);
+    }
+
+    /// <summary>Writes the result to a file, which is created or replaced only when the content is complete.</summary>
+    /// <seealso cref="OpenResultAsync"/>
+    public async Task SaveResultAsync(string path, TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+    {
+        using var content = await OpenResultAsync(timeout, cancellationToken).ConfigureAwait(false);
+        await Download.SaveAsync(content, path, cancellationToken).ConfigureAwait(false);
     }
 
     /// <summary>What has happened to the task, and then new events until it has ended.</summary>
@@ -286,6 +294,40 @@ public sealed class Mq9Task
     internal static JsonObject WaitForEnd(TimeSpan wait) =>
         new() { ["after"] = GenerationMax, ["limit"] = 0, ["max_wait_ms"] = Wire.Milliseconds(wait) };
 
+    private async Task<Mq9TaskStatus> WaitCompletedAsync(TimeSpan? timeout, CancellationToken cancellation)
+    {
+        var end = timeout is null ? TimeSpan.MaxValue : Clock.Now + Clock.Bounded(timeout.Value);
+        var (pauses, isQuestionLogged) = (new Backoff(), false);
+        do
+        {
+            try
+            {
+                var wait = Clock.Max(TimeSpan.Zero, Clock.Min(Wait, end - Clock.Now));
+                var reply = await GetAsync(WaitForEnd(wait), wait, cancellation).ConfigureAwait(false);
+                var status = StatusOf(reply);
+                if (status.HasEnded)
+                {
+                    return status.State == TaskState.Completed
+                        ? status
+                        : throw new TaskFailedException(status.Reason, status.State);
+                }
+                if (status.State == TaskState.InputRequired && !isQuestionLogged)
+                {
+                    _client.Log.Warning(
+                        $"a task of {_address} waits for an answer: use EventsAsync and AnswerAsync, or `mq9 task answer`");
+                    isQuestionLogged = true;
+                }
+            }
+            catch (UnavailableException failure) when (failure.Retryable && Clock.Now < end)
+            {
+                _client.Log.Warning($"cannot follow a task of {_address}; retrying: {failure.Message}");
+                await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false);
+            }
+        }
+        while (Clock.Now < end);
+        throw Errors.Timeout("the task has not ended", timeout!.Value);
+    }
+
     /// <summary>A sealed answer names its question, so the broker cannot use it for another one.</summary>
     private Outgoing AnswerTo(JsonElement? question, object? payload)
     {
@@ -307,9 +349,11 @@ public sealed class Mq9Task
     /// <summary>Of a sealed task, the field for the result can also contain the reason for a failure.</summary>
     private Mq9TaskStatus StatusOf(TaskReply reply) => reply.ToStatus(Id) switch
     {
-        { State: TaskState.Completed } status => status with { Result = ValueOf(reply.Result, "result") },
-        var status when _seal is null || reply.Result is null => status,
-        var status => status with { Result = null, Reason = $"{ValueOf(reply.Result, "reason")}" },
+        var status when _seal is null => status,
+        { State: TaskState.Completed } status when _client.Sealer.OpenValue(reply.Result, "result", _seal) is var (value, head) =>
+            status with { Result = Values.FromJson(value), ResultObject = head.Object },
+        var status when reply.Result is null => status with { ResultObject = false },
+        var status => status with { Result = null, ResultObject = false, Reason = $"{ValueOf(reply.Result, "reason")}" },
     };
 
     /// <summary>Of a sealed task, only values that its agent has sealed: the broker could invent all others.</summary>
@@ -325,13 +369,14 @@ public sealed class Mq9Task
         return new(kind, value, each.Omitted ?? 0) { Values = _client.Values };
     }
 
-    /// <summary>A sealed message has no value here, because only the worker can open it.</summary>
+    /// <summary>A sealed message has no value here, because only the worker can open it. Nor has a file.</summary>
     private TaskEvent EventOf(WireEvent each)
     {
         var value = each.Message switch
         {
             null => each.Event is null ? null : ValueOf(each.Event, "event"),
             var message when _seal is not null || message.SenderHeaders().ContainsKey(Sealer.Header) => null,
+            var message when message.SenderHeaders().ContainsKey(Reference.Header) => null,
             var message => Values.Decode(message.DecodePayload(), message.SenderHeaders()),
         };
         return new(each.Generation, Words.ToState(each.State), Reply.Time(each.TimeMs), value, each.Reason ?? "")

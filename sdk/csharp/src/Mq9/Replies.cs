@@ -5,6 +5,7 @@ using System.Text.Json.Nodes;
 using System.Text.Json.Serialization;
 using System.Text.Json.Serialization.Metadata;
 using Mq9.Nats;
+using Mq9.Objects;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -30,6 +31,8 @@ namespace Mq9;
 [JsonSerializable(typeof(TaskRecord))]
 [JsonSerializable(typeof(MessageContext))]
 [JsonSerializable(typeof(Head))]
+[JsonSerializable(typeof(Reference))]
+[JsonSerializable(typeof(ObjectReply))]
 internal sealed partial class WireJson : JsonSerializerContext;
 
 /// <summary>A JSON value that is written unchanged.</summary>
@@ -192,7 +195,7 @@ internal sealed record WireMessage(
     }
 
     /// <summary>The prefix makes the complete id from the id that a task has in its mailbox.</summary>
-    public Message ToMessage(Values values, string taskPrefix = "") => new()
+    public Message ToMessage(Mq9Client client, string taskPrefix = "") => new()
     {
         MsgId = MsgId ?? throw Errors.InvalidRequest("the reply contains a message without an id"),
         Payload = DecodePayload(),
@@ -208,7 +211,7 @@ internal sealed record WireMessage(
         Attempt = int.TryParse(Headers?.GetValueOrDefault("mq9-attempt"), CultureInfo.InvariantCulture, out var count)
             ? count
             : 0,
-        Values = values,
+        Client = client,
     };
 }
 
@@ -217,13 +220,15 @@ internal sealed record WireEvent(
 
 internal sealed record TaskReply(
     string? Task, string? State, long Generation, int Attempt, long CreatedMs, long UpdatedMs, long? DeadlineMs, string? Reason,
-    string? Session, JsonElement? Result, JsonElement? Snapshot, string? MovedTo, WireEvent[]? Events, long? DueMs) : Reply
+    string? Session, JsonElement? Result, JsonElement? Snapshot, string? MovedTo, WireEvent[]? Events, long? DueMs,
+    bool ResultObject) : Reply
 {
     public Mq9TaskStatus ToStatus(string id) => new(
         id, Words.ToState(State), Generation, Attempt, Time(CreatedMs), Time(UpdatedMs), OptionalTime(DeadlineMs), Reason ?? "",
         Session ?? "", Values.FromJson(Result))
     {
         Due = OptionalTime(DueMs),
+        ResultObject = ResultObject && !Sealer.IsSealed(Result),
     };
 }
 

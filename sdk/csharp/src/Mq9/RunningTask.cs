@@ -1,6 +1,7 @@
 using System.Runtime.CompilerServices;
 using System.Text.Json;
 using System.Text.Json.Nodes;
+using Mq9.Objects;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -64,6 +65,10 @@ public sealed class RunningTask
     internal bool HasEnded { get; set; }
 
     private Mq9Client Client => Consumer.Client;
+
+    /// <summary>The first message, as in <see cref="Message.As{T}"/>. This also loads a file of up to 256 MiB.</summary>
+    /// <exception cref="JsonException">The value does not have this type.</exception>
+    public Task<T> InputAsync<T>(CancellationToken cancellationToken = default) => Message.LoadAsync<T>(cancellationToken);
 
     /// <summary>What this or an earlier run has saved, or the default of the type.</summary>
     public T? Snapshot<T>() => HasSnapshot ? Client.Values.Convert<T>(Values.FromJson(_snapshot)) : default;
@@ -177,14 +182,15 @@ public sealed class RunningTask
         {
             return;
         }
-        (Message, _questions, _snapshot) = (record.Message.ToMessage(Client.Values), record.Questions, record.Snapshot);
+        (Message, _questions, _snapshot) = (record.Message.ToMessage(Client), record.Questions, record.Snapshot);
         (Message.Sender, Message.SealedId) = (Delivered.Sender, firstId);
         MessageContext.Take(Message);
         if (_questions is [.., [var question]])
         {
-            _questions[^1] = Delivered.Value is byte[] bytes
+            var answer = await Delivered.LoadAsync<object?>(Stopping).ConfigureAwait(false);
+            _questions[^1] = answer is byte[] bytes
                 ? [question, Values.Default.ToJson(Convert.ToBase64String(bytes), "answer"), JsonElement.Parse("\"base64\"")]
-                : [question, Values.Default.ToJson(Delivered.Value, "answer")];
+                : [question, Values.Default.ToJson(answer, "answer")];
         }
     }
 
@@ -194,9 +200,7 @@ public sealed class RunningTask
         var sends = TakeSends();
         if (Id.Length > 0)
         {
-            var json = Wire.Raw(Client.Values.ToJson(result, "result"));
-            await UpdateAsync(new() { ["state"] = "completed", ["result"] = json, ["sends"] = Wire.List(sends) }, Stopping)
-                .ConfigureAwait(false);
+            await StoreResultAsync(result, sends).ConfigureAwait(false);
         }
         else if (sends.Length > 0)
         {
@@ -254,6 +258,40 @@ public sealed class RunningTask
         }
     }
 
+    /// <summary>Completes the task. A file, and a value that is too large for a request, are sent by reference.</summary>
+    private async Task StoreResultAsync(object? result, JsonObject[] sends)
+    {
+        if (result is ResultFile file)
+        {
+            using var content = file.Open();
+            await UploadAsync(default, content, "bytes").ConfigureAwait(false);
+            return;
+        }
+        var json = Client.Values.ToJson(result, "result");
+        try
+        {
+            await UpdateAsync(BodyWith(Wire.Raw(json)), Stopping).ConfigureAwait(false);
+        }
+        catch (RequestException failure) when (failure.Code == "PAYLOAD_TOO_LARGE")
+        {
+            var (content, type) = Values.ContentOf(Values.FromJson(json));
+            await UploadAsync(content, Stream.Null, type).ConfigureAwait(false);
+        }
+
+        async Task UploadAsync(ReadOnlyMemory<byte> start, Stream rest, string type)
+        {
+            var upload = new Upload(Client, Client.OwnAgents.Complete(Consumer.MailAddress), isSealed: Delivered.Head is not null)
+            {
+                Send = (put, ending) => RepeatAsync(_ => put(), ending),
+            };
+            var reference = await upload.StoreAsync(start, rest, Stopping).ConfigureAwait(false) with { Type = type };
+            await UpdateAsync(BodyWith(reference.ToJson()), Stopping, reference).ConfigureAwait(false);
+        }
+
+        JsonObject BodyWith(JsonNode value) =>
+            new() { ["state"] = "completed", ["result"] = value, ["sends"] = Wire.List(sends.Select(item => item.DeepClone())) };
+    }
+
     /// <summary>Opens the snapshot of a sealed task, and returns the id of its first message.</summary>
     /// <remarks>The first message needs its own snapshot or none. An answer needs the record of its question.</remarks>
     private string OpenSnapshot()
@@ -279,9 +317,9 @@ public sealed class RunningTask
     /// <summary>
     /// The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record.
     /// </summary>
-    private JsonObject SealValues(JsonObject body, string address)
+    private JsonObject SealValues(JsonObject body, string address, bool isObject)
     {
-        var head = Head.Now("", address, Head.NewId()) with { Re = Message.SealedId };
+        var head = Head.Now("", address, Head.NewId()) with { Re = Message.SealedId, Object = isObject };
         Seal("event", Message.Sender, head with { Kind = "event" });
         Seal("result", Message.Sender, head with { Kind = (string?)body["state"] == "completed" ? "result" : "reason" });
         Seal("snapshot", Client.Sealer.OwnName, head with { Kind = "snapshot", Caller = Message.Sender });
@@ -330,9 +368,11 @@ public sealed class RunningTask
         }
     }
 
-    private Task<TaskReply> UpdateAsync(JsonObject body, CancellationToken cancellation) => CommandAsync(
-        new("TASK.UPDATE", Delivered.Head is { } head ? SealValues(body, head.To) : body) { MsgId = Client.Ids.Next() },
-        cancellation);
+    private Task<TaskReply> UpdateAsync(JsonObject body, CancellationToken cancellation, Reference? result = null)
+    {
+        var fields = Delivered.Head is { } head ? SealValues(body, head.To, isObject: result is not null) : body;
+        return CommandAsync(new("TASK.UPDATE", fields) { MsgId = Client.Ids.Next(), Object = result }, cancellation);
+    }
 
     private Task<bool> AcknowledgeAsync(AckOptions options, JsonObject[] sends) => RepeatAsync(
         async lease =>

@@ -95,6 +95,11 @@ internal sealed class Values
         }
     }
 
+    /// <summary>A result of <see cref="FromJson"/> as the content of an object, and its type.</summary>
+    public static (byte[] Content, string Type) ContentOf(object? value) => value is string text
+        ? (Encoding.UTF8.GetBytes(text), "text")
+        : (Encoding.UTF8.GetBytes((value as JsonElement?)?.GetRawText() ?? "null"), "json");
+
     /// <summary>The payload for a value. Adds the type to the headers if the receiver needs it, and it is not there.</summary>
     public ReadOnlyMemory<byte> Encode(object? value, Dictionary<string, string> headers)
     {
@@ -158,6 +163,8 @@ internal sealed class Values
                 {
                     return Deserialize<T>(text); // a person has typed `true` or `5`
                 }
+            case byte[] file when Utf8.IsValid(file): // a result
+                return Convert<T>(typeof(T) == typeof(string) ? Encoding.UTF8.GetString(file) : Decode(file, Wire.NoHeaders));
             default:
                 throw new JsonException($"The value is bytes, and no {typeof(T).Name}.");
         }
@@ -207,9 +214,15 @@ internal sealed class Values
 
     private ReadOnlyMemory<byte> Serialize(object? value, string name)
     {
-        if (value is Task or ValueTask or Stream or Delegate or Exception) // the serializer would write their properties
+        // The serializer would write their properties.
+        if (value is Task or ValueTask or Stream or FileInfo or ResultFile or Delegate or Exception)
         {
-            var hint = value is Task or ValueTask ? "await it" : "send bytes, text or a record";
+            var hint = value switch
+            {
+                Task or ValueTask => "await it",
+                Delegate or Exception => "send bytes, text or a record",
+                _ => "use SendFileAsync or SubmitFileAsync, or return a ResultFile",
+            };
             throw Errors.InvalidRequest($"JSON cannot represent a {value.GetType().Name} ({name}): {hint}");
         }
         var buffer = new ArrayBufferWriter<byte>();

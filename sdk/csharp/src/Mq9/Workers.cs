@@ -83,6 +83,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
             await (task.Output?.FlushAsync(task.Stopping) ?? Task.CompletedTask).ConfigureAwait(false);
             task.Output?.Close();
             await ReportAsync(task, result, failure).ConfigureAwait(false);
+            (result as ResultFile)?.Close(Log);
         }
     }
 
@@ -190,12 +191,9 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
         catch (Exception failure) when (
             failure is not (DeliveryLostException or TaskEndedException or UnavailableException or OperationCanceledException))
         {
-            // The exception can also be that of a property of the result.
-            var hint = failure is Mq9Exception { Code: "PAYLOAD_TOO_LARGE" }
-                ? "; the setting max_payload of the broker is the limit"
-                : "";
+            // The exception can also be that of a property of the result, or that of a file.
             var text = (failure as Mq9Exception)?.Text ?? failure.Message;
-            return new TaskFailedException($"the function has ended, but its result cannot be stored: {text}{hint}");
+            return new TaskFailedException($"the function has ended, but its result cannot be stored: {text}");
         }
     }
 

@@ -98,6 +98,19 @@ internal static class Driver
                 return Function(call);
             case (Message message, "value"):
                 return message.Value;
+            case (Message message, "size"):
+                return message.Size;
+            case (Message message, "read"):
+                return await ReadAsync(message.Open(), cancellation);
+            case (Mq9Task task, "read_result"):
+                var timeout = Mapping.To<TimeSpan?>(call.Options["timeout_s"]);
+                return await ReadAsync(await task.OpenResultAsync(timeout, cancellation), cancellation);
+            case (Mq9Client client, "send" or "submit") when FileIn(call.Args[1]) is { } path:
+                var address = call.Args[0] is JsonObject
+                    ? throw Errors.InvalidRequest("a C# program cannot send a file to a Capability")
+                    : $"{call.Args[0]}";
+                var withFile = call with { Name = $"{call.Name}_file", Args = [address, path] };
+                return await Mapping.InvokeAsync(client, withFile, cancellation);
             case (IAsyncEnumerable<object> items, "next"):
                 var loop = Loops.GetOrAdd(call.On, _ => items.GetAsyncEnumerator(CancellationToken.None));
                 return await loop.MoveNextAsync() ? loop.Current : null;
@@ -125,6 +138,16 @@ internal static class Driver
             default:
                 return await Mapping.InvokeAsync(target, call, cancellation);
         }
+    }
+
+    private static string? FileIn(JsonNode? argument) => (string?)(argument as JsonObject)?["$file"];
+
+    private static async Task<byte[]> ReadAsync(Stream stream, CancellationToken cancellation)
+    {
+        await using var content = stream;
+        var copy = new MemoryStream();
+        await content.CopyToAsync(copy, cancellation);
+        return copy.ToArray();
     }
 
     private static Task<Mq9Client> ConnectAsync(Call call, CancellationToken cancellation)
@@ -175,7 +198,8 @@ internal static class Driver
         {
             var (run, calls) = ($"{worker}.{Interlocked.Increment(ref count)}", Channel.CreateUnbounded<Call>());
             Objects[run] = calls;
-            var record = new { task.Message.Value, Snapshot = task.Snapshot<object>(), Task = task.Id, task.Message };
+            var value = await task.InputAsync<object>(stop);
+            var record = new { Value = value, Snapshot = task.Snapshot<object>(), Task = task.Id, task.Message };
             Emit(new() { ["event"] = "run", ["on"] = worker, ["id"] = run, ["ok"] = Mapping.ToJson(record) });
             stop.Register(() => Emit(new() { ["event"] = "stopped", ["on"] = run }));
             for (Exception? last = null; ;)
@@ -194,7 +218,7 @@ internal static class Driver
                 switch (call.Name)
                 {
                     case "finish":
-                        return Mapping.To<object>(call.Args[0]);
+                        return FileIn(call.Args[0]) is { } path ? new ResultFile(path) : Mapping.To<object>(call.Args[0]);
                     case "fail":
                         throw FailureOf($"{call.Args[0]}", call.Options);
                     case "rethrow":

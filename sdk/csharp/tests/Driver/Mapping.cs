@@ -87,7 +87,8 @@ internal static class Mapping
 
     private static IEnumerable<KeyValuePair<string, JsonNode?>> Field(object owner, PropertyInfo property)
     {
-        if (owner is Message && property.Name is "Text" or "Value")
+        if ((owner, property.Name) is (Message, "Text" or "Value" or "Size")
+            or (Mq9TaskStatus { ResultObject: false }, "ResultObject"))
         {
             return [];
         }

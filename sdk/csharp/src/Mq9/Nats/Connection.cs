@@ -42,6 +42,9 @@ internal sealed class Connection : ILinkEvents
     /// <summary>Whether the server checks who its clients are.</summary>
     public bool NeedsCredentials => _link?.Info.AuthRequired ?? false;
 
+    /// <summary>The size limit of a request, with its headers. While the client reconnects, that of the last server.</summary>
+    public int MaxPayload { get; private set; } = Exchange.PayloadBytesMax;
+
     /// <summary>Connects. After a failure, the program can call it again.</summary>
     public Task OpenAsync(CancellationToken cancellation)
     {
@@ -146,6 +149,7 @@ internal sealed class Connection : ILinkEvents
 
     private void OnLink(Link link)
     {
+        MaxPayload = link.Info.MaxPayload ?? Exchange.PayloadBytesMax;
         link.Write(_exchange.Subscription);
         _generation++;
         _link = link;

@@ -16,9 +16,10 @@ internal sealed record Request(string Subject, ReadOnlyMemory<byte> Payload, IRe
 /// </remarks>
 internal sealed class Exchange(string inboxPrefix)
 {
+    public const int PayloadBytesMax = 1024 * 1024; // of a server that does not say it
+
     private const int SubjectBytesMax = 1024; // four times the longest address
     private const int HeadersBytesMax = 16 * 1024; // the broker rejects a command with more
-    private const int PayloadBytesMax = 1024 * 1024; // of a server that does not say it
 
     private readonly string _inbox = $"{inboxPrefix}.{RandomNumberGenerator.GetHexString(22, lowercase: true)}.";
     private readonly Dictionary<string, Waiting> _waiting = []; // by reply subject
@@ -155,8 +156,10 @@ internal sealed class Exchange(string inboxPrefix)
         }
         if (request.Payload.Length + (long)headerBytes is var size && size > payloadBytesMax)
         {
-            throw Errors.Create(
-                "PAYLOAD_TOO_LARGE", $"payload too large: {size} bytes with its headers, limit {payloadBytesMax}");
+            var hint = request.Subject.StartsWith("$mq9.AI.MSG.SEND.", StringComparison.Ordinal)
+                ? "; send larger content as a file, with SendFileAsync or SubmitFileAsync"
+                : "";
+            throw Errors.TooLarge($"{size} bytes with its headers, limit {payloadBytesMax}{hint}");
         }
     }
 

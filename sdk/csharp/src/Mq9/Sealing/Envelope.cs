@@ -14,7 +14,9 @@ namespace Mq9.Sealing;
 /// <param name="Re">The id of the envelope that this one refers to.</param>
 /// <param name="Type">Of a message: its mq9-type.</param>
 /// <param name="Caller">Of a snapshot: the agent that has submitted the task.</param>
-internal sealed record Head(string Id, long? Time, string To, string Kind, string Re = "", string Type = "", string Caller = "")
+/// <param name="Object">Whether the body is the reference to an object.</param>
+internal sealed record Head(
+    string Id, long? Time, string To, string Kind, string Re = "", string Type = "", string Caller = "", bool Object = false)
 {
     /// <summary>A caller that submits again with the same id of a message gets the same one, as it gets the same task.</summary>
     public static string NewId(string? msgId = null) => string.IsNullOrEmpty(msgId)
@@ -51,6 +53,7 @@ internal sealed record Head(string Id, long? Time, string To, string Kind, strin
         ["re"] = Wire.Optional(Re),
         ["type"] = Wire.Optional(Type),
         ["caller"] = Wire.Optional(Caller),
+        ["object"] = Wire.Optional(Object),
     });
 }
 

@@ -1,5 +1,6 @@
 using System.Text.Json;
 using System.Text.Json.Nodes;
+using Mq9.Objects;
 
 namespace Mq9.Sealing;
 
@@ -74,7 +75,8 @@ internal sealed class Sealer(ConnectOptions options, Log log)
         var recipient = Recipient(name);
         headers.Remove(Values.TypeHeader, out var type);
         headers[Header] = Version + recipient.Id;
-        return Envelope.Seal(Keys.Own[0], recipient, head with { Type = type ?? "" }, payload);
+        var complete = head with { Type = type ?? "", Object = headers.ContainsKey(Reference.Header) };
+        return Envelope.Seal(Keys.Own[0], recipient, complete, payload);
     }
 
     /// <summary>Replaces the payload of a sealed message by its content. If that fails, it sets only the reason.</summary>
@@ -93,7 +95,13 @@ internal sealed class Sealer(ConnectOptions options, Log log)
             Check(head.Kind is "message" or "answer", "it is not a message");
             Check(head.To == Head.SignedAddress(origin ?? address), "it was sent to another address");
             // The broker could have written these headers.
-            var headers = Wire.Without(message.Headers, Header, Values.TypeHeader, MessageContext.Header);
+            var headers = Wire.Without(message.Headers, Header, Values.TypeHeader, MessageContext.Header, Reference.Header);
+            if (head.Object)
+            {
+                headers[Reference.Header] = Reference.TryFrom(Values.TryParse(body.Span)) is { Key: not null } reference
+                    ? reference.HeaderValue
+                    : throw Errors.NotSealed("its reference is invalid");
+            }
             if (head.Type.Length > 0)
             {
                 headers[Values.TypeHeader] = head.Type;

@@ -1,0 +1,98 @@
+using System.Globalization;
+using System.Security.Cryptography;
+using Mq9.Nats;
+
+namespace Mq9.Objects;
+
+/// <summary>Stores content as one object in a mailbox, in parts and with bounded memory.</summary>
+internal sealed class Upload(Mq9Client client, string address, bool isSealed)
+{
+    private const int PartBytesMax = 512 * 1024;
+    private const long ObjectBytesMax = 4L << 30; // the broker accepts no more
+
+    private readonly Reference _object = new(
+        RandomNumberGenerator.GetHexString(32, lowercase: true), Wire.PublicAddress(address),
+        Key: isSealed ? RandomNumberGenerator.GetBytes(Reference.KeyBytes) : null);
+
+    /// <summary>Makes the request for a part, once or several times.</summary>
+    public Func<Func<Task<Reply>>, CancellationToken, Task<Reply>> Send { get; init; } = (put, _) => put();
+
+    /// <summary>Content up to this size is an ordinary message. The other half is for headers and the envelope.</summary>
+    public static int InlineBytesMax(Mq9Client client) => client.Connection.MaxPayload / 2;
+
+    /// <summary>Up to this many bytes of a stream; fewer only at its end.</summary>
+    public static async Task<ReadOnlyMemory<byte>> ReadAsync(Stream content, int count, CancellationToken cancellation)
+    {
+        var buffer = GC.AllocateUninitializedArray<byte>(count);
+        var length = await content.ReadAtLeastAsync(buffer, count, throwOnEndOfStream: false, cancellation).ConfigureAwait(false);
+        return buffer.AsMemory(0, length);
+    }
+
+    /// <summary>Stores the bytes and then the rest of the stream. Returns when all parts are durable.</summary>
+    public async Task<Reference> StoreAsync(ReadOnlyMemory<byte> start, Stream rest, CancellationToken cancellation)
+    {
+        CheckSize(rest.CanSeek ? start.Length + rest.Length - rest.Position : 0);
+        var partBytes = Math.Min(PartBytesMax, InlineBytesMax(client));
+        using var hash = IncrementalHash.CreateHash(HashAlgorithmName.SHA256);
+        using var transfers = new Transfers<Reply>();
+        var (size, count, isLast) = (0L, 0L, false);
+        while (!isLast)
+        {
+            var part = start[..Math.Min(start.Length, partBytes)];
+            start = start[part.Length..];
+            if (part.Length < partBytes)
+            {
+                var more = await ReadAsync(rest, partBytes - part.Length, cancellation).ConfigureAwait(false);
+                part = part.IsEmpty ? more : (byte[])[.. part.Span, .. more.Span];
+            }
+            isLast = part.Length < partBytes;
+            if (part.IsEmpty && count > 0) // only empty content has an empty part
+            {
+                break;
+            }
+            CheckSize(size += part.Length);
+            hash.AppendData(part.Span);
+            if (transfers.IsFull)
+            {
+                await transfers.TakeAsync(cancellation).ConfigureAwait(false);
+            }
+            var request = RequestFor(count++, part);
+            transfers.Start(ending => Send(() => PutAsync(request, ending), ending));
+        }
+        while (!transfers.IsEmpty)
+        {
+            await transfers.TakeAsync(cancellation).ConfigureAwait(false);
+        }
+        return _object with { Size = size, Parts = count, Sha256 = Convert.ToHexStringLower(hash.GetHashAndReset()) };
+    }
+
+    private static void CheckSize(long size)
+    {
+        if (size > ObjectBytesMax)
+        {
+            throw Errors.TooLarge($"the content has more than {ObjectBytesMax} bytes, which is the limit");
+        }
+    }
+
+    private Request RequestFor(long number, ReadOnlyMemory<byte> part) => new(
+        Wire.Subject("OBJECT.PUT", address), _object.Encrypt(number, part),
+        new Dictionary<string, string>
+        {
+            [Reference.Header] = _object.Id,
+            ["mq9-part"] = number.ToString(CultureInfo.InvariantCulture),
+        });
+
+    private async Task<Reply> PutAsync(Request request, CancellationToken cancellation)
+    {
+        try
+        {
+            return await client.TransferAsync(request, WireJson.Default.Reply, cancellation).ConfigureAwait(false);
+        }
+        catch (RequestException failure) when (failure.Code == "UNKNOWN_COMMAND")
+        {
+            var limit = client.Connection.MaxPayload;
+            throw Errors.TooLarge(
+                $"this broker stores messages and results of up to {limit} bytes, its max_payload; upgrade it to send files");
+        }
+    }
+}
