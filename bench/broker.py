@@ -17,7 +17,8 @@ message has an acknowledgement of its own. Core is one publisher and one subscri
 machine compiles the load generator (load.c).
 
 The cases that begin with `js` send the same JetStream requests to all three servers: publish and pull (as SEND and FETCH+ACK),
-and put and get for random keys of a bucket with 1,000 keys and no history. `--only js` measures only these.
+and put and get for random keys of a bucket with 1,000 keys and no history. `pub+id` is publish with `Nats-Msg-Id`.
+`--only js` measures only these.
 
 Printed are messages per second and ratios, medians of the rounds, and the processor seconds the server spent on 100,000
 messages: those say most where other programs run on the same cores.
@@ -270,13 +271,15 @@ def _streams(load: Load, targets: list[Target], options: argparse.Namespace) -> 
     targets = [replace(target, is_mq9=False) for target in targets]
     for connections, outstanding in STREAM_CASES:
         for target in targets:
-            stream, bucket = target.fresh(), target.fresh_bucket(options.size)
+            stream, with_ids, bucket = target.fresh(), target.fresh(), target.fresh_bucket(options.size)
             for kind, subject, size, good, used_up in (
                 ("get", f"$JS.API.DIRECT.GET.KV_{bucket}.$KV.{bucket}.#{KEYS}", 0, "x", ""),
                 ("put", f"$KV.{bucket}.#{KEYS}", options.size, '"seq":', f"KV_{bucket}"),
                 ("publish", f"load.{stream}", options.size, '"seq":', stream),
+                ("pub+id", f"load.{with_ids}", options.size, '"seq":', with_ids),
             ):
-                arguments = ("send", target.port, subject, connections, outstanding, size, options.seconds, good)
+                header = ["Nats-Msg-Id"] * (kind == "pub+id")
+                arguments = ("send", target.port, subject, connections, outstanding, size, options.seconds, good, *header)
                 result = _timed(load, target, *arguments, seconds=options.seconds)
                 yield f"js {kind} {connections}x{outstanding}", target.name, result
                 if used_up:  # otherwise messages that still wait for the disk delay the next measurement

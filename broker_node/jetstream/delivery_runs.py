@@ -12,6 +12,16 @@ if TYPE_CHECKING:
 
 def deliver_run(consumer: Consumer, ack_subject: bytes, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
     """Send up to `room` messages, if the consumer has no special rules for them. Returns their number and size."""
+    count = size = 0
+    while (
+        count < room and size < bytes_max and (sent := _deliver(consumer, ack_subject, room - count, bytes_max - size, now_s))[0]
+    ):
+        count, size = count + sent[0], size + sent[1]
+    return count, size
+
+
+def _deliver(consumer: Consumer, ack_subject: bytes, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
+    """`deliver_run` for one block of the backlog."""
     sender, unacked, backlog, config = consumer.sender, consumer.unacked, consumer.backlog, consumer.config
     if backlog.count < 2 or not isinstance(sender, Pull) or unacked.due.count or config.headers_only:
         return 0, 0

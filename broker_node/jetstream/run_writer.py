@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 
 from broker_node.jetstream.stream import Stream, tell
 from broker_node.jetstream.stream_writer import Changing, Step
@@ -21,13 +22,13 @@ from mq9.storage.interface import Table
 # Gets a message, its sequence, and the last one of its subject. After True, the message is stored.
 Admit = Callable[[StoredMessage, int, int], bool]
 
-_INDEX_BYTES = 64  # about what a message adds to a batch, without its record and its subject
+_INDEX_BYTES: Final = 64  # about what a message adds to a batch, without its record and its subject
 
 
 class RunWriter:
     """One run: `stage`, and then `commit` if it has taken messages."""
 
-    __slots__ = ("_added", "_added_bytes", "_changes", "_removed", "_stream", "_totals", "first")
+    __slots__ = ("_added", "_added_bytes", "_changes", "_removed", "_removed_bytes", "_stream", "_totals", "first")
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -36,7 +37,7 @@ class RunWriter:
         self._added: dict[int, StoredMessage] = {}
         self._removed: dict[int, StoredMessage] = {}  # they exceed `max_msgs_per_subject`
         self._totals: dict[bytes, int] = {}  # added messages
-        self._added_bytes = 0
+        self._added_bytes = self._removed_bytes = 0
 
     # --- Staging --------------------------------------------------------------------------------------------------
 
@@ -123,7 +124,8 @@ class RunWriter:
         size, headers = pack_stream_rows(rows, index, mailbox.id, added, True)
         old_size, old_headers = pack_stream_rows(rows, index, mailbox.id, removed, False) if removed else (0, 0)
         self._added_bytes = writer.size_of_records(len(added), size, headers)
-        writer.size_bytes += self._added_bytes - writer.size_of_records(len(removed), old_size, old_headers)
+        self._removed_bytes = writer.size_of_records(len(removed), old_size, old_headers)
+        writer.size_bytes += self._added_bytes - self._removed_bytes
         batch.bytes_staged += size + old_size + (len(added) + len(removed)) * (_INDEX_BYTES + max(map(len, self._totals)))
         mailbox.last_id, mailbox.last_ms = self.first + len(added) - 1, create_ms
         mailbox.counts[NORMAL] += len(added) - len(removed)
@@ -142,8 +144,10 @@ class RunWriter:
         """Listeners see all new messages first, and then each removal."""
         if failure is None:
             self._settle_added()
-            if self._removed:
+            if self._removed and self._is_followed():
                 self._settle_removed()
+            elif self._removed:
+                self._forget_removed()
             for subject in self._totals:
                 changing = self._changes[subject]
                 changing.steps -= 1
@@ -171,9 +175,24 @@ class RunWriter:
         for listener in stream.listeners:
             tell(listener.on_stored, self.first, last)
 
+    def _is_followed(self) -> bool:
+        stream = self._stream
+        return bool(len(stream.consumers) or stream.listeners != [stream.consumers] or stream.watchers or stream.mailbox.groups)
+
+    def _forget_removed(self) -> None:
+        """`_settle_removed` without events."""
+        stream, changes, removed = self._stream, self._changes, self._stream.writer.removed
+        for seq, message in self._removed.items():
+            changing = changes[message.reply]
+            last, total = changing.durable
+            changing.durable = last, total - 1
+            changing.removed.discard(seq)
+            del removed[seq]
+        stream.messages -= len(self._removed)
+        stream.size_bytes -= self._removed_bytes
+
     def _settle_removed(self) -> None:
         stream, changes, writer = self._stream, self._changes, self._stream.writer
-        is_heard = len(stream.consumers) or stream.listeners != [stream.consumers]
         for seq, message in self._removed.items():
             changing, size = changes[message.reply], writer.size_of(message)
             last, total = changing.durable
@@ -186,5 +205,5 @@ class RunWriter:
                 on_step(Step(seq, message, False, last, total - 1, size))
             if stream.mailbox.groups:
                 stream.partition.deleter.on_deleted(stream.mailbox, MessageRef(NORMAL, seq, 0))
-            for listener in stream.listeners if is_heard else ():
+            for listener in stream.listeners:
                 tell(listener.on_removed, seq, message.reply)

@@ -43,7 +43,10 @@ class Host(Broker, Protocol):
 
 def process(broker: Host, client: Client, reply: ReplyToRun, run: list[Publish]) -> int:
     """Process the first messages of a client, and return how many."""
-    subject, runs = run[0].subject, _Run(broker, client, reply)
+    subject = run[0].subject
+    if len(run) == 1 and not subject.startswith(JS_PREFIX):
+        return 0  # for one publication, the usual way is faster
+    runs = _Run(broker, client, reply)
     if subject.startswith(_GET_PREFIX):
         return runs.guarded(runs.get, run, subject.split(b".", 5)[4])
     if subject.startswith(JS_ACK_PREFIX):

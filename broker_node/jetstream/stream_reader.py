@@ -116,9 +116,14 @@ class StreamReader:
         return self.writer.removed.get(seq) or self.writer.stored_message(seq)
 
     def read_many(self, seqs: list[int], bytes_max: int) -> list[StoredMessage]:
-        """`read` for durable messages. They end before one that is absent, and after the one that reaches `bytes_max`."""
+        """`read` for durable messages. They can end early: before an absent one, or at about `bytes_max`."""
         found: list[StoredMessage] = []
         start, table = message_key(self.mailbox.id, NORMAL, 0)[:-8], Table.MESSAGE
+        if len(seqs) > _ROWS_AT_ONCE and seqs == list(range(seqs[0], seqs[0] + len(seqs))):
+            bounds = tier_range(self.mailbox.id, NORMAL, seqs[0] - 1, seqs[-1])
+            fetched = read_messages(self._store.scan(table, *bounds, len(seqs), bytes_max), 0)[0]
+            if fetched and fetched[-1].msg_id == seqs[len(fetched) - 1]:  # no row is missing
+                return [each[2] for each in fetched]
         for position in range(0, len(seqs), _ROWS_AT_ONCE):
             part = seqs[position : position + _ROWS_AT_ONCE]
             keys = [start + seq.to_bytes(8) for seq in part]

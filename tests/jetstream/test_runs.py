@@ -12,8 +12,12 @@ from typing import Any, Final
 
 import pytest
 
+from mq9.nats.frames import Publish
 from mq9.storage.interface import Table
 from tests.broker.rig import Rig
+from tests.jetstream.clients import Message
+from tests.jetstream.test_streams_model import SUBJECTS as MODEL_SUBJECTS
+from tests.jetstream.test_streams_model import Run
 from tests.support.raw import header_block, publication
 
 FRAME: Final = re.compile(rb"(?m)^(?=H?MSG |-ERR )")
@@ -70,7 +74,11 @@ class Side:
         """The audit log, without its order."""
         self.rig.loop.advance(2)
         log = self.rig.broker.partition.audit
-        events = [json.loads(each.value) for each in log.read(0, 999_999)] if log is not None else []
+        if log is None:
+            return Counter()
+        log.commit_waiting()
+        self.rig.loop.run()
+        events = [json.loads(each.value) for each in log.read(0, 999_999)]
         return Counter(str(event | {"offset": 0, "time": 0}) for event in events)
 
 
@@ -114,7 +122,7 @@ class Script:
         return [self.request(f"$JS.API.DIRECT.GET.{'T' if each == 't.x' else 'S'}.{each}") for each in subjects]
 
     def pull(self) -> list[bytes]:
-        return [self.request("$JS.API.CONSUMER.MSG.NEXT.S.C", {"batch": self.random.randint(1, 30), "no_wait": True})]
+        return [self.request("$JS.API.CONSUMER.MSG.NEXT.S.C", {"batch": self.random.randint(1, 50), "no_wait": True})]
 
     def acks(self) -> list[bytes]:
         subjects, self.delivered = [*self.delivered, "$JS.ACK.S.C.1.99999.1.1.0", "$JS.ACK.S.C.1"], []
@@ -134,10 +142,12 @@ def test_runs_equal_single_requests(seed: int, tmp_path: Path) -> None:
     for frame in (
         script.request("$JS.API.STREAM.CREATE.S", {"name": "S", "subjects": ["s.>"], **config}),
         script.request("$JS.API.STREAM.CREATE.T", {"name": "T", "subjects": ["t.>"], "allow_direct": True}),
-        script.request("$JS.API.CONSUMER.CREATE.S.C", {"stream_name": "S", "config": consumer | limits}),
     ):
         assert fast.exchange([frame]) == slow.exchange([frame])
-    for _ in range(25):
+    for step in range(25):
+        if step == (0 if "retention" in config else 6):  # until then, nothing follows the stream
+            frame = script.request("$JS.API.CONSUMER.CREATE.S.C", {"stream_name": "S", "config": consumer | limits})
+            assert fast.exchange([frame]) == slow.exchange([frame])
         kinds = script.random.choices([script.puts, script.gets, script.pull, script.acks], [3, 1, 2, 1], k=2)
         frames = [frame for kind in kinds for frame in kind()]
         received = fast.exchange(frames)
@@ -147,5 +157,41 @@ def test_runs_equal_single_requests(seed: int, tmp_path: Path) -> None:
         script.lasts = {each: fast.rig.broker.partition.streams.find("S").last_of(each.encode()) for each in SUBJECTS}
     assert fast.events() == slow.events()
     assert fast.rig.broker.partition.streams.find("S").last_seq > 20
+    if config.get("storage") != "memory":  # a run waits once for its commit
+        assert fast.rig.broker.commit.stats.completions < slow.rig.broker.commit.stats.completions
     fast.rig.finish()
     slow.rig.finish()
+
+
+class MixedRuns(Run):
+    """The model of a stream with failed commits and restarts. Its runs have several subjects, and ids."""
+
+    taken = 0
+
+    def run_of_messages(self) -> list[tuple[list[Message], dict[str, Any]]]:
+        def reply(*parts: list[bytes]) -> None:
+            for each in zip(*parts, strict=True):
+                self.js.reply(*each)
+
+        subjects = self.random.choices(MODEL_SUBJECTS[: self.random.choice([3, 20])], k=self.random.randint(2, 9))
+        headers = [{"Nats-Msg-Id": f"id{self.random.randrange(99)}"} if self.random.random() < 0.2 else {} for _ in subjects]
+        replies = [self.js.begin("nobody") for _ in subjects]
+        run = [
+            Publish(subject.encode(), each.pop().subject.encode(), header_block(lines) if lines else b"", b"x")
+            for subject, each, lines in zip(subjects, replies, headers, strict=True)
+        ]
+        taken = self.broker.broker.process_stream_run(self.js, reply, run)
+        self.taken += taken
+        for message in run[taken:]:
+            self.broker.broker.on_stream_message(self.js, message, b"S")
+        return [(each, self.model.publish(name, lines)) for each, name, lines in zip(replies, subjects, headers, strict=True)]
+
+
+@pytest.mark.parametrize("seed", [1, 2, 4, 5, 6, 8])
+def test_mixed_runs_behave_like_the_model(seed: int) -> None:
+    run = MixedRuns(seed)
+    for _ in range(25):
+        run.step()
+        run.compare()
+    assert run.taken > 10
+    run.broker.close()
