@@ -220,6 +220,17 @@ class AccessControl:
             priority = next((name for name in NAMES if decision.is_ever_permitted(size_bytes, name)), "normal")
             self.check_later(author, where, size_bytes, priority, is_counted=not is_new, is_owner=is_owner)
 
+    def check_publication(self, author: Author | None, subject: bytes, size_bytes: int, *, is_counted: bool) -> None:
+        """`check_later` for a message that a schedule stores in a stream."""
+        if author is None or self.policy is None:
+            return
+        access = self._access_of_author(self.policy, author)
+        decision = access.decide("publish", subject)
+        if not (decision.is_permitted and (not decision.is_conditional or decision.is_ever_permitted(size_bytes, "normal"))):
+            raise error("FORBIDDEN", reason=f"{author.name} may not publish {subject.decode('utf-8', 'replace')}")
+        if not (is_counted or access.is_message_permitted(decision, size_bytes)):
+            raise error("LIMIT_EXCEEDED", reason="messages in one second")
+
     def may_manage_later(self, author: Author | None, where: bytes, *, is_owner: bool) -> bool:
         """Whether the author of an earlier request may still manage the mailbox. `is_owner`: it had the owner token."""
         if author is None or self.policy is None:

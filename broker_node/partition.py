@@ -117,6 +117,7 @@ class Partition:
         self._push_subscriptions: dict[Subscription, PushSubscription] = {}
         self.outlet: Outlet = host.outlet
         self.consumer_places, self.consumer_items = host.consumer_places, host.consumer_items
+        self.batch_bytes, self.schedule_places = host.batch_bytes, host.schedule_places
         self.directory = SlotDirectory(host.directory, slot, commit, self.streams.info_of)
         self.streams.load()
         self.directory.open()  # after the streams are loaded

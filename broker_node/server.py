@@ -27,6 +27,7 @@ from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls import server_certificates
 from broker_node.cluster.membership.disk_identity import check_single
 from broker_node.federation.dialer import Dialer, dialers_of
+from broker_node.jetstream.api_levels import API_LEVEL
 from broker_node.loop_hooks import LoopHooks
 from broker_node.monitor.cluster_pages import ClusterPages
 from mq9.access.operator_key import save_monitor
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.server")
 
-NATS_VERSION: Final = "2.11.0"  # clients switch features on this; it is the protocol level we speak, not our own version
+NATS_VERSION: Final = "2.14.0"  # clients switch features on this; it is the protocol level we speak, not our own version
 FLUSH_S_MAX: Final = 1.0  # what closing connections get for their last bytes
 
 MakeBroker = Callable[[Settings, Clock, LoopHooks], Broker]
@@ -275,6 +276,7 @@ class Server:
             "headers": True,
             "max_payload": self.settings.max_payload,
             "jetstream": True,
+            "api_lvl": API_LEVEL,
             "go": "",  # the compiler of nats-server; some clients cannot connect without this field
         }
         if self._certificates is not None:

@@ -27,13 +27,11 @@ _REPLICAS_MAX: Final = 5
 _FIRST_SEQ_MAX: Final = 1 << 62
 NOT_IN_NAMES: Final = frozenset(".*>/\\~ \x7f" + "".join(map(chr, range(32))))
 _UNLIMITED: Final = ("max_consumers", "max_msgs", "max_bytes", "max_msgs_per_subject", "max_msg_size")
-_UNSUPPORTED: Final = (
-    "allow_msg_counter", "allow_atomic", "allow_msg_schedules",
-    "allow_batched", "template_owner",
-)  # fmt: skip
+_UNSUPPORTED: Final = ("template_owner",)
 _OMITTED_IF_EMPTY: Final = (
     "description", "no_ack", "placement", "first_seq", "discard_new_per_subject", "subject_delete_marker_ttl", "persist_mode",
-    "metadata", "republish", "subject_transform", "subjects", "mirror", "sources",
+    "metadata", "republish", "subject_transform", "subjects", "mirror", "sources", "allow_atomic", "allow_batched",
+    "allow_msg_counter", "allow_msg_schedules",
 )  # fmt: skip
 _RESERVED: Final = (b"$JS.>", b"$JSC.>", b"$NRG.>", b"$SYS.>", b"$mq9.>")
 _EVENTS: Final = (b"$JS.EVENT.>", b"$SYS.ACCOUNT.>")
@@ -134,6 +132,10 @@ class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
     allow_rollup_hdrs: bool = False
     consumer_limits: dict[str, Number] = {}
     allow_msg_ttl: bool = False
+    allow_atomic: bool = False
+    allow_batched: bool = False
+    allow_msg_counter: bool = False
+    allow_msg_schedules: bool = False
     subject_delete_marker_ttl: Number = 0
     persist_mode: Literal["", "default", "async"] = ""  # only shown: each acknowledged message is durable
     metadata: dict[str, str] = {}
@@ -248,6 +250,9 @@ def _set_defaults(config: StreamConfig, *, is_pedantic: bool) -> None:
     config.consumer_limits = {key: value for key, value in config.consumer_limits.items() if value}
     if config.persist_mode == "default":
         config.persist_mode = ""
+    if config.allow_msg_schedules and not config.allow_rollup_hdrs:
+        _require((is_pedantic, "message scheduling cannot be set if roll-ups are disabled"))
+        config.allow_rollup_hdrs, config.deny_purge = True, False
     if config.subject_delete_marker_ttl > 0:
         is_complete = config.allow_msg_ttl and config.allow_rollup_hdrs
         _require((is_pedantic and not is_complete, "subject delete markers need allow_msg_ttl and allow_rollup_hdrs"))
@@ -259,7 +264,7 @@ def _set_defaults(config: StreamConfig, *, is_pedantic: bool) -> None:
 def _check(config: StreamConfig) -> None:
     name, window, marker_ttl = config.name, config.duplicate_window, config.subject_delete_marker_ttl
     name_max, description_max = limits.STREAM_NAME_BYTES_MAX, limits.STREAM_DESCRIPTION_BYTES_MAX
-    per_subject = config.discard_new_per_subject
+    per_subject, is_counter = config.discard_new_per_subject, config.allow_msg_counter
     _require(
         (not name or NOT_IN_NAMES & set(name), "stream name is required and can not contain '.', '*', '>', '~' or spaces"),
         (len(name.encode()) > name_max, f"stream name is too long, maximum allowed is {name_max}"),
@@ -277,6 +282,12 @@ def _check(config: StreamConfig) -> None:
         (per_subject and config.max_msgs_per_subject <= 0, "discard new per subject requires max msgs per subject > 0"),
         (marker_ttl and marker_ttl < SECOND_NS, "subject delete marker TTL must be at least 1 second"),
         (config.persist_mode and config.storage != "file", "async persist mode is only supported on file storage"),
+        (config.persist_mode and config.allow_atomic, "async persist mode is not supported with atomic batch publish"),
+        (is_counter and config.discard == "new", "counter stream cannot use discard new"),
+        (is_counter and config.allow_msg_ttl, "counter stream cannot use message TTLs"),
+        (is_counter and config.allow_msg_schedules, "counter stream cannot use message schedules"),
+        (is_counter and config.retention != "limits", "counter stream can only use limits retention"),
+        (config.allow_msg_schedules and config.discard == "new", "message scheduling cannot use discard new"),
     )
 
 
@@ -337,6 +348,8 @@ def updated(old: StreamConfig, new: StreamConfig) -> StreamConfig:
         (old.deny_delete and not new.deny_delete, f"{cannot} cancel deny message deletes"),
         (old.deny_purge and not new.deny_purge, f"{cannot} cancel deny purge"),
         (old.allow_msg_ttl and not new.allow_msg_ttl, "message TTL status can not be disabled"),
+        (old.allow_msg_counter != new.allow_msg_counter, f"{cannot} change message counter setting"),
+        (old.allow_msg_schedules and not new.allow_msg_schedules, "message schedules can not be disabled"),
         (old.persist_mode != new.persist_mode, f"{cannot} change persist mode"),
     )
     if not new.sealed:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from broker_node.jetstream.config import MILLISECOND_NS, Source
 from broker_node.jetstream.copy_reads import Original
 from broker_node.jetstream.errors import JetStreamError
-from broker_node.jetstream.publish import ID_START, check_room
+from broker_node.jetstream.storing import ID_START, check_room
 from broker_node.jetstream.stream_headers import options_in, ttl_in
 from broker_node.jetstream.stream_trimmer import Job
 from broker_node.jetstream.stream_writer import Entry

@@ -67,6 +67,8 @@ def store(stream: Stream, run: list[Publish], done: Stored) -> int:
 def _is_plain(stream: Stream) -> bool:
     """Whether the stream only stores a publication, and replies with its sequence."""
     config = stream.config
+    if config.allow_msg_counter or config.allow_msg_schedules:
+        return False
     return not (config.sealed or config.no_ack or config.republish or stream.transform is not None)
 
 

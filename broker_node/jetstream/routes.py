@@ -26,6 +26,7 @@ _HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = account_api.HANDL
 _NOT_FOUND: Final = (10059, 10014)  # the stream, the consumer
 _UNAVAILABLE: Final = 10008
 _MESSAGE_ID: Final = b"\r\nNats-Msg-Id:"
+_BATCH_ID: Final = b"\r\nNats-Batch-Id:"
 _CONDITION: Final = b"\r\nnats-expected-last-"
 
 
@@ -45,9 +46,9 @@ def publication_route(stream: bytes, subject: bytes, header: bytes) -> Route:
 
 
 def _is_repeatable(header: bytes) -> bool:
-    """A stream recognises a message by its id. With a condition, a stored message could be reported as rejected."""
+    """A stream recognises a message by its id. With a condition or in a batch, a stored message could be reported as rejected."""
     message_id = header.partition(_MESSAGE_ID)[2].partition(b"\r\n")[0]
-    return bool(message_id.strip()) and _CONDITION not in header.lower()
+    return bool(message_id.strip()) and _CONDITION not in header.lower() and _BATCH_ID not in header
 
 
 def _run(name: str, request: Request) -> None:

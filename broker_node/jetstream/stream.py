@@ -13,7 +13,9 @@ from broker_node.jetstream.config import StreamConfig, stored_config, timestamp
 from broker_node.jetstream.consumers import Consumers
 from broker_node.jetstream.copies import Copies
 from broker_node.jetstream.errors import stream_not_found
+from broker_node.jetstream.open_batches import OpenBatches
 from broker_node.jetstream.republish import Republisher
+from broker_node.jetstream.scheduler import Scheduler
 from broker_node.jetstream.stream_reader import StreamReader
 from broker_node.jetstream.stream_trimmer import Trimmer
 from broker_node.jetstream.stream_writer import Step, StreamWriter
@@ -54,6 +56,8 @@ class Stream(StreamReader):
         self.trimmer = Trimmer(self)
         self._copies = Copies(self)
         self._use(stored_config(mailbox.definition.stream))
+        self.batches = OpenBatches(self)
+        self.scheduler = Scheduler(self)
         self.consumers = Consumers(self)
 
     def _use(self, config: StreamConfig) -> None:
@@ -149,6 +153,8 @@ class Stream(StreamReader):
         if not self.is_closed:
             self.is_closed = True
             self._copies.stop()
+            self.batches.close()
+            self.scheduler.close()
             self.trimmer.stop()
             listeners, self.listeners = self.listeners, []
             for listener in listeners:
@@ -165,6 +171,7 @@ class Stream(StreamReader):
         self.writer.reset()
         self.load_counters()
         self._use(stored_config(self.mailbox.definition.stream))
+        self.scheduler.load()
 
     def on_retired(self) -> None:
         """The removal of the mailbox is staged."""

@@ -30,14 +30,20 @@ def number_in(value: bytes) -> int:
     return int(value) if value.isdigit() and len(value) <= _NUMBER_CHARS_MAX else -1
 
 
+def duration_in(value: bytes) -> float | None:
+    """The seconds in a duration such as `1h30m`. None if it is something else."""
+    parts = _DURATION_PART.findall(value) if len(value) <= _DURATION_CHARS_MAX else []
+    if not parts or b"".join(number + unit for number, unit in parts) != value:
+        return None
+    return sum(float(number) * _UNITS_S[unit] for number, unit in parts)
+
+
 def ttl_in(value: bytes) -> int:
     """The seconds in `Nats-TTL`: a number, a duration such as `1h30m`, or NEVER. 0 means none. Raises 10165."""
     if value.lower() == b"never":
         return NEVER
-    seconds = number_in(value)
-    parts = _DURATION_PART.findall(value) if len(value) <= _DURATION_CHARS_MAX else []
-    if parts and b"".join(number + unit for number, unit in parts) == value:
-        seconds = int(sum(float(number) * _UNITS_S[unit] for number, unit in parts)) or -1
+    duration_s = duration_in(value)
+    seconds = number_in(value) if duration_s is None else int(duration_s) or -1
     if not 0 <= seconds <= _TTL_S_MAX:
         raise JetStreamError(400, 10165, "invalid per-message TTL")
     return seconds

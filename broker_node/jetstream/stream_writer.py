@@ -88,6 +88,7 @@ class StreamWriter:
         self.store = mailbox.backend.store
         self._reader = reader
         self._on_durable = on_durable
+        self.on_remove: Callable[[int], None] | None = None  # stages the removal of other rows of a message
         self.reset()
 
     def reset(self) -> None:
@@ -255,6 +256,8 @@ class StreamWriter:
         batch.delete(Table.SUBJECT, subject_key(mailbox.id, subject, seq))
         if message.expires_ms:
             batch.delete(Table.EXPIRY, expiry_key(mailbox.backend.expiry_slot, message.expires_ms, ExpiryKind.MESSAGE, row_key))
+        if self.on_remove is not None:
+            self.on_remove(seq)
         size = message_size(message)
         batch.bytes_staged += size  # the message stays in memory until the commit returns
         self.subjects -= not changing.total

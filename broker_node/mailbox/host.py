@@ -81,4 +81,6 @@ class PartitionHost(NamedTuple):
     outlet: Any  # for the messages of their consumers (jetstream/outlet.py)
     consumer_places: Shares  # one for each consumer
     consumer_items: Shares  # what they keep in memory: see CONSUMER_ITEMS_MAX
+    batch_bytes: Shares  # of the open batches of streams
+    schedule_places: Shares  # one for each schedule in a stream
     on_partition: Callable[[Any], None] | None = None  # with peers: gives each new partition its outbox and its inbox

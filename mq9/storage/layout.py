@@ -297,6 +297,11 @@ def subject_key(mailbox: int, subject: bytes, msg_id: int) -> bytes:
     return b"%b\2%b\0%b" % (_U64.pack(mailbox), subject, _U64.pack(msg_id))
 
 
+def stream_schedule_key(mailbox: int, msg_id: int) -> bytes:
+    """SUBJECT key of the row with the next time of a schedule in a stream."""
+    return b"%b\3%b" % (_U64.pack(mailbox), _U64.pack(msg_id))
+
+
 def kafka_group_key(slot: int, group: bytes, user: bytes = b"") -> bytes:
     """The start of all KAFKA_OFFSET keys of a group. It holds digests, because the name may be longer than an LMDB key."""
     owner = _digest_of_user(user)
