@@ -233,7 +233,8 @@ class AgentTools:
             await self._client.ack(self._agent.address, GROUP_DEFAULT, [msg_id], fence=message.fence, outcome="done")
             self._inbox.forget(msg_id)
         unfinished = [
-            {"id": message.msg_id, "text": shown(message.text, EARLIER_CHARS_MAX)} for message in self._inbox.unfinished.values()
+            {"id": message.msg_id, "text": shown(_text(message), EARLIER_CHARS_MAX)}
+            for message in self._inbox.unfinished.values()
         ]
         messages = [await self._describe(message) for message in await self._inbox.read(wait_s)]
         return {"messages": messages, **({"unfinished": unfinished} if unfinished else {})}
@@ -301,7 +302,7 @@ class AgentTools:
             description["waits_for"] = "result"
         if message.attempt > 1:
             description["earlier"] = await self._history(message)
-        return {**description, "text": shown(message.text)}
+        return {**description, "text": shown(_text(message))}
 
     async def _history(self, message: Message) -> list[dict[str, str]]:
         """The latest texts of a task, with the states that they caused."""
@@ -335,7 +336,8 @@ async def _follow(task: Task, wait_s: float) -> dict[str, Any]:
         pass  # the task continues
     state = {"task": task.id, "state": event.state}
     if event.state in ENDED:
-        result = (await task.status()).result
+        ended = await task.status()
+        result = "(a large result, which these tools cannot show)" if ended.result_object else ended.result
         if result is not None:
             state["result"] = shown(result)
     elif event.value is not None and event.state != "submitted":
@@ -343,3 +345,7 @@ async def _follow(task: Task, wait_s: float) -> dict[str, Any]:
     if event.reason:
         state["reason"] = shown(event.reason)
     return state
+
+
+def _text(message: Message) -> str:
+    return f"(a file of {message.size} bytes, which these tools cannot show)" if message.is_reference else message.text
