@@ -7,9 +7,10 @@ from typing import Annotated, Any
 
 import click
 
-from mq9.cli import output
+from mq9.cli import files, output
 from mq9.cli.arguments import duration, time
 from mq9.cli.command import MailboxSession, command
+from mq9.cli.files import SaveIn
 from mq9.cli.parameters import argument, option
 
 app = click.Group()
@@ -45,6 +46,7 @@ async def fetch(
     force: Annotated[bool, option(help="Reset the group to the start position.")] = False,
     ack: Annotated[bool, option(help="Acknowledge the printed messages; needs --group.")] = False,
     raw: Raw = False,
+    save: SaveIn = None,
 ) -> None:
     """Fetch messages, the most urgent first. Without --ack, they return to their group at the end."""
     if ack and not group:
@@ -52,9 +54,13 @@ async def fetch(
     options = fetch_options(deliver, from_id, from_time, tag)
     async with session.open(address) as client:
         messages = await client.fetch(address, group_name=group, num_msgs=count, max_wait_s=wait, force_deliver=force, **options)
+        printed = []
         for message in messages:
-            output.message(message, as_json=session.json, raw=raw)
-        if ack and group and (printed := [message.msg_id for message in messages if not message.seal_error]):
+            if await files.deliver(message, save, as_json=session.json, raw=raw):
+                printed.append(message.msg_id)
+            elif ack and message.is_reference:
+                output.note(f"message {message.msg_id} is a file, and is acknowledged only with --save")
+        if ack and group and printed:
             await client.ack(address, group, printed)
 
 
@@ -67,8 +73,9 @@ async def query(
     since: FromTime = None,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of messages.")] = 100,
     raw: Raw = False,
+    save: SaveIn = None,
 ) -> None:
     """Print stored messages in order of their ids. Leases nothing and changes no group."""
     async with session.open(address) as client:
         for message in await client.query(address, key=key, tags=tag, since=since, limit=limit):
-            output.message(message, as_json=session.json, raw=raw)
+            await files.deliver(message, save, as_json=session.json, raw=raw)

@@ -59,6 +59,8 @@ def parse_message(line: bytes, number: int, file_id: bytes) -> EncodedMessage | 
 def _headers(headers: dict[str, msgspec.Raw]) -> Iterator[tuple[str, str]]:
     """The other headers of mq9 concern the old message, or are options."""
     for name, raw in headers.items():
+        if name.lower() == "mq9-object":
+            raise ValueError("the line has only the reference to a file: use `mq9 query --save` and `mq9 send --file`")
         is_kept = name.lower() in ("mq9-type", "mq9-sealed") or not name.lower().startswith("mq9-")
         value = _text(f"headers.{name}", raw) if is_kept else None
         if value is not None:

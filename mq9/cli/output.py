@@ -153,6 +153,8 @@ def message(received: Message, *, as_json: bool, raw: bool) -> None:
     """Print one message at once: only its payload (`raw`), as JSON, or for people."""
     if received.seal_error and raw:
         note(f"message {received.msg_id} is sealed and cannot be opened: {received.seal_error}")
+    elif received.is_reference and raw:
+        note(f"message {received.msg_id} is {_file_text(received)}")
     elif raw and sys.stdout.isatty():
         line(received.text)
     elif raw:
@@ -162,6 +164,10 @@ def message(received: Message, *, as_json: bool, raw: bool) -> None:
         _message_json(received)
     else:
         _message_text(received)
+
+
+def _file_text(received: Message) -> str:
+    return f"a file of {size_text(received.size)}: `mq9 fetch --save DIRECTORY` stores it"
 
 
 def _message_json(received: Message) -> None:
@@ -195,5 +201,8 @@ def _message_text(received: Message) -> None:
         line(f"{name}: {value}")
     for earlier in received.context:
         line(f"> to {earlier['to']}: {earlier['text']}".translate(_ONE_LINE))
-    line(f"(sealed, and cannot be opened: {received.seal_error})\n" if received.seal_error else received.text + "\n")
+    if received.seal_error:
+        line(f"(sealed, and cannot be opened: {received.seal_error})\n")
+    else:
+        line(f"({_file_text(received)})\n" if received.is_reference else received.text + "\n")
     sys.stdout.flush()

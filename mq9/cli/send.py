@@ -9,6 +9,7 @@ import click
 from mq9.cli import output
 from mq9.cli.arguments import Type, duration, header, read_payload, typed
 from mq9.cli.command import Session, command
+from mq9.cli.files import File, file_errors, file_payload
 from mq9.cli.parameters import argument, option
 from mq9.cli.pipeline import WINDOW, pipelined
 from mq9.cli.standard_input import stdin_lines
@@ -70,6 +71,7 @@ async def send(
     retry_delay: RetryDelay = (),
     lines: Annotated[bool, option(help="Send each line of standard input as a message.")] = False,
     type_: Type = None,
+    file: File = None,
 ) -> None:
     """Send a message and print its id once it is durable.
     A delayed message has -1, followed by the id for `mq9 delayed`. A message in quarantine has -1 too."""
@@ -80,11 +82,13 @@ async def send(
         "storage": storage, "session": session_, "context": context_bytes, "seal_for": seal_for,
     }  # fmt: skip
     options |= work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
-    body = b"" if lines else read_payload(payload)
+    source = None if file is None else file_payload(file, payload, type_, lines)
+    body = b"" if lines or source else read_payload(payload)
     async with session.client() as client:
 
         async def send_one(content: bytes) -> None:
-            receipt = await client.send(address, typed(content, type_), **options)
+            with file_errors():
+                receipt = await client.send(address, source or typed(content, type_), **options)
             text = f"{int(receipt)} duplicate" if receipt.duplicate else f"{int(receipt)}"
             fields: dict[str, object] = {"msg_id": receipt, "duplicate": receipt.duplicate}
             if receipt.delay_id:

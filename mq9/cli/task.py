@@ -17,6 +17,7 @@ from mq9.cli import output, task_stream
 from mq9.cli.arguments import Type, duration, read_payload, typed
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.delayed import NewDelay, NewTime, new_time, print_due
+from mq9.cli.files import File, file_errors, file_payload
 from mq9.cli.mailbox_search import find_mailboxes
 from mq9.cli.parameters import argument, option
 from mq9.cli.pipeline import WINDOW, pipelined
@@ -70,14 +71,16 @@ async def submit(
     attempt_timeout: AttemptTimeout = 0,
     max_deliver: MaxDeliver = None,
     retry_delay: RetryDelay = (),
+    file: File = None,
 ) -> None:
     """Submit a task, and print its id."""
-    value = typed(read_payload(payload), type_)
+    value = typed(read_payload(payload), type_) if file is None else file_payload(file, payload, type_)
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     options |= {"priority": priority, "delay_s": delay, "ttl_s": ttl, "msg_id": msg_id, "seal_for": seal_for}
     options |= {"session": session_, "context": context_bytes}
     async with session.client() as client:
-        task = await client.submit(address, value, **options)
+        with file_errors():
+            task = await client.submit(address, value, **options)
     output.result({"id": task.id}, task.id, as_json=session.json)
 
 
@@ -211,7 +214,7 @@ async def show(session: Session, task_id: TaskId) -> None:
         output.json_line({**_as_dict(status), "events": [_as_dict(event) for event in events]})
         return
     output.fields({
-        "task": status.id, "state": status.state, "reason": status.reason or "-", "result": _text(status.result),
+        "task": status.id, "state": status.state, "reason": status.reason or "-", "result": _result_text(status),
         "attempt": status.attempt, "created": output.time_text(status.created_ms / 1000),
         "deadline": output.time_text(status.deadline_ms / 1000), "session": status.session or "-",
         **({"due": output.time_text(status.due_ms / 1000)} if status.due_ms else {}),
@@ -226,13 +229,19 @@ async def watch(
     session: Session,
     task_id: TaskId,
     after: Annotated[int, option(type=click.IntRange(0), help="Only events with a higher number.")] = 0,
+    save: Annotated[str | None, option(metavar="PATH", help="Write the result to this file, and do not print it.")] = None,
 ) -> None:
     """Print what has happened to a task, then new events until it has ended, and then its result."""
     async with session.client() as client:
         task = client.task(task_id)
         async for event in task.events(after=after):
             _print_event(event, as_json=session.json)
-        result = await task.result()
+        if save is not None:
+            with file_errors():
+                await task.save_result(save)
+            output.result({"path": save}, None, as_json=session.json)
+            return
+        result = task_stream.printable(await task.result())
     output.result({"result": result}, _text(result), as_json=session.json)
 
 
@@ -337,6 +346,8 @@ async def _print_end(task: Task, *, as_json: bool) -> None:
     try:
         status = await task.status()
         state, result, reason = status.state, status.result, status.reason
+        if status.result_object:
+            result = task_stream.printable(await task.result())
     except NotFound:
         state, result, reason = "deleted", None, ""
     text = " ".join((_text(result) if state == "completed" else reason).replace("\t", " ").splitlines())
@@ -367,6 +378,10 @@ def _print_event(event: TaskEvent, *, as_json: bool) -> None:
         return
     texts = (output.time_text(event.time_ms / 1000), event.state, "" if event.value is None else _text(event.value), event.reason)
     output.line("  ".join(filter(None, texts)))
+
+
+def _result_text(status: TaskStatus) -> str:
+    return "(large: `mq9 task watch --save PATH` stores it)" if status.result_object else _text(status.result)
 
 
 def _text(value: object) -> str:

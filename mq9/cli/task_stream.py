@@ -23,13 +23,21 @@ async def stream(session: Session, task_id: Annotated[str, argument("Id of the t
     printer = _Printer()
     async with session.client() as client:
         try:
-            async for part in client.task(task_id).stream():
+            async for item in client.task(task_id).stream():
+                part = type(item)(item.kind, printable(item.value), item.omitted)
                 if session.json:
                     output.json_line({"kind": part.kind, "value": part.value, "omitted": part.omitted})
                 else:
                     printer.add(part)
         finally:
             printer.end_line()
+
+
+def printable(result: object) -> object:
+    """The result of a task, or a remark instead of the bytes of a file."""
+    if isinstance(result, bytes):
+        return f"(a file of {output.size_text(len(result))}: `mq9 task watch --save PATH` stores it)"
+    return result
 
 
 class _Printer:

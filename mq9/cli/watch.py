@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
-from mq9.cli import output
+from mq9.cli import files, output
 from mq9.cli.command import MailboxSession, command
 from mq9.cli.fetch import Address, Deliver, FromId, FromTime, Group, Raw, Tags, fetch_options
 from mq9.cli.parameters import option
@@ -41,13 +41,14 @@ async def watch(
     from_time: FromTime = None,
     tag: Tags = (),
     raw: Raw = False,
+    save: files.SaveIn = None,
 ) -> None:
     """Print the messages of a mailbox, the most urgent first, and then new messages until Ctrl-C. With a
     group, the command acknowledges each printed message."""
     import asyncio  # noqa: PLC0415  # --help does not need it
 
     options = fetch_options(deliver, from_id, from_time, tag)
-    is_push = not group and options == ALL_MESSAGES
+    is_push = not group and save is None and options == ALL_MESSAGES
     messages = _pushed_messages(session, address) if is_push else _consumed_messages(session, address, group, options)
     if sys.stdout.isatty():
         output.note(f"watching {address}; press Ctrl-C to end")
@@ -55,7 +56,10 @@ async def watch(
     try:
         async with aclosing(messages):
             async for message in messages:
-                output.message(message, as_json=session.json, raw=raw)
+                if is_push:  # its client is closed, and cannot read a file
+                    output.message(message, as_json=session.json, raw=raw)
+                else:
+                    await files.deliver(message, save, as_json=session.json, raw=raw)
                 printed += 1
                 if printed == count and group:
                     await message.ack()  # otherwise, requesting the next message acknowledges this one

@@ -25,12 +25,12 @@ from mq9.client.message import Capability
 from mq9.client.reference import KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
 from mq9.client.wire import SendOptions, json_body, reply_fields, send_headers, subject
 from mq9.errors import Mq9Error, error
+from mq9.limits import OBJECT_BYTES_MAX
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
     from mq9.client.commands import CommandClient
 
-OBJECT_BYTES_MAX: Final = 4 * 1024**3  # the limit of the broker
 PART_BYTES_MAX: Final = 512 * 1024  # in base64, it still fits into a reply of the usual size
 PARTS_IN_FLIGHT: Final = 4  # they share a commit
 PART_TIMEOUT_S: Final = 30.0  # at least: a part needs longer than other requests, and a failure loses the whole upload
