@@ -280,7 +280,13 @@ impl Client {
         let subject = target(mail_address, &mut headers)?;
         let data = encode_message(payload, &mut headers, seal, &self.core.sealer)?; // once for all attempts
         let request = Request { headers, ..Request::new(subject) };
-        self.exchange(request, |_| data.clone(), reply_fields).await.0
+        let is_answer = request.headers.contains_key("mq9-if-generation"); // it cannot be a file
+        match self.exchange(request, |_| data.clone(), reply_fields).await.0 {
+            Err(failure) if failure.code() == "PAYLOAD_TOO_LARGE" && !is_answer => {
+                Err(failure.with_note("; send it as a file, with `send_file` or `submit_file`"))
+            }
+            result => result,
+        }
     }
 
     /// Get messages, the most urgent first. Waits up to `max_wait` for the first message; this time is added to the
@@ -371,6 +377,7 @@ impl Client {
                 yield_now().await; // a large reply must not delay the renewal of leases
             }
             take_context(message);
+            message.objects = message.is_reference().then(|| self.clone());
         }
     }
 

@@ -54,6 +54,11 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    /// The largest message that the server accepts.
+    pub fn payload_max(&self) -> usize {
+        self.nats.max_payload()
+    }
+
     /// Connect, in a thread of its own.
     ///
     /// async-nats has no method that closes a connection at once: it would first write its buffer, and reconnect for

@@ -26,7 +26,7 @@ use crate::times::{self, duration_s};
 use crate::values::Decoded;
 use crate::wire::{WireMessage, list, text, time_ms, unix_ms};
 use crate::{
-    Agent, Client, ContextMessage, Error, GroupInfo, Items, Json, Mailbox, MailboxInfo, Message, MsgIds, Part, Payload,
+    Agent, Client, ContextMessage, Error, File, GroupInfo, Items, Json, Mailbox, MailboxInfo, Message, MsgIds, Part, Payload,
     Priority, RunningTask, Schedule, SendItem, Task, TaskEvent, TaskGroup, TaskStatus, Webhook, When, Worker,
 };
 
@@ -122,6 +122,7 @@ impl Serialize for Sent {
             Value::Object(fields) if fields.contains_key("$number") => {
                 serializer.serialize_f64(if fields["$number"] == "nan" { f64::NAN } else { f64::NEG_INFINITY })
             }
+            Value::Object(fields) if fields.contains_key("$file") => File::from(text(&fields["$file"])).serialize(serializer),
             Value::Object(fields) => serializer.collect_map(fields.iter().map(|(name, value)| (name, Sent(value.clone())))),
             Value::Array(items) => serializer.collect_seq(items.iter().cloned().map(Sent)),
             value => value.serialize(serializer),
@@ -186,8 +187,11 @@ async fn execute(mut request: Request, target: Option<Object>) -> Result<Value, 
         }
         Some(Object::Message(message)) if request.call == "ack" => message.ack().await.map(Value::from),
         Some(Object::Message(message)) if request.call == "value" => {
-            Ok(decoded(Decoded::new(&message.payload, &message.headers)))
+            Ok(decoded(Decoded::new(message.content()?, &message.headers)))
         }
+        Some(Object::Message(message)) if request.call == "size" => Ok(message.size().into()),
+        Some(Object::Message(message)) if request.call == "save" => message.save(request.text(0)).await.map(Value::from),
+        Some(Object::Message(message)) if request.call == "read" => Ok(bytes(&message.open()?.bytes().await?)),
         Some(Object::Message(message)) => with_options!(request, message.nack()).await.map(Value::from),
         Some(Object::Messages(messages)) => {
             let mut messages = messages.lock().await;
@@ -261,6 +265,7 @@ async fn start(request: &Request) -> Result<Value, Error> {
 async fn call_client(request: &Request, client: Client) -> Result<Value, Error> {
     let address = &request.text(0);
     let nothing = Value::from;
+    let file = request.args.get(1).and_then(|argument| argument["$file"].as_str());
     match request.call.as_str() {
         "mailbox_create" => {
             let creating = with_options!(request, client.mailbox_create());
@@ -274,7 +279,8 @@ async fn call_client(request: &Request, client: Client) -> Result<Value, Error> 
         "mailbox_remove" => client.mailbox_remove(address).await.map(nothing),
         "group_remove" => client.group_remove(address, &request.text(1)).await.map(nothing),
         "send" => {
-            let receipt = with_options!(request, client.send(address, request.payload(1))).await?;
+            let call = file.map_or_else(|| client.send(address, request.payload(1)), |path| client.send_file(address, path));
+            let receipt = with_options!(request, call).await?;
             Ok(record!(receipt: msg_id duplicate delayed quarantined delay_id;))
         }
         "fetch" => with_options!(request, client.fetch(address)).await.map(|list| list.iter().map(message_record).collect()),
@@ -294,7 +300,10 @@ async fn call_client(request: &Request, client: Client) -> Result<Value, Error> 
         }
         "access_get" => client.access_get().await.map(Value::from),
         "access_set" => client.access_set(address, &request.text(1)).await.map(nothing),
-        "submit" => with_options!(request, client.submit(address, request.payload(1))).await.map(|task| keep_task(request, task)),
+        "submit" => {
+            let call = file.map_or_else(|| client.submit(address, request.payload(1)), |path| client.submit_file(address, path));
+            with_options!(request, call).await.map(|task| keep_task(request, task))
+        }
         "task" => client.task(address).map(|task| keep_task(request, task)),
         "task_list" => with_options!(request, client.task_list(address)).await.map(|page| {
             json!({"$record": {"tasks": page.items.into_iter().map(status_record).collect::<Vec<_>>(), "next": page.next}})
@@ -380,7 +389,13 @@ async fn call_group(request: &Request, group: TaskGroup) -> Result<Value, Error>
 async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
     match request.call.as_str() {
         "status" => task.status().await.map(status_record),
-        "result" => with_options!(request, task.result::<Json>()).await.map(|result| result.0),
+        "result" => {
+            // Not `result`, whose type would have to say whether it is a file or a list of numbers.
+            let timeout = request.options.get("timeout_s").filter(|limit| !limit.is_null()).map(Duration::given).transpose()?;
+            task.load_result(task.wait_for_result(timeout).await?).await.map(decoded)
+        }
+        "read_result" => Ok(bytes(&task.open_result().await?.bytes().await?)),
+        "save_result" => task.save_result(request.text(0)).await.map(Value::from),
         "events" => {
             let follows = request.options.get("follow") != Some(&Value::Bool(false));
             request.keep(Object::Events(Arc::new(if follows { task.events(0) } else { task.past_events(0) }.into())));
@@ -457,7 +472,7 @@ impl Drop for ScriptedRun {
 async fn scripted(worker: String, run: String, task: RunningTask) -> Result<Sent, Box<dyn StdError + Send + Sync>> {
     let (sender, mut requests) = mpsc::unbounded_channel();
     OBJECTS.lock().unwrap().insert(run.clone(), Object::Run(sender));
-    let value = decoded(Decoded::new(&task.message.payload, &task.message.headers));
+    let value = decoded(Decoded::new(&task.message.loaded().await?.payload, &task.message.headers));
     let snapshot: Option<Json> = task.snapshot()?;
     let message = message_record(&task.message);
     let record = json!({"value": value, "snapshot": snapshot, "task": task.id, "message": message});
@@ -554,9 +569,13 @@ fn info_record(info: MailboxInfo) -> Value {
 }
 
 fn status_record(status: TaskStatus) -> Value {
-    record!(status: id state generation attempt reason session result has_ended;
+    let mut record = record!(status: id state generation attempt reason session result has_ended;
         "created_ms": unix_ms(status.created), "updated_ms": unix_ms(status.updated),
-        "deadline_ms": status.deadline.map_or(0, unix_ms), "due_ms": status.due.map_or(0, unix_ms))
+        "deadline_ms": status.deadline.map_or(0, unix_ms), "due_ms": status.due.map_or(0, unix_ms));
+    if status.result_object {
+        record["$record"]["result_object"] = true.into();
+    }
+    record
 }
 
 fn schedule_record(schedule: Schedule) -> Value {

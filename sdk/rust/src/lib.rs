@@ -29,6 +29,7 @@ mod client;
 mod commands;
 mod connection;
 mod consumer;
+mod content;
 mod context;
 mod credentials;
 mod delays;
@@ -43,9 +44,11 @@ mod leases;
 mod live_output;
 mod logs;
 mod message;
+mod objects;
 mod options;
 mod panics;
 mod receive;
+mod reference;
 mod retry;
 mod running_task;
 mod schedules;
@@ -65,12 +68,14 @@ mod workers;
 pub use agent::Agent;
 pub use client::{Client, connect};
 pub use consumer::Worker;
+pub use content::Content;
 pub use context::ContextMessage;
 pub use errors::{Details, Error, Later};
 pub use live_output::Part;
 pub use message::{
     Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority, Receipt, capability, json,
 };
+pub use objects::File;
 pub use options::{
     Ack, Connect, Consume, CreateMailbox, Discover, Fetch, ListMailboxes, ListTasks, Move, Nack, Query, Receive, Reply,
     SelectSchedule, SendMessage, SetSchedule, SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox, Watch,

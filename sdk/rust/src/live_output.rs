@@ -32,7 +32,7 @@ const UNSENT_BYTES_MAX: usize = 1024 * 1024; // with more, the client drops the 
 /// | "part" | what the function has emitted |
 /// | "summary" | the joined text of older parts |
 /// | "restart" | null: a new attempt has begun, and the earlier parts are void |
-/// | "result" | the result of the task; this is the last item |
+/// | "result" | the result of the task, or null for a file; this is the last item |
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Part {

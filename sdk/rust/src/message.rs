@@ -21,6 +21,7 @@ use crate::inflight::Handled;
 use crate::leases::Lease;
 use crate::logs::report;
 use crate::options::{AckOptions, Nack, Reply};
+use crate::reference::too_large;
 use crate::sealing::{Head, without_content};
 use crate::values::{Decoded, type_of_json, type_of_text};
 
@@ -174,7 +175,7 @@ pub(crate) enum Source {
 pub struct Message {
     /// The id in its mailbox.
     pub msg_id: i64,
-    /// The content.
+    /// The content, or for a large file only a reference: see [`open`](Self::open).
     pub payload: Vec<u8>,
     /// The urgency.
     pub priority: Priority,
@@ -208,6 +209,8 @@ pub struct Message {
     /// error `NOT_SEALED`. Only `fetch`, `query` and `watch` return such messages.
     pub seal_error: String,
     pub(crate) head: Option<Arc<Head>>,
+    /// Reads the content, if the payload is a reference.
+    pub(crate) objects: Option<Client>,
     pub(crate) source: Source,
     /// Whether the program has acknowledged (true) or returned (false) the message.
     pub(crate) outcome: Arc<OnceLock<bool>>,
@@ -215,14 +218,24 @@ pub struct Message {
 
 impl fmt::Debug for Message {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = if self.is_sealed() { "(sealed)".into() } else { String::from_utf8_lossy(&self.payload) };
+        let text = if self.is_sealed() {
+            "(sealed)".into()
+        } else if self.is_reference() {
+            "(a file)".into()
+        } else {
+            String::from_utf8_lossy(&self.payload)
+        };
         formatter.debug_struct("Message").field("msg_id", &self.msg_id).field("payload", &text).finish_non_exhaustive()
     }
 }
 
 impl Message {
-    /// The payload as text. Bytes that are not UTF-8 are replaced.
+    /// The payload as text. Bytes that are not UTF-8 are replaced. For a large file, it is empty: see [`loaded`](Self::loaded).
     pub fn text(&self) -> String {
+        if self.is_reference() {
+            report(&format!("message {} is a large file, and has no `text`: use `open`, `save` or `loaded`", self.msg_id));
+            return String::new();
+        }
         String::from_utf8_lossy(&self.payload).into_owned()
     }
 
@@ -237,7 +250,13 @@ impl Message {
         without_content(serde_json::from_slice(self.content()?).map_err(invalid), self.is_sealed())
     }
 
-    fn content(&self) -> Result<&[u8], Error> {
+    pub(crate) fn content(&self) -> Result<&[u8], Error> {
+        if self.is_reference() {
+            return Err(too_large(&format!(
+                "the message has {} bytes in the object store; use `open`, `save` or `loaded`",
+                self.size()
+            )));
+        }
         if self.seal_error.is_empty() { Ok(&self.payload) } else { Err(Error::not_sealed(&self.seal_error)) }
     }
 

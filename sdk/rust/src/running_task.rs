@@ -3,6 +3,7 @@
 //! A sealed task has a sealed first message. Its events, parts and result are sealed for the caller, its snapshot for this agent.
 
 use std::future::pending;
+use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -22,12 +23,14 @@ use crate::context::take_context;
 use crate::errors::Error;
 use crate::live_output::Output;
 use crate::message::{Json, Message, Payload};
-use crate::options::{AckOptions, Reply, SendMessage};
+use crate::objects::{File, Returned};
+use crate::options::{AckOptions, Headers, Reply, SendMessage};
+use crate::reference::{BYTES, OBJECT};
 use crate::retry::Backoff;
 use crate::sealing::{Head, Sealer, TaskSeal, is_sealed_value, new_id, without_content};
 use crate::task::{GENERATION_MAX, TASK_WAIT};
 use crate::time_limits::TimeLimit;
-use crate::values::Decoded;
+use crate::values::{Decoded, JSON, TEXT};
 use crate::wire::{SendItem, VALUES, WireMessage, list, message_item, milliseconds, short_reason};
 
 const RECORD: &str = "$mq9"; // the key that distinguishes a record from the snapshot of a function
@@ -199,13 +202,22 @@ pub(crate) struct Run {
 
 /// The error for a result that cannot be stored.
 pub(crate) fn unstorable(failure: &Error) -> Error {
-    let hint = if failure.code() == "PAYLOAD_TOO_LARGE" { "; the setting max_payload of the broker is the limit" } else { "" };
-    Error::task_failed(format!("the function has ended, but its result cannot be stored: {}{hint}", failure.text()))
+    Error::task_failed(format!("the function has ended, but its result cannot be stored: {}", failure.text()))
 }
 
 /// A request for the current message or its task, which needs the fencing token.
 enum Update {
-    Task { name: &'static str, fields: Value, wait: Duration },
+    Task {
+        name: &'static str,
+        fields: Value,
+        wait: Duration,
+    },
+    /// A TASK.UPDATE whose result is a reference, with the value of `mq9-object`.
+    Stored {
+        fields: Value,
+        object: String,
+    },
+    Part(Arc<[u8]>, Headers),
     Message(AckOptions),
 }
 
@@ -278,6 +290,7 @@ impl Run {
         }
         task.message = WireMessage::from(&record["message"])?.message()?;
         take_context(&mut task.message);
+        task.message.objects = task.message.is_reference().then(|| self.consumer.client.clone());
         (task.message.sender, task.message.sealed_id) = (self.caller.clone(), first_id.clone());
         state.first_id = first_id;
         Ok(task)
@@ -309,7 +322,7 @@ impl Run {
     /// Report the result. Returns false if the message still needs an ordinary acknowledgement.
     ///
     /// If the broker can never accept the result, the error is `TaskFailed`, because another run would not help.
-    pub async fn complete(&self, result: Value) -> Result<bool, Error> {
+    pub async fn complete(&self, result: Returned) -> Result<bool, Error> {
         match self.store(result).await {
             Err(failure @ (Error::DeliveryLost(_) | Error::TaskEnded(_) | Error::Canceled(_))) => Err(failure),
             Err(failure) => Err(unstorable(&failure)),
@@ -317,16 +330,43 @@ impl Run {
         }
     }
 
-    async fn store(&self, result: Value) -> Result<bool, Error> {
+    async fn store(&self, result: Returned) -> Result<bool, Error> {
         if !self.task.is_empty() {
             let sends = self.state.lock().unwrap().take_sends();
-            return self.update(json!({"state": "completed", "result": result, "sends": sends})).await.map(|()| true);
+            return self.store_result(result, sends).await.map(|()| true);
         }
         let sends: Vec<SendItem> = self.state.lock().unwrap().sends.drain(..).collect();
         if sends.is_empty() {
             return Ok(false);
         }
         self.send(Update::Message(AckOptions { sends: Some(sends), ..Default::default() })).await.map(|_| true)
+    }
+
+    /// A value goes by reference only if it must, because clients of earlier releases cannot follow a reference.
+    async fn store_result(&self, result: Returned, sends: Option<Vec<Value>>) -> Result<(), Error> {
+        let (file, kind) = match result {
+            Returned::File(file) => (file, BYTES),
+            Returned::Value(value) => {
+                match self.update(json!({"state": "completed", "result": value, "sends": sends})).await {
+                    Err(failure) if failure.code() == "PAYLOAD_TOO_LARGE" => {}
+                    result => return result,
+                }
+                let (content, kind) = match value {
+                    Value::String(text) => (text, TEXT),
+                    value => (value.to_string(), JSON),
+                };
+                (File::from_reader(Cursor::new(content)), kind)
+            }
+        };
+        let put = |part, headers| async move { self.send(Update::Part(part, headers)).await.map(drop) };
+        let (client, address) = (&self.consumer.client, &self.consumer.mail_address);
+        let mut reference = client.upload(address, file.open().await?, self.head.is_some(), put).await?;
+        reference.kind = kind.into();
+        let mut fields = json!({"state": "completed", "result": reference.to_value(), "sends": sends});
+        if let Some(head) = &self.head {
+            self.seal_values(&mut fields, &head.to, true)?;
+        }
+        self.send(Update::Stored { fields, object: reference.header() }).await.map(drop)
     }
 
     /// Report that another attempt would fail too.
@@ -365,12 +405,13 @@ impl Run {
     }
 
     /// The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record.
-    fn seal_values(&self, fields: &mut Value, address: &str) -> Result<(), Error> {
+    fn seal_values(&self, fields: &mut Value, address: &str, is_reference: bool) -> Result<(), Error> {
         let (update_id, first_id) = (new_id(), self.state.lock().unwrap().first_id.clone());
         for name in VALUES {
             let kind = if name == "result" && fields["state"] != "completed" { "reason" } else { name };
             let Some(value) = fields.get_mut(name) else { continue };
             let (mut head, mut recipient) = (Head::new(kind, address, &update_id, &first_id), &self.caller);
+            head.object = is_reference && name == "result";
             if name == "snapshot" {
                 (head.caller, recipient) = (self.caller.clone(), &self.sealer().own_key()?.name);
             }
@@ -384,7 +425,7 @@ impl Run {
             return Ok(());
         }
         if let Some(head) = &self.head {
-            self.seal_values(&mut fields, &head.to)?;
+            self.seal_values(&mut fields, &head.to, false)?;
         }
         self.send(Update::Task { name: "TASK.UPDATE", fields, wait: Duration::ZERO }).await.map(drop)
     }
@@ -403,17 +444,23 @@ impl Run {
                 });
             };
             let fence = lease.fence.clone();
+            let command = |name: &'static str, mut fields: Value, wait, object: Option<String>| {
+                fields["fence"] = lease.fence.clone().into();
+                let mut request = Request { wait, ..Request::new(client.target(name, &lease.mail_address, &[&self.task])?) };
+                if name == "TASK.UPDATE" {
+                    fields["ack_wait_ms"] = milliseconds(lease.length).into();
+                    request.headers.insert("mq9-msg-id".into(), msg_id.clone());
+                    request.headers.extend(object.map(|value| (OBJECT.into(), value)));
+                }
+                Ok::<_, Error>(client.send_command(request, fields))
+            };
             let result = match &update {
-                Update::Task { name, fields, wait } => {
-                    let mut fields = fields.clone();
-                    fields["fence"] = fence.into();
-                    let mut request = Request::new(client.target(name, &lease.mail_address, &[&self.task])?);
-                    request.wait = *wait;
-                    if *name == "TASK.UPDATE" {
-                        fields["ack_wait_ms"] = milliseconds(lease.length).into();
-                        request.headers.insert("mq9-msg-id".into(), msg_id.clone());
-                    }
-                    client.send_command(request, fields).await
+                Update::Task { name, fields, wait } => command(name, fields.clone(), *wait, None)?.await,
+                Update::Stored { fields, object } => {
+                    command("TASK.UPDATE", fields.clone(), Duration::ZERO, Some(object.clone()))?.await
+                }
+                Update::Part(part, headers) => {
+                    client.put_part(&lease.mail_address, part, headers.clone()).await.map(|()| Value::Null)
                 }
                 Update::Message(options) => {
                     let options = AckOptions { fence: Some(fence), ..options.clone() };

@@ -19,6 +19,7 @@ use crate::errors::Error;
 use crate::keys::{Key, hex_digest, known_keys, may_be_key};
 use crate::message::{CAPABILITY, Message, not_json};
 use crate::options::{Headers, SendOptions};
+use crate::reference::{OBJECT, Reference};
 use crate::suite::IS_AVAILABLE;
 use crate::values::TYPE;
 use crate::wire::{header, random_hex, unix_ms};
@@ -33,7 +34,7 @@ const EXCLUDED: [&str; 3] = [CONTEXT, "mq9-alternatives", "mq9-capability"];
 /// The broker has copied a message with one of these headers from the mailbox that it names. The first one counts.
 const ORIGINS: [&str; 2] = ["mq9-to", "mq9-dead-letter-from"];
 /// An opened message does not have these headers of the broker.
-const NOT_SIGNED: [&str; 3] = [SEALED, TYPE, CONTEXT];
+const NOT_SIGNED: [&str; 4] = [SEALED, TYPE, OBJECT, CONTEXT];
 
 /// What the sender says about an envelope.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -51,6 +52,9 @@ pub(crate) struct Head {
     /// Of a snapshot: the agent that has submitted the task.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub caller: String,
+    /// The body is a reference, with the key of its parts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub object: bool,
 }
 
 impl Head {
@@ -176,8 +180,11 @@ impl Sealer {
             return Err(Error::invalid_request(format_args!("`seal_for` and `{option}` exclude each other")));
         }
         seal.head.value_type = header(headers, TYPE).unwrap_or_default().into();
+        let stored = header(headers, OBJECT).map(|value| (OBJECT.to_owned(), value.to_owned())); // the broker needs it
+        seal.head.object = stored.is_some();
         let (label, envelope) = self.seal(&seal.recipient, &seal.head, payload)?;
         remove_not_signed(headers);
+        headers.extend(stored);
         headers.insert(SEALED.into(), label);
         Ok(envelope)
     }
@@ -195,12 +202,14 @@ impl Sealer {
             let (sender, head, body) = self.open(label, &message.payload)?;
             check(["message", "answer"].contains(&head.kind.as_str()), "it is not a message")?;
             check(head.to == signed_address(origin.unwrap_or(address)), "it was sent to another address")?;
-            Ok::<_, Reason>((sender, head, body))
+            let reference = head.object.then(|| sealed_reference(&body)).transpose()?;
+            Ok::<_, Reason>((sender, head, body, reference))
         };
         match open() {
             Err(reason) => message.seal_error = reason.into(),
-            Ok((sender, head, body)) => {
+            Ok((sender, head, body, reference)) => {
                 remove_not_signed(&mut message.headers);
+                message.headers.extend(reference.map(|reference| (OBJECT.into(), reference.header())));
                 if !head.value_type.is_empty() {
                     message.headers.insert(TYPE.into(), head.value_type.clone());
                 }
@@ -230,8 +239,13 @@ impl Sealer {
         if sender != task.agent || head.kind != kind || !is_of_task {
             return Err(invalid("belongs to another task, or is from another agent"));
         }
+        head.object.then(|| sealed_reference(&body)).transpose().map_err(Error::not_sealed)?;
         Ok((serde_json::from_slice(&body).map_err(|_| invalid("is altered"))?, head))
     }
+}
+
+fn sealed_reference(body: &[u8]) -> Result<Reference, Reason> {
+    Reference::from_payload(body).ok().filter(|reference| !reference.key.is_empty()).ok_or("its reference is invalid")
 }
 
 fn sealed_text(value: &Value) -> Option<&str> {

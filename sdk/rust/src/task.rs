@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::mem::take;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -11,14 +12,16 @@ use tracing::warn;
 
 use crate::client::Client;
 use crate::commands::Request;
+use crate::content::Content;
 use crate::errors::Error;
 use crate::live_output::Part;
 use crate::message::{Json, Payload, public_address};
 use crate::options::{Move, Reply, SendOptions, TaskResult};
-use crate::sealing::{Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id};
+use crate::reference::{BYTES, OBJECT, Reference, damaged};
+use crate::sealing::{Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id, without_content};
 use crate::stream::{Cursor, Items};
 use crate::times::optional_time_ms;
-use crate::values::Decoded;
+use crate::values::{Decoded, TEXT};
 use crate::wire::{WireMessage, header, integer, list, milliseconds, optional_text, short_reason, text, time_ms};
 
 pub(crate) const TASK_WAIT: Duration = Duration::from_secs(30); // one TASK.GET waits this long
@@ -37,7 +40,7 @@ pub struct TaskEvent {
     /// When it happened.
     pub time: SystemTime,
     /// What the worker reported or asked, or what the caller sent. Bytes that are no text decode as `Vec<u8>`. A sealed message
-    /// is null, because only the worker can open it.
+    /// is null, because only the worker can open it. So is a large file.
     pub value: Json,
     /// Why the task has failed.
     pub reason: String,
@@ -74,6 +77,8 @@ pub struct TaskStatus {
     pub session: String,
     /// The result, or null.
     pub result: Json,
+    /// Whether `result` is only a reference, which [`Task::result`] and [`Task::open_result`] follow.
+    pub result_object: bool,
 }
 
 impl TaskStatus {
@@ -92,6 +97,7 @@ impl TaskStatus {
             reason: text(&fields["reason"]),
             session: text(&fields["session"]),
             result: Json::plain(fields["result"].clone()),
+            result_object: fields["result_object"] == true && !is_sealed_value(&fields["result"]),
         }
     }
 }
@@ -189,8 +195,10 @@ impl Task {
         let mut status = TaskStatus::from_reply(self.id.clone(), reply);
         if let Some(seal) = &self.seal {
             let (sealer, sealed) = (&self.client.core.sealer, take(&mut status.result.0));
+            status.result_object = false;
             if status.state == "completed" {
-                status.result = Json::of_task(sealer.open_value(&sealed, "result", seal)?.0, true);
+                let (value, head) = sealer.open_value(&sealed, "result", seal)?;
+                (status.result, status.result_object) = (Json::of_task(value, true), head.object);
             } else if !sealed.is_null() {
                 status.reason = text(&sealer.open_value(&sealed, "reason", seal)?.0);
             }
@@ -204,7 +212,8 @@ impl Task {
             _ if message.is_object() => {
                 let message = WireMessage::from(message)?;
                 let is_sealed = self.seal.is_some() || header(&message.headers, SEALED).is_some();
-                if is_sealed { Decoded::Json(Value::Null) } else { message.value()? }
+                let is_file = header(&message.headers, OBJECT).is_some();
+                if is_sealed || is_file { Decoded::Json(Value::Null) } else { message.value()? }
             }
             Some(seal) if !event.is_null() => Decoded::Json(self.client.core.sealer.open_value(event, "event", seal)?.0),
             _ => Decoded::Json(event.clone()),
@@ -222,13 +231,55 @@ impl Task {
     /// Wait until the task has ended, and return its result.
     ///
     /// The error is `TaskFailed` if there is no result, and `Timeout` after [`timeout`](TaskResult::timeout). The task
-    /// continues in this case.
+    /// continues in this case. A file decodes as `Vec<u8>`. Above 256 MiB, the error is `PAYLOAD_TOO_LARGE`.
     pub fn result<T: DeserializeOwned + Send + 'static>(&self) -> TaskResult<Reply<T>> {
         let task = self.clone();
-        TaskResult::call(move |options| async move { task.wait_for_result(options.timeout).await?.decode() })
+        TaskResult::call(move |options| async move {
+            match task.load_result(task.wait_for_result(options.timeout).await?).await? {
+                Decoded::Json(value) => Json::of_task(value, task.seal.is_some()).decode(),
+                bytes => without_content(bytes.decode(), task.seal.is_some()),
+            }
+        })
     }
 
-    async fn wait_for_result(&self, timeout: Option<Duration>) -> Result<Json, Error> {
+    /// Wait as [`result`](Self::result) does, and return the result as a stream: the bytes of a file, text in UTF-8, or else JSON.
+    pub fn open_result(&self) -> TaskResult<Reply<Content>> {
+        let task = self.clone();
+        TaskResult::call(move |options| async move {
+            let status = task.wait_for_result(options.timeout).await?;
+            Ok(match status.result.0 {
+                value if status.result_object => Content::stored(&task.client, Reference::from_value(&value)?),
+                Value::String(text) => Content::inline(text.into()),
+                value => Content::inline(value.to_string().into()),
+            })
+        })
+    }
+
+    /// Write what [`open_result`](Self::open_result) returns to a file, which appears only when it is complete.
+    pub fn save_result(&self, path: impl Into<PathBuf>) -> TaskResult<Reply<()>> {
+        let (mut opening, path) = (self.open_result(), path.into());
+        TaskResult::call(move |options| async move {
+            opening.options = options;
+            opening.await?.save(path).await
+        })
+    }
+
+    /// The result of a completed task.
+    pub(crate) async fn load_result(&self, status: TaskStatus) -> Result<Decoded, Error> {
+        if !status.result_object {
+            return Ok(Decoded::Json(status.result.0));
+        }
+        let reference = Reference::from_value(&status.result.0)?;
+        let content = Content::stored(&self.client, reference.clone()).load("`open_result` or `save_result`").await?;
+        let value = match reference.kind.as_str() {
+            BYTES => return Ok(Decoded::Bytes(content)),
+            TEXT => String::from_utf8(content).ok().map(Value::from),
+            _ => serde_json::from_slice(&content).ok(),
+        };
+        value.map(Decoded::Json).ok_or_else(|| damaged("the result does not have the type of its reference"))
+    }
+
+    pub(crate) async fn wait_for_result(&self, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
         let (start, mut is_question_logged) = (Instant::now(), false);
         loop {
             let remaining = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(start.elapsed()));
@@ -238,7 +289,7 @@ impl Task {
             let fields = json!({"limit": 0, "after": GENERATION_MAX, "max_wait_ms": milliseconds(wait)});
             let status = self.status_from(&follow(|| self.get(&client, wait, &fields), end).await?)?;
             if status.state == "completed" {
-                return Ok(status.result);
+                return Ok(status);
             }
             if status.has_ended {
                 return Err(Error::TaskFailed { reason: status.reason, state: status.state });
@@ -464,7 +515,10 @@ impl Cursor for Parts {
         if self.has_result {
             return Ok(None);
         }
-        let value = self.task.wait_for_result(None).await?;
+        let status = self.task.wait_for_result(None).await?;
+        let is_file = status.result_object && status.result.0["$object"]["type"] == BYTES; // as JSON, it would be 32 times larger
+        let value = if is_file { Value::Null } else { self.task.load_result(status).await?.into_json() };
+        let value = Json::of_task(value, self.task.seal.is_some());
         self.has_result = true;
         Ok(Some(Part { kind: "result".into(), value, omitted: 0 }))
     }

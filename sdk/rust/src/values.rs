@@ -12,8 +12,8 @@ use crate::options::Headers;
 use crate::wire::header;
 
 pub(crate) const TYPE: &str = "mq9-type";
-const JSON: &str = "json";
-const TEXT: &str = "text";
+pub(crate) const JSON: &str = "json";
+pub(crate) const TEXT: &str = "text";
 
 /// The `mq9-type` for text, or "".
 pub(crate) fn type_of_text(text: &[u8]) -> &'static str {

@@ -313,6 +313,7 @@ impl WireMessage {
             sealed_id: String::new(),
             seal_error: String::new(),
             head: None,
+            objects: None,
             source: Default::default(),
             outcome: Default::default(),
         })

@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 
 use serde::Serialize;
-use serde_json::Value;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
@@ -18,7 +17,8 @@ use crate::client::Client;
 use crate::consumer::{Consumer, Running, Worker};
 use crate::errors::{Error, Later, verdict};
 use crate::logs::report;
-use crate::message::{Json, Message, public_address};
+use crate::message::{Message, public_address};
+use crate::objects::Returned;
 use crate::options::{AckOptions, Consume};
 use crate::panics::caught;
 use crate::retry::either;
@@ -27,7 +27,7 @@ use crate::stream::Items;
 use crate::time_limits::{TimeLimit, wait_for_end};
 
 type Failure = Box<dyn StdError + Send + Sync>;
-type Outcome = Pin<Box<dyn Future<Output = Result<Value, Failure>> + Send>>;
+type Outcome = Pin<Box<dyn Future<Output = Result<Returned, Failure>> + Send>>;
 
 /// The functions that run for the messages of one consumer.
 pub(crate) struct Workers {
@@ -66,7 +66,7 @@ impl Client {
 
     /// Run a function for each message, in the background: `client.work(address, function).start()`.
     ///
-    /// The result of the function is a value that JSON can represent. The worker reports the outcome:
+    /// The result of the function is a value that JSON can represent, or a [`File`](crate::File). The worker reports the outcome:
     ///
     /// | the function | a task | an ordinary message |
     /// | --- | --- | --- |
@@ -78,7 +78,7 @@ impl Client {
     /// | waits for an answer ([`RunningTask::ask`]) | waits, without a worker | |
     /// | runs until its time limit | a failed attempt | a failed attempt |
     ///
-    /// If JSON cannot represent the result, it is too large, or the content policy rejects it, the task fails at once.
+    /// If JSON cannot represent the result, or the content policy rejects it, the task fails at once.
     ///
     /// The text of an error or a panic can contain a part of the message. So for a sealed message, the broker and the log do not
     /// get it. Only the caller gets the reason of a `TaskFailed`.
@@ -102,7 +102,7 @@ impl Client {
                 let function = function.clone(); // a panic before its future exists is a panic of this future
                 Box::pin(async move {
                     let result = function(task).await.map_err(Into::into)?;
-                    Ok(Json::named(&result, "result").map_err(|failure| unstorable(&failure))?.0)
+                    Ok(Returned::new(&result).map_err(|failure| unstorable(&failure))?)
                 }) as Outcome
             });
             let concurrency = options.concurrency.unwrap_or(1).max(1);
@@ -208,7 +208,7 @@ impl Consumer {
     }
 
     /// Tell the broker what the function has returned.
-    async fn report(&self, run: &Run, message: &Message, result: Result<Value, Failure>) {
+    async fn report(&self, run: &Run, message: &Message, result: Result<Returned, Failure>) {
         run.flush_output().await;
         let result = match result {
             // The function acknowledges its messages itself.
@@ -274,7 +274,7 @@ fn judge(failure: &Failure, is_sealed: bool) -> (Option<Error>, String) {
 }
 
 /// A function that panics has failed. Its worker continues.
-async fn without_panic(mut function: Outcome, is_sealed: bool) -> Result<Value, Failure> {
+async fn without_panic(mut function: Outcome, is_sealed: bool) -> Result<Returned, Failure> {
     poll_fn(|context| {
         let result = caught(is_sealed, || function.as_mut().poll(context));
         result.unwrap_or_else(|| Poll::Ready(Err("the function panicked".into())))

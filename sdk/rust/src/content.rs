@@ -1,0 +1,154 @@
+//! Reads the content of a message or a result as a stream, whether it is inline or an object of the mailbox.
+
+use std::io::{self, Cursor};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde_json::json;
+use tokio::fs;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
+
+use crate::client::Client;
+use crate::commands::Request;
+use crate::errors::Error;
+use crate::message::Message;
+use crate::objects::{PARTS_IN_FLIGHT, file_error};
+use crate::options::Reply;
+use crate::reference::{OBJECT, PartChecker, Reference, damaged, too_large};
+use crate::retry::in_order;
+use crate::wire::{header, random_hex, subject};
+
+const LOADED_BYTES_MAX: u64 = 256 << 20; // what the client holds in memory without an explicit request
+
+/// The content of a message or a result, as an [`AsyncRead`]. Instead of the last bytes, it returns the error `DATA_DAMAGED` if
+/// the size or the SHA-256 is wrong. Its `io::Error` contains the [`Error`].
+pub struct Content {
+    size: u64,
+    arrived: Cursor<Vec<u8>>,
+    download: Option<(Client, PartChecker)>,
+    next: Option<Reply<(PartChecker, Vec<u8>)>>,
+}
+
+impl Content {
+    pub(crate) fn inline(bytes: Vec<u8>) -> Self {
+        Self { size: bytes.len() as u64, arrived: Cursor::new(bytes), download: None, next: None }
+    }
+
+    pub(crate) fn stored(client: &Client, reference: Reference) -> Self {
+        let size = reference.size;
+        Self { size, download: Some((client.for_parts(), PartChecker::new(reference))), ..Self::inline(Vec::new()) }
+    }
+
+    /// The number of bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Read all of the content into memory.
+    pub async fn bytes(mut self) -> Result<Vec<u8>, Error> {
+        let mut bytes = Vec::new();
+        self.read_to_end(&mut bytes).await.map_err(|failure| file_error(Path::new("the content"), failure))?;
+        Ok(bytes)
+    }
+
+    /// The same for the client itself. Above the limit, the error has the hint.
+    pub(crate) async fn load(self, hint: &str) -> Result<Vec<u8>, Error> {
+        if self.size > LOADED_BYTES_MAX {
+            return Err(too_large(&format!("{} bytes, and the client loads up to {LOADED_BYTES_MAX}; use {hint}", self.size)));
+        }
+        self.bytes().await
+    }
+
+    /// Write the content to a file, which appears only when it is complete.
+    pub async fn save(mut self, path: impl AsRef<Path>) -> Result<(), Error> {
+        let path = path.as_ref();
+        let temporary = Temporary(path.with_file_name(format!(".mq9-{}.part", random_hex())));
+        let saving = async {
+            let mut file = fs::File::create_new(&temporary.0).await?;
+            tokio::io::copy_buf(&mut tokio::io::BufReader::with_capacity(1 << 20, &mut self), &mut file).await?;
+            file.flush().await?;
+            file.sync_all().await?; // the program acknowledges the message next
+            fs::rename(&temporary.0, path).await
+        };
+        saving.await.map_err(|failure| file_error(path, failure))
+    }
+}
+
+/// Removes a file, also if the program cancels the call.
+struct Temporary(PathBuf);
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+impl AsyncRead for Content {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        while this.arrived.position() == this.arrived.get_ref().len() as u64 {
+            let Some((client, checker)) = this.download.as_mut().filter(|(_, each)| each.count < each.reference.parts) else {
+                break;
+            };
+            let next = this.next.get_or_insert_with(|| Box::pin(next_parts(client.clone(), checker.clone())));
+            let result = ready!(next.as_mut().poll(context));
+            this.next = None;
+            let (advanced, content) = result.map_err(io::Error::other)?; // after an error, the next call tries again
+            (*checker, this.arrived) = (advanced, Cursor::new(content));
+        }
+        Pin::new(&mut this.arrived).poll_read(context, buffer)
+    }
+}
+
+/// The content of the next few parts.
+async fn next_parts(client: Client, mut checker: PartChecker) -> Result<(PartChecker, Vec<u8>), Error> {
+    let target = subject("OBJECT.GET", &[&checker.reference.mailbox])?;
+    let get = |part| client.send_command(Request::new(target.clone()), json!({"id": checker.reference.id, "part": part}));
+    let replies = in_order((checker.count..checker.reference.parts).take(PARTS_IN_FLIGHT).map(get).collect()).await;
+    let mut content = Vec::new();
+    for reply in replies {
+        let part = reply?["data"].as_str().and_then(|text| BASE64.decode(text).ok());
+        content.extend(checker.add(part.ok_or_else(|| damaged("a part of the content is not base64"))?)?);
+    }
+    Ok((checker, content))
+}
+
+impl Message {
+    /// Whether the content is in the object store of the mailbox, and `payload` is only a reference.
+    pub fn is_reference(&self) -> bool {
+        self.seal_error.is_empty() && header(&self.headers, OBJECT).is_some()
+    }
+
+    /// The number of bytes of the content.
+    pub fn size(&self) -> u64 {
+        let reference = self.is_reference().then(|| Reference::from_payload(&self.payload).ok()).flatten();
+        reference.map_or(self.payload.len() as u64, |reference| reference.size)
+    }
+
+    /// The content as a stream, also of a large file. Read it before the message is acknowledged.
+    pub fn open(&self) -> Result<Content, Error> {
+        match &self.objects {
+            Some(client) if self.is_reference() => Ok(Content::stored(client, Reference::from_payload(&self.payload)?)),
+            _ => Ok(Content::inline(self.content()?.to_vec())),
+        }
+    }
+
+    /// Write the content to a file, which appears only when it is complete.
+    pub async fn save(&self, path: impl AsRef<Path>) -> Result<(), Error> {
+        self.open()?.save(path).await
+    }
+
+    /// The message with its content as the payload, for `text`, `value` and `json`. Above 256 MiB, the error is
+    /// `PAYLOAD_TOO_LARGE`.
+    pub async fn loaded(&self) -> Result<Self, Error> {
+        let mut message = self.clone();
+        if self.is_reference() {
+            message.payload = self.open()?.load("`open` or `save`").await?;
+            message.headers.retain(|name, _| !name.eq_ignore_ascii_case(OBJECT));
+        }
+        Ok(message)
+    }
+}
