@@ -163,6 +163,29 @@ func TestFileFromAReader(t *testing.T) {
 	}
 }
 
+// After a question, the function can read its file again. The events do not show the reference.
+func TestFileAfterAQuestion(t *testing.T) {
+	ctx, client, box := open(t)
+	client.Work(box, func(ctx context.Context, task *RunningTask) (any, error) {
+		var position int
+		err := task.Ask(ctx, "From where?", &position)
+		return task.Message.Text()[position:], err
+	}, ConsumeOptions{})
+	task, err := client.Submit(ctx, box, File{Reader: strings.NewReader(strings.Repeat("x", 600_000) + "done")}, SendOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for event, err := range task.Events(ctx, 0) {
+		if err == nil && event.State == "input-required" {
+			_, err = task.Answer(ctx, 600_000)
+		}
+		if err != nil || event.Generation == 1 && event.Value != nil {
+			t.Fatalf("event %v, error %v", event, err)
+		}
+	}
+	checkResult(ctx, t, task, nil)
+}
+
 // Text has no error. If it cannot load the content, the result that the function has made from nothing does not count.
 func TestInputThatCannotBeLoaded(t *testing.T) {
 	ctx, client, box := open(t)

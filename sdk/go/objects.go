@@ -109,7 +109,7 @@ func (c *commands) inlineBytesMax() int { return max(1, c.connection.payloadMax(
 
 // putPart sends an OBJECT.PUT.
 func (c *commands) putPart(ctx context.Context, address string, data []byte, headers map[string]string) error {
-	target, err := subject("OBJECT.PUT", address)
+	target, err := subject("OBJECT.PUT", c.own.complete(address))
 	if err != nil {
 		return err
 	}

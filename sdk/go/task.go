@@ -27,8 +27,8 @@ type TaskEvent struct {
 	// State is the state of the task afterwards.
 	State string
 	Time  time.Time
-	// Value is what the worker reported or asked, or what the caller sent. It is nil for a sealed message, which only the
-	// worker opens.
+	// Value is what the worker reported or asked, or what the caller sent. It is nil for a large file or a sealed message,
+	// which only the worker opens.
 	Value  any
 	Reason string
 }
@@ -209,7 +209,8 @@ func (t *Task) status(reply *wireTask) (*TaskStatus, error) {
 // eventValue returns the value of an event for the program.
 func (t *Task) eventValue(event wireEvent) (any, error) {
 	if event.Message != nil {
-		if _, isSealed := header(event.Message.Headers, sealedHeader); isSealed || t.seal != nil {
+		_, isReference := header(event.Message.Headers, objectHeader)
+		if _, isSealed := header(event.Message.Headers, sealedHeader); isSealed || isReference || t.seal != nil {
 			return nil, nil
 		}
 		payload, err := event.Message.payload()

@@ -97,6 +97,16 @@ assert.deepEqual(
 client.work(files, () => new FileResult(createReadStream("no-such-file")), { loadInput: false });
 await assert.rejects((await client.submit(files, "go")).result(DEADLINE), { name: "TaskFailed", text: /no-such-file/ });
 
+// After a question, the function gets its file again. The events do not show the reference.
+const asking = await client.mailboxCreate();
+client.work(asking, async (text, task) => text.length + (await task.ask("How many more?")));
+const asked = await client.submitFile(asking, pieces());
+for await (const { state, generation, value } of asked.events()) {
+  if (generation === 1) assert.equal(value, null);
+  if (state === "input-required") await asked.answer(1);
+}
+assert.equal(await asked.result(DEADLINE), 1_200_001);
+
 // WebCrypto is asynchronous. Calls that nobody awaits keep their order and their bytes, and `drain` waits for them.
 const logged = [];
 const logger = { warn() {}, error: (...parts) => logged.push(parts.map((part) => part?.stack ?? part).join(" ")) };

@@ -364,7 +364,7 @@ export class CommandClient {
     const store = (content: FileSource) => {
       if (mailAddress instanceof Capability)
         throw invalidRequest("a large file needs an address, not a Capability: find one with `agentDiscover`");
-      return this.objects.store(String(mailAddress), content, { isSealed, timeoutMs, signal });
+      return this.objects.store(this.ownAgents.complete(String(mailAddress)), content, { isSealed, timeoutMs, signal });
     };
     const call = this.objects.inlineOr(file, signal, store).then((stored) => {
       const [payload, headers] = stored instanceof Uint8Array ? [stored, {}] : referenceFields(stored);

@@ -325,7 +325,7 @@ export class RunningTask {
   }
 
   async #storeObject(source: FileSource, type: string, sends?: Sends): Promise<void> {
-    const address = await this.#repeat(async (lease) => lease.mailAddress);
+    const address = await this.#repeat(async (lease) => this.client.ownAgents.complete(lease.mailAddress));
     const options = { isSealed: Boolean(this.#seal), signal: this.signal };
     const reference = await this.client.objects.store(address, source, options, (put) => this.#repeat(put));
     const [result, headers] = referenceFields({ ...reference, type });

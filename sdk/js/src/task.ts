@@ -19,7 +19,7 @@ import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
 import { type DueOptions, dueFields } from "./times.js";
 import { decodePayload } from "./values.js";
-import { type Fields, header, messagePayload, SEALED } from "./wire.js";
+import { type Fields, header, messagePayload, OBJECT, SEALED } from "./wire.js";
 
 export const WAIT_MS = 30_000; // one TASK.GET waits this long
 export const GENERATION_MAX = 2 ** 53; // no task has so many events: a TASK.GET for later ones waits for the end of the task
@@ -37,7 +37,7 @@ export interface TaskEvent {
   /** The state of the task afterwards. */
   state: TaskState;
   timeMs: number;
-  /** What the worker reported or asked, or what the caller sent; null for a sealed message, which only the worker opens. */
+  /** What the worker reported or asked, or what the caller sent; null for a large file or a sealed message. */
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   value: any;
   reason: string;
@@ -142,7 +142,8 @@ export class Task {
     let value = fields.event ?? null;
     if (message) {
       const headers = message.headers ?? {};
-      value = this.#seal || header(headers, SEALED) !== undefined ? null : decodePayload(messagePayload(message), headers);
+      const isOpaque = this.#seal || [SEALED, OBJECT].some((name) => header(headers, name) !== undefined);
+      value = isOpaque ? null : decodePayload(messagePayload(message), headers);
     } else if (this.#seal && value !== null) {
       value = (await this.client.sealer.openValue(value, "event", this.#seal)).value;
     }
