@@ -37,6 +37,7 @@ from mq9.client.task import ENDED, GENERATION_MAX, WAIT_S, TaskFailed
 from mq9.client.values import JSON, TEXT, encode_json, is_file
 from mq9.client.wire import Payload, SendOptions, message_from, message_item, send_item, take_context
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, RequestError, TaskEnded, UnavailableError, error
+from mq9.limits import PAYLOAD_BYTES_HARD_MAX
 from mq9.protocol.reason import describe, short_reason
 
 if TYPE_CHECKING:
@@ -246,7 +247,7 @@ class RunningTask:
         if not is_file(result):
             encoded = encode_json(result, "result")
             try:
-                if len(encoded) <= self._client.objects.payload_max:
+                if len(encoded) <= PAYLOAD_BYTES_HARD_MAX:  # no broker accepts more
                     return await self._update(state="completed", result=msgspec.Raw(encoded), sends=sends)
             except RequestError as failure:
                 if failure.code != "PAYLOAD_TOO_LARGE":
