@@ -60,7 +60,7 @@ async def watch(
                     output.message(message, as_json=session.json, raw=raw)
                 elif not await files.deliver(message, save, as_json=session.json, raw=raw) and group and message.is_reference:
                     raise click.ClickException(
-                        f"message {message.msg_id} is a file, and is not acknowledged; add --save DIRECTORY"
+                        f"message {message.msg_id} is a file, and is not acknowledged; add --save DIR"
                     )
                 printed += 1
                 if printed == count and group:
