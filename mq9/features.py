@@ -38,6 +38,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    FAIR_KEYS, ATTEMPT_LIMITS: mailboxes and messages have limits that brokers of level 2 would ignore.
    LIVE_OUTPUT: the end of a task stores a summary of its parts, which brokers of level 2 cannot read.
    JETSTREAM: streams have an index in a table that brokers of level 2 do not have.
+   MQTT: brokers of level 2 do not know the sessions of MQTT clients.
    OBJECTS: files of messages and results are in a table that brokers of level 2 do not have.
 """
 
@@ -75,3 +76,4 @@ ATTEMPT_LIMITS: Final = 3
 LIVE_OUTPUT: Final = 3
 JETSTREAM: Final = 3
 OBJECTS: Final = 3
+MQTT: Final = 3

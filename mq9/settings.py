@@ -206,6 +206,9 @@ class Settings:
     kafka_host: str = setting("127.0.0.1", "Address for Kafka clients, which read mailboxes and the audit log.")
     kafka_port: int = setting(-1, "Port for Kafka clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
     kafka_advertise: str = setting("", "host:port that Kafka clients connect to; default: --kafka-host and --kafka-port.")
+    mqtt_host: str = setting("127.0.0.1", "Address for MQTT clients.")
+    mqtt_port: int = setting(-1, "Port for MQTT clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
+    mqtt_ws_port: int = setting(-1, "Port for MQTT clients that use WebSocket; -1: off, 0: any free port.")
     naming: str = setting(
         "strict",
         "Mailbox names: strict is [a-z0-9.] up to 128; extended adds - and _, up to 256.",
@@ -298,6 +301,8 @@ _RANGES: Ranges = {
     "metrics_port": (-1, 65_535),
     "ws_port": (-1, 65_535),
     "kafka_port": (-1, 65_535),
+    "mqtt_port": (-1, 65_535),
+    "mqtt_ws_port": (-1, 65_535),
     "peer_port": (0, 65_535),
     "peer_max_bytes": (limits.PARCEL_BYTES, 1 << 50),
     "peer_keep_s": (1, limits.PEER_KEEP_S_MAX),
@@ -347,7 +352,8 @@ def check_access(settings: Settings) -> None:
     strangers connect."""
     oauth = (settings.oauth_issuer, settings.oauth_audience, settings.oauth_keys)
     has_credentials = bool(settings.password or settings.token or settings.access_file or settings.oauth_issuer)
-    others = ((settings.ws_host, settings.ws_port), (settings.kafka_host, settings.kafka_port))
+    mqtt_port = max(settings.mqtt_port, settings.mqtt_ws_port)
+    others = ((settings.ws_host, settings.ws_port), (settings.kafka_host, settings.kafka_port), (settings.mqtt_host, mqtt_port))
     is_exposed = not is_local(settings.host) or any(port >= 0 and not is_local(host) for host, port in others)
     require({
         "other machines could connect without credentials: set MQ9_TOKEN, or MQ9_USER and MQ9_PASSWORD, --access-file, "
