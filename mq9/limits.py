@@ -388,6 +388,13 @@ PEER_RETRY_S_MAX: Final = 60.0  # the pauses of a mailbox that cannot take messa
 PEER_DIAL_PAUSE_S_MAX: Final = 10.0  # the same for attempts to connect
 PEER_LINKS_MAX: Final = 256  # from one peer to one broker: each broker of the peer has one
 
+# --- MQTT connections -----------------------------------------------------------------------------------------
+MQTT_LOGIN_S: Final = 10.0  # for the TLS handshake, and again for CONNECT: a microcontroller needs seconds for a signature
+MQTT_CONNECT_BYTES_MAX: Final = 64 * 1024  # the only packet before the login: the longest access token, and a large will
+MQTT_SUBJECT_BYTES_MAX: Final = 2000  # of a topic as a subject; two of them fit into the control line of a NATS client
+MQTT_PACKET_ITEMS_MAX: Final = 1024  # properties, or filters, of one packet, which is read in one step; Home Assistant sends 500
+MQTT_RUN_MAX: Final = 256  # consecutive publications that are processed together: about one turn of a connection
+
 # --- Kafka clients --------------------------------------------------------------------------------------------
 KAFKA_CONNECTIONS_MAX: Final = 1024  # of one broker; a client opens one to each broker, and one for its group
 KAFKA_REQUEST_BYTES_MAX: Final = 256 * 1024  # a Fetch of 5,000 partitions; the messages of producers are rejected anyway
