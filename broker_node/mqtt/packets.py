@@ -1,4 +1,4 @@
-"""The packets of MQTT, in one form for both versions. codec.py reads and writes them; for 3.1.1, it leaves out what only 5.0 has."""
+"""The packets of MQTT, in one form for both versions. For 3.1.1, codec.py leaves out what only 5.0 has."""
 
 from __future__ import annotations
 
