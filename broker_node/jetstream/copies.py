@@ -18,7 +18,7 @@ from broker_node.mailbox.model import STREAM_PREFIX
 from mq9.errors import Mq9Error, error
 from mq9.limits import STREAM_COPY_RETRY_S, STREAM_POSITIONS_MAX, STREAM_REMOVED_ROWS
 from mq9.storage.interface import Table
-from mq9.storage.layout import pack_u64
+from mq9.storage.layout import copy_position_key
 from mq9.storage.records import seal, unseal
 
 if TYPE_CHECKING:
@@ -26,10 +26,6 @@ if TYPE_CHECKING:
     from broker_node.partition import Partition
 
 _DIGEST_BYTES: Final = 16
-
-
-def _position_key(mailbox: int, digest: bytes) -> bytes:
-    return b"%b\4%b" % (pack_u64(mailbox), digest)
 
 
 def check_places(partition: Partition, account: str, more: int) -> None:
@@ -59,7 +55,7 @@ class Copies:
         if copiers is not self._copiers or self._stream.is_closed:
             return
         mailbox = self._stream.mailbox
-        first, end = _position_key(mailbox.id, b""), _position_key(mailbox.id, b"\xff" * (_DIGEST_BYTES + 1))
+        first, end = copy_position_key(mailbox.id, b""), copy_position_key(mailbox.id, b"\xff" * (_DIGEST_BYTES + 1))
         keys = mailbox.backend.store.keys(Table.SUBJECT, first, end, 2 * STREAM_POSITIONS_MAX)
         for key in set(keys) - {each.key for each in copiers} if len(keys) > STREAM_POSITIONS_MAX else ():
             mailbox.backend.commit.batch.delete(Table.SUBJECT, key)
@@ -89,7 +85,7 @@ class Copier:
         self._source = source
         self._origin = STREAM_PREFIX + source.name.encode()
         self._writer = CopyWriter(stream, source)
-        self.key = _position_key(stream.mailbox.id, hashlib.sha256(source.identity).digest()[:_DIGEST_BYTES])
+        self.key = copy_position_key(stream.mailbox.id, hashlib.sha256(source.identity).digest()[:_DIGEST_BYTES])
         self.is_stopped = False
         self._lag = 0
         self._replied_s: float | None = None

@@ -297,6 +297,11 @@ def subject_key(mailbox: int, subject: bytes, msg_id: int) -> bytes:
     return b"%b\2%b\0%b" % (_U64.pack(mailbox), subject, _U64.pack(msg_id))
 
 
+def copy_position_key(mailbox: int, digest: bytes) -> bytes:
+    """SUBJECT key of the row that says how far a mirror or a source has read its origin."""
+    return b"%b\4%b" % (_U64.pack(mailbox), digest)
+
+
 def stream_schedule_key(mailbox: int, msg_id: int) -> bytes:
     """SUBJECT key of the row with the next time of a schedule in a stream."""
     return b"%b\3%b" % (_U64.pack(mailbox), _U64.pack(msg_id))

@@ -11,8 +11,11 @@ import pytest
 from nats.js import JetStreamContext
 from nats.js.api import StreamSource
 
+from tests.cli.conftest import Cli
+from tests.cli.test_worker_conversion import running
 from tests.cluster import faults
 from tests.cluster.processes import Cluster
+from tests.conftest import MakeServer
 from tests.jetstream.test_cluster_processes import TIMEOUT_S, _connect, _repeated
 from tests.meta.cluster import until
 from tests.support.server import ServerProcess
@@ -54,6 +57,36 @@ async def test_copies_continue_after_a_kill(server: ServerProcess) -> None:
     client = await nats.connect(server.url, allow_reconnect=False)
     await check_copies(client.jetstream(timeout=30))
     await client.close()
+
+
+@pytest.mark.long
+async def test_copies_and_schedules_after_backup_and_conversion(start_server: MakeServer, tmp_path: Path) -> None:
+    server = start_server(data_dir=tmp_path / "original")
+    async with await nats.connect(server.url) as client:
+        js = client.jetstream(timeout=30)
+        await js.add_stream(name="ORIGIN", subjects=["o.*"])
+        await js.publish("o.before", b"m")
+        await create_copies(js)
+        await check_copies(js)
+        await client.request("$JS.API.STREAM.CREATE.CLOCK", b'{"name":"CLOCK","subjects":["c.*"],"allow_msg_schedules":true}', 30)
+        await js.publish("c.plan", b"m", headers={"Nats-Schedule": "@every 1s", "Nats-Schedule-Target": "c.tick"})
+    server.kill()
+    Cli(None).ok("backup", str(tmp_path / "original"), str(tmp_path / "backup"))
+    Cli(None).ok("restore", str(tmp_path / "backup"), str(tmp_path / "restored"))
+    Cli(None).ok("verify", str(tmp_path / "restored"))
+
+    (tmp_path / "access").write_text("anyone may publish, subscribe >\nanyone may receive, manage $js.>\n")
+    with running(tmp_path / "restored", "--workers", "2") as workers:
+        async with await nats.connect(f"nats://{workers.url.rpartition('@')[2]}") as client:
+            js = client.jetstream(timeout=30)
+            await _repeated(partial(js.publish, "o.after", b"m", headers={"Nats-Msg-Id": "after"}))
+            await check_copies(js)
+            ticks = (await js.stream_info("CLOCK")).state.last_seq
+
+            async def has_ticked() -> bool:
+                return (await js.stream_info("CLOCK")).state.last_seq > ticks
+
+            await until("a run of the schedule", has_ticked, 60)
 
 
 @pytest.mark.long

@@ -76,6 +76,8 @@ def one_of_each() -> Batch:
     put(Table.SUBJECT, layout.stream_state_key(MAILBOX), layout.pack_u64(47) + layout.pack_u64(1) + b"once")
     put(Table.SUBJECT, layout.subject_head_key(MAILBOX, b"a.b"), layout.pack_u64(7) + layout.pack_u64(1))
     put(Table.SUBJECT, layout.subject_key(MAILBOX, b"a.b", 7), b"")
+    put(Table.SUBJECT, layout.stream_schedule_key(MAILBOX, 7), encode((1_800_000_000_000, None)))
+    put(Table.SUBJECT, layout.copy_position_key(MAILBOX, bytes(16)), layout.pack_u64(1_700_000_000_000) + layout.pack_u64(7))
     put(Table.CONSUMER, layout.pack_u64(MAILBOX), b"\x90")
     digest = object_rows.object_digest(b"box", b"0" * 32)
     put(Table.OBJECT, object_rows.head_key(None, digest), encode(object_rows.ObjectHead(b"box", MAILBOX, 9, 4, 1, 1, 1)))
