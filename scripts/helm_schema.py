@@ -21,8 +21,8 @@ SCHEMA: Final = Path(__file__).parents[1] / "helm" / "mq9" / "values.schema.json
 # The chart sets these itself or has separate values for them: addresses, files, identities.
 BROKER_MANAGED: Final = frozenset({
     "host", "port", "monitor_host", "monitor_port", "data_dir", "server_name", "tls_cert", "tls_key", "tls_ca", "tls_verify",
-    "ws_host", "ws_port", "kafka_host", "kafka_port", "kafka_advertise", "user", "open", "node_id", "meta",
-    "peer_host", "peer_port", "peer_advertise", "client_advertise",
+    "ws_host", "ws_port", "kafka_host", "kafka_port", "kafka_advertise", "mqtt_host", "mqtt_port", "mqtt_ws_port",
+    "user", "open", "node_id", "meta", "peer_host", "peer_port", "peer_advertise", "client_advertise",
     "cluster_tls_cert", "cluster_tls_key", "cluster_tls_ca", "cluster_name", "peers", "peer_ca",
 })  # fmt: skip
 META_MANAGED: Final = frozenset({

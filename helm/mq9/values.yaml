@@ -86,6 +86,12 @@ broker:
   kafka:
     enabled: false  # Kafka clients read mailboxes and the audit log (docs/kafka.md)
     port: 9092
+  mqtt:
+    enabled: false  # MQTT clients (docs/mqtt.md)
+    port: 1883  # with tls.client, it uses TLS, for which devices expect 8883
+  mqttWebsocket:
+    enabled: false  # MQTT clients that use WebSocket; for web pages, also set settings.ws_allowed_origins
+    port: 8083
   persistence:
     enabled: true
     size: 20Gi

@@ -37,6 +37,8 @@ OPTIONS: dict[str, Any] = {
         "settings": {"archive": "s3://audit/mq9"},
         "websocket": {"enabled": True},
         "kafka": {"enabled": True},
+        "mqtt": {"enabled": True},
+        "mqttWebsocket": {"enabled": True},
     },
 }
 pytestmark = [

@@ -50,6 +50,8 @@ EXPOSED: dict[str, Any] = {
         "zoneFromPodLabel": True,
         "websocket": {"enabled": True, "port": 8080},
         "kafka": {"enabled": True, "port": 9092},
+        "mqtt": {"enabled": True, "port": 8883},
+        "mqttWebsocket": {"enabled": True},
         "topologySpreadConstraints": [
             {"maxSkew": 1, "topologyKey": "topology.kubernetes.io/zone", "whenUnsatisfiable": "ScheduleAnyway"}
         ],
@@ -194,7 +196,7 @@ def test_ports_match_the_settings_and_have_the_same_names(manifests: list[Manife
     for labels, pod in pods(manifests):
         ports = {port["name"]: port["containerPort"] for port in pod["containers"][0].get("ports", [])}
         known = defaults[labels["app.kubernetes.io/component"]]
-        others = {"websocket": 8080, "kafka": 9092}
+        others = {"websocket": 8080, "kafka": 9092, "mqtt": 8883, "mqtt-ws": 8083}
         assert {name: known[name].default for name in ports if name in known} | others == ports | others
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
             handler = pod["containers"][0].get(probe, {})
@@ -266,6 +268,7 @@ def test_settings_in_the_values_reach_the_processes(charts: dict[str, list[Manif
     configured = EXPOSED["broker"]["settings"]
     assert {name: getattr(settings, name) for name in configured} == configured
     assert settings.ws_port == 8080
+    assert (settings.mqtt_host, settings.mqtt_port, settings.mqtt_ws_port) == (ANYWHERE, 8883, 8083)
     assert settings.tls_verify
     assert settings.embedding_key
     meta = resolve_meta({}, environment(_container(charts["exposed"], "meta"), "box-mq9-meta-0"))
@@ -412,7 +415,7 @@ def test_network_policies_allow_only_necessary_connections(charts: dict[str, lis
     assert _allowed(charts["single"], "broker", "egress") == dns
     exposed = _allowed(charts["exposed"], "broker", "ingress")
     assert exposed["TCP", "client"] == exposed["TCP", "websocket"] == EXPOSED["networkPolicy"]["clientFrom"]
-    assert exposed["TCP", "client"] == exposed["TCP", "kafka"]
+    assert exposed["TCP", "client"] == exposed["TCP", "kafka"] == exposed["TCP", "mqtt"] == exposed["TCP", "mqtt-ws"]
 
 
 def test_pods_of_one_role_prefer_different_machines(manifests: list[Manifest]) -> None:

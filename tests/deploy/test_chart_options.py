@@ -53,6 +53,21 @@ def test_brokers_mount_additional_volumes() -> None:
     assert mount in spec["containers"][0]["volumeMounts"]
 
 
+@pytest.mark.parametrize(
+    ("value", "name", "ports"), [("mqtt", "mqtt", (1883, -1)), ("mqttWebsocket", "mqtt-ws", (-1, 8083))], ids=["tcp", "websocket"]
+)
+def test_devices_reach_the_port_for_mqtt(value: str, name: str, ports: tuple[int, int]) -> None:
+    """The connection passes the load balancer and the network policy. Each of the two ports works without the other one."""
+    manifests = rendered({"broker": {value: {"enabled": True}}, "service": {"type": "LoadBalancer"}})
+    (service,) = [each["spec"] for each in of_kind(manifests, "Service") if each["spec"].get("type") == "LoadBalancer"]
+    assert service["ports"][1:] == [{"name": name, "port": max(ports), "targetPort": name}]
+    assert _rules(manifests, "ingress")[0] == {"ports": [{"port": "client"}, {"port": name}]}
+    container = _broker(manifests)["containers"][0]
+    assert {"name": name, "containerPort": max(ports)} in container["ports"]
+    settings = resolve({}, environment(container, "box-mq9-broker-0"))
+    assert (settings.mqtt_host, settings.mqtt_port, settings.mqtt_ws_port) == (settings.host, *ports)
+
+
 def test_console_is_available_behind_an_ingress() -> None:
     """The request passes the Ingress, the Service, the network policy and the check of the host name."""
     ingress = {"enabled": True, "host": "mq9.example.com", "className": "nginx", "tlsSecret": "console-tls"}

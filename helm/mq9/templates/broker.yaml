@@ -136,6 +136,18 @@ spec:
             - name: MQ9_KAFKA_ADVERTISE
               value: $(POD_NAME).{{ include "mq9.brokerDomain" . }}:{{ .Values.broker.kafka.port }}
             {{- end }}
+            {{- if or .Values.broker.mqtt.enabled .Values.broker.mqttWebsocket.enabled }}
+            - name: MQ9_MQTT_HOST
+              value: {{ .Values.listenAddress | quote }}
+            {{- end }}
+            {{- if .Values.broker.mqtt.enabled }}
+            - name: MQ9_MQTT_PORT
+              value: {{ .Values.broker.mqtt.port | quote }}
+            {{- end }}
+            {{- if .Values.broker.mqttWebsocket.enabled }}
+            - name: MQ9_MQTT_WS_PORT
+              value: {{ .Values.broker.mqttWebsocket.port | quote }}
+            {{- end }}
             {{- with .Values.federation }}
             {{- if or .name .peers }}
             - name: MQ9_CLUSTER_NAME
@@ -182,6 +194,14 @@ spec:
             {{- if .Values.broker.kafka.enabled }}
             - name: kafka
               containerPort: {{ .Values.broker.kafka.port }}
+            {{- end }}
+            {{- if .Values.broker.mqtt.enabled }}
+            - name: mqtt
+              containerPort: {{ .Values.broker.mqtt.port }}
+            {{- end }}
+            {{- if .Values.broker.mqttWebsocket.enabled }}
+            - name: mqtt-ws
+              containerPort: {{ .Values.broker.mqttWebsocket.port }}
             {{- end }}
           # The startup and liveness probes only check that the broker replies, not that it is healthy: a
           # restart does not help a broker that has lost the meta service or its disk. The readiness probe

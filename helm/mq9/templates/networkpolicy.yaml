@@ -23,6 +23,12 @@ spec:
         {{- if .Values.broker.kafka.enabled }}
         - port: kafka
         {{- end }}
+        {{- if .Values.broker.mqtt.enabled }}
+        - port: mqtt
+        {{- end }}
+        {{- if .Values.broker.mqttWebsocket.enabled }}
+        - port: mqtt-ws
+        {{- end }}
       {{- with $policy.clientFrom }}
       from:
         {{- toYaml . | nindent 8 }}

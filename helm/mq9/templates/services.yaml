@@ -41,6 +41,16 @@ spec:
       port: {{ .Values.broker.kafka.port }}
       targetPort: kafka
     {{- end }}
+    {{- if .Values.broker.mqtt.enabled }}
+    - name: mqtt
+      port: {{ .Values.broker.mqtt.port }}
+      targetPort: mqtt
+    {{- end }}
+    {{- if .Values.broker.mqttWebsocket.enabled }}
+    - name: mqtt-ws
+      port: {{ .Values.broker.mqttWebsocket.port }}
+      targetPort: mqtt-ws
+    {{- end }}
 ---
 # Gives each broker a DNS name: for the other brokers, for clients that know the names, and for Prometheus.
 apiVersion: v1
