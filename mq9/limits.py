@@ -398,6 +398,17 @@ MQTT_CONNECT_BYTES_MAX: Final = 64 * 1024  # the only packet before the login: t
 MQTT_SUBJECT_BYTES_MAX: Final = 2000  # of a topic as a subject; two of them fit into the control line of a NATS client
 MQTT_PACKET_ITEMS_MAX: Final = 1024  # properties, or filters, of one packet, which is read in one step; Home Assistant sends 500
 MQTT_RUN_MAX: Final = 256  # consecutive publications that are processed together: about one turn of a connection
+MQTT_CLIENT_ID_BYTES_MAX: Final = 256  # the specification demands 23; clients use UUIDs and host names
+MQTT_RECEIVE_MAX: Final = 1024  # publications of one client that wait for their confirmation; a commit serves hundreds
+MQTT_IN_FLIGHT_MAX: Final = 4096  # messages that one client has not confirmed, unless it states fewer; each needs only its id
+MQTT_WAITING_BYTES_MAX: Final = 16 * 1024 * 1024  # messages that wait until one client confirms others; above it, it is closed
+MQTT_ALL_WAITING_BYTES_MAX: Final = 256 * 1024 * 1024  # the same of all clients of a broker
+MQTT_TOPIC_ALIASES_MAX: Final = 32  # of one connection in each direction; mosquitto has 10
+MQTT_FILTERS_MAX: Final = 20_000  # of one client; Home Assistant has up to three for each entity
+MQTT_FILTER_LEVELS_MAX: Final = 128_000  # of all filters of one client: each level can be a node of the subscription tree
+MQTT_RETAINED_MAX: Final = 10_000_000  # retained messages of all users; they are on disk, and need no memory
+MQTT_RETAINED_PAGE_BYTES: Final = 256 * 1024  # retained messages that are read for a client at once; the last one can exceed this
+MQTT_RETAINED_RETRY_S: Final = 1.0  # pause if the retained messages cannot be read, for example without a leader
 
 # --- Kafka clients --------------------------------------------------------------------------------------------
 KAFKA_CONNECTIONS_MAX: Final = 1024  # of one broker; a client opens one to each broker, and one for its group

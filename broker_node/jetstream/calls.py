@@ -60,12 +60,18 @@ KINDS: Final = {
     "ACK": Kind(2, _RECEIVE, _ALWAYS, has_rest=True),
     "FC": Kind(2, _RECEIVE, _NEVER, has_rest=True),
     "PUBLISH": Kind(1, None, _NEVER, has_rest=True),  # routes.py makes an exception
+    "MQTT.RETAIN": Kind(1, None, _ALWAYS, has_rest=True),  # no client can send this request and the next one
+    "MQTT.READ": Kind(1, None, _ALWAYS),
 }
+RETAINED_STREAM: Final = "$mqtt"  # see retained.py
+RETAIN_PREFIX: Final = b"$JS.MQTT.RETAIN."
+READ_PREFIX: Final = b"$JS.MQTT.READ."
+ALWAYS_ANSWERED: Final = b"$mqtt.reply"  # a publication with this reply subject also gets a reply from a stream with `no_ack`
 COMMAND_NAME_PREFIX: Final = "JS."  # in the audit log, it precedes the name of a request
 ACK_AND_PULL: Final = b"+NXT"  # begins an ACK that also asks for more messages
 UNKNOWN: Final = Call("")
 
-_OUTSIDE_API: Final = {JS_ACK_PREFIX: "ACK", JS_FLOW_PREFIX: "FC"}
+_OUTSIDE_API: Final = {JS_ACK_PREFIX: "ACK", JS_FLOW_PREFIX: "FC", RETAIN_PREFIX: "MQTT.RETAIN", READ_PREFIX: "MQTT.READ"}
 _API_NAMES: Final = {name.encode(): name for name in KINDS if name not in {"PUBLISH", *_OUTSIDE_API.values()}}
 _NAME_TOKENS_MAX: Final = 3
 

@@ -8,7 +8,7 @@ import msgspec
 
 from broker_node.access import ClientAccess
 from broker_node.commands.request import Permission, Request
-from broker_node.jetstream.calls import ACK_AND_PULL, name_of
+from broker_node.jetstream.calls import ACK_AND_PULL, RETAINED_STREAM, name_of
 from broker_node.jetstream.config import Republish, decoded
 from broker_node.jetstream.errors import JetStreamError, bad_request
 from broker_node.permissions import COMMAND_PREFIX, INBOX_PREFIX, JS_PREFIX, STREAM_PREFIX
@@ -40,6 +40,7 @@ class _NewStream(msgspec.Struct):
 def admit(request: Request) -> None:
     """Raise an error if the client may not do this. The session has checked the grant `publish` of a publication."""
     access, permission, name = request.client.access, request.command.permission, name_of(request)
+    _check_name(request.argument.removeprefix(STREAM_PREFIX).decode())
     if access is not None and permission is not None:
         is_visible = name == "STREAM.INFO" and _may_see(access, request.argument)
         if not (is_visible or access.decide(permission, request.argument).is_permitted):
@@ -57,7 +58,12 @@ def admit(request: Request) -> None:
 
 def may_see(access: ClientAccess | None, stream: str) -> bool:
     """Whether lists show the stream to a client."""
-    return access is None or _may_see(access, STREAM_PREFIX + stream.encode())
+    return stream != RETAINED_STREAM and (access is None or _may_see(access, STREAM_PREFIX + stream.encode()))
+
+
+def _check_name(stream: str) -> None:
+    if stream == RETAINED_STREAM:
+        raise error("FORBIDDEN", reason=f"the stream {stream} is reserved for the retained messages of MQTT clients")
 
 
 def _may_see(access: ClientAccess, address: bytes) -> bool:
@@ -79,6 +85,7 @@ def _check_stream(access: ClientAccess, stream: str, config: _NewStream) -> None
         if not decision.is_permitted or decision.is_conditional:
             raise error("FORBIDDEN", reason=f"{access.author.name} may not publish to all of {to.decode()} without conditions")
     for name in read:
+        _check_name(name)
         if not access.decide(Permission.RECEIVE, STREAM_PREFIX + name.encode()).is_permitted:
             raise error("FORBIDDEN", reason=f"{access.author.name} may not receive $js.{name}, whose messages would be passed on")
 

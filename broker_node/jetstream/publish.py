@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker_node.jetstream import atomic_batches, fast_batches
+from broker_node.jetstream.calls import ALWAYS_ANSWERED, Call
 from broker_node.jetstream.drafts import Publication, check_draft, store_draft
 from broker_node.jetstream.errors import JetStreamError, stream_not_found
 from broker_node.jetstream.storing import ID_START, Options, check_message
@@ -17,7 +18,6 @@ from mq9.protocol.headers import cleaned, without_object
 
 if TYPE_CHECKING:
     from broker_node.commands.request import Request
-    from broker_node.jetstream.calls import Call
     from broker_node.jetstream.stream import Stream
 
 _NO_OPTIONS: Final[Options] = {}
@@ -30,7 +30,7 @@ def publish(request: Request, call: Call) -> None:
         raise stream_not_found()
     if stream.transform is not None:
         subject = stream.transform.apply(subject) or subject
-    if stream.config.no_ack:
+    if stream.config.no_ack and reply != ALWAYS_ANSWERED:
         request.reply_to = b""  # the empty reply still ends a forwarded request
     options = options_in(header) if header else _NO_OPTIONS
     if header and b"mq9-" in header.lower():

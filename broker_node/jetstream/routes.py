@@ -13,7 +13,7 @@ import msgspec
 
 from broker_node.commands.content import screen_publication
 from broker_node.commands.request import Command, Repeat, Request, Route, Scope
-from broker_node.jetstream import account_api, consumer_api, stream_api
+from broker_node.jetstream import account_api, consumer_api, retained, stream_api
 from broker_node.jetstream.api_levels import check_required_level
 from broker_node.jetstream.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
 from broker_node.jetstream.errors import JetStreamError, bad_request, converted
@@ -22,7 +22,9 @@ from mq9.errors import Mq9Error
 from mq9.features import JETSTREAM
 from mq9.nats.encoder import NO_RESPONDERS
 
-_HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = account_api.HANDLERS | stream_api.HANDLERS | consumer_api.HANDLERS
+_HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = (
+    account_api.HANDLERS | stream_api.HANDLERS | consumer_api.HANDLERS | retained.HANDLERS
+)
 _NOT_FOUND: Final = (10059, 10014)  # the stream, the consumer
 _UNAVAILABLE: Final = 10008
 _MESSAGE_ID: Final = b"\r\nNats-Msg-Id:"

@@ -239,6 +239,17 @@ class StreamReader:
                 heads, position = self._heads_from(start, position, STREAM_STEP_ROWS)
                 yield [head for head in heads if wanted.matches(head.subject)]
 
+    def heads_from(self, wanted: Filter, position: bytes) -> tuple[list[Head], bytes | None]:
+        """One step of `heads`, which begins at `position`, and the position of the next step; None at the end."""
+        found: list[Head] = []
+        for start in wanted.starts():
+            if position < start + _AFTER_ALL:
+                heads, following = self._heads_from(start, max(start, position), STREAM_STEP_ROWS)
+                found += [head for head in heads if wanted.matches(head.subject)]
+                if following is not None:
+                    return found, following
+        return found, None
+
     def last_match(self, wanted: Filter) -> Generator[int, None, int]:
         """A scan whose result is the last sequence that matches, or 0."""
         while not wanted.is_literal:

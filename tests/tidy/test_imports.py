@@ -95,6 +95,7 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "broker_node.jetstream.fast_batches": ("msgspec",),
     "broker_node.jetstream.publish": ("msgspec",),
     "broker_node.jetstream.stream_gets": ("msgspec",),
+    "broker_node.jetstream.retained": ("msgspec",),
     "broker_node.jetstream.stream_api": ("msgspec",),
     "broker_node.jetstream.consumer_api": ("msgspec",),
     "broker_node.jetstream.account_api": ("msgspec",),
