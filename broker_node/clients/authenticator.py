@@ -14,7 +14,7 @@ import hmac
 import secrets
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from broker_node.access import AccessControl
 from mq9.access import operator_key
@@ -24,6 +24,13 @@ from mq9.access.principal import Credentials, Identity
 from mq9.limits import AUTH_ERROR_INTERVAL_S, AUTH_ERROR_NETWORKS_MAX
 from mq9.nats.connect import ConnectOptions
 from mq9.settings import Settings
+
+_TOKEN_USER: Final = "token"  # noqa: S105  # no password
+
+
+def options_of(user: str, password: str) -> ConnectOptions:
+    """The credentials of a protocol that has only a user and a password. For the user `token`, or none, it is a token."""
+    return ConnectOptions(auth_token=password) if user in (_TOKEN_USER, "") else ConnectOptions(user=user, password=password)
 
 
 class Authenticator:

@@ -27,7 +27,7 @@ import socket
 import ssl
 import termios
 from array import array
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol, cast
 
@@ -101,7 +101,7 @@ class ConnectionHost(Protocol):
     stalled: set[Connection]
     closing: set[Connection | LingeringSocket]
 
-    def open_session(self, connection: Connection, address: str, port: int) -> tuple[SessionEvents, bytes]: ...
+    def open_session(self, connection: Connection, address: str, port: int) -> tuple[SessionEvents, bytes | None]: ...
 
     def on_connection_closed(self, connection: Connection | LingeringSocket) -> None: ...
 
@@ -111,7 +111,9 @@ class Connection(asyncio.Protocol):
     """The transport side of one client."""
 
     _manager: ConnectionHost
-    tls: ssl.SSLContext | None = None  # None: no TLS, or TLS below a WebSocket
+    tls: ssl.SSLContext | None = None  # None: no TLS, or its handshake is before the connection (tls_first.py)
+    make_session: Callable[..., Any] | None = None  # the class of its session; None: that for NATS
+    login_bytes_max: int = limits.CONNECT_BYTES_MAX
     is_websocket: bool = False
     out_bytes: int = 0  # written to the transport
     pending_bytes: int = 0  # in `_out` and in the transport
@@ -134,15 +136,16 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.set_write_buffer_limits(0)
+        self._transport.set_write_buffer_limits(int(self.tls_info() is not None), 0)  # see `on_tls_established`
         address, port = (self._transport.get_extra_info("peername") or ("", 0))[:2]
         self._session, rejection = self._manager.open_session(self, address, port)
-        if rejection:
+        if rejection is not None:
             self._transport.write(rejection)
             self._transport.close()
             self.is_closing = self.is_stopped = True
         elif self.tls is None:
-            self.send(self._session.info())
+            if info := self._session.info():
+                self.send(info)
         else:
             self._is_info_due = self._is_handshaking = True
             self._manager.events.start_tls(self, self._transport, self.tls)
@@ -184,7 +187,7 @@ class Connection(asyncio.Protocol):
         """A WebSocket has received `size` bytes of a frame that is not complete yet; 0: it has completed a frame."""
         self.framed_bytes = self.framed_bytes + size if size else 0
         self._manager.flusher.on_input(size)
-        if self.framed_bytes > limits.CONNECT_BYTES_MAX and not self.is_closing and not self._session.is_open:
+        if self.framed_bytes > self.login_bytes_max and not self.is_closing and not self._session.is_open:
             self.abort()  # the first frame contains only a CONNECT
 
     def eof_received(self) -> bool:
@@ -287,6 +290,12 @@ class Connection(asyncio.Protocol):
         if plain is not None and option is not None:
             plain.setsockopt(socket.IPPROTO_TCP, option, limits.PUSH_WINDOW_BYTES)
 
+    def probe_when_silent(self) -> None:
+        """Let the kernel find out if the client has gone, for a protocol in which the broker cannot ask."""
+        plain = self._socket()
+        if plain is not None:
+            plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
     def close(self, error: str = "") -> None:
         """Send the queued frames and the `error`, if there is one, and close the connection."""
         if self.is_closing:
@@ -347,7 +356,7 @@ class Connection(asyncio.Protocol):
 
     def tls_info(self) -> tuple[str, str] | None:
         """(version, cipher suite) of a TLS connection."""
-        tls = self._transport.get_extra_info("ssl_object") if self._transport is not None and self._raw is not None else None
+        tls = self._transport.get_extra_info("ssl_object") if self._transport is not None else None
         return (tls.version() or "", (tls.cipher() or ("",))[0]) if tls is not None else None
 
     def client_certificate(self) -> Mapping[str, Any] | None:

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
+from broker_node.clients.base_session import AnySession, Refusal
 from broker_node.clients.connection import Connection, LingeringSocket, ServerEvents, Timing
 from broker_node.clients.flusher import Flusher
 from broker_node.clients.host import Commands
@@ -26,7 +27,6 @@ from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT, Actor, Principal
 from mq9.clock import Clock
 from mq9.memory import available_bytes
-from mq9.nats import encoder
 from mq9.settings import Settings
 from mq9.shares import Shares
 
@@ -65,9 +65,9 @@ class ConnectionManager:
         memory = settings.max_memory or available_bytes()
         self.flusher = Flusher(hooks, self._buffers, int(memory * limits.BUFFER_MEMORY_SHARE))
         self._hooks = hooks
-        self.sessions: dict[int, Session] = {}
-        self.unauthenticated: dict[int, Session] = {}  # oldest first
-        self.paused: dict[int, Session] = {}  # not read until the broker has caught up
+        self.sessions: dict[int, AnySession] = {}
+        self.unauthenticated: dict[int, AnySession] = {}  # oldest first
+        self.paused: dict[int, AnySession] = {}  # not read until the broker has caught up
         self.stalled: set[Connection] = set()  # their sockets have not accepted everything
         self.closing: set[Connection | LingeringSocket] = set()
         self.handshakes: dict[Handshake, None] = {}  # connections without a session, oldest first
@@ -75,7 +75,7 @@ class ConnectionManager:
         self.info: dict[str, object] = {}  # the fields of INFO that are the same for all clients
         self.websockets: Mapping[str, str] = {}  # for each address in `connect_urls`, the one for WebSocket clients
         self.is_rejecting_new = False  # new clients get an error, and connect to another server
-        self._unauthenticated_by_network: dict[str, dict[int, Session]] = {}  # oldest first
+        self._unauthenticated_by_network: dict[str, dict[int, AnySession]] = {}  # oldest first
         self._connections = Shares(settings.max_connections)  # of clients with an account
         self.subscriptions = Shares(memory * limits.BUFFER_MEMORY_SHARE // limits.SUBSCRIPTION_BYTES)  # of all clients
         self.turns = Turns(hooks, self._connections)
@@ -91,9 +91,9 @@ class ConnectionManager:
         self._last_id += 1
         return self._last_id
 
-    def open_session(self, connection: Connection, address: str, port: int) -> tuple[Session, bytes]:
+    def open_session(self, connection: Connection, address: str, port: int) -> tuple[AnySession, bytes | None]:
         """Create the session of a new connection. If the broker rejects it, also return the error to send."""
-        session = Session(connection, self, self.new_id(), address, port)
+        session = (connection.make_session or Session)(connection, self, self.new_id(), address, port)
         self.traffic.connections += 1
         error = ""
         if self.is_rejecting_new:
@@ -106,7 +106,7 @@ class ConnectionManager:
         else:
             self.sessions[session.id] = self.unauthenticated[session.id] = session
             self._unauthenticated_by_network.setdefault(session.network, {})[session.id] = session
-        return session, session.info() + encoder.error(error) if error else b""  # clients expect INFO before anything else
+        return session, session.rejection(error) if error else None
 
     def _warn_full(self) -> None:
         """The first client is rejected because others have the places that it could get."""
@@ -147,7 +147,7 @@ class ConnectionManager:
             self.handshakes[connection] = None
         return has_room
 
-    def on_authenticated(self, session: Session) -> None:
+    def on_authenticated(self, session: AnySession) -> None:
         """The client has authenticated, or its connection has closed."""
         if self.unauthenticated.pop(session.id, None) is not None:
             same_network = self._unauthenticated_by_network[session.network]
@@ -155,19 +155,19 @@ class ConnectionManager:
             if not same_network:
                 del self._unauthenticated_by_network[session.network]
 
-    def on_wrong_credentials(self, session: Session) -> None:
+    def on_wrong_credentials(self, session: AnySession) -> None:
         """A client has sent wrong credentials."""
         self.traffic.auth_failures += 1
         if self.broker.audit is not None:
             self.broker.audit.add_refusal(session.actor._replace(address=session.address), "CONNECT")
 
-    def on_violation(self, session: Session, command: str, subject: bytes) -> None:
+    def on_violation(self, session: AnySession, command: str, subject: bytes) -> None:
         """A client may not publish (PUB) or subscribe (SUB) to this subject."""
         self.traffic.permission_violations += 1
         if self.broker.audit is not None:
             self.broker.audit.add_refusal(session.actor, command, subject)
 
-    def change_account(self, session: Session, account: Principal) -> bool:
+    def change_account(self, session: AnySession, account: Principal) -> bool:
         """Count the connection for its account, or close it and return False if the account has too many."""
         old, session.account = session.account.name, NO_ACCOUNT
         self.subscriptions.add(old, -len(session.subscriptions))
@@ -182,7 +182,7 @@ class ConnectionManager:
                 is_full = True
                 self._warn_full()
             if is_full:
-                session.link.close("maximum account active connections exceeded")  # same text as nats-server
+                session.refuse(Refusal.TOO_MANY_CONNECTIONS)
                 if self.broker.audit is not None:
                     name = account.name if account.name != session.network else ""  # without access control, networks have quotas
                     self.broker.audit.add_refusal(Actor(name, "", session.address), "CONNECT", result="LIMIT_EXCEEDED")
@@ -193,7 +193,7 @@ class ConnectionManager:
             session.account = account
         return True
 
-    def remove_session(self, session: Session) -> bool:
+    def remove_session(self, session: AnySession) -> bool:
         """Remove the session of a connection that closes. False if it was removed before, or rejected."""
         if self.sessions.pop(session.id, None) is None:
             return False
@@ -252,7 +252,7 @@ class ConnectionManager:
 
     # --- Turns, overload and deadlines ----------------------------------------------------------------------------
 
-    def pause(self, session: Session) -> None:
+    def pause(self, session: AnySession) -> None:
         """Resume the session when the broker has caught up."""
         if not self.paused:
             self._hooks.call_later(OVERLOAD_POLL_S, self._resume_paused)
