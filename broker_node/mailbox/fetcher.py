@@ -26,14 +26,12 @@ from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reader import has_tags
 from broker_node.mailbox.repeated_fetches import RepeatedFetches, client_key
 from broker_node.mailbox.scans import Scan
-from broker_node.mailbox.waits import too_many_waits
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
-from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX, WAITERS_PER_MAILBOX_MAX
+from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.loops import read_messages
 from mq9.protocol.headers import TASK_START
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.priority import NORMAL
-from mq9.shares import has_room
 from mq9.storage.interface import Table
 from mq9.storage.layout import TIERS, tier_range
 
@@ -116,6 +114,9 @@ class Fetcher:
             self._drop(former)  # its client has given up that connection
         if poll.window is not None:
             self.end_window(params.owner, poll.window.name)
+        elif params.feed:
+            for former in [each for each in self.long_polls_of.get(params.owner, ()) if each.params.feed == params.feed]:
+                self._finish(former, None, [])
         if not params.group:
             poll.after_id = self.groups.start_of(mailbox, params, inclusive=False)
             self._search(poll)
@@ -192,7 +193,7 @@ class Fetcher:
             self._search(poll)
             return True
         self._on_found(group, poll, batch)
-        return bool(batch.messages) or not batch.room
+        return bool(batch.messages) or not batch.room or params.tiers != ALL_TIERS
 
     def _on_found(self, group: Group, poll: LongPoll, batch: FetchBatch) -> None:
         """An attempt has ended: reply with its messages. If there are none, the request waits."""
@@ -524,19 +525,16 @@ class Fetcher:
             return
         if poll.is_waiting or poll.done is None:
             return
-        owners = (other.params.account for other in mailbox.long_polls)
         try:
-            if not has_room(params.account, WAITERS_PER_MAILBOX_MAX, len(mailbox.long_polls), owners):
-                raise too_many_waits()
-            self.mailboxes.waits.begin(params.owner, params.account)
+            self.mailboxes.waits.begin_fetch(mailbox, params)
         except Mq9Error as failure:
             self._finish(poll, failure, [])
             return
-        if poll.window is None:
+        if poll.window is not None:
+            mailbox.windows += 1
+        elif not params.feed:
             deadline_s = self.mailboxes.clock.monotonic_s() + params.wait_ms / 1000
             poll.timer = self.mailboxes.timers.at(deadline_s, self._finish, poll, None, [])
-        else:
-            mailbox.windows += 1
         poll.is_waiting = True
         mailbox.long_polls[poll] = None
         self.repeated_polls.add(params.request, poll)
@@ -560,7 +558,7 @@ class Fetcher:
         poll.is_waiting = False
         if poll.timer is not None:
             poll.timer.cancel()
-        else:
+        elif poll.window is not None:
             poll.mailbox.windows -= 1
         owner = poll.params.owner
         self.long_poll_count -= 1
@@ -569,7 +567,7 @@ class Fetcher:
         polls.remove(poll)
         if not polls:
             del self.long_polls_of[owner]
-        self.mailboxes.waits.end(owner, poll.params.account)
+        self.mailboxes.waits.end_fetch(poll.mailbox, poll.params)
 
     def wake(self, mailbox: Mailbox) -> None:
         """The mailbox may have messages for waiting requests and subscribers. They are served after the

@@ -106,7 +106,9 @@ class MessageReader:
         budget = FETCH_BYTES_MAX
         rows = 0
         for tier in range(TIERS):
-            for msg_id, _, message, size in self.tier(mailbox, tier, after_id):
+            if not params.tiers >> tier & 1:
+                continue
+            for msg_id, _, message, size in self.tier(mailbox, tier, max(after_id, params.after[tier])):
                 rows += 1 + size // SCAN_ROW_BYTES
                 if isinstance(message, NotLoaded):
                     yield message

@@ -31,6 +31,7 @@ from broker_node.cluster.routing.pending import PendingRequests
 from broker_node.cluster.routing.plain_sends import PlainSend
 from broker_node.cluster.routing.requests import NO_SLOT, Forwardable, NullClient
 from broker_node.cluster.view import ClusterView, PeerLink
+from broker_node.commands.feeds import FEED_FETCH
 from broker_node.commands.handlers.msg_send import SendRun
 from broker_node.commands.request import Request
 from broker_node.loop_hooks import Cancellable, LoopHooks
@@ -52,6 +53,7 @@ class _ClientForwards:
     account: str  # the one that its waiting requests count for
     links: set[PeerLink] = field(default_factory=set)
     long_polls: dict[int, PeerLink] = field(default_factory=dict)
+    feeds: dict[int, PeerLink] = field(default_factory=dict)  # see `_is_of_feed`
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +85,11 @@ def _size_of(run: list[Publish]) -> int:
 
 def _message_bytes(message: Publish) -> int:
     return len(message.subject) + len(message.reply) + len(message.header) + len(message.payload)
+
+
+def _is_of_feed(request: Forwardable) -> bool:
+    """An idle MQTT client has such a request in flight for months. It has few of them, so they count for no limit here."""
+    return request.subject.startswith(FEED_FETCH)
 
 
 def _is_abandoned(request: Forwardable) -> bool:
@@ -243,7 +250,8 @@ class Forwarder:
             forwards.links.add(link)
 
     def _send_over(self, link: PeerLink, request: Forwardable) -> int:
-        is_waiting = request.is_long_poll and request.client.id
+        is_of_feed = _is_of_feed(request)
+        is_waiting = request.is_long_poll and request.client.id and not is_of_feed
         if self.in_flight >= FORWARDS_MAX or (is_waiting and not self.long_polls.has_room(request.client.account.name)):
             raise error("LIMIT_EXCEEDED", reason=f"{FORWARDS_MAX} requests on their way to other brokers")
         number = next(self._numbers)
@@ -266,8 +274,10 @@ class Forwarder:
         )
         link.send_row("forwards", row, size + 4 * len(client.name) + ROW_BYTES)
         self._requests[link][number] = request
-        self._on_sent(link, client, 1, size)
-        if is_waiting:
+        self._on_sent(link, client, int(not is_of_feed), 0 if is_of_feed else size)
+        if is_of_feed and client.id:
+            self._clients[client.id].feeds[number] = link
+        elif is_waiting:
             forwards = self._clients[client.id]
             forwards.long_polls[number] = link
             self.long_polls.add(forwards.account)
@@ -386,10 +396,12 @@ class Forwarder:
 
     def _on_returned(self, number: int, request: Forwardable) -> None:
         """A request is not in flight any more."""
-        self.in_flight -= 1
-        self._bytes -= request.size
+        if not _is_of_feed(request):
+            self.in_flight -= 1
+            self._bytes -= request.size
         forwards = self._clients.get(request.client.id)
         if forwards is not None:
+            forwards.feeds.pop(number, None)
             if forwards.long_polls.pop(number, None) is not None:
                 self.long_polls.add(forwards.account, -1)
         elif request.client.id:
@@ -439,6 +451,8 @@ class Forwarder:
             if found is not None:
                 self.in_flight -= 1
                 self._bytes -= _as_request(number, found).size
+        for number, link in forwards.feeds.items():
+            self._pop(link, number)
         for link in forwards.links:
             link.send("gone", peer.ClientGone(client=client.id))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from broker_node.commands.feeds import FEED_FETCH, fetch_for_feed, log_lease
 from broker_node.commands.handlers.msg_ack import lease_ms
 from broker_node.commands.request import Request
 from broker_node.commands.windows import check_windows, end_window, open_window
@@ -34,7 +35,10 @@ _NO_CONFIG = FetchConfig()
 
 def handle(request: Request) -> None:
     """Reply: `{error, messages}`. With `config.stream`: a reply for each message, then status 204. With `config.window`: see
-    windows.py."""
+    windows.py. For an MQTT client: see feeds.py."""
+    if request.subject.startswith(FEED_FETCH):
+        fetch_for_feed(request)
+        return
     body = decode(fetch_decoder, request.payload)
     partition = request.partition
     mailbox = request.mailbox()
@@ -98,16 +102,8 @@ def _params(partition: Partition, request: Request, body: FetchRequest, mailbox:
         request=request_key(request.reply_to) if config.fence or config.window else b"",
         fence=partition.next_fence() if config.fence else 0,
         account=request.account.name,
-        on_leased=partial(_on_leased, request) if request.event is not None else ignore_result,
+        on_leased=partial(log_lease, request) if request.event is not None else ignore_result,
     )
-
-
-def _on_leased(request: Request, messages: list[Fetched]) -> None:
-    """The lease changes tasks: the event of the request is in the same commit."""
-    if request.event is not None and request.partition.audit is not None:
-        request.event.set_messages(messages)
-        request.partition.audit.add_change(request.event)
-        request.event = None
 
 
 def _deliver(body: FetchRequest) -> tuple[str, int]:

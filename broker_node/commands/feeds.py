@@ -1,0 +1,78 @@
+"""The FETCH with which the broker of an MQTT client reads a mailbox for it: see broker_node/mqtt/feeds.py.
+
+It is an MSG.FETCH for grants, routing and the audit log. But it selects priorities, it can wait without a deadline, and its lease
+lasts as long as possible. No NATS client can send it, because its subject does not begin with `$mq9.AI.`.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.commands.request import Request
+from broker_node.mailbox.group_store import FetchParams
+from mq9.errors import Mq9Error
+from mq9.limits import ACK_WAIT_MS_MAX
+from mq9.protocol.message import Fetched, shifted
+from mq9.storage.layout import TIERS
+
+FEED_PREFIX: Final = b"$mq9.MQTT."  # in place of `$mq9.AI.`
+FEED_FETCH: Final = FEED_PREFIX + b"MSG.FETCH."
+FOUND: Final = b"NATS/1.0 200\r\n\r\n"  # the header of a reply with a list of `Fetched` in MessagePack. An error has none
+
+
+class FeedFetch(msgspec.Struct, omit_defaults=True):
+    """The body of the request, in JSON."""
+
+    feed: int = 0  # a number that the connection uses for one subscription. Its request that waits gets an empty reply
+    group: str = ""
+    tiers: int = 0  # bit n: include tier n
+    limit: int = 1
+    waits: bool = False
+    after: tuple[int, ...] = (0,) * TIERS  # without a group: the last id of each tier that the client has
+
+
+_decoder: Final = msgspec.json.Decoder(FeedFetch)
+
+
+def fetch_for_feed(request: Request) -> None:
+    """Reply with FOUND."""
+    body = _decoder.decode(request.payload)
+    mailbox = request.mailbox()
+    if request.event is not None:
+        request.event.group = body.group
+    params = FetchParams(
+        owner=request.client.id,
+        group=body.group,
+        limit=body.limit,
+        wait_ms=int(body.waits),
+        lease_ms=ACK_WAIT_MS_MAX,
+        keep_leases=True,
+        tiers=body.tiers,
+        on_leased=partial(log_lease, request),
+        account=request.account.name,
+        feed=body.feed,
+        after=body.after,
+    )
+    request.partition.fetcher.fetch(mailbox, params, partial(_on_fetched, request, body))
+
+
+def log_lease(request: Request, messages: list[Fetched]) -> None:
+    """The lease of a FETCH changes tasks: the event of the request is in the same commit."""
+    if request.event is not None and request.partition.audit is not None:
+        request.event.set_messages(messages)
+        request.partition.audit.add_change(request.event)
+        request.event = None
+
+
+def _on_fetched(request: Request, body: FeedFetch, failure: Mq9Error | None, messages: list[Fetched]) -> None:
+    if failure is not None:
+        request.fail(failure)
+        return
+    if body.feed and not messages:
+        request.event = None  # the broker has looked for messages, and the client has done nothing
+    elif request.event is not None:
+        request.event.set_messages(messages)
+    request.respond(msgspec.msgpack.encode(shifted(messages, request.partition.clock.shift_ms)), FOUND)
