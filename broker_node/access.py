@@ -244,6 +244,10 @@ class AccessControl:
         decision = self._access_of_author(self.policy, author).decide(operation, where)
         return decision.is_permitted and not (operation == "publish" and decision.is_conditional)
 
+    def access_of_author(self, author: Author | None) -> ClientAccess | None:
+        """What the author of an earlier request may do now; None: everything."""
+        return None if author is None or self.policy is None else self._access_of_author(self.policy, author)
+
     def _access_of_author(self, policy: Policy, author: Author) -> ClientAccess:
         access = self._authors.get(author)
         if access is None:

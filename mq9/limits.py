@@ -406,7 +406,7 @@ MQTT_ALL_WAITING_BYTES_MAX: Final = 256 * 1024 * 1024  # the same of all clients
 MQTT_TOPIC_ALIASES_MAX: Final = 32  # of one connection in each direction; mosquitto has 10
 MQTT_FILTERS_MAX: Final = 20_000  # of one client; Home Assistant has up to three for each entity
 MQTT_FILTER_LEVELS_MAX: Final = 128_000  # of all filters of one client: each level can be a node of the subscription tree
-MQTT_RETAINED_MAX: Final = 10_000_000  # retained messages of all users; they are on disk, and need no memory
+MQTT_RETAINED_BYTES_MAX: Final = 4 * 1024**3  # on disk, of all users: ten million small messages; they need no memory
 MQTT_RETAINED_PAGE_BYTES: Final = 256 * 1024  # retained messages that are read for a client at once; the last one can exceed this
 MQTT_RETAINED_RETRY_S: Final = 1.0  # pause if the retained messages cannot be read, for example without a leader
 

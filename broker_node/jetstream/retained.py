@@ -15,15 +15,16 @@ from broker_node.commands.content import screen_publication
 from broker_node.commands.request import Request
 from broker_node.jetstream.calls import RETAINED_STREAM, Call
 from broker_node.jetstream.config import StreamConfig
+from broker_node.jetstream.retained_space import RetainedSpace, with_account, without_account
 from broker_node.jetstream.storing import check_room, store
 from broker_node.jetstream.stream import Stream
 from broker_node.jetstream.stream_gets import run_scan
 from broker_node.jetstream.subjects import Filter
 from broker_node.mailbox.scans import Scan
 from mq9.access.principal import NO_ACCOUNT
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error
 from mq9.features import MQTT
-from mq9.limits import MQTT_RETAINED_MAX, MQTT_RETAINED_PAGE_BYTES
+from mq9.limits import MQTT_RETAINED_PAGE_BYTES
 
 
 class Read(msgspec.Struct, array_like=True):
@@ -64,10 +65,9 @@ def _retain(request: Request, call: Call) -> None:
             stream.remove(filter(None, stream.writer.head(subject)[:1]), request.finish)
         return
     stream = _stream(request)
-    if stream.mailbox.messages >= MQTT_RETAINED_MAX and not stream.writer.head(subject)[0]:
-        raise error("LIMIT_EXCEEDED", reason=f"{MQTT_RETAINED_MAX} retained messages")
     header = request.header if request.broker.access.checks is None else screen_publication(request, stream.mailbox)
-    message = stream.new_message(subject, header, request.payload, int(ttl_s))
+    message = stream.new_message(subject, with_account(header, request.account.name), request.payload, int(ttl_s))
+    RetainedSpace.of(stream).check(message, request.broker.access.quota_of(request.account).bytes)
     check_room(stream, message, b"")
     store(stream, message, {}, lambda failure, _: request.finish(failure))
 
@@ -89,7 +89,7 @@ def _send_page(request: Request, stream: Stream, asked: Read) -> Scan:
             page.position = head.subject
             break
         if (message := stream.read(head.last)) is not None:
-            page.messages.append((head.subject, message.header, message.payload))
+            page.messages.append((head.subject, without_account(message.header), message.payload))
             size += len(head.subject) + len(message.header) + len(message.payload)
     request.respond(msgspec.msgpack.encode(page))
     yield len(heads) + 1

@@ -12,7 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from broker_node.client import Client
+from broker_node.clients.session_access import SessionAccess
 from broker_node.mqtt.packets import Disconnect, Filter, Outgoing, Publish, Reason
+from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish as Message
 
@@ -34,6 +36,17 @@ class Link(Protocol):
 
     caller: Caller
     user: str  # empty without access control
+    version: int
+    packet_bytes_max: int
+    permissions: SessionAccess
+
+    def add_subscription(self, sub: Subscription) -> bool:
+        """Count a subscription. False: a limit is reached."""
+
+    def remove_subscription(self, sub: Subscription) -> None: ...
+
+    def on_violation(self, command: str, subject: bytes) -> None:
+        """The client may not publish (PUB) or subscribe (SUB) to this subject."""
 
     def send(self, packet: Outgoing) -> None:
         """Queue a packet. If too many bytes wait, the connection closes."""
@@ -74,8 +87,11 @@ class Outbox(Protocol):
     def room(self) -> int:
         """How many more messages the client takes now. After 0, `Feeds.on_room` follows."""
 
-    def send(self, packet: Publish, number: int, on_received: Callable[[], None]) -> None:
-        """Send a stored message. Its packet id follows from `number`, so that a repetition has the same one."""
+    def send(self, packet: Publish, number: int, on_received: Callable[[int], None]) -> None:
+        """Send a stored message. Its packet id follows from `number`, so that a repetition has the same one.
+
+        `on_received` gets the reason code of the client, or at once PACKET_TOO_LARGE.
+        """
 
 
 class Session(Protocol):
@@ -84,6 +100,7 @@ class Session(Protocol):
     address: bytes  # of its queue; also the name of its consumer groups
     is_persistent: bool
     has_existed: bool
+    expiry_s: int  # as the broker has granted it
     filters: Mapping[str, Filter]  # by pattern
     received: set[int]  # QoS 2 from the client: stored, and not released yet
     released: set[int]  # QoS 2 to the client: PUBREL is due, or not completed yet
@@ -117,10 +134,10 @@ class Sessions(Protocol):
     ) -> None:
         """Begin or continue a session, and end its other connection. With `expiry_s` 0, it ends with the connection."""
 
-    def enqueue(self, message: Message, qos: int, sender: bytes, done: Done) -> int:
+    def enqueue(self, message: Message, qos: int, sender: bytes, done: Done, packet: Publish | None = None) -> int:
         """Store a copy for each persistent session with a matching filter and QoS above 0. Returns their number.
 
-        `sender` is the address of the publisher's session, for `no_local`.
+        `sender` is the address of the publisher's session, for `no_local`. With `packet`, a repetition is not stored twice.
         """
 
 
