@@ -18,6 +18,11 @@ def ready_line(server: Server) -> str:
         line += f" websocket={'wss' if settings.tls_cert else 'ws'}://{_url_host(settings.ws_host)}:{server.ws_port}"
     if server.kafka_port:
         line += f" kafka={_url_host(settings.kafka_host)}:{server.kafka_port}"
+    secure = "s" if settings.tls_cert else ""
+    if server.mqtt_port:
+        line += f" mqtt=mqtt{secure}://{_url_host(settings.mqtt_host)}:{server.mqtt_port}"
+    if server.mqtt_ws_port:
+        line += f" mqtt-websocket=ws{secure}://{_url_host(settings.mqtt_host)}:{server.mqtt_ws_port}"
     if server.node is not None:
         line += f" node={server.node.node} peer={server.node.session.peer_address}"
     return line

@@ -15,6 +15,7 @@ import ssl
 import string
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +26,7 @@ from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.lame_duck import LameDuck, closing_groups
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls import server_certificates
+from broker_node.clients.tls_first import TlsFirst
 from broker_node.cluster.membership.disk_identity import check_single
 from broker_node.federation.dialer import Dialer, dialers_of
 from broker_node.jetstream.api_levels import API_LEVEL
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
     from broker_node.cluster.node import ClusterNode
     from broker_node.kafka.server import KafkaServer
     from broker_node.monitor.http import MetricsServer
+    from broker_node.mqtt.server import MqttServer
     from mq9.certificate_ends import EndWarnings
 
 log = logging.getLogger("mq9.server")
@@ -77,6 +80,9 @@ class Server:
         self.port = settings.port  # the real one after the start, if the setting is 0
         self.ws_port = 0  # 0: no WebSocket
         self.kafka_port = 0  # 0: no Kafka clients
+        self.mqtt_port = 0  # 0: no MQTT clients
+        self.mqtt_ws_port = 0  # 0: none with WebSocket
+        self.mqtt: MqttServer | None = None
         self.monitor_port = 0  # 0: no monitoring pages
         self.metrics_port = 0
         self.is_draining = False
@@ -168,6 +174,7 @@ class Server:
             if settings.ws_port >= 0:
                 with naming_port_user(settings.ws_host, settings.ws_port, "--ws-port"):
                     self.ws_port = await self._listen(self._make_websocket, host=settings.ws_host or None, port=settings.ws_port)
+            await self._listen_for_mqtt()
             if self.node is not None:
                 await self.node.start(self.port, peer_connections_max, kafka_address=kafka_address, ws_port=self.ws_port)
             if kafka_address:
@@ -224,6 +231,21 @@ class Server:
         assert self._kafka is not None, "no client is accepted before the end of the start"
         return self._kafka.accept()
 
+    async def _listen_for_mqtt(self) -> None:
+        """Bind the ports for MQTT clients, if there are any."""
+        settings, host = self.settings, self.settings.mqtt_host
+        if max(settings.mqtt_port, settings.mqtt_ws_port) < 0:
+            return
+        from broker_node.mqtt.server import MqttServer  # noqa: PLC0415  # most brokers do not need it
+
+        self.mqtt = MqttServer(self.broker, self.clients, self._tls)
+        if settings.mqtt_port >= 0:
+            with naming_port_user(host, settings.mqtt_port, "--mqtt-port"):
+                self.mqtt_port = await self._listen(self.mqtt.accept, host=host or None, port=settings.mqtt_port)
+        if settings.mqtt_ws_port >= 0:
+            with naming_port_user(host, settings.mqtt_ws_port, "--mqtt-ws-port"):
+                self.mqtt_ws_port = await self._listen(self.mqtt.accept_websocket, host=host or None, port=settings.mqtt_ws_port)
+
     async def _start_monitor(self, port: int, option: str, *, only_metrics: bool = False) -> int:
         """Serve monitoring pages on a port, which `option` selects. Returns the port."""
         # Half of the time to start a broker is the import of aiohttp.
@@ -236,13 +258,10 @@ class Server:
             return await monitor.start(settings.monitor_host, port, settings.monitor_allowed_hosts)
 
     def _make_websocket(self) -> asyncio.Protocol:
-        from broker_node.clients.websocket import (  # noqa: PLC0415  # most brokers do not need its libraries
-            TlsWebSocketConnection,
-            WebSocketConnection,
-        )
+        from broker_node.clients.websocket import WebSocketConnection  # noqa: PLC0415  # most brokers do not need its libraries
 
-        tls = self._tls()
-        return WebSocketConnection(self.clients) if tls is None else TlsWebSocketConnection(self.clients, tls)
+        make, tls = partial(WebSocketConnection, self.clients), self._tls()
+        return make() if tls is None else TlsFirst(self.clients, tls, self._timing.handshake_s, make)
 
     def _new_broker(self, hooks: LoopHooks) -> Broker:
         """A standalone broker, or one that can join a cluster."""
@@ -474,6 +493,11 @@ class Server:
     def kafka_connections(self) -> int:
         """The number of Kafka clients."""
         return len(self._kafka.connections) if self._kafka is not None else 0
+
+    @property
+    def mqtt_connections(self) -> int:
+        """The number of MQTT clients."""
+        return self.mqtt.connections if self.mqtt is not None else 0
 
     def totals(self) -> dict[str, int]:
         """The traffic counters of all clients, those that have disconnected included."""

@@ -1,5 +1,4 @@
-"""NATS over WebSocket for clients in browsers: `ws://`, or `wss://` if the server has a certificate. Off by
-default.
+"""NATS and MQTT over WebSocket, for clients in browsers: `ws://`, or `wss://` if the server has a certificate.
 
 A `WebSocketConnection` is the protocol of the socket. It does the HTTP handshake and the framing with the
 sans-IO websockets library, and passes the content to an ordinary `Connection`, for which it acts as the
@@ -17,11 +16,7 @@ from __future__ import annotations
 import asyncio
 import http
 import logging
-import os
-import socket
-import ssl
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final, cast
 
 from websockets.exceptions import InvalidState
@@ -29,6 +24,7 @@ from websockets.frames import CloseCode, Frame, Opcode
 from websockets.http11 import Request
 from websockets.protocol import State
 from websockets.server import ServerProtocol
+from websockets.typing import Subprotocol
 
 from broker_node.clients.connection import Connection
 from broker_node.clients.manager import ConnectionManager
@@ -44,25 +40,32 @@ _FRAME_LOG: Final = logging.getLogger("mq9.websocket.frames")
 _FRAME_LOG.setLevel(logging.WARNING)  # at lower levels, the library logs every frame
 
 
-def origin_allowed(origin: str, host: str, settings: Settings) -> bool:
-    """Whether a client that has sent these headers may connect."""
+def origin_allowed(origin: str, host: str, settings: Settings, own_host: str | None = None) -> bool:
+    """Whether a client that has sent these headers may connect. `own_host`: of the listener, if it is not --ws-host."""
     if not origin:
         return True
     listed = [item.rstrip("/") for item in split_list(settings.ws_allowed_origins.lower())]
     if "*" in listed or origin.rstrip("/").lower() in listed:
         return True
     page_host = url_host(origin)
-    return page_host == url_host(f"//{host}") and is_own_host(page_host, split_list(settings.ws_host.lower()))
+    names = split_list((settings.ws_host if own_host is None else own_host).lower())
+    return page_host == url_host(f"//{host}") and is_own_host(page_host, names)
 
 
 class WebSocketConnection(asyncio.Protocol):
     """One socket that speaks WebSocket."""
 
-    def __init__(self, manager: ConnectionManager) -> None:
+    def __init__(
+        self, manager: ConnectionManager, connection: Connection | None = None, subprotocol: str = "", own_host: str | None = None
+    ) -> None:
+        """The defaults are for NATS. A client must offer the `subprotocol`, if there is one."""
         self._manager = manager
+        self._own_host = own_host
+        subprotocols = [Subprotocol(subprotocol)] if subprotocol else None
         # No limit for a message of several frames, because the content of each frame is processed when it is complete.
-        self._frames = ServerProtocol(max_size=(None, WEBSOCKET_FRAME_BYTES_MAX), logger=_FRAME_LOG)
-        self._connection = Connection(manager, is_websocket=True)
+        self._frames = ServerProtocol(subprotocols=subprotocols, max_size=(None, WEBSOCKET_FRAME_BYTES_MAX), logger=_FRAME_LOG)
+        self._connection = connection or Connection(manager)
+        self._connection.is_websocket = True
         self._raw: asyncio.Transport
         self._network = ""
         self._early: list[bytes] = []  # written before the end of the handshake: INFO
@@ -148,6 +151,8 @@ class WebSocketConnection(asyncio.Protocol):
 
     def write(self, data: bytes) -> None:
         """Send the bytes as one WebSocket message."""
+        if not data:
+            return
         if self._frames.state is State.CONNECTING:
             self._early.append(data)
             return
@@ -177,7 +182,7 @@ class WebSocketConnection(asyncio.Protocol):
     def _on_handshake(self, request: Request) -> None:
         # A repeated header becomes one value, which is invalid.
         origin, host = (", ".join(request.headers.get_all(name)) for name in ("Origin", "Host"))
-        if not origin_allowed(origin, host, self._manager.settings):
+        if not origin_allowed(origin, host, self._manager.settings, self._own_host):
             log.info("rejected a web page of %s", origin)
             self._frames.send_response(self._frames.reject(http.HTTPStatus.FORBIDDEN, "this origin is not allowed\n"))
             return
@@ -187,42 +192,6 @@ class WebSocketConnection(asyncio.Protocol):
         early, self._early = self._early, []
         for data in early:
             self._frames.send_binary(data)
-
-
-class TlsWebSocketConnection(WebSocketConnection):
-    """The same with TLS. The connection counts from the begin of its handshake, so that silent ones have a limit too."""
-
-    def __init__(self, manager: ConnectionManager, context: ssl.SSLContext) -> None:
-        super().__init__(manager)
-        self._context = context
-        self._plain: socket.socket  # during the handshake
-        self._handshake: asyncio.Task[None]
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Called twice: for the socket, and for the TLS layer after the handshake."""
-        if transport.get_extra_info("ssl_object") is not None:
-            self._manager.handshakes.pop(self, None)
-            super().connection_made(transport)
-            return
-        if self._manager.add_handshake(self):
-            # Not `start_tls`: the event loop would read the first bytes of the client before it.
-            self._plain = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
-            self._handshake = asyncio.get_running_loop().create_task(self._secure())
-        cast(asyncio.Transport, transport).abort()
-
-    def abort_handshake(self) -> None:
-        with suppress(OSError):  # the client has disconnected
-            self._plain.shutdown(socket.SHUT_RDWR)
-
-    async def _secure(self) -> None:
-        timeout_s = self._manager.timing.handshake_s
-        loop = asyncio.get_running_loop()
-        try:
-            await loop.connect_accepted_socket(lambda: self, self._plain, ssl=self._context, ssl_handshake_timeout=timeout_s)
-        except OSError as failure:  # also ssl.SSLError and ConnectionError
-            log.info("TLS handshake failed: %s", failure)
-        finally:
-            self._manager.handshakes.pop(self, None)
 
 
 class _Transport(asyncio.Transport):
@@ -237,6 +206,7 @@ class _Transport(asyncio.Transport):
         self.is_closing: Callable[[], bool] = raw.is_closing
         self.get_extra_info: Callable[..., Any] = raw.get_extra_info
         self.get_write_buffer_size: Callable[[], int] = raw.get_write_buffer_size
+        self.set_write_buffer_limits: Callable[..., None] = raw.set_write_buffer_limits
 
     def pause_reading(self) -> None:
         self._websocket.wants_input = False
@@ -247,12 +217,6 @@ class _Transport(asyncio.Transport):
         self._websocket.wants_input = True
         if not self._websocket.is_waiting:
             self._raw.resume_reading()
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        # With TLS not zero: the TLS layer pauses when its buffer is "at or above" the limit, and would never
-        # resume.
-        over_tls = self._raw.get_extra_info("ssl_object") is not None
-        self._raw.set_write_buffer_limits(max(1, high or 0) if over_tls else high, low or 0)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self._websocket.write(bytes(data))

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
+from broker_node.clients.authenticator import options_of
 from broker_node.kafka.client import KafkaClient
 from broker_node.kafka.codec import ProtocolError
 from broker_node.kafka.messages import (
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.kafka")
 
 _MECHANISMS: Final = ["PLAIN", "OAUTHBEARER"]
-_TOKEN_USER: Final = "token"  # with this user name, the password is a token  # noqa: S105  # no password
 _SIZE_BYTES: Final = 4
 
 
@@ -188,7 +188,7 @@ def _parse_credentials(mechanism: str, credentials: bytes) -> ConnectOptions:
     if mechanism == "PLAIN":
         _, _, rest = text.partition("\0")
         user, _, password = rest.partition("\0")
-        return ConnectOptions(auth_token=password) if user == _TOKEN_USER else ConnectOptions(user=user, password=password)
+        return options_of(user, password)
     fields = [field.partition("=") for field in text.split("\1")]
     value = next((value for name, _, value in fields if name == "auth"), "")
     return ConnectOptions(auth_token=value.removeprefix("Bearer "))

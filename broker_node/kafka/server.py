@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 import socket
 import ssl
 from collections.abc import Callable
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from broker_node.clients.manager import ConnectionManager
+from broker_node.clients.tls_first import take_socket
 from broker_node.kafka.brokers import Brokers, ClusterNode
 from broker_node.kafka.client import KafkaClient
 from broker_node.kafka.codec import ProtocolError
@@ -158,7 +158,5 @@ class _NewSocket(asyncio.Protocol):
         self._server = server
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        plain = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
         address = (transport.get_extra_info("peername") or ("",))[0]
-        cast(asyncio.Transport, transport).abort()
-        self._server.on_accepted(plain, address)
+        self._server.on_accepted(take_socket(transport), address)

@@ -46,14 +46,16 @@ TEST_SETTINGS: dict[str, object] = {
 READY = re.compile(
     r"mq9 (?P<version>\S+) ready nats://(?P<host>[^:\s]+):(?P<port>\d+)"
     r" monitor=(?:off|http://[^:\s]+:(?P<monitor_port>\d+)) data=(?P<data>.+?)"
-    r"(?: websocket=(?P<websocket>wss?://\S+))?(?: kafka=(?P<kafka>\S+))?(?: node=(?P<node>\S+) peer=(?P<peer>\S+))?\n"
+    r"(?: websocket=(?P<websocket>wss?://\S+))?(?: kafka=(?P<kafka>\S+))?"
+    r"(?: mqtt=mqtts?://\S+:(?P<mqtt_port>\d+))?(?: mqtt-websocket=wss?://\S+:(?P<mqtt_ws_port>\d+))?"
+    r"(?: node=(?P<node>\S+) peer=(?P<peer>\S+))?\n"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
     """The values in the ready line. `monitor_port` is None without monitoring, `websocket` without WebSocket.
-    Only a broker in a cluster has the last two."""
+    Only a broker in a cluster has `node` and `peer`."""
 
     version: str
     port: int
@@ -63,6 +65,8 @@ class Ready:
     node: str | None = None
     peer: str | None = None
     kafka: str | None = None  # host:port, if the broker serves Kafka clients
+    mqtt_port: int = 0  # this and the next one: 0 if it is off
+    mqtt_ws_port: int = 0
 
 
 def parse_ready(line: str) -> Ready:
@@ -72,7 +76,7 @@ def parse_ready(line: str) -> Ready:
     monitor = match["monitor_port"]
     return Ready(
         match["version"], int(match["port"]), int(monitor) if monitor else None, match["data"], match["websocket"],
-        match["node"], match["peer"], match["kafka"],
+        match["node"], match["peer"], match["kafka"], int(match["mqtt_port"] or 0), int(match["mqtt_ws_port"] or 0),
     )  # fmt: skip
 
 
@@ -161,6 +165,16 @@ class ServerProcess:
         """host:port for Kafka clients."""
         assert self.ready.kafka is not None, "the broker does not serve Kafka clients"
         return self.ready.kafka
+
+    @property
+    def mqtt_port(self) -> int:
+        assert self.ready.mqtt_port, "the broker does not serve MQTT clients"
+        return self.ready.mqtt_port
+
+    @property
+    def mqtt_ws_port(self) -> int:
+        assert self.ready.mqtt_ws_port, "the broker does not serve MQTT clients with WebSocket"
+        return self.ready.mqtt_ws_port
 
     @property
     def websocket_url(self) -> str | None:
