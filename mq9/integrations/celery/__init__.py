@@ -1,0 +1,11 @@
+"""Celery on mq9: `broker_url = "mq9://..."` and `result_backend = "mq9://..."`. docs/celery.md is the manual.
+
+plugin.py     tells kombu about the URL scheme
+target.py     what a URL and its options mean, and the names of mailboxes and subjects
+link.py       the client on the background thread, for callers that wait
+transport.py  the transport and the channels of kombu
+router.py     queues and bindings, and where a published message goes
+reader.py     fetches messages for a channel, and keeps their leases
+backend.py    results, and waiting for them
+chords.py     finds the task that completes a chord
+"""

@@ -1,0 +1,73 @@
+"""Finds the task that completes a chord, without a counter or a lock.
+
+Each chord has a mailbox, which is its log: the number of its tasks, the tasks that were added later, and the result of each task.
+The broker gives these entries an order. So all workers agree which entry has completed the chord, and only its task calls the
+callback. A task that runs twice counts once. If the last worker is killed before it has sent the callback, the next run of its
+task does this. Then the mailbox is removed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from typing import Final
+
+from mq9.client.message import Message
+from mq9.client.wire import MailboxOptions
+from mq9.errors import NotFound
+from mq9.integrations.celery.link import Link
+from mq9.integrations.celery.target import digest
+
+KEEP_S_MIN: Final = 30 * 86_400  # the lifetime of a mailbox cannot be extended, so it must be enough for the slowest chord
+SIZE: Final = "size"
+ADDED: Final = "celery-added"
+TASK: Final = "celery-task"
+INDEX: Final = "celery-index"
+
+
+class ChordLog:
+    """The log of one chord. Its methods run on the background thread."""
+
+    def __init__(self, link: Link, group_id: str, expires_s: float | None) -> None:
+        self._link = link
+        self._address = link.target.name("chord", str(group_id))
+        self._mailbox: MailboxOptions = {"desc": "A chord of Celery", "ttl_s": max(expires_s, KEEP_S_MIN) if expires_s else 0}
+
+    async def set_size(self, size: int) -> None:
+        """Celery calls this before it sends the last task."""
+        await self._link.create(self._address, self._mailbox)
+        await self._link.send(self._address, b"%d" % size, self._mailbox, key=SIZE)
+
+    async def add_task(self, task_id: str) -> None:
+        await self._link.send(self._address, b"", self._mailbox, headers={ADDED: digest(task_id)})
+
+    async def finish_task(self, task_id: str, index: int | None, result: bytes) -> list[bytes] | None:
+        """The results of all tasks in their order, if this task completes the chord."""
+        headers = {TASK: digest(task_id)} | ({} if index is None else {INDEX: str(index)})
+        msg_id = await self._link.send(self._address, result, self._mailbox, headers=headers)
+        size = await self._link.find(self._address, SIZE)
+        if size is None or msg_id < int(size.payload):  # too few entries, so there is no need to read them
+            return None
+        entries = _complete(await self._link.read_all(self._address), int(size.payload))
+        if not entries or entries[-1].headers[TASK] != headers[TASK]:
+            return None
+        entries.sort(key=lambda entry: float(entry.headers.get(INDEX, math.inf)))
+        return [(await entry.loaded()).payload for entry in entries]
+
+    async def remove(self) -> None:
+        with contextlib.suppress(NotFound):
+            await self._link.client.mailbox_remove(self._address)
+
+
+def _complete(log: list[Message], size: int) -> list[Message]:
+    """The first entry of each task, up to the one that completes the chord; nothing if tasks are missing."""
+    added: set[str] = set()
+    entries: dict[str, Message] = {}
+    for entry in log:
+        if ADDED in entry.headers:
+            added.add(entry.headers[ADDED])
+        elif TASK in entry.headers:
+            entries.setdefault(entry.headers[TASK], entry)
+            if len(entries) >= size + len(added):
+                return list(entries.values())
+    return []

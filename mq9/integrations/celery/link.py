@@ -1,0 +1,163 @@
+"""The mq9 client for Celery, whose code has no `async`. The client runs on the background thread, and reconnects by itself.
+
+After a `fork`, the child gets a client of its own with its first call, and never touches that of the parent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import io
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar, Unpack
+
+from kombu.exceptions import OperationalError
+
+from mq9.client.background import BackgroundThread, acquire, process_number, release
+from mq9.client.client import Client
+from mq9.client.message import Message, Receipt
+from mq9.client.pubsub import PubSub
+from mq9.client.retry import Attempts
+from mq9.client.wire import MailboxOptions, SendOptions
+from mq9.errors import Mq9Error, NotFound, UnavailableError
+from mq9.integrations.celery.target import Target
+from mq9.limits import FETCH_MESSAGES_MAX
+
+Result = TypeVar("Result")
+
+CLOSED: Final = -1  # instead of the number of a process
+CLOSE_S: Final = 3.0  # a program that stops waits this long for its last acknowledgements
+
+
+class BrokerUnavailable(OperationalError, ConnectionError):
+    """No broker answers. Celery tries again, as its settings say."""
+
+
+def for_celery(failure: Mq9Error) -> OperationalError:
+    """The exception that programs with Celery expect from a broker."""
+    if isinstance(failure, UnavailableError):
+        return BrokerUnavailable(f"mq9: {failure.text}")
+    if failure.code == "FORBIDDEN" and "credentials" in failure.text:
+        return OperationalError(f"mq9: {failure.text}; write mq9://KEY@host or mq9://USER:PASSWORD@host")
+    return OperationalError(f"mq9: {failure.text}")
+
+
+class Link:
+    """One connection. Methods with `async` run on the background thread; `call` waits for one of them."""
+
+    def __init__(self, target: Target) -> None:
+        self.target = target
+        self.client: Client
+        self._thread: BackgroundThread
+        self._opening: asyncio.Lock
+        self._process: int
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._begin()
+
+    def _begin(self) -> None:
+        self.client = Client(self.target.servers, timeout_s=self.target.timeout_s, **self.target.connect_options)
+        self._thread, self._opening, self._process = acquire(), asyncio.Lock(), process_number()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the link is not closed, and was not inherited by `fork`."""
+        return self._process == process_number()
+
+    @property
+    def is_online(self) -> bool:
+        """Whether a broker is connected at this moment."""
+        return self.client.is_connected and self.client._connection.exchange.link is not None  # noqa: SLF001  # our client
+
+    @property
+    def nats(self) -> PubSub:
+        return self.client._connection.nats  # noqa: SLF001  # our client
+
+    def call(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: Any, is_patient: bool = False) -> Result:
+        """Connect if necessary, and wait for the result. With `is_patient`, also wait for a broker that is not there yet."""
+        if self._process == CLOSED:
+            raise BrokerUnavailable("mq9: the connection is closed")
+        if not self.is_current:
+            self._begin()
+
+        async def run() -> Result:
+            if not self.client.is_connected:
+                await (Attempts(self.target.timeout_s).run(self.open) if is_patient else self.open())
+            return await function(*arguments)
+
+        future = asyncio.run_coroutine_threadsafe(run(), self._thread.loop)
+        try:
+            return future.result()
+        except Mq9Error as failure:
+            raise for_celery(failure) from failure
+        finally:
+            future.cancel()  # after Ctrl-C or a time limit
+
+    def soon(self, function: Callable[..., object], *arguments: Any) -> None:
+        """Call a function on the background thread, and do not wait."""
+        if self.is_current:
+            self._thread.loop.call_soon_threadsafe(function, *arguments)
+
+    def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        """On the background thread: start work that ends with the link at the latest."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def finish(self, function: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Run the last work of something that closes, for CLOSE_S at most."""
+        if self.is_current:
+            future = asyncio.run_coroutine_threadsafe(function(), self._thread.loop)
+            if not self._thread.is_current:  # the garbage collector can close something on any thread
+                with contextlib.suppress(concurrent.futures.TimeoutError):
+                    future.result(CLOSE_S)
+                future.cancel()
+
+    def close(self) -> None:
+        if self.is_current:
+            self.finish(self._close)
+            self._process = CLOSED
+            release(self._thread)
+
+    async def _close(self) -> None:
+        for task in tuple(self._tasks):
+            task.cancel()
+        await self.client.close()
+
+    async def open(self) -> None:
+        async with self._opening:
+            await self.client.connect()
+
+    async def create(self, address: str, options: MailboxOptions) -> None:
+        await self.client.mailbox_create(address, **{**options, "exist_ok": True})
+
+    async def send(self, address: str, payload: bytes, mailbox: MailboxOptions | None, **options: Unpack[SendOptions]) -> Receipt:
+        """Store a payload of any size. With `mailbox`, create the mailbox if it does not exist."""
+        is_large = len(payload) > self.client.objects.payload_max // 2
+        try:
+            return await self.client.send(address, io.BytesIO(payload) if is_large else payload, **options)
+        except NotFound:
+            if mailbox is None:
+                raise
+        await self.create(address, mailbox)
+        return await self.send(address, payload, None, **options)
+
+    async def find(self, address: str, key: str) -> Message | None:
+        """The message with this key."""
+        try:
+            found = await self.client.query(address, key=key)
+        except NotFound:
+            return None
+        return found[-1] if found else None
+
+    async def read_all(self, address: str, tags: list[str] | None = None) -> list[Message]:
+        """The messages of a mailbox in which all have the same priority."""
+        messages: list[Message] = []
+        with contextlib.suppress(NotFound):
+            while page := await self.client.fetch(
+                address, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=0, tags=tags, deliver="from_id",
+                from_id=messages[-1].msg_id + 1 if messages else 0,
+            ):  # fmt: skip
+                messages += page
+        return messages

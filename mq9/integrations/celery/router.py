@@ -1,0 +1,310 @@
+"""Queues and bindings, and where a published message goes. There are three kinds of queues:
+
+stored  a mailbox: the queues of tasks. Their bindings are messages with a key in one more mailbox.
+live    a subscription, for a temporary queue with a binding: remote control, events and broadcasts. It ends with its process.
+reply   mailboxes that expire, for a temporary queue without a binding: the results of `rpc://`. The lifetime of a mailbox cannot
+        be extended. So each day has its own, which lives for two days, and the reader reads those of today and yesterday.
+
+Methods with `async` run on the background thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import json
+import logging
+import re
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import partial
+from typing import Final, NamedTuple
+
+from kombu.utils.json import dumps
+
+from mq9.client.content import Content, Download
+from mq9.client.message import Priority
+from mq9.client.objects import FileReader
+from mq9.client.pubsub import Msg, Subscription
+from mq9.client.reference import OBJECT, read_reference
+from mq9.client.wire import MailboxOptions, SendOptions
+from mq9.errors import Forbidden, Mq9Error, NotFound
+from mq9.integrations.celery.link import Link
+from mq9.integrations.celery.reader import GROUP, Envelope, read_envelope
+from mq9.integrations.celery.target import digest
+from mq9.limits import DELAY_S_MAX, FETCH_MESSAGES_MAX, GROUP_LAG_COUNT_MAX
+
+log = logging.getLogger("mq9.celery")
+
+DAY_S: Final = 86_400
+LIVE_MESSAGES_MAX: Final = 10_000  # in the memory of a program that does not take them; the oldest are dropped
+REPLY_QUEUES_KEPT: Final = 10_000
+BINDINGS_FRESH_S: Final = 1.0  # for events; other messages read the bindings each time
+TRANSIENT: Final = 1  # a delivery mode of AMQP
+PRIORITY_MAX: Final = 9
+PRIORITIES: Final = (Priority.LOW, Priority.NORMAL, Priority.URGENT, Priority.CRITICAL)  # for 0-2, 3-5, 6-8 and 9
+
+STORED: Final[MailboxOptions] = {"retention": "until_acked", "desc": "A queue of Celery"}
+REPLIES: Final[MailboxOptions] = {"retention": "until_acked", "desc": "Replies for a client of Celery", "ttl_s": 2 * DAY_S}
+BINDINGS: Final[MailboxOptions] = {"desc": "The bindings of Celery"}
+
+_UUID: Final = re.compile(r"[0-9a-f-]{36}")
+
+
+class Binding(NamedTuple):
+    """`kind` is the type of the exchange."""
+
+    exchange: str
+    kind: str
+    routing_key: str
+    queue: str
+
+    def matches(self, routing_key: str) -> bool:
+        if self.kind != "topic":
+            return self.kind == "fanout" or self.routing_key == routing_key
+        words = routing_key.split(".")
+        ends = {0}  # how many words the pattern can have matched so far
+        for part in self.routing_key.split("."):
+            if part == "#":
+                ends = set(range(min(ends), len(words) + 1)) if ends else ends
+            else:
+                ends = {end + 1 for end in ends if end < len(words) and part in ("*", words[end])}
+        return len(words) in ends
+
+
+@dataclass(slots=True)
+class LiveQueue:
+    """The bindings of a live queue, its subscriptions by subject, and what has arrived."""
+
+    is_shared: bool  # several processes can consume it, and each message goes to one of them
+    bindings: set[Binding] = field(default_factory=set)
+    subscriptions: dict[str, Subscription] = field(default_factory=dict)
+    messages: deque[Envelope] = field(default_factory=partial(deque, maxlen=LIVE_MESSAGES_MAX))
+
+
+class Router:
+    """What one connection knows about queues. `wake` tells the program that a live queue has a message."""
+
+    def __init__(self, link: Link, wake: Callable[[], None]) -> None:
+        self.live: dict[str, LiveQueue] = {}
+        self.replies: dict[str, None] = {}
+        self._stored: set[str] = set()
+        self._link = link
+        self._target = link.target
+        self._wake = wake
+        self._bindings_address = f"{link.target.namespace}.bindings"
+        self._bindings: dict[str, tuple[float, list[Binding]]] = {}  # by exchange, with the time of the request
+
+    # --- Queues ---------------------------------------------------------------------------------------------------
+
+    def mailboxes(self, queue: str) -> dict[str, MailboxOptions]:
+        """The mailboxes of a queue that is not live. New messages go to the last one."""
+        if queue not in self.replies:
+            return {self._target.name("queue", queue): STORED}
+        today = int(time.time() // DAY_S)
+        return {f"{self._target.name('reply', queue)}.{day}": REPLIES for day in (today - 1, today)}
+
+    def declare_temporary(self, queue: str) -> None:
+        """It is a reply queue, unless it gets a binding."""
+        if queue not in self._stored and queue not in self.live:
+            self.replies[queue] = None
+
+    async def declare(self, queue: str) -> int:
+        """Create a stored queue, and return its size. A client that may only send leaves this to the workers."""
+        self.replies.pop(queue, None)
+        self._stored.add(queue)
+        with contextlib.suppress(Forbidden):
+            await self._link.create(self._target.name("queue", queue), STORED)
+            return await self.size(queue) or 0
+        return 0
+
+    async def size(self, queue: str) -> int | None:
+        """The number of messages that wait for a worker; None if there is no such queue."""
+        if queue in self.live:
+            return len(self.live[queue].messages)
+        size = 0 if queue in self.replies else None
+        for address in self.mailboxes(queue):
+            with contextlib.suppress(NotFound):
+                info = await self._link.client.mailbox_info(address)
+                group = next((each for each in info.groups if each.name == GROUP), None)
+                waiting = info.messages - (group.unacked if group else 0)
+                size = (size or 0) + (group.lag if group and group.lag < GROUP_LAG_COUNT_MAX else waiting)
+        return size
+
+    async def purge(self, queue: str) -> int:
+        """Acknowledge what waits now. The mailbox stays, because workers have leases in it."""
+        client, count, size = self._link.client, 0, await self.size(queue) or 0
+        if queue in self.live:
+            self.live[queue].messages.clear()
+            return size
+        for address in self.mailboxes(queue):
+            fetch = partial(client.fetch, address, group_name=GROUP, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=0, hold=True)
+            with contextlib.suppress(NotFound):
+                while count <= size and (messages := await fetch()):
+                    await client.ack(address, GROUP, [message.msg_id for message in messages])
+                    count += len(messages)
+        return count
+
+    async def delete(self, queue: str) -> None:
+        if (live := self.live.pop(queue, None)) is not None:
+            for subscription in live.subscriptions.values():
+                await subscription.unsubscribe()
+            return
+        if queue not in self.replies:
+            for binding in await self.stored_bindings(f"q{digest(queue)}"):
+                await self.unbind(binding)
+        for address in self.mailboxes(queue):
+            with contextlib.suppress(NotFound):
+                await self._link.client.mailbox_remove(address)
+        self._stored.discard(queue)
+
+    # --- Bindings -------------------------------------------------------------------------------------------------
+
+    async def bind(self, binding: Binding) -> None:
+        """Bind a stored queue."""
+        if binding.queue not in self._stored:
+            await self.declare(binding.queue)
+        self._bindings.pop(binding.exchange, None)
+        row, tags = json.dumps(binding), [f"x{digest(binding.exchange)}", f"q{digest(binding.queue)}"]
+        try:
+            await self._link.send(self._bindings_address, row.encode(), BINDINGS, key=digest(row), tags=tags)
+        except Forbidden:
+            if binding.kind != "direct":  # Celery sends to the queues of a direct exchange by their names
+                raise
+
+    async def bind_live(self, binding: Binding, *, is_shared: bool) -> None:
+        """A shared queue subscribes only when it is consumed, because a process that only declares it would get messages."""
+        self.replies.pop(binding.queue, None)
+        self.live.setdefault(binding.queue, LiveQueue(is_shared)).bindings.add(binding)
+        if not is_shared or self.live[binding.queue].subscriptions:
+            await self.subscribe(binding.queue)
+
+    async def subscribe(self, queue: str) -> None:
+        live = self.live[queue]
+        for binding in tuple(live.bindings):
+            subject = self._subject(binding.exchange, digest(binding.routing_key) if binding.kind == "direct" else "*")
+            if subject not in live.subscriptions:
+                group = digest(queue) if live.is_shared else ""
+                live.subscriptions[subject] = await self._link.nats.subscribe(subject, group, cb=partial(self._on_live, live))
+        with contextlib.suppress(TimeoutError):  # the subscriptions continue after a reconnect
+            await asyncio.wait_for(self._link.nats.flush(), self._target.timeout_s)
+
+    async def unbind(self, binding: Binding) -> None:
+        self._bindings.pop(binding.exchange, None)
+        if binding.queue in self.live:
+            self.live[binding.queue].bindings.discard(binding)
+        elif found := await self._link.find(self._bindings_address, digest(json.dumps(binding))):
+            with contextlib.suppress(NotFound):
+                await self._link.client.delete(self._bindings_address, found.msg_id)
+
+    async def stored_bindings(self, tag: str = "") -> list[Binding]:
+        """All of them, or those of one exchange or queue."""
+        bindings = []
+        for row in await self._link.read_all(self._bindings_address, [tag] if tag else None):
+            with contextlib.suppress(ValueError, TypeError):  # another client has sent it
+                bindings.append(Binding(*map(str, row.json())))
+        return bindings
+
+    def _subject(self, exchange: str, token: str) -> str:
+        return f"{self._target.name('exchange', exchange)}.{token}"
+
+    async def _on_live(self, live: LiveQueue, msg: Msg) -> None:
+        payload = msg.data
+        try:
+            if msg.headers and OBJECT in msg.headers:
+                payload = await Content(Download(self._link.client.objects, read_reference(payload))).load("")
+        except Mq9Error as failure:
+            log.warning("mq9: cannot load a message of %s: %s", msg.subject, failure)
+            return
+        if (envelope := read_envelope(payload)) is not None:
+            route = envelope["properties"]["delivery_info"]
+            exchange, routing_key = route.get("exchange"), str(route.get("routing_key") or "")
+            if any(each.exchange == exchange and each.matches(routing_key) for each in live.bindings):
+                live.messages.append(envelope)
+                self._wake()
+
+    # --- Publishing -----------------------------------------------------------------------------------------------
+
+    async def publish(self, envelope: Envelope, payload: bytes, msg_id: str) -> None:
+        """Returns when all stored queues have the message. A second call with the same `msg_id` stores nothing."""
+        route = envelope["properties"]["delivery_info"]
+        exchange, routing_key = route["exchange"], route["routing_key"] or ""
+        options = self._send_options(envelope, msg_id)
+        if not exchange:
+            await self._put(routing_key, payload, options, is_task=_is_task(envelope))
+            return
+        is_event = envelope["properties"].get("delivery_mode") == TRANSIENT and not _is_task(envelope)
+        if is_event and not self._link.is_online:
+            return  # a worker must not stop for each of its events
+        read_s, bindings = self._bindings.get(exchange, (0.0, []))
+        if not is_event or exchange not in self._bindings or time.monotonic() - read_s > BINDINGS_FRESH_S:
+            bindings = await self.stored_bindings(f"x{digest(exchange)}")
+            self._bindings[exchange] = time.monotonic(), bindings
+        for queue in {binding.queue for binding in bindings if binding.matches(routing_key)}:
+            await self._link.send(self._target.name("queue", queue), payload, STORED, **options)
+        await self._publish_live(self._subject(exchange, digest(routing_key)), payload, is_needed=not bindings)
+
+    async def _publish_live(self, subject: str, payload: bytes, *, is_needed: bool) -> None:
+        objects, address = self._link.client.objects, self._bindings_address
+        if len(payload) <= objects.payload_max // 2:
+            await self._link.nats.publish(subject, payload)
+        elif is_needed:  # no message refers to this object, so the broker removes it after an hour
+            with contextlib.suppress(Forbidden):
+                await self._link.create(address, BINDINGS)
+            put = partial(objects.put_part, address)
+            reference = await objects.upload(address, FileReader(io.BytesIO(payload)), put, is_sealed=False)
+            await self._link.nats.publish(subject, reference.encoded(), headers={OBJECT: reference.header})
+
+    async def _put(self, queue: str, payload: bytes, options: SendOptions, *, is_task: bool) -> None:
+        """Send to a queue by its name. If it is unknown and the message is no task, then it is a reply."""
+        if is_task or queue not in self.replies:
+            try:
+                mailbox = STORED if is_task or queue in self._stored else None
+                await self._link.send(self._target.name("queue", queue), payload, mailbox, **options)
+            except NotFound:
+                if mailbox is not None:
+                    raise
+            else:
+                return
+        if _UUID.fullmatch(queue) and len(self.replies) < REPLY_QUEUES_KEPT:  # as Celery names them; saves a request next time
+            self.replies[queue] = None
+        await self._link.send(f"{self._target.name('reply', queue)}.{int(time.time() // DAY_S)}", payload, REPLIES, **options)
+
+    def _send_options(self, envelope: Envelope, msg_id: str) -> SendOptions:
+        properties = envelope["properties"]
+        try:
+            step = max(0, min(int(properties.get("priority") or 0), PRIORITY_MAX)) // 3
+        except (TypeError, ValueError):
+            step = 0
+        options: SendOptions = {
+            "msg_id": msg_id,
+            "priority": PRIORITIES[-1 - step if self._target.priorities == "redis" else step],
+        }
+        if not _is_task(envelope):  # a task that has expired goes to a worker, which sets its state
+            if properties.get("expiration") is not None:
+                options["ttl_s"] = max(float(properties["expiration"]), 1) / 1000
+        elif (left_s := _seconds_until(envelope["headers"].get("eta"))) > self._target.eta_in_worker_s:
+            options["delay_s"] = min(left_s - self._target.eta_in_worker_s, DELAY_S_MAX)
+        return options
+
+
+def encode(envelope: Envelope) -> bytes:
+    """The payload for a message of kombu."""
+    return str(dumps(envelope)).encode()
+
+
+def _is_task(envelope: Envelope) -> bool:
+    return "task" in envelope["headers"]
+
+
+def _seconds_until(eta: object) -> float:
+    """0 for a time without a zone: only the worker knows what it means."""
+    try:
+        moment = datetime.fromisoformat(eta) if isinstance(eta, str) else None
+    except ValueError:
+        return 0
+    return moment.timestamp() - time.time() if moment and moment.tzinfo else 0

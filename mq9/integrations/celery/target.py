@@ -1,0 +1,150 @@
+"""What a URL of Celery and its options mean, and the names of the mailboxes and subjects.
+
+mq9://[KEY@ or USER:PASSWORD@]HOST[:PORT][,HOST...][/NAMESPACE][?OPTION=VALUE&...]
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+import ssl
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, cast
+from urllib.parse import parse_qsl, unquote
+
+from celery.exceptions import ImproperlyConfigured
+
+from mq9.client.connection import ConnectOptions
+from mq9.client.servers import server_list
+from mq9.errors import Mq9Error
+from mq9.limits import ACK_WAIT_MS_MAX
+
+NAMESPACE: Final = "celery"
+NAME_CHARS_MAX: Final = 64  # with the namespace, the kind and a number, an address stays below 128 characters
+NAMESPACE_CHARS_MAX: Final = 32
+HASH_CHARS: Final = 16
+
+CONNECT_OPTIONS: Final = ("token", "user", "password", "credentials", "tls", "tls_ca", "tls_cert", "tls_key", "tls_hostname")
+SECRET_OPTIONS: Final = ("token", "password")
+DURATIONS: Final = ("timeout_s", "lease_s", "eta_in_worker_s")
+OPTIONS: Final = (*CONNECT_OPTIONS, *DURATIONS, "priorities")
+# The keys of `broker_use_ssl`. For Redis, they begin with `ssl_`.
+SSL_OPTIONS: Final = {"ca_certs": "tls_ca", "certfile": "tls_cert", "keyfile": "tls_key", "server_hostname": "tls_hostname"}
+
+_WORD: Final = re.compile(r"[a-z0-9]+")
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The brokers, and how to use them. docs/celery.md describes the options."""
+
+    servers: tuple[str, ...]
+    namespace: str
+    connect: tuple[tuple[str, Any], ...]
+    timeout_s: float
+    lease_s: float = 60.0
+    eta_in_worker_s: float = 60.0
+    priorities: str = "rabbitmq"
+
+    @property
+    def connect_options(self) -> ConnectOptions:
+        return cast("ConnectOptions", {"name": "mq9-celery", **dict(self.connect)})
+
+    def name(self, kind: str, name: str) -> str:
+        """The address or the subject for a name of Celery, which can be any text. Different names get different results."""
+        words = _WORD.findall(name.lower())
+        plain = ".".join(words)
+        if not name or plain != name or len(name) > NAME_CHARS_MAX:
+            plain = f"{plain[: NAME_CHARS_MAX - HASH_CHARS - 1]}.{digest(name)}".replace("..", ".").lstrip(".")
+        return f"{self.namespace}.{kind}.{plain}"
+
+
+def digest(text: str) -> str:
+    """One token of a subject for any text."""
+    return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:HASH_CHARS]
+
+
+def read_target(urls: Iterable[str], options: Mapping[str, Any], timeout_s: float, use_ssl: object = None) -> Target:
+    """Raises ImproperlyConfigured. `options` may contain those of other transports, but a URL may not."""
+    given = {name: value for name, value in options.items() if name in OPTIONS and value is not None}
+    if isinstance(use_ssl, Mapping):
+        files = {SSL_OPTIONS.get(key.removeprefix("ssl_")): value for key, value in use_ssl.items()}
+        given = {name: value for name, value in files.items() if name and value} | given
+    servers: list[str] = []
+    namespaces = set()
+    for url in urls:
+        scheme, login, hosts, path, query = _split(url)
+        if scheme not in ("mq9", "mq9s"):
+            raise ImproperlyConfigured(f"{without_secrets(url)}: all URLs of the list must begin with mq9:// or mq9s://")
+        given |= _url_options(login, query)
+        has_tls = scheme == "mq9s" or bool(use_ssl) or any(name.startswith("tls") for name in given)
+        servers += [f"{'tls' if has_tls else 'nats'}://{host}" for host in (hosts or "127.0.0.1").split(",")]
+        namespaces.add(unquote(path).strip("/"))
+    try:
+        server_list(servers)
+    except Mq9Error:
+        reason = "the mq9 URL has an invalid host or port; in a password, write / as %2F, ? as %3F and ; as %3B"
+        raise ImproperlyConfigured(reason) from None
+    if not isinstance(given.get("tls"), ssl.SSLContext | None):
+        raise ImproperlyConfigured("the mq9 option `tls` must be an ssl.SSLContext; to turn TLS on, write mq9s://")
+    if (priorities := given.get("priorities", "rabbitmq")) not in ("rabbitmq", "redis"):
+        raise ImproperlyConfigured(f"the mq9 option `priorities` must be 'rabbitmq' or 'redis', not {priorities!r}")
+    durations = {"timeout_s": timeout_s} | {name: _seconds(name, given[name]) for name in DURATIONS if name in given}
+    connect = tuple((name, given[name]) for name in CONNECT_OPTIONS if name in given)
+    return Target(tuple(servers), _namespace(namespaces - {""}), connect, priorities=priorities, **durations)
+
+
+def without_secrets(url: str) -> str:
+    """The URL for logs. A user without a password is a key."""
+    scheme, _, rest = url.partition("://")
+    login, _, rest = rest.rpartition("@")
+    place, _, query = rest.partition("?")
+    user, colon, _ = login.partition(":")
+    shown = "&".join(f"{name}={'**' if name in SECRET_OPTIONS else value}" for name, value in parse_qsl(query))
+    hidden = f"{user}:**@" if colon and "?" not in login else "**@"
+    return f"{scheme}://{hidden if login else ''}{place}{'?' if shown else ''}{shown}"
+
+
+def _split(url: str) -> tuple[str, str, str, str, str]:
+    """Scheme, credentials, hosts, path and query. `urlsplit` does not accept several hosts with IPv6 addresses."""
+    scheme, _, rest = url.strip().partition("://")
+    rest, _, query = rest.partition("?")
+    authority, _, path = rest.partition("/")
+    login, _, hosts = authority.rpartition("@")
+    return scheme.lower(), login, hosts, path, query
+
+
+def _url_options(login: str, query: str) -> dict[str, str]:
+    options = dict(parse_qsl(query))
+    if any("@" in name for name, _ in parse_qsl(query, keep_blank_values=True)):
+        raise ImproperlyConfigured("in the password of an mq9 URL, write ? as %3F")
+    if unknown := sorted(options.keys() - OPTIONS):
+        raise ImproperlyConfigured(f"the mq9 URL has the unknown option {unknown[0]!r}; the options are {', '.join(OPTIONS)}")
+    user, colon, password = login.partition(":")
+    if user and colon:
+        return {"user": unquote(user), "password": unquote(password)} | options
+    return {"token": unquote(user or password)} | options if user or password else options
+
+
+def _namespace(paths: set[str]) -> str:
+    if len(paths) > 1:
+        raise ImproperlyConfigured("all mq9 URLs of the list must have the same path")
+    path = paths.pop() if paths else NAMESPACE
+    if not _WORD.fullmatch(path) or len(path) > NAMESPACE_CHARS_MAX:
+        reason = (
+            f"the path of an mq9 URL is a namespace: up to {NAMESPACE_CHARS_MAX} letters a-z and digits, as in mq9://host/shop"
+        )
+        raise ImproperlyConfigured(reason)
+    return path
+
+
+def _seconds(name: str, value: Any) -> float:
+    highest = math.inf if name == "eta_in_worker_s" else ACK_WAIT_MS_MAX // 1000
+    try:
+        if 1 <= float(value) <= highest:
+            return float(value)
+    except (TypeError, ValueError):
+        pass
+    raise ImproperlyConfigured(f"the mq9 option `{name}` must be a number of seconds from 1 to {highest}, not {value!r}")
