@@ -128,6 +128,7 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "mq9.testing": ("msgspec", "pytest"),
     "mq9.integrations": ("langchain_core", "langgraph", "mcp", "msgspec", "pydantic_core", "uvicorn"),
     "mq9.integrations.a2a": ("a2a", "google", "msgspec", "starlette", "uvicorn"),
+    "mq9.integrations.celery": ("amqp", "celery", "kombu"),
     "mq9.cli": ("anyio", "click", "msgspec"),
 }
 ORDER: Final = {package: index for index, package in enumerate(LAYERS)}
