@@ -45,6 +45,7 @@ from broker_node.mailbox.transfers import Transfers
 from broker_node.mailbox.uploader import Uploader
 from broker_node.mailbox.webhooks import Webhooks
 from broker_node.mailbox.writer import MessageWriter
+from broker_node.mqtt.session_store import SlotSessions
 from broker_node.pubsub.sublist import Subscription
 from broker_node.v1.dialect import Dialect
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
@@ -121,6 +122,7 @@ class Partition:
         self.directory = SlotDirectory(host.directory, slot, commit, self.streams.info_of)
         self.streams.load()
         self.directory.open()  # after the streams are loaded
+        self.mqtt_sessions = SlotSessions(self, host.mqtt)
         if host.on_partition is not None:
             host.on_partition(self)
 
@@ -327,6 +329,8 @@ class Partition:
         self.mailboxes.outputs.drop_mailbox(mailbox)
         self.contexts.on_removed(mailbox)
         self.webhooks.on_removed(mailbox)
+        if mailbox.definition.is_mqtt_queue:
+            self.mqtt_sessions.on_removed(mailbox)
 
     def is_waiting(self, mailbox: Mailbox, task: bytes, msg_id: int) -> bool:
         """Whether a task has not ended, and needs this message."""
@@ -434,6 +438,7 @@ class Partition:
             self._timer.cancel()
         self.directory.close()
         self.streams.close()
+        self.mqtt_sessions.close()
         self.fetcher.close()
         self.fetcher.leases.close()
         self.tasks.watches.close()

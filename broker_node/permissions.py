@@ -29,6 +29,9 @@ JS_EVENT_PREFIX: Final = b"$JS.EVENT."  # of the advisories of consumers
 JS_PUBLISH_PREFIX: Final = b"$JS.PUB."  # only inside brokers: the name of a stream and the subject of a publication follow
 STREAM_PREFIX: Final = b"$js."  # and its name: the address of the mailbox of a stream
 
+# MQTT
+QUEUE_COMMAND_PREFIX: Final = b"$mq9.MQTT."  # in place of COMMAND_PREFIX, so that no client can use it: only these find queues
+
 # Only the broker publishes to these subjects. Otherwise a client could forge announcements of mailboxes.
 BROKER_ONLY: Final = frozenset((PUBLIC_LIST,))
 

@@ -21,13 +21,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
-from broker_node.broker import Broker, Cluster
+from broker_node.broker import Broker
 from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.lame_duck import LameDuck, closing_groups
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls import server_certificates
 from broker_node.clients.tls_first import TlsFirst
 from broker_node.cluster.membership.disk_identity import check_single
+from broker_node.cluster_interface import Cluster
 from broker_node.federation.dialer import Dialer, dialers_of
 from broker_node.jetstream.api_levels import API_LEVEL
 from broker_node.loop_hooks import LoopHooks

@@ -13,6 +13,7 @@ from broker_node.clients.connection import ConnectionHost
 from broker_node.clients.turns import Turns
 from broker_node.jetstream.directory import Directory
 from broker_node.mailbox.timers import TimerHeap
+from broker_node.mqtt.sessions import MqttSessions
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.principal import Principal
@@ -30,6 +31,7 @@ class Commands(Protocol):
     access: AccessControl
     audit: Audit | None
     stream_directory: Directory
+    mqtt_sessions: MqttSessions
 
     def on_command(self, client: Client, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None: ...
 

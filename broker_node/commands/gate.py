@@ -24,6 +24,7 @@ from broker_node.access import ClientAccess
 from broker_node.client import Client
 from broker_node.commands.request import Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
+from broker_node.mailbox.model import QUEUE_PREFIX
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address, split_token
 from mq9.protocol.agent_names import hashed_address
@@ -94,6 +95,8 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
     where = request.argument if command.scope is Scope.ADDRESS else _object(request)
     decision = access.decide(command.permission, where, is_owner=bool(request.owner_hash))
     is_permitted = decision.is_permitted
+    if where.startswith(QUEUE_PREFIX):  # no grant opens the session of an MQTT client
+        raise _forbidden(access, command.permission, where)
     if decision.is_conditional and command.name != "OBJECT.PUT":  # only its handler knows the size of the whole file
         is_permitted = access.is_message_permitted(decision, len(request.payload), _priority(request))
     permission = command.permission

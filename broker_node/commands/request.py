@@ -26,7 +26,7 @@ from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.listing import Listed, Page
 from broker_node.mailbox.model import Mailbox
 from broker_node.partition import Partition
-from broker_node.permissions import DONE_PREFIX
+from broker_node.permissions import DONE_PREFIX, QUEUE_COMMAND_PREFIX
 from broker_node.tracing import RequestSpan
 from broker_node.v1 import dialect
 from broker_node.v1.dialect import Dialect
@@ -252,7 +252,16 @@ class Request:
     def mailbox(self) -> Mailbox:
         """The mailbox about which the gate has decided. Raises MAILBOX_NOT_FOUND."""
         address = self.argument if self.command.scope is Scope.ADDRESS else address_in(self.command.scope, self.argument)
-        return self.partition.mailboxes.find(address, self.owner_hash)
+        try:
+            return self.partition.mailboxes.find(address, self.owner_hash)
+        except Mq9Error:
+            is_of_session = self.owner_hash is None and self.subject.startswith(QUEUE_COMMAND_PREFIX)
+            queue = self.partition.mailboxes.lookup_queue(address) if is_of_session else None
+            if queue is None:
+                raise
+        if self.partition.audit is not None:
+            self.partition.audit.on_found(queue)
+        return queue
 
     def options(self) -> SendOptions:
         """The options in the headers. With access control, an idempotency id belongs to the user.

@@ -83,4 +83,5 @@ class PartitionHost(NamedTuple):
     consumer_items: Shares  # what they keep in memory: see CONSUMER_ITEMS_MAX
     batch_bytes: Shares  # of the open batches of streams
     schedule_places: Shares  # one for each schedule in a stream
+    mqtt: Any  # what the sessions of MQTT clients share (mqtt/session_host.py)
     on_partition: Callable[[Any], None] | None = None  # with peers: gives each new partition its outbox and its inbox

@@ -108,6 +108,11 @@ class Retention:
         self._sweep_until(mailbox, lambda: mailbox.size_bytes <= wanted, size // max(average, 1))
         return mailbox.size_bytes <= wanted
 
+    def remove_acknowledged(self, mailbox: Mailbox, is_enough: Callable[[], bool]) -> None:
+        """Remove acknowledged messages until `is_enough`, or there are no more."""
+        mailbox.sweep.rest_until_s = 0.0
+        self._sweep_until(mailbox, is_enough)
+
     def _sweep_until(self, mailbox: Mailbox, is_enough: Callable[[], bool], messages: int = _STEP) -> bool:
         """Remove about so many `messages`, again and again until `is_enough`. False: neither that, nor the end of the search."""
         fruitless = 0

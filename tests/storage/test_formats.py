@@ -84,6 +84,7 @@ def one_of_each() -> Batch:
     put(Table.OBJECT, object_rows.hold_key(None, digest, 0), encode(1))
     put(Table.OBJECT, object_rows.part_key(MAILBOX, 9, 0), b"file")
     put(Table.OBJECT, object_rows.message_link_key(MAILBOX, 7), encode(object_rows.Link(b"box", digest, 4, 1)))
+    put(Table.MQTT_SESSION, bytes(19), b"\x90")
     return batch
 
 

@@ -3,6 +3,7 @@
     requests of clients here     forwarder.py                       requests of remote clients   remote_requests.py
     subscriptions of them        ../push/routed_subscriptions.py    subscriptions of these       ../push/remote_subscribers.py
     lists of public mailboxes    public_directory.py                the subjects of streams      stream_directory.py
+    the sessions of MQTT         session_directory.py
 
 The router passes events between them, the partitions of this broker and the links to other brokers.
 """
@@ -26,6 +27,7 @@ from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUB
 from broker_node.cluster.routing.relayed_windows import RelayedWindows
 from broker_node.cluster.routing.remote_requests import InternalHandler, RemoteRequest, RemoteRequestHandler, client_error
 from broker_node.cluster.routing.requests import Forwardable, InternalRequest
+from broker_node.cluster.routing.session_directory import SessionBrokers
 from broker_node.cluster.routing.stream_directory import DirectoryCopies
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.handlers.msg_send import SendRun
@@ -81,6 +83,7 @@ class MailboxRouter:
         self.list_public = self._lists.find
         self.change_access = change_access
         self._streams = DirectoryCopies(broker.stream_directory, view, self, broker.clock)
+        self._sessions = SessionBrokers(broker.mqtt_sessions, view, self, broker.hooks)
         self.notices: dict[bytes, Callable[[PeerLink, bytes], None]] = {}  # the node adds those about messages of consumers
         self.internal_handlers: dict[bytes, InternalHandler] = {  # the monitoring adds its own
             LIST_PUBLIC: self._lists.on_request,
@@ -90,6 +93,7 @@ class MailboxRouter:
             OLD_DEAD_LETTER: _reject_dead_letter,
             copy_reads.READ: lambda slot, body, done: copy_reads.on_read(self._partition(slot), body, done),
             **self._streams.handlers,
+            **self._sessions.handlers,
         }
         self.remote_requests = RemoteRequestHandler(broker, view, self.partitions_here, self.internal_handlers)
         if broker.federation is not None:
@@ -201,7 +205,7 @@ class MailboxRouter:
         }
 
     def close(self) -> None:
-        self._is_closed = True
+        self._is_closed = self._sessions.is_closed = True
         if self._tick_timer is not None:
             self._tick_timer.cancel()
         self.subscriptions.close()
@@ -265,6 +269,7 @@ class MailboxRouter:
                 self._leaders[slot.slot] = leader
                 self._broker.directory.resync()  # the former leader may have died before it sent an event
                 self._streams.on_leader(slot.slot)
+                self._sessions.on_leader(slot.slot)
 
     def on_link_up(self, link: PeerLink) -> None:
         """This broker opened a link."""
@@ -272,6 +277,7 @@ class MailboxRouter:
         notice = Reply(0, subject=MISSED_PUBLIC)  # the other broker missed the events of public mailboxes
         link.send_row("replies", notice, notice.size)
         self._streams.on_link_up(link.node)
+        self._sessions.on_link_up(link.node)
         self.subscriptions.on_link_up(link)
         self.forwarder.on_link_up(link)
 
@@ -283,6 +289,7 @@ class MailboxRouter:
         self.forwarder.on_link_down(link)
         self.subscribers.on_link_down(link)
         self.remote_requests.on_link_down(link)
+        self._sessions.on_link_down(link.node)
 
     def _on_replies(self, link: PeerLink, batches: Iterable[bytes]) -> None:
         for batch in batches:

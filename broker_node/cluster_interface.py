@@ -1,0 +1,78 @@
+"""What the broker needs of its cluster, or of the replacement for one."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Protocol
+
+from broker_node.client import Client
+from broker_node.commands.handlers import msg_send
+from broker_node.commands.request import Agents, Request, Route
+from broker_node.mailbox.listing import Listed, Page
+from broker_node.mailbox.mailboxes import Done
+from broker_node.partition import Partition
+from broker_node.pubsub.sublist import Subscription
+from mq9.errors import Mq9Error
+from mq9.nats.frames import Publish
+
+
+class Cluster(Protocol):
+    """Finds the partition of a slot: on this broker (standalone.py), or on several (cluster/routing)."""
+
+    @property
+    def only_partition(self) -> Partition | None:
+        """The partition of all slots; None in a cluster."""
+
+    @property
+    def agents(self) -> Agents:
+        """The commands about agents."""
+
+    @property
+    def staged_bytes(self) -> int:
+        """Bytes of this broker that are not durable, or not replicated, yet."""
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether too much is queued for another broker."""
+
+    def locate(self, request: Request) -> Partition | None:
+        """The partition of a request. None: another broker serves it, and the request is on its way there."""
+
+    def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
+        """The slot of a mailbox (-1 outside a cluster), and its partition if it is on this broker."""
+
+    def forward_sends(self, sends: msg_send.SendRun, run: list[Publish]) -> int:
+        """Send a run to the broker that serves its mailbox. Returns how many messages; the others need `locate`."""
+
+    def send_plain(self, client: Client, route: Route, message: Publish) -> bool:
+        """Store or forward a SEND without options, which needs no check of the gate. False: it needs `on_command`."""
+
+    def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error | None:
+        """The error to reply with. None: the slot has moved to another broker, and the request follows it."""
+
+    def partitions(self) -> Collection[Partition]:
+        """All partitions of this broker."""
+
+    def subscribe(self, client: Client, sub: Subscription) -> None:
+        """A client subscribed to a mailbox."""
+
+    def unsubscribe(self, sub: Subscription) -> None:
+        """A client unsubscribed from a mailbox."""
+
+    def client_closed(self, client: Client) -> None:
+        """A connection closed: all brokers release its leases."""
+
+    def client_writable(self, client: Client) -> None:
+        """The socket of a client has accepted queued bytes."""
+
+    def has_unflushed_messages(self, client: Client) -> bool:
+        """Whether a socket has not accepted some messages. If it closes, other clients get them."""
+
+    def list_public(self, page: Page, done: Listed) -> None:
+        """Find public mailboxes on all brokers."""
+
+    def change_access(self, document: str, previous: bytes, done: Done) -> None:
+        """Store a new access document, and load it on all brokers. `previous`: the SHA-256 of the one that it replaces."""
+
+    def close(self) -> None:
+        """Close the partitions, and reply to all waiting requests."""
