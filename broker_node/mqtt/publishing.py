@@ -1,0 +1,126 @@
+"""The way of a publication of an MQTT client to its subscribers, the queues of sessions, a stream and the retained messages.
+
+A will takes the same way. receipts.py confirms publications.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from broker_node.client import Client
+from broker_node.mqtt.errands import Errand, store_in_stream
+from broker_node.mqtt.interfaces import Done, Sessions
+from broker_node.mqtt.mailbox_topics import send_to_mailbox
+from broker_node.mqtt.messages import header_of, message_of
+from broker_node.mqtt.packets import MqttError, Publish
+from broker_node.mqtt.retained import retain
+from broker_node.mqtt.topics import MAILBOX_PREFIX, to_subject
+from mq9.access.policy import ANONYMOUS
+from mq9.access.principal import Actor, Author
+from mq9.errors import Mq9Error, error
+from mq9.limits import STREAM_SUBJECT_BYTES_MAX
+from mq9.nats.frames import Publish as Message
+from mq9.shares import network_of
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+
+def checked_message(broker: Broker, packet: Publish) -> Message:
+    """The message of a publication to a topic or a mailbox.
+
+    Raises MqttError if the client breaks the protocol, and an Mq9Error if the broker does not take such a message.
+    """
+    now_ms = broker.clock.wall_ms()
+    if packet.topic.startswith(MAILBOX_PREFIX):
+        response_topic = packet.properties.response_topic
+        reply = b"" if response_topic is None else to_subject(response_topic)
+        message = Message(to_subject(packet.topic), reply, header_of(packet, now_ms, is_for_mailbox=True), packet.payload)
+    else:
+        message = message_of(packet, now_ms)
+        if packet.topic[0] == "$":
+            raise error("INVALID_ADDRESS", reason="of the topics that begin with $, clients publish only to $mq9/ADDRESS")
+        if packet.retain and len(message.subject) > STREAM_SUBJECT_BYTES_MAX:
+            raise error("INVALID_ADDRESS", reason=f"the topic of a retained message may have {STREAM_SUBJECT_BYTES_MAX} bytes")
+    if (size := len(message.header) + len(message.payload)) > broker.settings.max_payload:
+        raise error("PAYLOAD_TOO_LARGE", size=size, limit=broker.settings.max_payload)
+    return message
+
+
+def check_grant(client: Client, message: Message) -> None:
+    """Raise FORBIDDEN if the client may not publish this message to its topic. It counts for the limits of rates."""
+    access = client.access
+    if access is not None and not access.is_message_permitted(access.decide("publish", message.subject), len(message.payload)):
+        raise error("FORBIDDEN", reason=f"{access.author.name} may not publish {message.subject.decode()}")
+
+
+def shown_subject(topic: str) -> bytes:
+    """The subject of a refused publication for the audit log. The address of a mailbox can be a secret."""
+    return b"$mq9" if topic.startswith(MAILBOX_PREFIX) else to_subject(topic)
+
+
+class Parts:
+    """The changes that one publication causes. `done` gets the most important failure when all have ended."""
+
+    __slots__ = ("_done", "_failure", "_left")
+
+    def __init__(self, count: int, done: Done) -> None:
+        self._left, self._done = count, done
+        self._failure: Mq9Error | None = None
+
+    def on_part(self, failure: Mq9Error | None) -> None:
+        if failure is not None and (self._failure is None or failure.retryable):
+            self._failure = failure
+        self._left -= 1
+        if not self._left:
+            self._done(self._failure)
+
+
+def _ignore(_: Mq9Error | None) -> None:
+    """Nobody waits for a publication with QoS 0."""
+
+
+def spread(
+    broker: Broker, sessions: Sessions, client: Client, publication: tuple[Publish, Message], sender: bytes, done: Done
+) -> None:
+    """Pass a permitted message on. With QoS 1 or 2, `done` is called when all its copies are durable."""
+    packet, message = publication
+    subject, qos, streams = message.subject, packet.qos, broker.stream_directory
+    broker.core.publish(subject, message.reply, message.header, message.payload, None)
+    stream = streams.stream_of(subject) if streams.has_subjects else b""
+    if not qos:
+        done(None)
+        done = _ignore
+    elif stream or packet.retain:
+        done = Parts(1 + bool(stream) + packet.retain, done).on_part
+    if stream:
+        store_in_stream(broker, client, message, stream, done if qos else None)
+    if packet.retain:
+        retain(broker, client, message, packet.properties.message_expiry_s, done)
+    if qos:
+        sessions.enqueue(message, qos, sender, done, packet if packet.packet_id else None)
+
+
+def publish_will(
+    broker: Broker, sessions: Sessions, will: Publish, author: Author | None, actor: Actor, sender: bytes, done: Done
+) -> None:
+    """Publish the will of a client that has gone, if its user still may. `sender` is the address of its session."""
+    client = Errand(broker.access.access_of_author(author), actor)
+    identity = ANONYMOUS if client.access is None else client.access.identity
+    client.account = broker.access.account_of(identity, network_of(actor.address))
+    try:
+        message = checked_message(broker, will)
+        if will.topic.startswith(MAILBOX_PREFIX):
+            send = partial(send_to_mailbox, broker, client, will.topic, message, done)
+        else:
+            check_grant(client, message)
+            send = partial(spread, broker, sessions, client, (will, message), sender, done)
+    except MqttError as failure:
+        done(error("INVALID_REQUEST", reason=str(failure)))
+    except Mq9Error as failure:
+        if broker.audit is not None:
+            broker.audit.add_refusal(actor, "PUB", shown_subject(will.topic), failure.code)
+        done(failure)
+    else:
+        send()
