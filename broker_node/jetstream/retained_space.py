@@ -55,14 +55,14 @@ class RetainedSpace:
     def of(cls, stream: Stream) -> RetainedSpace:
         return next((each for each in stream.watchers if isinstance(each, cls)), None) or cls(stream)
 
-    def _count(self) -> Generator[None, None, None]:
+    def _count(self) -> Generator[int, None, None]:
         while left := self._uncounted:
             entries, position = self._stream.read_after(left.start - 1, ALL, STREAM_STEP_ROWS)
             for entry in entries:
                 if entry.seq in left:
                     self._bytes.add(*_usage(entry.message))
             self._uncounted = range(position + 1, left.stop)
-            yield
+            yield len(entries)
 
     def __call__(self, step: Step) -> None:
         """A message was added or removed."""

@@ -163,8 +163,6 @@ class Filters:
             elif not is_mailbox_topic(pattern):
                 self._subscriptions.restore(self._session.filters[pattern])
         self._link.send(SubAck(change.packet_id, change.results, Properties(reason_text=change.text)))
-        if self._is_closed:
-            return
         for wanted in change.accepted.values():
             is_new = wanted.pattern in change.new
             wants_retained = not wanted.retain_handling or (wanted.retain_handling == _RETAINED_IF_NEW and is_new)
