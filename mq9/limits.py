@@ -397,6 +397,7 @@ MQTT_LOGIN_S: Final = 10.0  # for the TLS handshake, and again for CONNECT: a mi
 MQTT_CONNECT_BYTES_MAX: Final = 64 * 1024  # the only packet before the login: the longest access token, and a large will
 MQTT_SUBJECT_BYTES_MAX: Final = 2000  # of a topic as a subject; two of them fit into the control line of a NATS client
 MQTT_PACKET_ITEMS_MAX: Final = 1024  # properties, or filters, of one packet, which is read in one step; Home Assistant sends 500
+MQTT_LEVELS_PER_FILTER: Final = 8  # each subscription adds so many to SUBSCRIPTION_TOKENS_MAX; Home Assistant needs 3 to 5
 MQTT_RUN_MAX: Final = 256  # consecutive publications that are processed together: about one turn of a connection
 MQTT_CLIENT_ID_BYTES_MAX: Final = 256  # the specification demands 23; clients use UUIDs and host names
 MQTT_RECEIVE_MAX: Final = 1024  # publications of one client that wait for their confirmation; a commit serves hundreds

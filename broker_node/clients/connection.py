@@ -296,8 +296,11 @@ class Connection(asyncio.Protocol):
         if plain is not None:
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
-    def close(self, error: str = "") -> None:
-        """Send the queued frames and the `error`, if there is one, and close the connection."""
+    def close(self, error: str = "", *, lingers: bool = False) -> None:
+        """Send the queued frames and the `error`, if there is one, and close the connection.
+
+        `lingers`: the last frame is an error, which a client that still writes must be able to read.
+        """
         if self.is_closing:
             return
         assert self._transport is not None
@@ -310,7 +313,7 @@ class Connection(asyncio.Protocol):
         self.flush()
         self.pending_bytes = self._paused_bytes = self._unsent_bytes()  # the socket may never accept them
         self._start_closing(self._manager.settings.write_deadline_s if self._paused_bytes else self._manager.timing.linger_s)
-        if self._transport.can_write_eof() and (error or not self._is_quiet()):
+        if self._transport.can_write_eof() and (error or lingers or not self._is_quiet()):
             self._transport.write_eof()
             self._transport.resume_reading()  # and ignore the input, until the client closes its side
         else:
