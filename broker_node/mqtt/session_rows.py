@@ -92,6 +92,8 @@ class Head(msgspec.Struct, array_like=True, frozen=True):
     author: Author | None  # whose grants decide about the copies
     will_delay_s: int | None = None  # None: the connection has no will
     left_ms: int = 0  # when the latest connection has ended
+    user: str = ""  # this and the next one: for operators
+    client_id: str = ""
 
 
 class PacketIds(msgspec.Struct, array_like=True, frozen=True):
@@ -115,6 +117,8 @@ class Open(msgspec.Struct, array_like=True, tag=0):
     account: Principal
     author: Author | None
     will: Will | None
+    user: str = ""
+    client_id: str = ""
 
 
 class End(NamedTuple):

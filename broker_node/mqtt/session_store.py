@@ -12,13 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import UNTIL_ACKED, Definition, Mailbox
 from broker_node.mailbox.timers import Timer
+from broker_node.mqtt.overview import details_of, summary_of
 from broker_node.mqtt.packets import Filter
 from broker_node.mqtt.session_filters import Entry, entries_of
 from broker_node.mqtt.session_host import SessionHost, Update
@@ -126,6 +127,14 @@ class SlotSessions:
         except Mq9Error as failure:
             done(self._partition.client_error(failure), NO_RESULT)
 
+    def describe(self, address: bytes, queue: Mailbox | None = None) -> dict[str, Any]:
+        """A session for operators; empty if there is none. With its `queue`, also its filters and next messages."""
+        session, clock = self._sessions.get(address), self._partition.clock
+        if session is None:
+            return {}
+        details = {} if queue is None else details_of(queue, session.filters, clock)
+        return summary_of(session.head, session.filters, clock) | details
+
     # --- The state in memory --------------------------------------------------------------------------------------
 
     def _load(self, only: bytes = b"") -> None:
@@ -231,7 +240,7 @@ class SlotSessions:
             account = request.account.name if queue is None else queue.definition.account
             delay_s = None if will is None else will.packet.properties.will_delay_s or 0
             head = Head(request.holder, request.expiry_s, queue is not None, has_existed, account, request.author, delay_s)
-            self._save_head(address, head)
+            self._save_head(address, replace(head, user=request.user, client_id=request.client_id))
         return queue
 
     # --- Changing -------------------------------------------------------------------------------------------------

@@ -134,6 +134,8 @@ class MqttSessions:
             caller.account,
             author,
             None if will is None else Will(will, author, caller.actor),
+            user,
+            client_id,
         )
         session = ConnectedSession(self, request, on_lost)
         self._connections.setdefault(request.address, []).append(session)
