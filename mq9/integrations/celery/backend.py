@@ -1,7 +1,7 @@
 """The result backend. The state of a task is a message with a key and a lifetime, in one of SHARDS mailboxes.
 
-After it has stored a state, the worker also publishes it on a subject of the task. A program that waits subscribes to this subject,
-and then reads the stored state. A publication can be lost, so it reads again after a reconnect, and at growing intervals.
+After it has stored a state, the worker also publishes it on a subject of the task. A program that waits subscribes to it, and
+then reads the stored state. A publication can be lost, so it reads again after a reconnect, and at growing intervals.
 """
 
 from __future__ import annotations
@@ -41,13 +41,14 @@ Result = TypeVar("Result")
 
 SHARDS: Final = 16  # all programs must agree: with another number, they do not find the stored results
 TIMEOUT_S: Final = 30.0  # longer than a restart of the broker, so that a worker does not lose a result
+PLAIN_KEY_CHARS_MAX: Final = 128  # a longer key is stored as its hash
 READS_AT_ONCE: Final = 200
 PUBLISHED_BYTES_MAX: Final = 64 * 1024  # for a larger state, an empty publication tells the program to read it
 CHECK_S: Final = 0.5  # how often a program that waits looks whether it must read again
 READ_AGAIN_S: Final = (2.0, 30.0)  # the first interval, and the longest
 RESULTS: Final[MailboxOptions] = {"desc": "Results of Celery"}
 
-_links: Final[dict[Target, Link]] = {}  # Celery creates a backend for each thread, and closes none
+_links: Final[dict[tuple[Target, int], Link]] = {}  # one for each process: Celery has a backend for each thread, and closes none
 
 
 class Results:
@@ -59,7 +60,7 @@ class Results:
     def _place(self, key: bytes) -> tuple[str, str]:
         """The address of the mailbox, and the key in it."""
         text = key.decode("utf-8", "surrogateescape")
-        is_plain = text.isascii() and text.replace("-", "").replace("_", "").isalnum() and len(text) <= 128  # noqa: PLR2004
+        is_plain = text.isascii() and text.replace("-", "").replace("_", "").isalnum() and len(text) <= PLAIN_KEY_CHARS_MAX
         return f"{self.link.target.namespace}.results.{zlib.crc32(key) % SHARDS}", text if is_plain else digest(text)
 
     def subject(self, key: bytes) -> str:
@@ -137,11 +138,14 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
         if key in self._watches and self._process == process_number():
             self.backend.results.link.soon(self._forget, key)
 
-    def on_wait_for_pending(self, result: Any, **_: Any) -> None:
+    def on_wait_for_pending(self, result: Any, timeout: float | None = None, **_: Any) -> None:
         if self._process != process_number():
             wanted = self._wanted
             self.on_after_fork()
             self._wanted, self._new = wanted, set(wanted)
+        if timeout == 0:  # Celery would not call `drain_events`
+            for meta in result._iter_meta():  # noqa: SLF001  # for backends
+                self.on_state_change(meta, None)
 
     def drain_events(self, timeout: float | None = None) -> None:
         if self._new or time.monotonic() - self._checked_s >= CHECK_S:
@@ -229,7 +233,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
 
     @property
     def results(self) -> Results:
-        return Results(_links.get(self._target) or _links.setdefault(self._target, Link(self._target)))
+        key = self._target, process_number()
+        return Results(_links.get(key) or _links.setdefault(key, Link(self._target)))
 
     def _call(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: Any) -> Result:
         """A worker waits for a broker that starts again. Other programs get an error at once if they were never connected."""

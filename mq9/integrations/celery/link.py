@@ -73,6 +73,11 @@ class Link:
     def nats(self) -> PubSub:
         return self.client._connection.nats  # noqa: SLF001  # our client
 
+    def server_errors(self) -> tuple[int, str]:
+        """How many errors the present broker has sent, and the last one. It rejects a subscription only in this way."""
+        link = self.client._connection.exchange.link  # noqa: SLF001  # our client
+        return (link.server_errors, link.last_error) if link else (0, "")
+
     def call(self, function: Callable[..., Coroutine[Any, Any, Result]], *arguments: Any, is_patient: bool = False) -> Result:
         """Connect if necessary, and wait for the result. With `is_patient`, also wait for a broker that is not there yet."""
         if self._process == CLOSED:

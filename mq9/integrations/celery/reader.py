@@ -112,7 +112,7 @@ class Reader:
         self._unacked[tag] = delivery
         if no_ack:
             self.settle(tag, "done")
-        elif not self._ready and not 0 < self._prefetch <= len(self._unacked):
+        elif not self._ready and not 0 < self._prefetch <= BATCH_MAX:  # only then does a FETCH wait for this
             self._link.soon(self._changed.set)
 
     def settle(self, tag: str, outcome: str) -> None:

@@ -44,6 +44,7 @@ DAY_S: Final = 86_400
 LIVE_MESSAGES_MAX: Final = 10_000  # in the memory of a program that does not take them; the oldest are dropped
 REPLY_QUEUES_KEPT: Final = 10_000
 BINDINGS_FRESH_S: Final = 1.0  # for events; other messages read the bindings each time
+CONTROL: Final = ".pidbox"  # the end of the names of the exchanges for remote control
 TRANSIENT: Final = 1  # a delivery mode of AMQP
 PRIORITY_MAX: Final = 9
 PRIORITIES: Final = (Priority.LOW, Priority.NORMAL, Priority.URGENT, Priority.CRITICAL)  # for 0-2, 3-5, 6-8 and 9
@@ -184,7 +185,7 @@ class Router:
             await self.subscribe(binding.queue)
 
     async def subscribe(self, queue: str) -> None:
-        live = self.live[queue]
+        live, errors = self.live[queue], self._link.server_errors()[0]
         for binding in tuple(live.bindings):
             subject = self._subject(binding.exchange, digest(binding.routing_key) if binding.kind == "direct" else "*")
             if subject not in live.subscriptions:
@@ -192,6 +193,9 @@ class Router:
                 live.subscriptions[subject] = await self._link.nats.subscribe(subject, group, cb=partial(self._on_live, live))
         with contextlib.suppress(TimeoutError):  # the subscriptions continue after a reconnect
             await asyncio.wait_for(self._link.nats.flush(), self._target.timeout_s)
+        count, text = self._link.server_errors()
+        if count > errors:
+            log.warning("mq9: the queue %r gets no messages: %s; see the grants in docs/celery.md", queue, text)
 
     async def unbind(self, binding: Binding) -> None:
         self._bindings.pop(binding.exchange, None)
@@ -246,13 +250,14 @@ class Router:
             self._bindings[exchange] = time.monotonic(), bindings
         for queue in {binding.queue for binding in bindings if binding.matches(routing_key)}:
             await self._link.send(self._target.name("queue", queue), payload, STORED, **options)
-        await self._publish_live(self._subject(exchange, digest(routing_key)), payload, is_needed=not bindings)
+        if exchange.endswith(CONTROL) or not any(binding.kind == "direct" for binding in bindings):  # it can have live queues
+            await self._publish_live(self._subject(exchange, digest(routing_key)), payload)
 
-    async def _publish_live(self, subject: str, payload: bytes, *, is_needed: bool) -> None:
+    async def _publish_live(self, subject: str, payload: bytes) -> None:
         objects, address = self._link.client.objects, self._bindings_address
         if len(payload) <= objects.payload_max // 2:
             await self._link.nats.publish(subject, payload)
-        elif is_needed:  # no message refers to this object, so the broker removes it after an hour
+        else:  # no message refers to this object, so the broker removes it after an hour
             with contextlib.suppress(Forbidden):
                 await self._link.create(address, BINDINGS)
             put = partial(objects.put_part, address)

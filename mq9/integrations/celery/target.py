@@ -100,10 +100,12 @@ def without_secrets(url: str) -> str:
     """The URL for logs. A user without a password is a key."""
     scheme, _, rest = url.partition("://")
     login, _, rest = rest.rpartition("@")
+    if "?" in login:  # the @ can be the end of a password, or in the middle of an option
+        return f"{scheme}://**"
     place, _, query = rest.partition("?")
     user, colon, _ = login.partition(":")
     shown = "&".join(f"{name}={'**' if name in SECRET_OPTIONS else value}" for name, value in parse_qsl(query))
-    hidden = f"{user}:**@" if colon and "?" not in login else "**@"
+    hidden = f"{user}:**@" if colon else "**@"
     return f"{scheme}://{hidden if login else ''}{place}{'?' if shown else ''}{shown}"
 
 

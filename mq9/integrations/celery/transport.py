@@ -23,7 +23,7 @@ from kombu.transport import virtual
 import mq9
 from mq9.integrations.celery.link import BrokerUnavailable, Link
 from mq9.integrations.celery.reader import Envelope, Reader
-from mq9.integrations.celery.router import Binding, Router, encode
+from mq9.integrations.celery.router import CONTROL, Binding, Router, encode
 from mq9.integrations.celery.target import digest, read_target, without_secrets
 
 TIMEOUT_S: Final = 5.0  # of one attempt to publish; Celery makes four
@@ -85,7 +85,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
 
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
         binding = self._binding(queue, exchange, routing_key)
-        is_control = binding.exchange.endswith(".pidbox")
+        is_control = binding.exchange.endswith(CONTROL)
         is_durable, is_exclusive = self._temporary.get(queue, (True, False))
         # Celery sends tasks to the queues of a direct exchange by their names, which needs a mailbox.
         is_live = is_control or binding.kind == "fanout" or (binding.kind == "topic" and not is_durable)
