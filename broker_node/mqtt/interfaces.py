@@ -110,6 +110,9 @@ class Session(Protocol):
 
     def unsubscribe(self, patterns: Sequence[str], done: Done) -> None: ...
 
+    def once_id(self, packet: Publish) -> bytes:
+        """The same for each repetition of a publication with QoS 2, also after a crash. Empty if the session is not stored."""
+
     def save_packet_ids(self, done: Done) -> None:
         """Store `received` and `released` as they are now."""
 
