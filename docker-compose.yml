@@ -2,6 +2,8 @@
 # docker compose --profile prometheus up     the same, and Prometheus on http://127.0.0.1:9090
 # docker compose --profile single up         one broker without a cluster: nats://127.0.0.1:4222
 #
+# deploy/compose-mqtt.yml adds ports for MQTT clients.
+#
 # All ports are published only on localhost. Therefore clients need credentials only if you set MQ9_TOKEN, or MQ9_USER and
 # MQ9_PASSWORD. The environment variables MQ9_CLUSTER_TOKEN and MQ9_META_SECRET
 # contain the secrets of the cluster. If they are not set, the first start generates the secrets and stores

@@ -25,6 +25,7 @@ from tests.support.process import Process
 ROOT: Final = Path(__file__).parents[2]
 COMPOSE: Final = ROOT / "docker-compose.yml"
 CERTIFICATES: Final = ROOT / "deploy" / "compose-certificates.yml"
+MQTT: Final = ROOT / "deploy" / "compose-mqtt.yml"
 DOCKERFILE: Final = ROOT / "Dockerfile"
 ENTRYPOINT: Final = ROOT / "deploy" / "docker" / "entrypoint"
 HEALTHCHECK: Final = ROOT / "deploy" / "docker" / "healthcheck.py"
@@ -105,6 +106,12 @@ class Composition:
             self.services[name]["environment"] |= service["environment"]
         hosts = [*self.addresses, *self.addresses.values()]  # the names in containers, and the addresses here
         SecretVolume(self.certificates, Authority(self.directory / "authority").issue("node", hosts=hosts))
+
+    def use_mqtt(self) -> None:
+        """Add compose-mqtt.yml. It adds variables and ports to the services."""
+        for name, service in services({}, MQTT).items():
+            self.services[name]["environment"] |= service["environment"]
+            self.services[name]["ports"] += service["ports"]
 
     def make_keys(self) -> None:
         """Run the program of the service `keys`."""

@@ -12,7 +12,7 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,6 +25,7 @@ from tests.cluster.processes import Cluster
 from tests.conftest import MakeServer
 from tests.deploy.composition import BROKERS, Composition
 from tests.meta.cluster import until
+from tests.mqtt.raw import RawDevice
 from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.raw import RawClient
@@ -47,6 +48,7 @@ class Balancer:
     """A running load balancer in front of these brokers."""
 
     port: int
+    mqtt_port: int
     process: Process
     brokers: list[ServerProcess]
     clients: list[RawClient] = field(default_factory=list)
@@ -63,10 +65,11 @@ class Balancer:
         return client, str(client.info["server_name"])
 
 
-def _configuration(name: str, port: int, addresses: list[tuple[str, int, int]], directory: Path) -> Path:
+def _configuration(name: str, port: int, addresses: list[tuple[str, int, int]], directory: Path, mqtt: Sequence[int]) -> Path:
     """A copy of the file in deploy/ with other brokers: (host, port, monitoring port). Everything else is
-    unchanged."""
-    text = (DEPLOY / name).read_text()
+    unchanged. `mqtt`: the ports for MQTT clients of the load balancer and of the brokers."""
+    text = re.sub(r"(bind :|listen )1883", rf"\g<1>{mqtt[0]}", (DEPLOY / name).read_text())
+    text = re.sub(r"broker(\d):1883\b", lambda found: f"127.0.0.1:{mqtt[int(found[1])]}", text)
     for number, (host, client_port, monitor_port) in enumerate(addresses, 1):
         text = text.replace(f"broker{number}:4222 port 8222", f"{host}:{client_port} port {monitor_port}")
         text = text.replace(f"broker{number}:4222", f"{host}:{client_port}")
@@ -108,12 +111,14 @@ def _listens(port: int) -> bool:
 
 
 @contextmanager
-def _running(kind: str, addresses: list[tuple[str, int, int]], directory: Path) -> Iterator[tuple[int, Process]]:
+def _running(
+    kind: str, addresses: list[tuple[str, int, int]], directory: Path, mqtt: Sequence[int] = ()
+) -> Iterator[tuple[int, Process]]:
     """Run a load balancer in front of the brokers at these addresses. Return (port, process)."""
     _program(kind)
     name, command = BALANCERS[kind]
     (port,) = free_ports(1)
-    arguments = command(_configuration(name, port, addresses, directory))
+    arguments = command(_configuration(name, port, addresses, directory, mqtt or free_ports(4)))
     process = Process(arguments, directory / "balancer.log", {"PATH": "/usr/bin:/bin"})
     process.spawn()
     try:
@@ -131,10 +136,11 @@ def balancer(request: pytest.FixtureRequest, start_server: MakeServer, tmp_path:
     """A load balancer for three separate brokers. They are not a cluster, so tests see which broker a client
     uses."""
     _program(request.param)
-    brokers = [start_server(server_name=f"broker{number}", embedding="none", monitor_port=0) for number in (1, 2, 3)]
+    brokers = [start_server(server_name=f"broker{number}", embedding="none", monitor_port=0, mqtt_port=0) for number in (1, 2, 3)]
     addresses = [("127.0.0.1", broker.port, broker.ready.monitor_port or 0) for broker in brokers]
-    with _running(request.param, addresses, tmp_path) as (port, process):
-        running = Balancer(port, process, brokers)
+    mqtt = [*free_ports(1), *(broker.mqtt_port for broker in brokers)]
+    with _running(request.param, addresses, tmp_path, mqtt) as (port, process):
+        running = Balancer(port, mqtt[0], process, brokers)
         yield running
         for client in running.clients:
             client.close()
@@ -159,6 +165,8 @@ def test_new_clients_do_not_get_a_killed_broker(balancer: Balancer) -> None:
         client, name = balancer.connect()
         assert name != "broker2"
         client.close()
+        with RawDevice(balancer.mqtt_port) as device:
+            assert device.connect().connack.reason == 0
     for name in ("broker1", "broker3"):
         clients[name].flush()
         clients[name].close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import stat
 import subprocess
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
+from broker_node.mqtt.packets import V3, Connect
 from meta_service.settings import FIELDS as META_FIELDS
 from meta_service.settings import parse_members
 from meta_service.settings import resolve as resolve_meta
@@ -29,6 +31,7 @@ from tests.deploy.composition import (
     services,
 )
 from tests.deploy.rendering import CHECK, RejectedError, builds_tools, run
+from tests.mqtt.raw import written
 
 CLUSTER = {"keys", *METAS, *BROKERS}
 
@@ -149,6 +152,14 @@ def test_keys_are_generated_once_and_private(composition: Composition) -> None:
     assert {path.name: path.read_text() for path in composition.keys.iterdir()} == keys
 
 
+def test_each_broker_publishes_its_own_port_for_mqtt(composition: Composition) -> None:
+    composition.use_mqtt()
+    for name, port in (*zip(BROKERS, (1883, 1884, 1885), strict=True), ("single", 1883)):
+        service = composition.services[name]
+        settings = resolve({}, {**image_environment(), **service["environment"], "MQ9_CLUSTER_TOKEN": "t"})
+        assert (settings.mqtt_host, service["ports"][-1]) == (settings.host, f"127.0.0.1:{port}:{settings.mqtt_port}")
+
+
 def test_environment_variables_override_generated_keys(tmp_path: Path) -> None:
     composition = Composition(tmp_path, MQ9_CLUSTER_TOKEN="own token", MQ9_META_SECRET="own secret")
     assert composition.environment("meta1")["MQ9_META_TOKEN"] == "own token"
@@ -168,12 +179,16 @@ def test_meta_nodes_are_healthy_after_their_election(composition: Composition) -
 
 
 def test_single_broker_is_healthy_and_stores_messages(composition: Composition) -> None:
+    composition.use_mqtt()
     process = composition.spawn("single")
     process.read_line()
     process.drain_output()
     composition.wait_healthy("single")
     url = f"nats://{composition.addresses['single']}:4222"
     _exchange_message(composition, [url, url, url])
+    with socket.create_connection((composition.addresses["single"], 1883), HEALTHY_S) as device:
+        device.sendall(written(Connect(V3, "device", is_clean=True, keep_alive_s=0), V3))
+        assert device.recv(4, socket.MSG_WAITALL) == b"\x20\x02\0\0"
 
 
 @pytest.mark.slow
