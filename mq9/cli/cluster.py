@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 app = click.Group(help="Run a cluster of brokers, show its state, and move its slots.")
 
 POLL_S: Final = 0.2
+_PORT: Final = click.IntRange(-1, 65_535)
 
 Node = Annotated[str, argument("Name of the broker.")]
 SlotNumber = Annotated[int, argument("Number of the slot.")]
@@ -42,6 +43,13 @@ async def up(
     metas: Annotated[int, option("--meta", help="Number of meta nodes: 1, 3 or 5.")] = 3,
     port: Annotated[
         int | None, option(help="Port of the first broker; the others get the next ports. 0: free ports. 4222 for a new cluster.")
+    ] = None,
+    mqtt_port: Annotated[
+        int | None,
+        option(envvar="MQ9_MQTT_PORT", type=_PORT, help="The same for MQTT clients, usually 1883. -1: off, as in a new cluster."),
+    ] = None,
+    mqtt_ws_port: Annotated[
+        int | None, option(envvar="MQ9_MQTT_WS_PORT", type=_PORT, help="The same for MQTT clients that use WebSocket.")
     ] = None,
     slots: Annotated[int, option(type=click.IntRange(1), help="Number of slots of a new cluster; fixed later.")] = 256,
     restart: Annotated[bool, option("--restart/--no-restart", help="Restart processes that die.")] = True,
@@ -63,6 +71,8 @@ async def up(
         existing = len(cluster_files.load(data_dir).brokers) if (data_dir / cluster_files.FILE).exists() else None
         nodes = next(each for each in (nodes, existing, 3) if each is not None)
         files = cluster_files.prepare(data_dir.resolve(), brokers=max(nodes, existing or 0), metas=metas, port=port)
+        cluster_files.assign_ports(files, "mqtt", mqtt_port)
+        cluster_files.assign_ports(files, "mqtt-ws", mqtt_ws_port)
         cluster_files.replace_ports_in_use(files, with_clients=port == 0)
         leaving = list(files.brokers)[nodes:]
         files.brokers = {name: ports for name, ports in files.brokers.items() if name not in leaving}
@@ -72,7 +82,7 @@ async def up(
 
         async def print_ready(_: local_cluster.Brokers) -> None:
             for name, url in files.client_urls.items():
-                output.line(f"{name}  {url}  monitor={monitors[name]}")
+                output.line("  ".join([name, url, f"monitor={monitors[name]}", *files.mqtt_urls(name)]))
             urls, addresses = ",".join(files.client_urls.values()) or "-", ",".join(files.meta_addresses)
             output.line(f"mq9 {__version__} cluster ready {urls} meta={addresses} data={files.root}")
             sys.stdout.flush()

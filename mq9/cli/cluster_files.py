@@ -62,6 +62,12 @@ class ClusterFiles:
     def client_urls(self) -> dict[str, str]:
         return {name: f"nats://{HOST}:{ports['client']}" for name, ports in self.brokers.items()}
 
+    def mqtt_urls(self, name: str) -> list[str]:
+        """Where MQTT clients reach this broker, in the words of its own ready line."""
+        ports, secure = self.brokers[name], "s" if os.environ.get("MQ9_TLS_CERT") else ""
+        kinds = {"mqtt": "mqtt=mqtt", "mqtt-ws": "mqtt-websocket=ws"}
+        return [f"{kind}{secure}://{HOST}:{ports[purpose]}" for purpose, kind in kinds.items() if purpose in ports]
+
     def secret(self, name: str) -> str:
         """The secret `name`. The first call creates it."""
         path = self.root / name
@@ -136,6 +142,22 @@ def prepare(root: Path, *, brokers: int, metas: int, port: int | None, is_shared
         files.secret(name)
     files.save()
     return files
+
+
+def assign_ports(files: ClusterFiles, purpose: str, first: int | None) -> None:
+    """Give the brokers consecutive ports for an optional `purpose`. The caller saves the files.
+
+    `first` is that of the first broker; 0 selects free ports, -1 removes them, and None keeps those of an existing cluster.
+    """
+    is_kept = first is None
+    if first is None:  # a new broker continues the ports of the others
+        first = files.brokers.get(FIRST_BROKER, {}).get(purpose, -1)
+        first = 0 if first in PORTS else first
+    for number, ports in enumerate(files.brokers.values()):
+        if first < 0:
+            ports.pop(purpose, None)
+        elif not (is_kept and purpose in ports):
+            ports[purpose] = first + number if first else _free_ports(1, excluded=files.ports)[0]
 
 
 def replace_ports_in_use(files: ClusterFiles, *, with_clients: bool) -> None:
