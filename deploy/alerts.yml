@@ -113,6 +113,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "consumers on {{ $labels.instance }} repeatedly failed to process messages"
+      - alert: Mq9MqttQueuesDrop
+        expr: increase(mq9_mqtt_dropped_messages_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "full queues of MQTT sessions on {{ $labels.instance }} have dropped messages: see `mq9 mqtt ls`"
       - alert: Mq9AuthenticationFailures
         expr: rate(mq9_auth_failures_total[5m]) > 0.1
         for: 5m

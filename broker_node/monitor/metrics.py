@@ -50,6 +50,16 @@ TRAFFIC: Final = {
     "write_timeouts": ("mq9_write_timeouts", "Connections closed because the socket accepted nothing until the write deadline."),
 }
 
+# field of `MqttSessions.stats` -> (kind, metric, description)
+MQTT: Final = {
+    "stored": (GaugeMetricFamily, "mq9_mqtt_sessions", "Persistent MQTT sessions in the slots that this broker leads."),
+    "offline": (GaugeMetricFamily, "mq9_mqtt_sessions_offline", "Those of them whose client is not connected."),
+    "filters": (GaugeMetricFamily, "mq9_mqtt_filters", "Filters that fill queues; each broker knows those of all sessions."),
+    "copies": (CounterMetricFamily, "mq9_mqtt_queued_messages", "Messages that were stored in the queues of sessions."),
+    "dropped": (CounterMetricFamily, "mq9_mqtt_dropped_messages", "Messages that full queues have dropped."),
+    "wills": (CounterMetricFamily, "mq9_mqtt_wills", "Wills that were published."),
+}
+
 # field of `ClusterNode.stats` -> (metric, description)
 CLUSTER: Final = {
     "lease": ("mq9_cluster_lease", "1 while the broker has a valid lease, 0 while it may not serve any slot."),
@@ -104,6 +114,7 @@ class BrokerCollector(Collector):
         )
         yield GaugeMetricFamily("mq9_uptime_seconds", "Time since start.", self._server.uptime_s())
         yield from self._clients()
+        yield from self._mqtt()
         yield from self._backlog()
         yield from self._consumers()
         yield from self._commands()
@@ -130,6 +141,14 @@ class BrokerCollector(Collector):
         yield CounterMetricFamily(
             "mq9_route_cache_misses", "Publications whose subscriptions were searched in the tree.", sublist.misses
         )
+
+    def _mqtt(self) -> Iterator[Metric]:
+        """A broker without a port for MQTT clients can lead sessions too."""
+        doc = "Connected MQTT clients. The metrics above count them too."
+        yield GaugeMetricFamily("mq9_mqtt_connections", doc, self._server.mqtt_connections)
+        stats = self._server.broker.mqtt_sessions.stats()
+        for field, (kind, name, doc) in MQTT.items():
+            yield kind(name, doc, stats[field])
 
     def _commands(self) -> Iterator[Metric]:
         counters = self._server.broker.counters

@@ -66,10 +66,15 @@ class Server(Protocol):
     node: ClusterNode | None  # None outside a cluster
     port: int
     monitor_port: int
+    mqtt_port: int  # 0: off, as the next one
+    mqtt_ws_port: int
     is_draining: bool
 
     @property
     def kafka_connections(self) -> int: ...
+
+    @property
+    def mqtt_connections(self) -> int: ...
 
     def uptime_s(self) -> float: ...
 
@@ -178,7 +183,22 @@ def varz(server: Server, query: Query) -> Page:
         "slow_consumers": traffic["slow_consumers"],
         "stale_connections": traffic["stale_connections"],
         "subscriptions": len(server.broker.core.sublist),
+        "mqtt": _mqtt(server),
         **cluster,
+    }
+
+
+def _mqtt(server: Server) -> Page:
+    """The ports for MQTT clients, their connections, and the persistent sessions that this broker leads."""
+    stats = server.broker.mqtt_sessions.stats()
+    return {
+        "port": server.mqtt_port,
+        "ws_port": server.mqtt_ws_port,
+        "connections": server.mqtt_connections,
+        "sessions": stats["stored"],
+        "sessions_offline": stats["offline"],
+        "queued_messages": stats["copies"],
+        "dropped_messages": stats["dropped"],
     }
 
 
@@ -215,7 +235,7 @@ def _connection(server: Server, session: Session, *, with_subs: bool) -> Page:
     row: Page = {
         "cid": session.id,
         "kind": "Client",
-        "type": "nats",
+        "type": session.protocol,
         "ip": session.address,
         "port": session.port,
         "start": _time(server, -age_s),
@@ -231,6 +251,8 @@ def _connection(server: Server, session: Session, *, with_subs: bool) -> Page:
     }
     from_connect = {"name": session.name, "lang": session.lang, "version": session.version}
     row |= {name: value for name, value in from_connect.items() if value}
+    if session.protocol == "mqtt":
+        row["mqtt_client"] = session.name
     tls = session.link.tls_info()
     if tls is not None:
         row["tls_version"], row["tls_cipher_suite"] = tls

@@ -26,6 +26,7 @@ tests:
       - { series: 'mq9_oldest_message_age_seconds{instance="b1"}', values: "10x3 4000x20" }
       - { series: 'mq9_tasks_asking{instance="b1"}', values: "0x3 2x90" }
       - { series: 'mq9_dead_letters_total{instance="b1"}', values: "7x10 8x10" }
+      - { series: 'mq9_mqtt_dropped_messages_total{instance="b1"}', values: "7x10 8x10" }
       - { series: 'mq9_damaged_records_total{instance="b1"}', values: "0x10 1x10" }
       - { series: 'mq9_auth_failures_total{instance="b1"}', values: "0+60x20" }
       - { series: 'mq9_commit_sync_seconds_bucket{instance="b1", le="0.25"}', values: "0x20" }
@@ -47,6 +48,7 @@ tests:
           - { labels: '{alertname="Mq9ClockWrong"}', value: 1 }
           - { labels: '{alertname="Mq9MessagesNotProcessed"}', value: 1 }
           - { labels: '{alertname="Mq9DeadLetters"}', value: 1 }
+          - { labels: '{alertname="Mq9MqttQueuesDrop"}', value: 1 }
           - { labels: '{alertname="Mq9AuthenticationFailures"}', value: 1 }
           - { labels: '{alertname="Mq9SlowCommits"}', value: 1 }
       - expr: 'count by (alertname) (ALERTS{alertstate="firing", alertname="Mq9LeadersUneven"})'
