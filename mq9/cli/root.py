@@ -42,6 +42,7 @@ MODULES: Final = {
     "webhook": "webhook",
     "stream": "jetstream",
     "bucket": "jetstream",
+    "mqtt": "mqtt",
     "key": "key",
     "context": "context",
     "user": "access",

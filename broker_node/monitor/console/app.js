@@ -1,15 +1,18 @@
 // The frame of the console: selects the page from the URL, logs in, and reads the state of the broker every few seconds.
 import { agents } from "./agents.js";
 import { brokers } from "./brokers.js";
-import { mailbox, mailboxes, search, streams } from "./mailboxes.js";
+import { device } from "./devices.js";
+import { devices, mailbox, mailboxes, search, streams } from "./mailboxes.js";
 import { overview } from "./overview.js";
 import { askLogin, client, logout, page } from "./session.js";
 import { task, tasks } from "./tasks.js";
 import { button, h, linkTo } from "./ui.js";
 
 const POLL_MS = 5000;
-const PAGES = { __proto__: null, "": overview, mailboxes, search, streams, mailbox, tasks, task, agents, brokers };
-const SECTIONS = { __proto__: null, mailbox: "mailboxes", search: "mailboxes", streams: "mailboxes", task: "tasks" };
+const OF_MAILBOXES = { mailboxes, mailbox, search, streams, devices, device };
+const PAGES = { __proto__: null, "": overview, ...OF_MAILBOXES, tasks, task, agents, brokers };
+const SECTIONS = { __proto__: null, task: "tasks" };
+for (const name of Object.keys(OF_MAILBOXES)) SECTIONS[name] = "mailboxes";
 
 const main = document.getElementById("main");
 const userButton = document.getElementById("user");

@@ -1,4 +1,5 @@
 // Mailboxes, their consumer groups and messages.
+import { sessionList } from "./devices.js";
 import { allOf, isDead, isHeld, read, reasonOf, REDRIVE_GROUP, releaseAll, removeAll, returnAll, sourceOf } from "./letters.js";
 import { Selection } from "./selection.js";
 import { ask, askButton, client, collect, findMailboxes, mailboxLink, missingHint, namesHint } from "./session.js";
@@ -14,6 +15,7 @@ const ORDERS = [
   ["Largest", ["mailboxes", "bytes"]],
   ["All", ["search", ""]],
   ["Streams", ["streams"]],
+  ["MQTT", ["devices"]],
 ];
 
 const bar = (current, text = "") =>
@@ -33,6 +35,10 @@ export async function mailboxes({ parts: [wanted] }) {
 }
 
 export const streams = async () => [h("h1", "Streams and buckets"), bar(["streams"]), await streamList()];
+
+export async function devices({ parts }) {
+  return [h("h1", "MQTT sessions"), await sessionList(parts, choice("Order", ["devices"], ORDERS))];
+}
 
 export async function search({ parts: [text = "", shown = PAGE] }) {
   const limit = Number(shown) || PAGE;

@@ -55,7 +55,10 @@ export function addressOf({ id, mail_address: address }) {
 /** A link to a mailbox or, with a `text`, a button for a page about it. */
 export function mailboxLink(mailbox, target = "mailbox", text = "") {
   const view = h("span.unknown", text ? "" : `mailbox ${mailbox.id}`);
-  const parts = address => (["failed", "asking"].includes(target) ? ["tasks", address, target] : [target, address]);
+  const parts = address => {
+    if (address.startsWith("$mqtt.")) return ["device", mailbox.id];
+    return ["failed", "asking"].includes(target) ? ["tasks", address, target] : [target, address];
+  };
   addressOf(mailbox).then(address => address && view.replaceWith(link(text || address, parts(address), text && "button")));
   return view;
 }
