@@ -26,7 +26,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from tests.support import mosquitto
-from tests.support.ports import free_ports
 from tests.support.server import ServerProcess
 
 SERVERS: Final = ("mosquitto", "mq9")
@@ -84,10 +83,9 @@ def _started(server: str, log: Path) -> Iterator[int]:
             return
         (directory / "access").write_text(DOCUMENT)
         with _starting:
-            (port,) = free_ports(1)
-            broker = ServerProcess(directory, mqtt_port=port, embedding="none", access_file=str(directory / "access")).start()
+            broker = ServerProcess(directory, mqtt_port=0, embedding="none", access_file=str(directory / "access")).start()
         try:
-            yield port
+            yield broker.mqtt_port
         finally:
             broker.kill()
             with log.open("a") as output:
