@@ -120,7 +120,7 @@ class Conversation:
         self._outbox = outbox = Outbox(link, session, connect.properties, hub.waiting_bytes)
         subscriptions = Subscriptions(hub.broker, hub.converter, link, session, outbox)
         feeds = MailboxFeeds(hub.broker, link.caller, session, outbox, subscriptions.from_queue)
-        self._receipts = Receipts(hub.broker, hub.sessions, link, session, subscriptions)
+        self._receipts = Receipts(hub.broker, link, session, subscriptions)
         self._filters = Filters(hub.broker, link, session, subscriptions, feeds)
         self._session, outbox.on_room = session, self._filters.on_room
         properties = Properties(

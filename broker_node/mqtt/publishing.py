@@ -6,11 +6,12 @@ A will takes the same way. receipts.py confirms publications.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
+from zlib import crc32
 
 from broker_node.client import Client
 from broker_node.mqtt.errands import Errand, store_in_stream
-from broker_node.mqtt.interfaces import Done, Sessions
+from broker_node.mqtt.interfaces import Done
 from broker_node.mqtt.mailbox_topics import send_to_mailbox
 from broker_node.mqtt.messages import header_of, message_of
 from broker_node.mqtt.packets import MqttError, Publish
@@ -21,6 +22,7 @@ from mq9.access.principal import Actor, Author
 from mq9.errors import Mq9Error, error
 from mq9.limits import STREAM_SUBJECT_BYTES_MAX
 from mq9.nats.frames import Publish as Message
+from mq9.protocol.headers import with_lines
 from mq9.shares import network_of
 
 if TYPE_CHECKING:
@@ -60,6 +62,25 @@ def shown_subject(topic: str) -> bytes:
     return b"$mq9" if topic.startswith(MAILBOX_PREFIX) else to_subject(topic)
 
 
+class Publication(NamedTuple):
+    """A permitted message, and where it comes from."""
+
+    packet: Publish
+    message: Message
+    client: Client
+    sender: bytes  # the address of its session
+    once_id: bytes = b""  # with it, a stream or a mailbox recognises a repetition
+
+
+def with_id(publication: Publication, name: bytes) -> Message:
+    """The message with its idempotency id in this header. An id that the client has written comes first, and counts."""
+    message = publication.message
+    if not publication.once_id:
+        return message
+    line = b"%b: %b%08x\r\n" % (name, publication.once_id, crc32(message.subject))
+    return Message(message.subject, message.reply, with_lines(message.header, line), message.payload)
+
+
 class Parts:
     """The changes that one publication causes. `done` gets the most important failure when all have ended."""
 
@@ -81,11 +102,9 @@ def _ignore(_: Mq9Error | None) -> None:
     """Nobody waits for a publication with QoS 0."""
 
 
-def spread(
-    broker: Broker, sessions: Sessions, client: Client, publication: tuple[Publish, Message], sender: bytes, done: Done
-) -> None:
-    """Pass a permitted message on. With QoS 1 or 2, `done` is called when all its copies are durable."""
-    packet, message = publication
+def spread(broker: Broker, publication: Publication, done: Done) -> None:
+    """Pass a message on. With QoS 1 or 2, `done` is called when all its copies are durable."""
+    packet, message, client, sender, _ = publication
     subject, qos, streams = message.subject, packet.qos, broker.stream_directory
     broker.core.publish(subject, message.reply, message.header, message.payload, None)
     stream = streams.stream_of(subject) if streams.has_subjects else b""
@@ -95,16 +114,14 @@ def spread(
     elif stream or packet.retain:
         done = Parts(1 + bool(stream) + packet.retain, done).on_part
     if stream:
-        store_in_stream(broker, client, message, stream, done if qos else None)
+        store_in_stream(broker, client, with_id(publication, b"Nats-Msg-Id"), stream, done if qos else None)
     if packet.retain:
         retain(broker, client, message, packet.properties.message_expiry_s, done)
     if qos:
-        sessions.enqueue(message, qos, sender, done, packet if packet.packet_id else None)
+        broker.mqtt_sessions.enqueue(message, qos, sender, done, packet if packet.packet_id else None)
 
 
-def publish_will(
-    broker: Broker, sessions: Sessions, will: Publish, author: Author | None, actor: Actor, sender: bytes, done: Done
-) -> None:
+def publish_will(broker: Broker, will: Publish, author: Author | None, actor: Actor, sender: bytes, done: Done) -> None:
     """Publish the will of a client that has gone, if its user still may. `sender` is the address of its session."""
     client = Errand(broker.access.access_of_author(author), actor)
     identity = ANONYMOUS if client.access is None else client.access.identity
@@ -115,7 +132,7 @@ def publish_will(
             send = partial(send_to_mailbox, broker, client, will.topic, message, done)
         else:
             check_grant(client, message)
-            send = partial(spread, broker, sessions, client, (will, message), sender, done)
+            send = partial(spread, broker, Publication(will, message, client, sender), done)
     except MqttError as failure:
         done(error("INVALID_REQUEST", reason=str(failure)))
     except Mq9Error as failure:

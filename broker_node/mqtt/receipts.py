@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from broker_node.mqtt.interfaces import Done, Link, Session, Sessions
+from broker_node.mqtt.interfaces import Done, Link, Session
 from broker_node.mqtt.mailbox_topics import send_to_mailboxes
 from broker_node.mqtt.packets import V5, Ack, AckKind, MqttError, Properties, Publish, Reason
-from broker_node.mqtt.publishing import check_grant, checked_message, shown_subject, spread
+from broker_node.mqtt.publishing import Publication, check_grant, checked_message, shown_subject, spread, with_id
 from broker_node.mqtt.subscriptions import Subscriptions
 from broker_node.mqtt.topics import MAILBOX_PREFIX, to_subject
 from mq9.errors import CapacityError, Forbidden, Mq9Error, RequestError
@@ -53,11 +53,11 @@ class _Receipt:
 class Receipts:
     """Everything that one client publishes."""
 
-    __slots__ = ("_aliases", "_broker", "_due", "_has_warned", "_is_closed", "_is_paused", "_link", "_session", "_sessions",
+    __slots__ = ("_aliases", "_broker", "_due", "_has_warned", "_is_closed", "_is_paused", "_link", "_session",
                  "_subscriptions", "_unreleased")  # fmt: skip
 
-    def __init__(self, broker: Broker, sessions: Sessions, link: Link, session: Session, subscriptions: Subscriptions) -> None:
-        self._broker, self._sessions, self._link, self._session = broker, sessions, link, session
+    def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions) -> None:
+        self._broker, self._link, self._session = broker, link, session
         self._subscriptions = subscriptions
         self._aliases: dict[int, str] = {}
         self._due: deque[_Receipt] | None = None  # None instead of empty: a deque needs 600 bytes
@@ -118,11 +118,13 @@ class Receipts:
                 broker.audit.add_refusal(caller.actor, "PUB", shown_subject(packet.topic), failure.code)
             done(failure)
             return
+        once_id = self._session.once_id(packet) if packet.qos == _EXACTLY_ONCE else b""
+        publication = Publication(packet, message, caller, self._session.address, once_id)
         if is_for_mailbox:
-            sends.append((packet.topic, message, done))
+            sends.append((packet.topic, with_id(publication, b"mq9-msg-id"), done))
         else:
             self._subscriptions.own = message
-            spread(broker, self._sessions, caller, (packet, message), self._session.address, done)
+            spread(broker, publication, done)
             self._subscriptions.own = None
 
     def _begin(self, packet: Publish) -> Done | None:

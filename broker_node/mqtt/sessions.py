@@ -218,7 +218,7 @@ class MqttSessions:
     def _publish_will(self, will: Will, address: bytes, done: Done) -> None:
         from broker_node.mqtt.publishing import publish_will  # noqa: PLC0415  # only MQTT clients need it
 
-        publish_will(self._broker, self, will.packet, will.author, will.actor, address, done)
+        publish_will(self._broker, will.packet, will.author, will.actor, address, done)
 
 
 def _on_checked(sessions: list[ConnectedSession], _: Mq9Error | None, result: Result) -> None:
