@@ -68,7 +68,19 @@ class Converter:
 class Subscriptions:
     """The `Receiver` of the core subscriptions of one client."""
 
-    __slots__ = ("_broker", "_by_pattern", "_converter", "_exact", "_link", "_outbox", "_session", "_wild", "own", "retained")
+    __slots__ = (
+        "_broker",
+        "_by_pattern",
+        "_converter",
+        "_exact",
+        "_last_match",
+        "_link",
+        "_outbox",
+        "_session",
+        "_wild",
+        "own",
+        "retained",
+    )
 
     def __init__(self, broker: Broker, converter: Converter, link: Link, session: Session, outbox: Outbox) -> None:
         self.own: Message | None = None  # the message that this client publishes at the moment
@@ -78,6 +90,7 @@ class Subscriptions:
         self._by_pattern: dict[str, tuple[Filter, list[_Live]]] = {}  # without its grant, a filter has no subscriptions
         self._exact: dict[bytes, _Live] = {}  # this and `_wild`: all that are not shared
         self._wild: Sublist | None = None
+        self._last_match: tuple[bytes, list[_Live]] | None = None  # each subscription that matches a message asks for it
 
     # --- Filters --------------------------------------------------------------------------------------------------
 
@@ -125,6 +138,7 @@ class Subscriptions:
         self.retained.remove(pattern)
 
     def _unsubscribe(self, pattern: str) -> None:
+        self._last_match = None
         for sub in self._by_pattern.pop(pattern, (None, ()))[1]:
             self._link.remove_subscription(sub)
             self._broker.core.unsubscribe(sub)
@@ -148,9 +162,14 @@ class Subscriptions:
         self.retained.close()
 
     def _matching(self, subject: bytes) -> list[_Live]:
+        if self._last_match is None or self._last_match[0] != subject:
+            self._last_match = subject, self._search(subject)
+        return self._last_match[1]
+
+    def _search(self, subject: bytes) -> list[_Live]:
         subs = [exact] if (exact := self._exact.get(subject)) is not None else []
         if self._wild:
-            found = self._wild.select(subject, lambda sub: sub.may_receive is None or sub.may_receive(subject))
+            found = self._wild.select(subject, lambda _: True)
             subs += [sub for sub in found.plain if isinstance(sub, _Live)]
         return [sub for sub in subs if sub.may_receive is None or sub.may_receive(subject)]
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 
 from broker_node.mqtt.packets import V3, V5, Ack, AckKind, Disconnect, Filter, Properties, Publish, Reason, Subscribe
@@ -68,6 +70,12 @@ def test_overlapping_filters_give_one_message(device: RawDevice, own_name: str) 
     assert device.unsubscribe(f"{own_name}/a", f"{own_name}/+", "other") == [0, 0, Reason.NO_SUBSCRIPTION_EXISTED]
     device.publish(f"{own_name}/a", b"x")
     assert device.flush() == []
+
+
+def test_a_thousand_filters_match_one_topic(device: RawDevice, own_name: str) -> None:
+    device.subscribe(*("/".join((own_name, *levels)) for levels in product("a+", repeat=10)), retain_handling=2)
+    device.publish(own_name + "/a" * 10, b"x")
+    assert payloads(device) == [b"x"]
 
 
 def test_wildcards_do_not_match_replies(shared_mqtt: ServerProcess, device: RawDevice, own_name: str) -> None:
