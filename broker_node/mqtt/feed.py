@@ -184,10 +184,10 @@ class Feed:
             self._confirmed.add(msg_id)
             self._to_ack.append(msg_id)
 
-    def on_refused(self, msg_id: int, outcome: Outcome, reason: str, delay_s: float | None = None) -> None:
+    def on_refused(self, msg_id: int, outcome: Outcome, reason: str) -> None:
         """The client does not take the message."""
         if self._end_delivery(msg_id):
-            self._report([msg_id], outcome=outcome, reason=reason, delay=delay_s)
+            self._report([msg_id], outcome=outcome, reason=reason)
 
     def _end_delivery(self, msg_id: int) -> bool:
         """Returns whether the group must learn of it."""

@@ -8,7 +8,7 @@ busy, and know their *level*: the most urgent tier that had messages. While the 
     a new one, or the only one              for all tiers
 
 When all have replied, the client gets the most urgent messages, and the rest returns to the mailboxes. So no message waits
-here, where it could expire, or be kept from another member of its group. Critical messages wait for no other reply.
+here, where it could expire, or be kept from another member of its group. A critical message is sent when it is found.
 
     subscription                            consumer group
     with `$share/GROUP/`                    GROUP
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
 _QUEUE: Final = ""  # in place of a pattern
 _INBOX: Final = INBOX_PREFIX.rstrip(b".")
 _OF_BROKER: Final = ("mq9-msg-id", "mq9-priority")
-_TOO_LARGE_DELAY_S: Final = 1.0  # until the next member of a group gets a message that is too large for this one
 
 
 class MailboxFeeds:
@@ -226,8 +225,8 @@ class MailboxFeeds:
         elif reason != Reason.PACKET_TOO_LARGE:
             feed.on_refused(msg_id, Outcome.DEAD, f"the MQTT client has refused the message with the reason code {reason:#x}")
         else:
-            outcome, delay_s = (Outcome.RETRY, _TOO_LARGE_DELAY_S) if feed.source.share else (Outcome.DEAD, None)
-            feed.on_refused(msg_id, outcome, "the message is larger than the maximum packet size of the MQTT client", delay_s)
+            outcome = Outcome.RETRY if feed.source.share else Outcome.DEAD  # another member may take larger packets
+            feed.on_refused(msg_id, outcome, "the message is larger than the maximum packet size of the MQTT client")
         if qos > 1 or feed.state is State.ENDED:
             feed.acknowledge()  # for QoS 2: before the session forgets the packet id
         self._schedule()

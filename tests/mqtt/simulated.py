@@ -1,0 +1,118 @@
+"""An MQTT client of a broker in this process: a `Link` without a socket, for tests that control the clock and the leaders."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+from broker_node.clients.session_access import SessionAccess
+from broker_node.mailbox.timers import TimerHeap
+from broker_node.mqtt.client import MqttClient
+from broker_node.mqtt.conversation import Hub
+from broker_node.mqtt.interfaces import Caller
+from broker_node.mqtt.packets import (
+    V5,
+    Ack,
+    AckKind,
+    Connect,
+    Filter,
+    Outgoing,
+    Properties,
+    Publish,
+    Reason,
+    SubAck,
+    Subscribe,
+    Unsubscribe,
+)
+from broker_node.pubsub.sublist import Subscription
+from mq9.access.policy import ANONYMOUS
+from mq9.testing.broker import InProcessBroker
+
+_ADDRESS = "127.0.0.1"
+_numbers = itertools.count(1000)  # after those of the NATS clients of a test
+
+
+class SimulatedDevice:
+    """One connection. Each method runs the loop until nothing more happens."""
+
+    user = ""
+    version = V5
+    packet_bytes_max = 1 << 20
+
+    def __init__(self, host: InProcessBroker, client_id: str = "device", *, is_clean: bool = False, **properties: Any) -> None:
+        """The session is persistent, unless `properties` say otherwise."""
+        self._loop, self._broker = host.loop, host.broker
+        self.caller: Caller = MqttClient(host.broker, next(_numbers))
+        timers = TimerHeap(lambda _: None, lambda _: None)  # only for grants that end
+        self.permissions = SessionAccess(host.broker.access, _ADDRESS, host.clock, timers, lambda: None)
+        self.caller.access = self.permissions.begin(ANONYMOUS)
+        self.packets: list[Outgoing] = []
+        connect = Connect(V5, client_id, is_clean, 0, properties=Properties(**{"session_expiry_s": 86_400, **properties}))
+        self.conversation = Hub(host.broker, host.broker.mqtt_sessions).open_conversation(self, connect)
+        self._loop.run()
+
+    def request(self, packet: Any) -> None:
+        self.conversation.on_packet(packet)
+        self._loop.run()
+
+    def subscribe(self, *patterns: str, qos: int = 1) -> list[int]:
+        """Returns the results of the SUBACK."""
+        self.request(Subscribe(1, [Filter(pattern, qos) for pattern in patterns]))
+        return [each for each in self.packets if isinstance(each, SubAck)][-1].results
+
+    def unsubscribe(self, *patterns: str) -> None:
+        self.request(Unsubscribe(1, list(patterns)))
+
+    def take(self) -> list[Publish]:
+        """The messages that have arrived since the last call."""
+        self._loop.run()
+        messages = [each for each in self.packets if isinstance(each, Publish)]
+        self.packets.clear()
+        return messages
+
+    def ack(self, *messages: Publish, reason: int = 0) -> None:
+        for each in messages:
+            self.conversation.on_packet(Ack(AckKind.PUBACK, each.packet_id, reason))
+        self._loop.run()
+
+    def drain(self) -> list[bytes]:
+        """Confirm each message, until no more arrive. Returns their payloads."""
+        payloads: list[bytes] = []
+        while messages := self.take():
+            payloads += [each.payload for each in messages]
+            self.ack(*messages)
+        return payloads
+
+    def change_access(self, document: str) -> None:
+        self._broker.access.load(document)
+        self.caller.access = self.permissions.begin(ANONYMOUS)
+        self.conversation.on_access_changed()
+
+    # --- The `Link` -----------------------------------------------------------------------------------------------
+
+    def send(self, packet: Outgoing) -> None:
+        self.packets.append(packet)
+
+    def is_ready(self) -> bool:
+        return self.caller.presence.is_connected
+
+    def close(self, reason: Reason | None = None, text: str = "") -> None:
+        """The connection breaks."""
+        if self.caller.presence.is_connected:
+            self.conversation.on_closed(None)
+            self._broker.client_closed(self.caller)
+
+    def add_subscription(self, sub: Subscription) -> bool:
+        return True
+
+    def remove_subscription(self, sub: Subscription) -> None:
+        """Nothing counts them."""
+
+    def on_violation(self, command: str, subject: bytes) -> None:
+        """The same."""
+
+    def pause(self) -> None:
+        """The test sends one packet at a time."""
+
+    def resume(self) -> None:
+        """The same."""
