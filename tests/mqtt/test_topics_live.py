@@ -175,7 +175,7 @@ def test_refusals_keep_the_connection(shared_mqtt: ServerProcess, dial: Dial, ow
     for topic in ("$JS/API/INFO", "$mq9/missing.box", f"{own_name}/{'x' * 500}"):
         reply = device.publish(topic, b"x", retain=True)
         assert reply is not None
-        assert (reply.reason, bool(reply.properties.reason_text)) == (reason, version == V5)
+        assert (reply.reason, bool(reply.properties.reason_text)) == (reason, version == V5 and "$JS" not in topic)
     assert device.flush() == []
 
 
