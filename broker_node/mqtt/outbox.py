@@ -2,6 +2,9 @@
 
 Messages leave in their order. They wait here only while the client has too many unconfirmed ones. The id of a stored message
 follows from its number, so that a repetition has the same one. Live messages have other ids, and are not repeated.
+
+With QoS 2, some clients pass a message on only at its PUBREL. So the session stores that a PUBREL is due before the queue learns
+that the client has the message. After a crash between these steps, the queue delivers it again, and the outbox leaves it out.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ Received = Callable[[int], None]  # gets the reason code of the client
 
 _EXACTLY_ONCE: Final = 2
 _IDS: Final = 21_845  # in each of three ranges: stored with QoS 1, stored with QoS 2, and live
+_ID_RANGE: Final = 1 << 16  # an entry of `Session.released` is a packet id plus this times the number of its message
 _ALIAS_BYTES: Final = 5  # an alias adds so much to a packet at most, with the longer lengths
 _ENTRY_BYTES: Final = 200  # memory of a waiting packet without its content
 _PROPERTY_BYTES: Final = 150
@@ -55,10 +59,10 @@ class Outbox:
         self._bytes_max = wishes.maximum_packet_size or 0
         self._aliases_max = min(wishes.topic_alias_maximum or 0, MQTT_TOPIC_ALIASES_MAX)
         self._aliases: dict[str, int] = {}
-        self._in_flight: dict[int, tuple[int, Received]] = {}  # by id, until PUBACK or PUBREC: the QoS, and the callback
-        self._releasing: set[int] = set()  # from PUBREC to PUBCOMP
-        self._resumed = set(session.released)  # the part of them that is from an earlier connection
-        self._waiting: deque[tuple[Publish, Received]] | None = None  # None instead of empty: a deque needs 600 bytes
+        self._in_flight: dict[int, tuple[int, int, Received]] = {}  # by id, until PUBACK or PUBREC: QoS, number, callback
+        self._releasing: dict[int, int] = {}  # by id, from PUBREC to PUBCOMP: the entry in `Session.released`
+        self._resumed = dict.fromkeys(sorted(session.released))  # of earlier connections
+        self._waiting: deque[tuple[Publish, int, Received]] | None = None  # None instead of empty: a deque needs 600 bytes
         self._waiting_bytes = 0
         self._all_waiting, self._account = all_waiting, link.caller.account.name
         self._last_id = 0
@@ -66,9 +70,9 @@ class Outbox:
 
     def start(self) -> None:
         """After the CONNACK: continue the deliveries with QoS 2 of the earlier connection."""
-        self._releasing |= self._resumed
-        for packet_id in sorted(self._resumed):
-            self._link.send(Ack(AckKind.PUBREL, packet_id))
+        for entry in self._resumed:
+            self._releasing[entry % _ID_RANGE] = entry
+            self._link.send(Ack(AckKind.PUBREL, entry % _ID_RANGE))
 
     def close(self) -> None:
         self._is_closed = True
@@ -86,21 +90,24 @@ class Outbox:
 
     def send(self, packet: Publish, number: int, on_received: Received) -> None:
         packet.packet_id = (packet.qos - 1) * _IDS + (number - 1) % _IDS + 1 if packet.qos else 0
-        if packet.packet_id in self._resumed and packet.qos == _EXACTLY_ONCE:  # the client has confirmed it before
+        if packet.qos == _EXACTLY_ONCE and number * _ID_RANGE + packet.packet_id in self._resumed:
             on_received(Reason.SUCCESS)
         else:
-            self.send_live(packet, on_received)
+            self._offer(packet, number, on_received)
 
-    def send_live(self, packet: Publish, on_received: Received = _unwatched) -> None:
+    def send_live(self, packet: Publish) -> None:
         """Send a message that no store repeats."""
+        self._offer(packet, 0, _unwatched)
+
+    def _offer(self, packet: Publish, number: int, on_received: Received) -> None:
         if self._is_closed:
             return
         if self._bytes_max and len(encode(packet, self._link.version)) > self._bytes_max:
             on_received(Reason.PACKET_TOO_LARGE)
         elif not self._waiting and self._can_leave(packet):
-            self._transmit(packet, on_received)
+            self._transmit(packet, number, on_received)
         else:
-            self._hold(packet, on_received)
+            self._hold(packet, number, on_received)
 
     def _can_leave(self, packet: Publish) -> bool:
         if not packet.qos:
@@ -112,7 +119,7 @@ class Outbox:
     def _is_used(self, packet_id: int) -> bool:
         return packet_id in self._in_flight or packet_id in self._releasing
 
-    def _hold(self, packet: Publish, on_received: Received) -> None:
+    def _hold(self, packet: Publish, number: int, on_received: Received) -> None:
         size = _size_of(packet)
         is_large = self._waiting_bytes > 2 * MQTT_RETAINED_PAGE_BYTES  # a client with less is not the cause of a lack of memory
         if self._waiting_bytes > MQTT_WAITING_BYTES_MAX or (is_large and not self._all_waiting.has_room(self._account, size)):
@@ -120,18 +127,18 @@ class Outbox:
             return
         if self._waiting is None:
             self._waiting = deque()
-        self._waiting.append((packet, on_received))
+        self._waiting.append((packet, number, on_received))
         self._count(size)
 
     def _count(self, size_bytes: int) -> None:
         self._waiting_bytes += size_bytes
         self._all_waiting.add(self._account, size_bytes)
 
-    def _transmit(self, packet: Publish, on_received: Received) -> None:
+    def _transmit(self, packet: Publish, number: int, on_received: Received) -> None:
         if packet.qos:
             if not packet.packet_id or packet.packet_id in self._in_flight:  # several mailboxes have the same numbers
                 packet.packet_id = self._live_id(packet.qos)
-            self._in_flight[packet.packet_id] = packet.qos, on_received
+            self._in_flight[packet.packet_id] = packet.qos, number, on_received
         self._link.send(self._with_alias(packet) if self._aliases_max else packet)
         if not packet.qos:
             on_received(Reason.SUCCESS)
@@ -167,7 +174,7 @@ class Outbox:
         packet_id = ack.packet_id
         if ack.kind is AckKind.PUBCOMP:
             if packet_id in self._releasing:
-                self._forget(packet_id)
+                self._forget(self._releasing.pop(packet_id))
         elif packet_id in self._in_flight:
             self._on_received(ack)
         elif ack.kind is AckKind.PUBREC and ack.reason < Reason.UNSPECIFIED_ERROR:
@@ -176,40 +183,39 @@ class Outbox:
 
     def _on_received(self, ack: Ack) -> None:
         packet_id, session = ack.packet_id, self._session
-        qos, on_received = self._in_flight[packet_id]
+        qos, number, on_received = self._in_flight[packet_id]
         if (qos == _EXACTLY_ONCE) != (ack.kind is AckKind.PUBREC):
             raise MqttError(Reason.PROTOCOL_ERROR, f"{ack.kind.name} for a message with QoS {qos}")
         del self._in_flight[packet_id]
-        is_continued = qos == _EXACTLY_ONCE and ack.reason < Reason.UNSPECIFIED_ERROR
-        if is_continued:
-            self._releasing.add(packet_id)
-        on_received(ack.reason)
-        if is_continued and session.is_persistent:  # after PUBREL, the client would take a repetition for a new message
-            session.released.add(packet_id)
-            session.save_packet_ids(partial(self._release, packet_id))
-        elif is_continued:
-            self._release(packet_id, None)
-        elif qos == _EXACTLY_ONCE:
-            self._forget(packet_id)
+        entry = number * _ID_RANGE + packet_id
+        if qos != _EXACTLY_ONCE or ack.reason >= Reason.UNSPECIFIED_ERROR:
+            self._forget(entry)
+            on_received(ack.reason)
+            return
+        self._releasing[packet_id] = entry
+        if session.is_persistent:
+            session.released.add(entry)
+            session.save_packet_ids(partial(self._release, packet_id, on_received))
+        else:
+            self._release(packet_id, on_received, None)
 
-    def _release(self, packet_id: int, failure: Mq9Error | None) -> None:
+    def _release(self, packet_id: int, on_received: Received, failure: Mq9Error | None) -> None:
         if failure is not None:
             self._link.close(Reason.SERVER_BUSY, failure.text)
         elif not self._is_closed:
+            on_received(Reason.SUCCESS)
             self._link.send(Ack(AckKind.PUBREL, packet_id))
 
-    def _forget(self, packet_id: int) -> None:
-        self._releasing.discard(packet_id)
-        self._resumed.discard(packet_id)
-        if packet_id in self._session.released:
-            self._session.released.remove(packet_id)
+    def _forget(self, entry: int) -> None:
+        if entry in self._session.released:
+            self._session.released.remove(entry)
             self._session.save_packet_ids(lambda _: None)  # otherwise the next connection only gets a needless PUBREL
 
     def _drain(self) -> None:
         while self._waiting and self._can_leave(self._waiting[0][0]):
-            packet, on_received = self._waiting.popleft()
+            packet, number, on_received = self._waiting.popleft()
             self._count(-_size_of(packet))
-            self._transmit(packet, on_received)
+            self._transmit(packet, number, on_received)
         if not self._waiting:
             self._waiting = None
             self.on_room()
