@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from broker_node.server import Server
 from mq9 import __version__
+from mq9.settings import Settings
+
+if TYPE_CHECKING:
+    from broker_node.server import Server
 
 
 def ready_line(server: Server) -> str:
@@ -18,14 +22,17 @@ def ready_line(server: Server) -> str:
         line += f" websocket={'wss' if settings.tls_cert else 'ws'}://{_url_host(settings.ws_host)}:{server.ws_port}"
     if server.kafka_port:
         line += f" kafka={_url_host(settings.kafka_host)}:{server.kafka_port}"
-    secure = "s" if settings.tls_cert else ""
-    if server.mqtt_port:
-        line += f" mqtt=mqtt{secure}://{_url_host(settings.mqtt_host)}:{server.mqtt_port}"
-    if server.mqtt_ws_port:
-        line += f" mqtt-websocket=ws{secure}://{_url_host(settings.mqtt_host)}:{server.mqtt_ws_port}"
+    line += mqtt_addresses(settings, server.mqtt_port, server.mqtt_ws_port)
     if server.node is not None:
         line += f" node={server.node.node} peer={server.node.session.peer_address}"
     return line
+
+
+def mqtt_addresses(settings: Settings, port: int, ws_port: int) -> str:
+    """The part of the line for the MQTT ports that are on."""
+    secure, host = "s" if settings.tls_cert else "", _url_host(settings.mqtt_host)
+    listeners = (("mqtt=mqtt", port), ("mqtt-websocket=ws", ws_port))
+    return "".join(f" {start}{secure}://{host}:{number}" for start, number in listeners if number > 0)
 
 
 def _url_host(host: str) -> str:

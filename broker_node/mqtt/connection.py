@@ -39,7 +39,7 @@ from broker_node.mqtt.packets import (
     SubAck,
 )
 from broker_node.pubsub.sublist import Subscription
-from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_LOGIN_S, MQTT_RUN_MAX, SUBSCRIPTION_TOKENS_MAX, TURN_S
+from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_LEVELS_PER_FILTER, MQTT_LOGIN_S, MQTT_RUN_MAX, SUBSCRIPTION_TOKENS_MAX, TURN_S
 from mq9.nats.connect import ConnectOptions
 
 log = logging.getLogger("mq9.mqtt")
@@ -201,7 +201,9 @@ class MqttConnection(BaseSession[_Input]):
 
     def has_room_for(self, subject: bytes) -> bool:
         """--max-subscriptions does not apply: Home Assistant has a filter for each of its sensors."""
-        has_tokens = self._tokens + subject.count(b".") < SUBSCRIPTION_TOKENS_MAX
+        has_tokens = self._tokens + subject.count(b".") < SUBSCRIPTION_TOKENS_MAX + MQTT_LEVELS_PER_FILTER * len(
+            self.subscriptions
+        )
         return has_tokens and not self._has_ended and self._manager.subscriptions.has_room(self.account.name)
 
     # --- Output ---------------------------------------------------------------------------------------------------
@@ -280,7 +282,7 @@ class MqttConnection(BaseSession[_Input]):
             log.log(logging.DEBUG if reason == Reason.SERVER_SHUTTING_DOWN else logging.INFO, "closing %s: %r", self.label, text)
         if reason is not None and self._parser.version:
             self._send_reason(reason, Properties(reason_text=text[:_NAME_CHARACTERS] or None))
-        self.link.close()
+        self.link.close(lingers=self._last is None and reason != Reason.SERVER_SHUTTING_DOWN)
         self.on_closed(text)  # the socket may have closed before
 
     def _send_reason(self, reason: Reason, properties: Properties) -> None:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from broker_node.cluster.membership.conversion import convert, needs_conversion
+from broker_node.ready import mqtt_addresses
 from mq9 import __version__
 from mq9.access.policy import Policy
 from mq9.cli import cluster_files, local_cluster, output
@@ -61,6 +62,8 @@ def _check(settings: Settings) -> None:
     """Raise INVALID_REQUEST for settings that need a single broker."""
     excluded = {
         "--kafka-port": settings.kafka_port >= 0,
+        "--mqtt-port 0 (any free port)": settings.mqtt_port == 0,
+        "--mqtt-ws-port 0 (any free port)": settings.mqtt_ws_port == 0,
         "--node-id": bool(settings.node_id),
         "--storage memory": settings.storage != "lmdb",
     }
@@ -163,7 +166,8 @@ class _Workers:
             brokers.update({process.name: process for process in new})
             await local_cluster.start(new)
         url = f"nats://{host_port(self._settings.host, self._port)}"
-        output.line(f"mq9 {__version__} ready {url} workers={self._settings.workers} data={self._root}")
+        mqtt = mqtt_addresses(self._settings, self._settings.mqtt_port, self._settings.mqtt_ws_port)
+        output.line(f"mq9 {__version__} ready {url} workers={self._settings.workers} data={self._root}{mqtt}")
         sys.stdout.flush()
         await self._remove([name for name in reversed(brokers) if name not in wanted], brokers)
 
