@@ -13,9 +13,9 @@ from broker_node.mqtt.packets import Filter, Publish, Reason
 from broker_node.mqtt.session_host import Done
 from broker_node.mqtt.session_rows import NO_VERSION, Change, End, Open, PacketIds, Replied, Result, Version
 from mq9.errors import Mq9Error, error
-from mq9.limits import MQTT_SESSION_EXPIRY_S_MAX
+from mq9.limits import MQTT_RECEIVE_MAX, MQTT_SESSION_EXPIRY_S_MAX
 
-_ROUNDS: Final = 256  # packet ids share so many counters; a client rarely has two unconfirmed ids with the same one
+_ROUNDS: Final = MQTT_RECEIVE_MAX  # packet ids share so many counters, so that consecutive unconfirmed ids have different ones
 
 
 class Owner(Protocol):
@@ -114,7 +114,9 @@ class ConnectedSession:
         if self._saved is None:
             return b""
         count = self._saved.rounds.get(packet.packet_id % _ROUNDS, 0)
-        digest = blake2b(msgspec.msgpack.encode((self.address, self._queue_id, packet.packet_id, count)), digest_size=12)
+        digest = blake2b(
+            msgspec.msgpack.encode((self.address, self._queue_id, packet.packet_id, count, packet.topic)), digest_size=12
+        )
         digest.update(packet.payload)
         return digest.hexdigest().encode()
 

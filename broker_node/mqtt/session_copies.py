@@ -32,8 +32,7 @@ class Publication(NamedTuple):
     qos: int
     sender: bytes  # the address of the publisher's session
     done: Done
-    once_id: bytes = b""  # this and the next one: see `Copy`
-    is_duplicate: bool = False
+    once_id: bytes = b""  # see `Copy`
 
 
 @dataclass(slots=True, eq=False)
@@ -91,7 +90,7 @@ class Copies:
         if not sessions:
             publication.done(None)
             return 0
-        copy = copy_of(message, host.clock.wall_ms(), publication.once_id, is_duplicate=publication.is_duplicate)
+        copy = copy_of(message, host.clock.wall_ms(), publication.once_id)
         by_slot: dict[int, list[tuple[bytes, int]]] = {}
         for address, qos in sessions.items():
             by_slot.setdefault(host.brokers.slot_of(address), []).append((address, min(qos, publication.qos)))

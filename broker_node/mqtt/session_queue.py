@@ -42,14 +42,14 @@ def qos_in(header: bytes) -> int:
     return header[len(_START)] - ord("0")
 
 
-def copy_of(message: Message, now_ms: int, once_id: bytes = b"", *, is_duplicate: bool = False) -> Copy:
+def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
     """A copy for no queue yet. Of the options of a SEND, only the priority and the time to live apply."""
     header, options = message.header, NO_OPTIONS
     if _has_options(header):
         options = parse_send_headers(b"NATS/1.0\r\n%b\r\n" % queue_options(header, now_ms))
         header = without_lines(header, _OPTION_LINES)
     lines = header.partition(b"\r\n")[2] or b"\r\n"
-    return Copy(message.subject, message.reply, lines, message.payload, options.tier, options.ttl_ms, once_id, is_duplicate, [])
+    return Copy(message.subject, message.reply, lines, message.payload, options.tier, options.ttl_ms, once_id, [])
 
 
 class Queues:
@@ -107,7 +107,7 @@ class Queues:
         mailboxes, head = self._partition.mailboxes, self._head_of(queue.address)
         if head is None or (head.author is not None and not mailboxes.access.may_later(head.author, "subscribe", copy.subject)):
             return False
-        return not (copy.is_duplicate and copy.once_id and mailboxes.ids.find(queue, copy.once_id) is not None)
+        return not (copy.once_id and mailboxes.ids.find(queue, copy.once_id) is not None)
 
     def _stage(self, queue: Mailbox, copy: Copy, qos: int, now_ms: int) -> None:
         writer = self._partition.writer

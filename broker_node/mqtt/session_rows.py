@@ -101,7 +101,7 @@ class PacketIds(msgspec.Struct, array_like=True, frozen=True):
 
     received: tuple[int, ...] = ()
     released: tuple[int, ...] = ()
-    rounds: dict[int, int] = {}  # by the last byte of a packet id: how many messages with such an id were received
+    rounds: dict[int, int] = {}  # by the last bits of a packet id: how many messages with such an id were received
 
 
 # --- Requests -----------------------------------------------------------------------------------------------------------
@@ -154,7 +154,6 @@ class Copy(msgspec.Struct, array_like=True):
     tier: int
     ttl_ms: int
     once_id: bytes  # identifies a message with QoS 2 that its client can repeat
-    is_duplicate: bool  # its client says that it may have sent it before
     queues: list[tuple[bytes, int]]  # the address, and the QoS
 
 

@@ -51,7 +51,6 @@ if TYPE_CHECKING:
 Process = tuple[str, int]  # the name of a broker, and `SessionHost.process`
 
 _LEVEL_BYTES: Final = 256  # count for each level of a filter, because it is a node of a tree
-_NO_IDS: Final = PacketIds()
 
 
 def _size_of(patterns: Iterable[str]) -> int:
@@ -62,7 +61,6 @@ def _size_of(patterns: Iterable[str]) -> int:
 class _Session:
     head: Head
     filters: dict[str, Filter] = field(default_factory=dict)
-    packet_ids: PacketIds = _NO_IDS
     timer: Timer | None = None  # for its expiry
 
 
@@ -89,6 +87,7 @@ class SlotSessions:
         self.is_used = False  # the slot has had a session since it was opened
         self._partition = partition
         self._host = host
+        self.on_core_message = host.on_core_message
         self._slot = partition.slot or 0
         self._commit = partition.durable.commit
         self._rows = Rows(partition)
@@ -146,9 +145,6 @@ class SlotSessions:
             if (session := self._sessions.get(address)) is not None:
                 session.filters[wanted.pattern] = wanted
                 self._host.filter_bytes.add(session.head.account, _size_of([wanted.pattern]))
-        for address, _, packet_ids in self._rows.read(Kind.PACKET_IDS, PacketIds, only):
-            if (session := self._sessions.get(address)) is not None:
-                session.packet_ids = packet_ids
         self._wills.load(only)
 
     def _head_of(self, address: bytes) -> Head | None:
@@ -216,7 +212,7 @@ class SlotSessions:
                 except Mq9Error as failure:  # the former session has ended all the same
                     step.done = partial(_fail, done, failure)
             if (session := self._sessions.get(address)) is not None:
-                state = session.head.has_existed, tuple(session.filters.values()), session.packet_ids
+                state = session.head.has_existed, tuple(session.filters.values())
                 step.result = Result((), step.stamp, queue.id if queue is not None else 0, *state)
             else:
                 step.result = Result((), step.stamp)
@@ -257,7 +253,6 @@ class SlotSessions:
             except Mq9Error as failure:  # the other changes do not depend on the filters
                 step.done = partial(_fail, done, failure)
             if request.packet_ids is not None:
-                session.packet_ids = request.packet_ids
                 self._rows.put(Kind.PACKET_IDS, address, request.packet_ids)
             if request.end is not None:
                 self._leave(step, request.end)
@@ -363,6 +358,9 @@ class SlotSessions:
             step.done(failure or _moved(), NO_RESULT)
             return
         host, known = self._host, self._host.directory.slot(self._slot)
+        if step.result.has_existed:  # the packet ids can be many, so only a connection has them in memory
+            for _, _, packet_ids in self._rows.read(Kind.PACKET_IDS, PacketIds, step.address):
+                step.result = replace(step.result, packet_ids=packet_ids)
         update = Update(self._slot, known.version, known.version, step.changes)
         if step.changes:
             host.directory.apply(self._slot, step.changes)

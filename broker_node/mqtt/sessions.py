@@ -19,6 +19,7 @@ from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mqtt.mailbox_topics import remove_groups
 from broker_node.mqtt.messages import flags_in
 from broker_node.mqtt.packets import Publish, Reason
+from broker_node.mqtt.publishing import publish_will
 from broker_node.mqtt.session_client import ConnectedSession
 from broker_node.mqtt.session_copies import Copies, Publication
 from broker_node.mqtt.session_host import Done, SessionHost, Update
@@ -86,7 +87,9 @@ class MqttSessions:
     """The sessions of the connections of this broker, and the way to those of the others."""
 
     def __init__(self, broker: Broker) -> None:
-        self.host = SessionHost(broker.clock, self._publish_will, partial(remove_groups, broker), self._on_taken)
+        self.host = SessionHost(
+            broker.clock, self._publish_will, partial(remove_groups, broker), self._on_taken, self.on_core_message
+        )
         self.host.brokers = _OneBroker(self.host)
         self.directory = self.host.directory
         self.copies = Copies(self.host, broker.hooks)
@@ -204,20 +207,18 @@ class MqttSessions:
 
     def enqueue(self, message: Message, qos: int, sender: bytes, done: Done, packet: Publish | None = None) -> int:
         """See interfaces.py. With `packet`, the repetition of a message with QoS 2 is not copied again."""
-        once_id, is_duplicate = b"", False
+        once_id = b""
         if packet is not None and qos == 2:
             session = next((each for each in self._connections.get(sender, ()) if each.is_open), None)
-            once_id, is_duplicate = b"" if session is None else session.once_id(packet), packet.is_duplicate
-        return self.copies.add_confirmed(Publication(message, qos, sender, done, once_id, is_duplicate))
+            once_id = b"" if session is None else session.once_id(packet)
+        return self.copies.add_confirmed(Publication(message, qos, sender, done, once_id))
 
     def on_core_message(self, message: Message) -> int:
         """A NATS client has published a message, and waits for no confirmation. Returns the number of its copies."""
-        qos = flags_in(message.header)[0] if len(message.header) <= HEADERS_BYTES_MAX else 0
+        qos = flags_in(message.header)[0] if self.directory.count and len(message.header) <= HEADERS_BYTES_MAX else 0
         return self.copies.add(Publication(message, qos, b"", ignore_result)) if qos else 0
 
     def _publish_will(self, will: Will, address: bytes, done: Done) -> None:
-        from broker_node.mqtt.publishing import publish_will  # noqa: PLC0415  # only MQTT clients need it
-
         publish_will(self._broker, will.packet, will.author, will.actor, address, done)
 
 

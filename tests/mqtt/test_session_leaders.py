@@ -236,6 +236,19 @@ def test_confirmed_messages_arrive_once_and_in_order(cluster: Cluster, seed: int
         assert sorted(payloads, key=lambda payload: payload[0]) == sorted(set(payloads))
 
 
+def test_qos_2_repetition_can_overtake_the_first_attempt(cluster: Cluster) -> None:
+    edge, sensor = cluster.id_at("a"), cluster.id_at("c")
+    offline(cluster["a"], edge, "a", qos=2)
+    first = Device(cluster["b"], sensor)
+    first.publish(packet("other"))
+    cluster.network.hold("b", "a")
+    late = first.publish(Publish("a", b"x", 2, packet_id=3))
+    assert Device(cluster["c"], sensor).publish(Publish("a", b"x", 2, is_duplicate=True, packet_id=3)) == [None]
+    cluster.network.release("b", "a")
+    cluster.run()
+    assert (late, Device(cluster["a"], edge).payloads()) == ([None], [b"x"])
+
+
 def test_qos_2_repeated_at_another_broker_is_copied_once(cluster: Cluster) -> None:
     edge, sensor = cluster.id_at("a"), cluster.id_at("c")
     offline(cluster["a"], edge, "a", qos=2)
