@@ -148,6 +148,11 @@ def _get_all(site: Site, numbers: range) -> None:
         raise LoadFailed("a result is wrong")
 
 
+def _get_each(site: Site, count: int) -> None:
+    for number in range(count):
+        _get_all(site, range(number, number + 1))
+
+
 def rates(system: str, count: int) -> dict[str, Figures]:
     """One round of all cases on a new server."""
     with _site(system) as site:
@@ -160,7 +165,7 @@ def rates(system: str, count: int) -> dict[str, Figures]:
         _get_all(site, range(10))  # connects to the backend
         found["results"] = _measure(site, count, lambda: _get_all(site, range(count)))
         singles = max(1, count // 5)
-        found["one by one"] = _measure(site, singles, lambda: [_get_all(site, range(1)) for _ in range(singles)])
+        found["one by one"] = _measure(site, singles, lambda: _get_each(site, singles))
     return found
 
 
