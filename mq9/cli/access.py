@@ -217,6 +217,7 @@ async def add_grant(session: Session, line: GrantLine) -> None:
     output.result({"added": "\n".join(map(str, added))}, None, as_json=session.json)
     for each in added:
         _check_name(each.who, _users(lines))
+        _check_subject(each.where.decode())
 
 
 @command(grant, "remove")
@@ -318,6 +319,13 @@ def _principal(name: str, users: Users) -> Principal:
     from mq9.access.principal import Principal  # noqa: PLC0415  # --help does not need it
 
     return next((each for each in users if each.name == name), Principal(name))
+
+
+def _check_subject(where: str) -> None:
+    """Tell the operator if he has probably written an MQTT topic. In the subject of a topic, `/` marks special characters."""
+    has_levels = any(slash and after[:1].isalnum() for _, slash, after in (each.partition("/") for each in where.split(".")))
+    if has_levels or where == "#" or where.endswith(("/#", "/+")) or "/+/" in where:
+        output.note(f"{where} looks like an MQTT topic, but grants contain subjects: home.*.lamp for home/+/lamp, and > for #.")
 
 
 def _check_name(who: str, users: Users) -> None:

@@ -122,6 +122,12 @@ def test_operator_learns_that_access_control_is_off(cli: Cli) -> None:
     )  # fmt: skip
 
 
+def test_topic_in_a_grant_warns(operator: Cli) -> None:
+    topics, subjects = ("#", "home/#", "home/+/lamp", "home/lamp"), ("home.>", "home.v1//2", "/.home.living/_room")
+    notes = operator.ok("grant", "add", *(f"anna may publish {where}" for where in (*topics, *subjects))).err.splitlines()
+    assert tuple(note.partition(" looks like an MQTT topic")[0] for note in notes) == topics
+
+
 def test_removal_of_the_last_user_warns(operator: Cli) -> None:
     assert operator.ok("user", "remove", "anna").err.splitlines() == [
         "There are no users any more. Without OAuth, everybody can now connect, and may do what `anyone` may do.",
