@@ -174,6 +174,9 @@ def test_large_and_foreign_messages(shared_server: ServerProcess, namespace: str
         for payload in (b"\xff", [1], {"body": "a", "properties": {"delivery_info": {}, "body_encoding": "base64"}}):
             client.send(f"{namespace}.queue.jobs", payload, priority="critical")
     assert receive(connection, [Queue("jobs")], 1)[0].body == large
+    link = connection.transport.link
+    with pytest.raises(OperationalError, match="268435456"):
+        link.call(link.send, f"{namespace}.queue.jobs", bytes(256 * 1024 * 1024 + 1), None)
 
 
 def test_distant_task_waits_in_the_broker(shared_server: ServerProcess, namespace: str, app: Any) -> None:

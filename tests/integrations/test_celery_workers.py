@@ -70,7 +70,10 @@ def open_gate(app: Any) -> None:
 @pytest.mark.slow
 def test_unchanged_program_runs(app: Any, start_worker: StartWorker) -> None:
     start_worker("--concurrency=2", "--task-events", "--max-tasks-per-child=5")
-    add = lambda *arguments: app.signature("add", arguments)  # noqa: E731  # short
+
+    def add(*arguments: object) -> Any:
+        return app.signature("add", arguments)
+
     assert (add(1, 2) | add(3)).delay().get(WAIT_S) == 6
     assert group([add(n, n) for n in range(3)], app=app).delay().get(WAIT_S) == [0, 2, 4]
     assert chord([add(n, n) for n in range(4)], app.signature("total"), app=app).delay().get(WAIT_S) == 12

@@ -16,11 +16,12 @@ from kombu.exceptions import OperationalError
 
 from mq9.client.background import BackgroundThread, acquire, process_number, release
 from mq9.client.client import Client
+from mq9.client.content import LOADED_BYTES_MAX
 from mq9.client.message import Message, Receipt
 from mq9.client.pubsub import PubSub
 from mq9.client.retry import Attempts
 from mq9.client.wire import MailboxOptions, SendOptions
-from mq9.errors import Mq9Error, NotFound, UnavailableError
+from mq9.errors import Mq9Error, NotFound, UnavailableError, error
 from mq9.integrations.celery.target import Target
 from mq9.limits import FETCH_MESSAGES_MAX
 
@@ -30,7 +31,7 @@ CLOSED: Final = -1  # instead of the number of a process
 CLOSE_S: Final = 3.0  # a program that stops waits this long for its last acknowledgements
 
 
-class BrokerUnavailable(OperationalError, ConnectionError):
+class BrokerUnavailable(OperationalError, ConnectionError):  # type: ignore[misc]  # kombu has no types
     """No broker answers. Celery tries again, as its settings say."""
 
 
@@ -135,10 +136,12 @@ class Link:
             await self.client.connect()
 
     async def create(self, address: str, options: MailboxOptions) -> None:
-        await self.client.mailbox_create(address, **{**options, "exist_ok": True})
+        await self.client.mailbox_create(address, **options | MailboxOptions(exist_ok=True))
 
     async def send(self, address: str, payload: bytes, mailbox: MailboxOptions | None, **options: Unpack[SendOptions]) -> Receipt:
         """Store a payload of any size. With `mailbox`, create the mailbox if it does not exist."""
+        if len(payload) > LOADED_BYTES_MAX:  # no reader would load it
+            raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=LOADED_BYTES_MAX)
         is_large = len(payload) > self.client.objects.payload_max // 2
         try:
             return await self.client.send(address, io.BytesIO(payload) if is_large else payload, **options)

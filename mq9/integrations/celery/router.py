@@ -267,8 +267,8 @@ class Router:
     async def _put(self, queue: str, payload: bytes, options: SendOptions, *, is_task: bool) -> None:
         """Send to a queue by its name. If it is unknown and the message is no task, then it is a reply."""
         if is_task or queue not in self.replies:
+            mailbox = STORED if is_task or queue in self._stored else None
             try:
-                mailbox = STORED if is_task or queue in self._stored else None
                 await self._link.send(self._target.name("queue", queue), payload, mailbox, **options)
             except NotFound:
                 if mailbox is not None:
