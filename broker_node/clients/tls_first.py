@@ -9,11 +9,13 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import cast
+from typing import Final, cast
 
 from broker_node.clients.manager import ConnectionManager
 
 log = logging.getLogger("mq9.clients")
+
+_WITHOUT_TLS: Final = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST")  # errors of OpenSSL
 
 
 def take_socket(transport: asyncio.BaseTransport) -> socket.socket:
@@ -34,11 +36,13 @@ class TlsFirst(asyncio.Protocol):
         self._context = context
         self._timeout_s = timeout_s
         self._make_protocol = make_protocol
+        self._address = ""
         self._plain: socket.socket
         self._handshake: asyncio.Task[None]
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         if self._manager.add_handshake(self):
+            self._address = (transport.get_extra_info("peername") or ("",))[0]
             self._plain = take_socket(transport)
             self._handshake = asyncio.get_running_loop().create_task(self._secure())
         else:
@@ -55,7 +59,8 @@ class TlsFirst(asyncio.Protocol):
                 lambda: secured, self._plain, ssl=self._context, ssl_handshake_timeout=self._timeout_s
             )
         except OSError as failure:  # also ssl.SSLError and ConnectionError
-            log.info("TLS handshake failed: %s", failure)
+            hint = " (the client does not use TLS)" if getattr(failure, "reason", "") in _WITHOUT_TLS else ""
+            log.info("TLS handshake failed for a client from %s%s: %s", self._address, hint, failure)
         finally:
             self._manager.handshakes.pop(self, None)
 

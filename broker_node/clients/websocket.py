@@ -35,6 +35,7 @@ from mq9.shares import network_of
 log = logging.getLogger("mq9.websocket")
 
 _DATA: Final = (Opcode.BINARY, Opcode.TEXT, Opcode.CONT)
+_MQTT_CONNECT: Final = b"\x10"
 _STEP_BYTES: Final = 1024  # up to 170 frames
 _FRAME_LOG: Final = logging.getLogger("mq9.websocket.frames")
 _FRAME_LOG.setLevel(logging.WARNING)  # at lower levels, the library logs every frame
@@ -70,6 +71,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._network = ""
         self._early: list[bytes] = []  # written before the end of the handshake: INFO
         self._input = bytearray()  # received, and not processed
+        self._is_new = True  # the client has sent nothing
         self.is_waiting = False  # for the next turn
         self._has_ended = False  # the client sends nothing more
         self.wants_input = True  # the `Connection` reads
@@ -84,6 +86,11 @@ class WebSocketConnection(asyncio.Protocol):
         self._connection.connection_made(_Transport(self, self._raw))
 
     def data_received(self, data: bytes) -> None:
+        if self._is_new and data.startswith(_MQTT_CONNECT):  # the parser of HTTP would wait for the end of a line
+            log.info("a client from %s sent MQTT without WebSocket to a port for WebSocket", self._network)
+            self._raw.abort()
+            return
+        self._is_new = False
         self._input += data
         if self.is_waiting:
             return

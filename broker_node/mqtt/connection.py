@@ -39,6 +39,8 @@ from broker_node.mqtt.packets import (
     SubAck,
 )
 from broker_node.pubsub.sublist import Subscription
+from mq9.access.identities import API_KEY_PREFIX
+from mq9.access.principal import Identity
 from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_LEVELS_PER_FILTER, MQTT_LOGIN_S, MQTT_RUN_MAX, SUBSCRIPTION_TOKENS_MAX, TURN_S
 from mq9.nats.connect import ConnectOptions
 
@@ -166,7 +168,13 @@ class MqttConnection(BaseSession[_Input]):
         if asked.authentication_data is not None:
             raise MqttError(Reason.PROTOCOL_ERROR, "authentication data need a method")
         self.holds += 1  # until the CONNACK
-        self._log_in(options_of(connect.user or "", (connect.password or b"").decode(errors="replace")))
+        self._log_in(self._credentials(connect.user or "", (connect.password or b"").decode(errors="replace")))
+
+    def _credentials(self, user: str, password: str) -> ConnectOptions:
+        """The password can also be an API key of this user: forms such as that of Home Assistant ask for both."""
+        as_key = ConnectOptions(auth_token=password)
+        owner = self._manager.auth.authenticate(as_key, "", None) if password.startswith(API_KEY_PREFIX) else None
+        return as_key if isinstance(owner, Identity) and owner.principal.name == user else options_of(user, password)
 
     def _on_logged_in(self, options: ConnectOptions) -> None:
         assert self._connect is not None, "it has the credentials"

@@ -152,6 +152,12 @@ def test_connections_share_one_limit_and_end_with_a_reason(device: Open) -> None
     assert small.server.mqtt_connections == 0
 
 
+def test_plain_client_on_the_websocket_port_is_closed(hosted: Hosted) -> None:
+    with RawDevice(hosted.server.mqtt_ws_port) as client:
+        client.send(Connect(V5, "plain", True, 0))
+        assert client.until_closed() == []
+
+
 def test_websocket_frames_may_cut_packets_anywhere(hosted: Hosted) -> None:
     stream = written(Connect(V3, "browser", True, 0), V3) + written(Ping(), V3)
     with connect_websocket(f"ws://{HOST}:{hosted.server.mqtt_ws_port}/mqtt", subprotocols=MQTT, proxy=None) as client:

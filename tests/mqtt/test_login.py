@@ -69,8 +69,14 @@ def _user_of(hosted: Hosted, client_id: str) -> str:
     )
 
 
+def _wait_for_failure(site: Site, failures_before: int) -> None:
+    while site.hosted.on_loop(lambda: site.hosted.server.clients.traffic.auth_failures == failures_before):
+        continue  # each look is a round trip to the thread of the server
+
+
 def test_password_and_key_name_the_user(site: Site, device: Open) -> None:
     logins = [("anna", PASSWORD, "anna"), ("token", site.key, "robot"), (None, site.key, "robot"), (site.key, "", "robot")]
+    logins.append(("robot", site.key, "robot"))
     for number, (user, password, name) in enumerate(logins):
         assert device().connect(f"login{number}", user=user, password=password.encode()).connack.reason == Reason.SUCCESS
         assert _user_of(site.hosted, f"login{number}") == name
@@ -88,12 +94,21 @@ def test_wrong_credentials_get_a_late_refusal(
     client = device()
     client.version = version
     client.send(Connect(version, "guess", True, 0, user, password), Publish("a", b"too early"))
-    while site.hosted.on_loop(lambda: traffic.auth_failures == before[0]):
-        continue  # each look is a round trip to the thread of the server
+    _wait_for_failure(site, before[0])
     assert site.hosted.on_loop(lambda: len(site.hosted.server.clients.unauthenticated)) == 1, "the refusal waits for its turn"
     site.hosted.pass_time(2)
     assert client.next_of(ConnAck).reason == reason
     assert (traffic.auth_failures, traffic.in_msgs) == (before[0] + 1, before[1])
+
+
+def test_key_of_another_user_is_refused(site: Site, device: Open) -> None:
+    traffic = site.hosted.server.clients.traffic
+    failures = traffic.auth_failures
+    client = device()
+    client.send(Connect(V5, "guess", True, 0, "anna", site.key.encode()))
+    _wait_for_failure(site, failures)
+    site.hosted.pass_time(2)
+    assert client.next_of(ConnAck).reason == Reason.BAD_USER_NAME_OR_PASSWORD
 
 
 def test_removed_user_is_disconnected(site: Site, device: Open) -> None:
