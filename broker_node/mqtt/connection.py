@@ -336,19 +336,15 @@ class MqttConnection(BaseSession[_Input]):
 class MqttLink:
     """What the conversation uses of its connection: see `Link`."""
 
-    __slots__ = ("_connection", "caller", "permissions", "user", "version")
+    __slots__ = ("_connection", "caller", "packet_bytes_max", "permissions", "user", "version")
 
     def __init__(self, connection: MqttConnection, caller: Caller, user: str, version: int, permissions: SessionAccess) -> None:
         self._connection = connection
         self.caller = caller
+        self.packet_bytes_max = connection.packet_bytes_max
         self.user = user
         self.version = version
         self.permissions = permissions
-
-    @property
-    def packet_bytes_max(self) -> int:
-        """The largest packet that the client may send."""
-        return self._connection.packet_bytes_max
 
     def send(self, packet: Outgoing) -> None:
         self._connection.send(packet)

@@ -143,13 +143,15 @@ class RawDevice:
 
     def next_of(self, kind: type[T]) -> T:
         """The next packet of this kind."""
-        for index in itertools.count():
+        index = 0
+        while True:
             if index == len(self.unread):
                 self.unread.append(self._receive())
-            if isinstance(found := self.unread[index], kind):
+            found: object = self.unread[index]
+            if isinstance(found, kind):
                 del self.unread[index]
-                break
-        return found
+                return found
+            index += 1
 
     def connect(self, client_id: str = "", *, version: int = V5, **values: Any) -> Self:
         """Send CONNECT, and wait for the CONNACK. `values`: fields of `Connect`, and of its properties."""

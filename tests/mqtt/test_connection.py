@@ -91,7 +91,7 @@ def test_packets_before_an_error_have_their_effect(device: Open, own_name: str, 
 def test_reason_has_its_text_only_if_the_client_takes_it(device: Open) -> None:
     def texts(**properties: int) -> list[bool]:
         client = device().connect("texts", **properties)
-        ack = client.publish("$SYS/forbidden")
+        ack = client.publish("$mq9/no.such.mailbox")
         client.send(b"\0\0")
         return [isinstance(each, Ack | Disconnect) and bool(each.properties.reason_text) for each in (ack, client.packet())]
 
