@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
 from typing import Final, Protocol
@@ -30,9 +30,9 @@ class Owner(Protocol):
 class ConnectedSession:
     """The `Session` of interfaces.py. It has one request on its way, and collects later changes for the next one."""
 
-    __slots__ = ("_change", "_has_will", "_is_sending", "_newest", "_on_lost", "_owner", "_queue_id", "_saved", "_stamp",
-                 "_waiting", "address", "expiry_s", "filters", "has_existed", "holder", "is_open", "is_persistent", "received",
-                 "released")  # fmt: skip
+    __slots__ = ("_change", "_filters", "_has_will", "_is_sending", "_newest", "_on_lost", "_owner", "_queue_id", "_saved",
+                 "_stamp", "_waiting", "address", "expiry_s", "filters", "has_existed", "holder", "is_open", "is_persistent",
+                 "received", "released")  # fmt: skip
 
     def __init__(self, owner: Owner, request: Open, on_lost: Callable[[Reason], None]) -> None:
         self.address = request.address
@@ -41,7 +41,8 @@ class ConnectedSession:
         self.is_open = False
         self.is_persistent = False
         self.has_existed = False
-        self.filters: dict[str, Filter] = {}
+        self._filters: dict[str, Filter] = {}
+        self.filters: Mapping[str, Filter] = self._filters
         self.received: set[int] = set()
         self.released: set[int] = set()
         self._owner = owner
@@ -63,7 +64,7 @@ class ConnectedSession:
         """The leader has given the session to this connection."""
         self.is_open, self._stamp, self._queue_id = True, result.stamp, result.queue_id
         self.is_persistent, self.has_existed = bool(result.queue_id), result.has_existed
-        self.filters = {wanted.pattern: wanted for wanted in result.filters}
+        self._filters |= {wanted.pattern: wanted for wanted in result.filters}
         self.received, self.released = set(result.packet_ids.received), set(result.packet_ids.released)
         self._saved = result.packet_ids if self.is_persistent else None
         done(self)
@@ -135,9 +136,9 @@ class ConnectedSession:
     def _apply(self, filters: dict[str, Filter | None]) -> None:
         for pattern, wanted in filters.items():
             if wanted is None:
-                self.filters.pop(pattern, None)
+                self._filters.pop(pattern, None)
             else:
-                self.filters[pattern] = wanted
+                self._filters[pattern] = wanted
 
     def _take(self) -> tuple[Change, list[Done]]:
         taken = self._change or Change(self.address, self.holder), self._waiting

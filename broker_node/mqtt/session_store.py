@@ -197,7 +197,8 @@ class SlotSessions:
 
     def _open(self, request: Open, done: Replied) -> None:
         address, mailboxes = request.address, self._partition.mailboxes
-        step = _Step(address, done, stamp=self._host.next_version(self._slot))
+        stamp = self._host.next_version(self._slot)
+        step = _Step(address, done, stamp=stamp)
         old, queue = self._head_of(address), mailboxes.lookup_queue(address)
         step.waits = old is not None and old.holder is not None
         with self._commit.atomic():
@@ -213,9 +214,9 @@ class SlotSessions:
                     step.done = partial(_fail, done, failure)
             if (session := self._sessions.get(address)) is not None:
                 state = session.head.has_existed, tuple(session.filters.values())
-                step.result = Result((), step.stamp, queue.id if queue is not None else 0, *state)
+                step.result = Result((), stamp, queue.id if queue is not None else 0, *state)
             else:
-                step.result = Result((), step.stamp)
+                step.result = Result((), stamp)
             self._commit.then(self._on_durable, step)
 
     def _continue(self, address: bytes) -> None:
