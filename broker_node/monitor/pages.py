@@ -32,8 +32,8 @@ from mq9.storage.records import MailboxState, unpack_state
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
+    from broker_node.clients.base_session import AnySession
     from broker_node.clients.manager import ConnectionManager
-    from broker_node.clients.session import Session
     from broker_node.cluster.node import ClusterNode
     from broker_node.mailbox.model import Mailbox, StorageBackend
     from broker_node.partition import Partition
@@ -211,7 +211,7 @@ def connz(server: Server, query: Query) -> Page:
     chosen = list(islice(sessions.values(), offset, offset + limit)) if not cid else [sessions[cid]] if cid in sessions else []
     subs_left = limits.MONITOR_SUBSCRIPTIONS_MAX if is_set(query, "subs") else 0
 
-    def show(session: Session) -> Page:
+    def show(session: AnySession) -> Page:
         nonlocal subs_left
         row = _connection(server, session, with_subs=subs_left > 0)
         subs_left -= len(session.subscriptions)
@@ -228,7 +228,7 @@ def connz(server: Server, query: Query) -> Page:
     }
 
 
-def _connection(server: Server, session: Session, *, with_subs: bool) -> Page:
+def _connection(server: Server, session: AnySession, *, with_subs: bool) -> Page:
     now = server.clock.monotonic_s()
     age_s = now - session.started_s
     idle_s = session.idle_s(now)
@@ -284,7 +284,7 @@ def subsz(server: Server, query: Query) -> Page:
     return page
 
 
-def _subscriptions(server: Server, offset: int, limit: int) -> Iterator[tuple[Session, Subscription]]:
+def _subscriptions(server: Server, offset: int, limit: int) -> Iterator[tuple[AnySession, Subscription]]:
     """One page of all subscriptions. Connections before the page cost one step each, not one for each subscription."""
     for session in server.clients.sessions.values():
         count = len(session.subscriptions)
@@ -297,7 +297,7 @@ def _subscriptions(server: Server, offset: int, limit: int) -> Iterator[tuple[Se
         offset = max(0, offset - count)
 
 
-def _subscription(session: Session, sub: Subscription) -> Page:
+def _subscription(session: AnySession, sub: Subscription) -> Page:
     row: Page = {"subject": visible_subject(sub.subject), "sid": _text(sub.sid), "msgs": sub.delivered, "cid": session.id}
     if sub.queue:
         row["qgroup"] = _text(sub.queue)
