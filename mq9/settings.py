@@ -209,6 +209,7 @@ class Settings:
     mqtt_host: str = setting("127.0.0.1", "Address for MQTT clients.")
     mqtt_port: int = setting(-1, "Port for MQTT clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
     mqtt_ws_port: int = setting(-1, "Port for MQTT clients that use WebSocket; -1: off, 0: any free port.")
+    mqtt_max_keep_alive_s: int = setting(0, "Longest keep alive of MQTT 5.0 clients; 0: as each client asks.")
     naming: str = setting(
         "strict",
         "Mailbox names: strict is [a-z0-9.] up to 128; extended adds - and _, up to 256.",
@@ -303,6 +304,7 @@ _RANGES: Ranges = {
     "kafka_port": (-1, 65_535),
     "mqtt_port": (-1, 65_535),
     "mqtt_ws_port": (-1, 65_535),
+    "mqtt_max_keep_alive_s": (0, 65_535),
     "peer_port": (0, 65_535),
     "peer_max_bytes": (limits.PARCEL_BYTES, 1 << 50),
     "peer_keep_s": (1, limits.PEER_KEEP_S_MAX),

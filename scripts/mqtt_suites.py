@@ -7,7 +7,8 @@ FOLDER is a clone of github.com/eclipse/paho.mqtt.testing. It has no releases; t
 
 Each test has a process, a time limit and a new server of its own, because all tests use the same client ids and topics.
 The tests sleep instead of waiting for answers, some for only 0.1 s: use `--jobs 1` on a busy machine.
-mosquitto has its default settings. mq9 forbids the one topic that `test_subscribe_failure` needs.
+mosquitto has its default settings. mq9 forbids the one topic that `test_subscribe_failure` needs, and has the longest
+keep alive that `test_server_keep_alive` expects.
 """
 
 from __future__ import annotations
@@ -83,7 +84,9 @@ def _started(server: str, log: Path) -> Iterator[int]:
             return
         (directory / "access").write_text(DOCUMENT)
         with _starting:
-            broker = ServerProcess(directory, mqtt_port=0, embedding="none", access_file=str(directory / "access")).start()
+            broker = ServerProcess(
+                directory, mqtt_port=0, embedding="none", access_file=str(directory / "access"), mqtt_max_keep_alive_s=60
+            ).start()
         try:
             yield broker.mqtt_port
         finally:

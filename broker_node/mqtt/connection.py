@@ -162,7 +162,8 @@ class MqttConnection(BaseSession[_Input]):
             )
         self.name = self._caller.name = connect.client_id[:_NAME_CHARACTERS]
         self.version = self._caller.version = "5.0" if connect.version == V5 else "3.1.1"
-        self.keep_alive_s = connect.keep_alive_s
+        longest_s = self._manager.settings.mqtt_max_keep_alive_s if connect.version == V5 else 0  # 3.1.1 cannot learn it
+        self.keep_alive_s = min(connect.keep_alive_s or longest_s, longest_s or connect.keep_alive_s)
         if asked.authentication_method is not None:
             raise MqttError(Reason.BAD_AUTHENTICATION_METHOD, "use a user and a password, or a certificate")
         if asked.authentication_data is not None:
@@ -345,6 +346,10 @@ class MqttLink:
         self.user = user
         self.version = version
         self.permissions = permissions
+
+    @property
+    def keep_alive_s(self) -> int:
+        return self._connection.keep_alive_s
 
     def send(self, packet: Outgoing) -> None:
         self._connection.send(packet)

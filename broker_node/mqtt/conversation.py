@@ -126,6 +126,7 @@ class Conversation:
         properties = Properties(
             session_expiry_s=None if session.expiry_s == expiry_s else session.expiry_s,
             assigned_client_id=None if connect.client_id else client_id,
+            server_keep_alive_s=None if link.keep_alive_s == connect.keep_alive_s else link.keep_alive_s,
             receive_maximum=MQTT_RECEIVE_MAX,
             topic_alias_maximum=MQTT_TOPIC_ALIASES_MAX,
             maximum_packet_size=link.packet_bytes_max,

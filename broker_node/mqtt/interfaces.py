@@ -40,6 +40,10 @@ class Link(Protocol):
     packet_bytes_max: int
     permissions: SessionAccess
 
+    @property
+    def keep_alive_s(self) -> int:
+        """As the broker has granted it."""
+
     def add_subscription(self, sub: Subscription) -> bool:
         """Count a subscription. False: a limit is reached."""
 

@@ -38,6 +38,7 @@ class SimulatedDevice:
     user = ""
     version = V5
     packet_bytes_max = 1 << 20
+    keep_alive_s = 0
 
     def __init__(self, host: InProcessBroker, client_id: str = "device", *, is_clean: bool = False, **properties: Any) -> None:
         """The session is persistent, unless `properties` say otherwise."""

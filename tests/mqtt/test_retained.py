@@ -96,7 +96,9 @@ LINES: Final = [
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
     directory = tmp_path_factory.mktemp("retained")
     (directory / "access").write_text("\n".join([*LINES, "ben may subscribe, publish garden.>"]))
-    server = ServerProcess(directory, mqtt_port=0, access_file=str(directory / "access"), audit_retention_s=3600).start()
+    server = ServerProcess(
+        directory, mqtt_port=0, access_file=str(directory / "access"), audit_retention_s=3600, mqtt_max_keep_alive_s=600
+    ).start()
     with RawDevice(server.mqtt_port) as anna:
         retain_all(log_in(anna, "anna"), ["home/secret", "home/open", "home/end/x", "_INBOX/x"], b"hello")
     yield server
@@ -162,6 +164,11 @@ def test_the_stream_is_no_way_around_the_grants(site: ServerProcess) -> None:
     eve.sub(b"$mq9.AI.MAILBOX.MSG.$js.$mqtt.*")
     eve.call(b"$mq9.AI.MSG.SEND.box", b"a commit")
     assert not any(b"hello" in frame.payload for frame in eve.flush())
+
+
+def test_the_broker_can_shorten_the_keep_alive(site: ServerProcess, dial: Dial) -> None:
+    replies = [log_in(dial(site), "anna", keep_alive_s=asked).connack for asked in (0, 600, 601)]
+    assert [reply.properties.server_keep_alive_s for reply in replies] == [600, None, 600]
 
 
 def test_the_content_policy_applies(site: ServerProcess, dial: Dial) -> None:
