@@ -13,6 +13,7 @@
     python -m bench.archive              size and speed of archived messages
     python -m bench.federation           throughput and delay between two clusters
     python -m bench.push                 how long a pushed message takes to a hundred subscribers
+    python -m bench.mqtt                 MQTT against mosquitto
     python -m bench.celery_tasks         Celery on mq9 and on Redis: tasks per second, and tasks after a kill -9
     python -m bench.attacks              how long other clients wait while one program attacks the broker
     python -m bench.storage_bench        the store and the group commit alone
