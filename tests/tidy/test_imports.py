@@ -77,6 +77,7 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "broker_node.tracing": ("opentelemetry",),
     "broker_node.commands.request": ("msgspec",),
     "broker_node.commands.windows": (),
+    "broker_node.commands.feeds": ("msgspec",),
     "broker_node.commands.content": ("msgspec",),
     "broker_node.commands.references": ("msgspec",),
     "broker_node.commands.sends": ("msgspec",),
