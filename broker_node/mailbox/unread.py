@@ -1,8 +1,8 @@
 """Finds unread mailboxes: a message waits there for more than an hour, and no group has ever read the mailbox.
 
 Groups that have stopped are in lag_reporter.py. Mailboxes with an archive are records, and those with copies or dead letters are
-read by people: they are not reported. Neither are streams, which keep messages for readers that are no groups. The walk is slower
-than that of the groups, because there are many more mailboxes.
+read by people: they are not reported. Neither are streams, which keep messages for readers that are no groups, nor the queues of
+MQTT sessions. The walk is slower than that of the groups, because there are many more mailboxes.
 
 The same walk finds the mailboxes that begin with a dead letter. The broker of the original mailbox may have no replica of them.
 """
@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
-from broker_node.mailbox.model import STREAM_PREFIX
+from broker_node.mailbox.model import QUEUE_PREFIX, STREAM_PREFIX
 from mq9.clock import Clock
 from mq9.errors import StorageError
 from mq9.storage.interface import Store, Table
@@ -72,7 +72,7 @@ class UnreadMailboxes:
         self.found, self.letters = found, letters
 
     def _examine(self, mailbox: int, state: MailboxState, found: dict[int, int], letters: dict[int, bool]) -> None:
-        if state.address.startswith(STREAM_PREFIX):
+        if state.address.startswith((STREAM_PREFIX, QUEUE_PREFIX)):
             return
         rows = mailbox_range(mailbox)
         if not any(state.counts) or any(key[8:] != REDRIVE_GROUP for key in self._store.keys(Table.GROUP, *rows, 2)):
