@@ -110,6 +110,7 @@ PLACES: Final = {
     "broker_node/commands/handlers/mailbox_remove.py": "the id of a mailbox, with a grant for $mailboxes.ID",
     "broker_node/commands/handlers/msg_send.py": "`Request.mailbox`",
     "broker_node/commands/handlers/object_get.py": "only for the name in the audit log",
+    "broker_node/mqtt/session_store.py": "creates the queue of a session, whose address contains the user",
     "broker_node/commands/rejections.py": "the request before it has passed the gate, or this one is rejected by it too",
     "broker_node/commands/request.py": "`Request.mailbox`",
     "broker_node/commands/windows.py": "decides like the gate, and the connection has the message",
