@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker_node.mqtt.feeds import MailboxFeeds
 from broker_node.mqtt.filters import Filters
-from broker_node.mqtt.interfaces import Link, Session, Sessions
+from broker_node.mqtt.interfaces import Link, Session
 from broker_node.mqtt.outbox import Outbox
 from broker_node.mqtt.packets import (
     V3,
@@ -29,6 +29,7 @@ from broker_node.mqtt.packets import (
 )
 from broker_node.mqtt.publishing import checked_message
 from broker_node.mqtt.receipts import Receipts, reason_of
+from broker_node.mqtt.sessions import MqttSessions, Wanted
 from broker_node.mqtt.subscriptions import Converter, Subscriptions
 from broker_node.mqtt.topics import MAILBOX_PREFIX
 from mq9.errors import CapacityError, Mq9Error
@@ -49,7 +50,7 @@ _FOR_EVER: Final = 0xFFFFFFFF  # as the expiry of a session
 class Hub:
     """What the conversations of a broker share."""
 
-    def __init__(self, broker: Broker, sessions: Sessions) -> None:
+    def __init__(self, broker: Broker, sessions: MqttSessions) -> None:
         self.broker, self.sessions = broker, sessions
         self.converter = Converter(broker)
         self.waiting_bytes = Shares(MQTT_ALL_WAITING_BYTES_MAX)
@@ -86,10 +87,7 @@ class Conversation:
         hub.sessions.open(
             link.caller,
             link.user,
-            client_id,
-            is_clean=connect.is_clean,
-            expiry_s=expiry_s,
-            will=connect.will,
+            Wanted(client_id, connect.is_clean, expiry_s, connect.will),
             on_lost=self._on_lost,
             done=partial(self._on_opened, connect, client_id, expiry_s),
         )

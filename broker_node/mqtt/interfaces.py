@@ -1,6 +1,6 @@
 """What the parts of the MQTT interface need of each other.
 
-    connection.py (Link) -> conversation.py -> sessions.py (Sessions, Session)
+    connection.py (Link) -> conversation.py -> sessions.py (Session)
                                             -> feeds.py (Feeds) -> outbox.py (Outbox) -> Link
 
 A `Done` is called once, at once or later, when the change is durable or has failed.
@@ -16,7 +16,6 @@ from broker_node.clients.session_access import SessionAccess
 from broker_node.mqtt.packets import Disconnect, Filter, Outgoing, Publish, Reason
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error
-from mq9.nats.frames import Publish as Message
 
 Done = Callable[[Mq9Error | None], None]
 
@@ -121,31 +120,7 @@ class Session(Protocol):
         """Store `received` and `released` as they are now."""
 
     def close(self, *, keeps_will: bool, expiry_s: int | None) -> None:
-        """The connection has ended. `expiry_s` replaces that of `Sessions.open`."""
-
-
-class Sessions(Protocol):
-    """The sessions of the cluster, as one broker sees them."""
-
-    def open(
-        self,
-        caller: Caller,
-        user: str,
-        client_id: str,
-        *,
-        is_clean: bool,
-        expiry_s: int,
-        will: Publish | None,
-        on_lost: Callable[[Reason], None],
-        done: Callable[[Session | Mq9Error], None],
-    ) -> None:
-        """Begin or continue a session, and end its other connection. With `expiry_s` 0, it ends with the connection."""
-
-    def enqueue(self, message: Message, qos: int, sender: bytes, done: Done, packet: Publish | None = None) -> int:
-        """Store a copy for each persistent session with a matching filter and QoS above 0. Returns their number.
-
-        `sender` is the address of the publisher's session, for `no_local`. With `packet`, a repetition is not stored twice.
-        """
+        """The connection has ended. `expiry_s` replaces that of `MqttSessions.open`."""
 
 
 class Feeds(Protocol):

@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from broker_node.client import Client
 from broker_node.mailbox.mailboxes import ignore_result
@@ -83,6 +83,15 @@ class _OneBroker:
         """There are no connections of other brokers."""
 
 
+class Wanted(NamedTuple):
+    """What a CONNECT says about its session."""
+
+    client_id: str
+    is_clean: bool
+    expiry_s: int  # 0: the session ends with the connection
+    will: Publish | None
+
+
 class MqttSessions:
     """The sessions of the connections of this broker, and the way to those of the others."""
 
@@ -112,18 +121,16 @@ class MqttSessions:
 
     # --- Connections ----------------------------------------------------------------------------------------------
 
-    def open(  # noqa: PLR0913  # the fields of a CONNECT, all with their names
+    def open(
         self,
         caller: Client,
         user: str,
-        client_id: str,
-        *,
-        is_clean: bool,
-        expiry_s: int,
-        will: Publish | None,
+        wanted: Wanted,
         on_lost: Callable[[Reason], None],
         done: Callable[[Session | Mq9Error], None],
     ) -> None:
+        """Begin or continue a session, and end its other connection."""
+        client_id, is_clean, expiry_s, will = wanted
         brokers = self.host.brokers
         if brokers.feature_level < MQTT:
             done(error("UNAVAILABLE", reason="MQTT needs the newest release on all brokers"))

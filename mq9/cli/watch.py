@@ -59,9 +59,7 @@ async def watch(
                 if is_push:  # its client is closed, and cannot read a file
                     output.message(message, as_json=session.json, raw=raw)
                 elif not await files.deliver(message, save, as_json=session.json, raw=raw) and group and message.is_reference:
-                    raise click.ClickException(
-                        f"message {message.msg_id} is a file, and is not acknowledged; add --save DIR"
-                    )
+                    raise click.ClickException(f"message {message.msg_id} is a file, and is not acknowledged; add --save DIR")
                 printed += 1
                 if printed == count and group:
                     await message.ack()  # otherwise, requesting the next message acknowledges this one

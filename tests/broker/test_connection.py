@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from broker_node.clients.connection import Connection
+from broker_node.clients.session import Session
 from mq9.testing.broker import InProcessBroker
 from tests.broker.rig import Rig, Wire
 
@@ -64,6 +65,7 @@ def test_closed_connection_sends_nothing() -> None:
     rig.feed(b'CONNECT {"verbose":false}\r\nSUB a 1\r\n')
     rig.loop.run()
     (session,) = rig.manager.sessions.values()
+    assert isinstance(session, Session)
     (sub,) = session.subscriptions.values()
     rig.feed(b"BAD\r\n")
     flushed = bytes(rig.wire.flushed)

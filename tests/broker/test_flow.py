@@ -17,6 +17,7 @@ import pytest
 
 from broker_node.broker import Broker
 from broker_node.client import Client
+from broker_node.clients.session import Session
 from broker_node.event_loop import new_event_loop
 from mq9.limits import READ_PAUSE_PENDING_BYTES
 from mq9.testing.clock import BusyClock
@@ -233,6 +234,7 @@ def test_incomplete_payload_uses_only_its_received_bytes(hosted: Hosted) -> None
     client = hosted.raw()
     client.send(b"PUB a 1048576\r\nonly this")
     session = hosted.on_loop(lambda: next(iter(hosted.server.clients.sessions.values())))
+    assert isinstance(session, Session)
     while hosted.on_loop(lambda: session._parser.buffered) < len(b"only this"):
         pass
     assert hosted.on_loop(lambda: session._parser.buffered) == len(b"only this")

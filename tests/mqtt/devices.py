@@ -14,6 +14,7 @@ from broker_node.mailbox.group_store import ALL_TIERS
 from broker_node.mqtt.interfaces import Session
 from broker_node.mqtt.messages import message_of
 from broker_node.mqtt.packets import Filter, Properties, Publish, Reason
+from broker_node.mqtt.sessions import Wanted
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error
@@ -53,9 +54,8 @@ class Device:
         self.opened: list[Session | Mq9Error] = []
         self.lost: list[Reason] = []
         broker.broker.mqtt_sessions.open(
-            self.client, user, client_id, is_clean=is_clean, expiry_s=expiry_s, will=will, on_lost=self.lost.append,
-            done=self.opened.append,
-        )  # fmt: skip
+            self.client, user, Wanted(client_id, is_clean, expiry_s, will), self.lost.append, self.opened.append
+        )
         broker.loop.run()
 
     @property

@@ -7,6 +7,7 @@ import re
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -27,7 +28,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
     directory = tmp_path_factory.mktemp("operation")
     users = "".join(f"user {name} password={hash_password('secret')}\n" for name in ("north", "south"))
     (directory / "access").write_text(f"{users}anyone may publish, subscribe, receive >\n")
-    settings = {"token": TOKEN, "access_file": str(directory / "access"), "max_mailbox_messages": QUEUE_MAX}
+    settings: dict[str, Any] = {"token": TOKEN, "access_file": str(directory / "access"), "max_mailbox_messages": QUEUE_MAX}
     server = ServerProcess(directory, mqtt_port=0, monitor_port=0, **settings).start()
     yield server
     assert server.stop() == 0
@@ -144,7 +145,12 @@ def test_local_cluster_keeps_and_continues_its_ports(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_sessions_of_a_local_cluster_are_in_one_list(tmp_path: Path) -> None:
     """The port in the environment is that of the first broker: the others would not start with the same one."""
-    quick = {"MQ9_EMBEDDING": "none", "MQ9_DISK_RESERVE": "0", "MQ9_LAME_DUCK_GRACE_S": "0", "MQ9_LAME_DUCK_CLOSE_S": "0"}
+    quick: dict[str, Any] = {
+        "MQ9_EMBEDDING": "none",
+        "MQ9_DISK_RESERVE": "0",
+        "MQ9_LAME_DUCK_GRACE_S": "0",
+        "MQ9_LAME_DUCK_CLOSE_S": "0",
+    }
     up = start(tmp_path / "cluster", nodes=2, MQ9_MQTT_PORT="0", **quick)
     try:
         files = load(up.directory)

@@ -11,6 +11,7 @@ import pytest
 
 from broker_node.mqtt.packets import Filter, Properties, Publish, Reason
 from broker_node.mqtt.session_queue import qos_in, subject_in
+from broker_node.mqtt.sessions import Wanted
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_SESSION_EXPIRY_S_MAX
 from mq9.nats.frames import Publish as Message
@@ -367,7 +368,7 @@ def test_takeover_publishes_a_will_without_delay(broker: InProcessBroker, delay_
     wills, seen = watch_wills(broker), list[int]()
     Device(broker, "edge", will=will_of(delay_s))
     broker.broker.mqtt_sessions.open(
-        broker.client(), "", "edge", is_clean=False, expiry_s=60, will=None, on_lost=print, done=lambda _: seen.append(len(wills))
+        broker.client(), "", Wanted("edge", False, 60, None), on_lost=print, done=lambda _: seen.append(len(wills))
     )
     skip(broker, 0)
     skip(broker, 11)

@@ -8,6 +8,26 @@ from typing import Final
 
 from tests.tidy.sources import CODE, ROOT, Source, imports, python
 
+# A partition has the MQTT sessions of its slot, and a broker passes messages to them. These parts use their owner in turn.
+MQTT_IN_PARTITION: Final = {
+    "broker_node.mqtt.overview": (),
+    "broker_node.mqtt.session_filters": (),
+    "broker_node.mqtt.session_host": ("msgspec",),
+    "broker_node.mqtt.session_queue": (),
+    "broker_node.mqtt.session_rows": ("msgspec",),
+    "broker_node.mqtt.session_store": ("msgspec",),
+    "broker_node.mqtt.session_wills": (),
+}
+MQTT_IN_BROKER: Final = {
+    "broker_node.mqtt.errands": ("msgspec",),
+    "broker_node.mqtt.mailbox_topics": ("msgspec",),
+    "broker_node.mqtt.publishing": (),
+    "broker_node.mqtt.retained": ("msgspec",),
+    "broker_node.mqtt.session_client": ("msgspec",),
+    "broker_node.mqtt.session_copies": ("msgspec",),
+    "broker_node.mqtt.sessions": (),
+}
+
 # Packages and modules from the lowest layer to the highest, with the third-party libraries that each may import.
 # A module belongs to the longest name that fits. It imports from its own package and from the packages above it in this table.
 LAYERS: Final[dict[str, tuple[str, ...]]] = {
@@ -72,7 +92,11 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "broker_node.permissions": (),
     "broker_node.v1": ("msgspec",),
     "broker_node.jetstream": ("msgspec", "sortedcontainers"),
+    "broker_node.mqtt.packets": ("msgspec",),
+    "broker_node.mqtt.topics": (),
+    "broker_node.mqtt.messages": ("msgspec",),
     "broker_node.partition": (),
+    **MQTT_IN_PARTITION,
     "broker_node.audit": (),
     "broker_node.tracing": ("opentelemetry",),
     "broker_node.commands.request": ("msgspec",),
@@ -105,9 +129,14 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "broker_node.commands.table": (),
     "broker_node.cluster.routing.requests": (),
     "broker_node.federation": ("msgspec",),
+    "broker_node.cluster_interface": (),
     "broker_node.standalone": (),
+    "broker_node.clients.session_access": ("msgspec",),
+    "broker_node.mqtt.interfaces": (),
     "broker_node.broker": ("msgspec",),
+    **MQTT_IN_BROKER,
     "broker_node.clients": ("msgspec", "websockets"),
+    "broker_node.mqtt": ("msgspec",),
     # What makes one broker of several nodes.
     "broker_node.cluster.view": ("google", "msgspec"),
     "broker_node.cluster.partitions": (),
@@ -134,6 +163,8 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
 }
 ORDER: Final = {package: index for index, package in enumerate(LAYERS)}
 ORDER["broker_node.jetstream"] = ORDER["broker_node.partition"]  # a partition has its streams, and they use its components
+ORDER.update(dict.fromkeys(MQTT_IN_PARTITION, ORDER["broker_node.partition"]))
+ORDER.update(dict.fromkeys(MQTT_IN_BROKER, ORDER["broker_node.broker"]))
 
 # Separate programs: they share definitions, never code that runs.
 SEPARATE: Final = {"broker_node": ("meta_service", "mq9.client"), "meta_service": ("mq9.client", "mq9.storage", "mq9.registry")}

@@ -273,7 +273,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         link = Link(read_target(self._urls(), options, TIMEOUT_S, client.ssl))
         try:
             link.call(link.open)
-        except BaseException:
+        except BaseException:  # also after Ctrl-C, its thread must end
             link.close()
             raise
         self.close_connection(self)  # what the parent of this process has left
