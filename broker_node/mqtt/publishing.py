@@ -99,7 +99,7 @@ class Parts:
 
 
 def _ignore(_: Mq9Error | None) -> None:
-    """Nobody waits for a publication with QoS 0."""
+    """A publication with QoS 0 has no confirmation."""
 
 
 def spread(broker: Broker, publication: Publication, done: Done) -> None:

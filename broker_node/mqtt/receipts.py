@@ -18,7 +18,7 @@ from broker_node.mqtt.packets import V5, Ack, AckKind, MqttError, Properties, Pu
 from broker_node.mqtt.publishing import Publication, check_grant, checked_message, shown_subject, spread, with_id
 from broker_node.mqtt.subscriptions import Subscriptions
 from broker_node.mqtt.topics import MAILBOX_PREFIX, to_subject
-from mq9.errors import CapacityError, Forbidden, Mq9Error, RequestError
+from mq9.errors import CODES, CapacityError, Forbidden, Mq9Error, RequestError
 from mq9.limits import MQTT_RECEIVE_MAX, MQTT_TOPIC_ALIASES_MAX
 from mq9.nats.frames import Publish as Message
 
@@ -155,7 +155,11 @@ class Receipts:
         """The client cannot learn that its message is dropped, so the operator must."""
         if failure is not None and not self._has_warned:
             self._has_warned = True
-            log.warning("the broker drops a publication of the MQTT client %r: %s", self._link.caller.name, failure.code)
+            caller, cause = self._link.caller, CODES[failure.code].doc if failure.code in CODES else ""  # no secret address
+            log.warning(
+                "the broker drops a publication of the MQTT client %r from %s: %s. %s",
+                caller.name, caller.actor.address, failure.code, cause,
+            )  # fmt: skip
 
     def _on_stored(self, receipt: _Receipt, failure: Mq9Error | None) -> None:
         if failure is None and receipt.qos == _EXACTLY_ONCE and not self._is_closed:

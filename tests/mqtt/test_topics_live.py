@@ -179,6 +179,12 @@ def test_refusals_keep_the_connection(shared_mqtt: ServerProcess, dial: Dial, ow
     assert device.flush() == []
 
 
+def test_the_log_explains_a_dropped_message(shared_mqtt: ServerProcess, dial: Dial, own_name: str) -> None:
+    dial(shared_mqtt).connect(own_name, version=V3).publish("$mq9/secret.address", b"x")
+    assert f"{own_name!r} from 127.0.0.1: MAILBOX_NOT_FOUND. The mailbox does not exist" in shared_mqtt.log
+    assert "secret.address" not in shared_mqtt.log
+
+
 def test_client_ids(shared_mqtt: ServerProcess, dial: Dial, device: RawDevice) -> None:
     assigned = device.connack.properties.assigned_client_id
     assert assigned not in (None, dial(shared_mqtt).connect().connack.properties.assigned_client_id)
