@@ -44,6 +44,8 @@ type ConsumeOptions struct {
 // Consumer reads one mailbox as a member of a consumer group: it fetches ahead, hands out messages, keeps their leases,
 // acknowledges them, and survives reconnects. Delivery is at least once. Client.Consume and Client.Work create it.
 type Consumer struct {
+	closing sync.Mutex // a drain and its deadline wait for the same requests
+
 	client      *commands
 	keeper      *leaseKeeper
 	mailAddress string
@@ -161,6 +163,8 @@ func (c *Consumer) close() {
 	c.Stop()
 	c.stopFetch()
 	<-c.fetched.done()
+	c.closing.Lock()
+	defer c.closing.Unlock()
 	c.returnUnhandled(closeDelay)
 }
 

@@ -78,6 +78,7 @@ export class Consumer implements AsyncIterable<Message> {
   readonly #isCancelled = new Event();
   readonly #ended = new Event();
   readonly #fetching = new AbortController();
+  #returned: Promise<void> | undefined; // a drain and its deadline wait for the same requests
   #isStopping = false;
   #hasFetched = false;
   /** Of the last FETCH: it may have leased messages to this connection. */
@@ -170,7 +171,8 @@ export class Consumer implements AsyncIterable<Message> {
     await this.stop();
     this.#fetching.abort();
     await this.#running;
-    await this.#returnUnhandled(CLOSE_DELAY_MS);
+    this.#returned ??= this.#returnUnhandled(CLOSE_DELAY_MS);
+    await this.#returned;
   }
 
   #stopFetching(): void {

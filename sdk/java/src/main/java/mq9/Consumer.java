@@ -12,6 +12,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.locks.ReentrantLock;
 
 /**
  * Reads one mailbox as a member of a consumer group: it fetches ahead, hands out messages, keeps their leases,
@@ -57,6 +58,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private final Event ended = new Event();
     private final Event fetched = new Event(); // the last FETCH has its response
     private final AtomicBoolean isStarted = new AtomicBoolean();
+    private final ReentrantLock closing = new ReentrantLock(); // a drain and its deadline wait for the same requests
     final String mailAddress;
     private final String groupName;
     private final Duration ackWait;
@@ -211,7 +213,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         close();
         fetching.cancel(true);
         fetched.await(RETURN_TIMEOUT);
-        returnUnhandled(CLOSE_DELAY);
+        closing.lock();
+        try {
+            returnUnhandled(CLOSE_DELAY);
+        } finally {
+            closing.unlock();
+        }
     }
 
     boolean hasEnded() {
