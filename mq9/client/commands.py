@@ -180,16 +180,21 @@ class CommandClient:
     @finds_agent(1)
     async def command(
         self, name: str, *arguments: str, fields: Mapping[str, object], msg_id: str | None = None, wait_s: float = 0,
-        timeout_s: float | None = None, headers: Mapping[str, str] | None = None,
+        timeout_s: float | None = None,
     ) -> dict[str, Any]:  # fmt: skip
         """Send a command that has no method of its own, for example `command("TASK.DELETE", address, id, fields={})`.
 
         `wait_s` is added to the deadline. Returns the fields of the reply.
         """
-        attempts = self._attempts((self.timeout_s if timeout_s is None else timeout_s) + wait_s)
-        all_headers = {**({"mq9-msg-id": msg_id} if msg_id else {}), **(headers or {})}
+        limit_s = (self.timeout_s if timeout_s is None else timeout_s) + wait_s
+        return await self._command_with(name, arguments, fields, {"mq9-msg-id": msg_id} if msg_id else {}, limit_s)
+
+    async def _command_with(
+        self, name: str, arguments: tuple[str, ...], fields: Mapping[str, object], headers: dict[str, str], timeout_s: float
+    ) -> dict[str, Any]:
+        """`command` with any headers."""
         target = self._subject(name, *arguments) if arguments else subject(name)
-        return await self._request(attempts, target, json_body(fields), reply_fields, all_headers or None)
+        return await self._request(self._attempts(timeout_s), target, json_body(fields), reply_fields, headers or None)
 
     async def _remove(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> None:
         """Send a command that removes something.

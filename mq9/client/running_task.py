@@ -349,9 +349,8 @@ class RunningTask:
             body = {**fields, "fence": lease.fence}
             if name == "TASK.UPDATE":
                 body["ack_wait_ms"] = round(lease.length_s * 1000)
-            return self._client.command(
-                name, lease.mail_address, task, fields=body, msg_id=msg_id, wait_s=wait_s, headers=headers
-            )
+            client, all_headers = self._client, ({"mq9-msg-id": msg_id} if msg_id else {}) | (headers or {})
+            return client._command_with(name, (lease.mail_address, task), body, all_headers, client.timeout_s + wait_s)
 
         return await self._repeat(command)
 
