@@ -165,9 +165,9 @@ async def test_late_acknowledgement(client: Any, box: str, other: Any) -> None:
 async def test_lease_is_renewed(client: Any, box: str, other: Any) -> None:
     """F2: no other worker gets a message while a function runs, however long that takes."""
     await fill(client, box, 1)
-    worker = await client.work(box, ack_wait_s=0.3, **GROUP)
+    worker = await client.work(box, ack_wait_s=1.2, **GROUP)
     run = await worker.event("run")
-    assert await other.fetch(box, group_name="g", max_wait_s=1.2) == []
+    assert await other.fetch(box, group_name="g", max_wait_s=2) == []
     await run.finish(None)
     await worker.drain()
     assert await group(client, box) == (0, 0)

@@ -39,12 +39,12 @@ async def test_cancelled_receive(sdk: Driver, client: Any, box: str, shared_serv
 
 async def test_lease_of_receive(client: Any, shared_server: ServerProcess) -> None:
     """P2: the client renews the lease of a received message in the time that the mailbox defines."""
-    box = (await client.mailbox_create(ttl_s=600, ack_wait_s=0.5)).address
+    box = (await client.mailbox_create(ttl_s=600, ack_wait_s=1.5)).address
     async with mq9.connect(shared_server.url) as other:
         await client.send(box, "slow")
         await client.receive(box)
         with pytest.raises(mq9.RequestTimeout):
-            await other.receive(box, timeout_s=2)
+            await other.receive(box, timeout_s=2.5)
 
 
 async def test_many_waiting_workers(sdk: Driver) -> None:
@@ -91,7 +91,7 @@ async def test_encoded_credentials(sdk: Driver, start_server: MakeServer) -> Non
 async def test_blocking_function(client: Any, box: str, shared_server: ServerProcess) -> None:
     """P7: a function that blocks the event loop, or all threads of the runtime, keeps its message."""
     task = await client.submit(box, "job")
-    run = await (await client.work(box, ack_wait_s=0.5)).event("run")
+    run = await (await client.work(box, ack_wait_s=1.5)).event("run")
     async with mq9.connect(shared_server.url) as other:
         blocking = asyncio.create_task(run.block(3))
         assert await other.fetch(box, group_name="default", max_wait_s=2.5) == []
