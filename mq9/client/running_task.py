@@ -349,8 +349,10 @@ class RunningTask:
             body = {**fields, "fence": lease.fence}
             if name == "TASK.UPDATE":
                 body["ack_wait_ms"] = round(lease.length_s * 1000)
-            client, limit_s = self._client, self._client.timeout_s + wait_s
-            all_headers = ({"mq9-msg-id": msg_id} if msg_id else {}) | (headers or {})
+            client = self._client
+            if not headers:
+                return client.command(name, lease.mail_address, task, fields=body, msg_id=msg_id, wait_s=wait_s)
+            all_headers, limit_s = ({"mq9-msg-id": msg_id} if msg_id else {}) | headers, client.timeout_s + wait_s
             return client._command_with(name, (lease.mail_address, task), body, all_headers, limit_s)  # noqa: SLF001  # internal
 
         return await self._repeat(command)
