@@ -30,7 +30,7 @@ def main() -> None:
 
         def note(number: int, duration_s: float) -> int:
             if duration_s:
-                time.sleep(duration_s)
+                time.sleep(duration_s)  # stands for the work of the task
             journal.write(b"%d\n" % number)
             return number
 

@@ -91,7 +91,7 @@ class Site:
                 raise LoadFailed(f"the worker has ended; its log:\n{self.worker.log}")
             if time.monotonic() > until_s:
                 return False
-            time.sleep(POLL_S / 4)
+            time.sleep(POLL_S / 4)  # the worker is another process, and needs the processor
         return True
 
     def require(self, count: int) -> None:

@@ -90,7 +90,7 @@ def _with_objects(
 
 
 def _without_object(repeated: Outgoing) -> Outgoing:
-    """Nobody has checked the reference of a duplicate, and its session still gets a copy."""
+    """The broker does not check the reference of a duplicate, and its session still gets a copy."""
     message = replace(repeated.message, header=without_object(repeated.message.header))
     return Outgoing(message, repeated.options._replace(reference=b""))
 

@@ -36,7 +36,7 @@ class SlotStreams(msgspec.Struct, array_like=True):
     version: tuple[int, int]  # the epoch of the leader, and a counter
     streams: dict[str, Subjects] = {}
     claims: list[Claim] = []
-    accounts: dict[str, str] = {}  # by stream: who has created it
+    accounts: dict[str, str] = {}  # the account that created each stream
 
 
 class _Reservation(NamedTuple):

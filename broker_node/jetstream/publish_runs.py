@@ -8,6 +8,7 @@ from typing import Final
 
 from broker_node.jetstream.config import MILLISECOND_NS
 from broker_node.jetstream.run_writer import RunWriter
+from broker_node.jetstream.storing import ID_START
 from broker_node.jetstream.stream import Stream
 from broker_node.jetstream.stream_headers import number_in, options_in
 from broker_node.mailbox.idempotency import NewIds
@@ -22,7 +23,6 @@ from mq9.storage.interface import Table
 
 Stored = Callable[[list[Publish], int, Mq9Error | None], None]  # gets the messages, and the first sequence
 
-_ID_START: Final = b"j"  # as in publish.py
 _ID: Final = b"Nats-Msg-Id"
 _STREAM: Final = b"Nats-Expected-Stream"
 _LAST: Final = b"Nats-Expected-Last-Subject-Sequence"
@@ -86,7 +86,7 @@ class _Options:
 
     def __init__(self, stream: Stream, create_ms: int) -> None:
         self._mailbox, self._name = stream.mailbox, stream.name.encode()
-        self._ids = NewIds(stream.partition.writer.ids, _ID_START, create_ms + stream.config.duplicate_window // MILLISECOND_NS)
+        self._ids = NewIds(stream.partition.writer.ids, ID_START, create_ms + stream.config.duplicate_window // MILLISECOND_NS)
         self._keeps_ids = bool(stream.config.duplicate_window)
         self.last_id = b""
 

@@ -45,7 +45,7 @@ class Republisher:
             outlet.store(Publish(to, b"", with_lines(without_lines(header, _OF_FIRST_STREAM), line), payload))
 
     def _is_permitted(self, to: bytes) -> bool:
-        """The stream publishes for the user who has configured it. Without one, it is older than the grants."""
+        """The stream publishes with the grants of its author. A stream without an author is older than the grants."""
         mailbox, access = self._stream.mailbox, self._stream.partition.mailboxes.access
         if (author := mailbox.definition.author) is None:
             return not access.has_grants()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
 from broker_node.client import Client
+from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mqtt.errands import Errand, store_in_stream
 from broker_node.mqtt.interfaces import Done
 from broker_node.mqtt.mailbox_topics import send_to_mailbox
@@ -98,10 +99,6 @@ class Parts:
             self._done(self._failure)
 
 
-def _ignore(_: Mq9Error | None) -> None:
-    """A publication with QoS 0 has no confirmation."""
-
-
 def spread(broker: Broker, publication: Publication, done: Done) -> None:
     """Pass a message on. With QoS 1 or 2, `done` is called when all its copies are durable."""
     packet, message, client, sender, _ = publication
@@ -110,7 +107,7 @@ def spread(broker: Broker, publication: Publication, done: Done) -> None:
     stream = streams.stream_of(subject) if streams.has_subjects else b""
     if not qos:
         done(None)
-        done = _ignore
+        done = ignore_result  # QoS 0 has no confirmation
     elif stream or packet.retain:
         done = Parts(1 + bool(stream) + packet.retain, done).on_part
     if stream:

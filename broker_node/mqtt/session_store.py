@@ -1,4 +1,4 @@
-"""The MQTT sessions of one partition: who has each of them, its filters, and when it ends.
+"""The MQTT sessions of one partition: their connections, their filters, and their expiry.
 
     no session --Open--> connected --the connection ends, or its broker--> offline --expiry, or a clean start--> no session
                              ^---------------------------Open------------------'

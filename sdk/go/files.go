@@ -49,7 +49,7 @@ func (f File) open() (io.ReadCloser, error) {
 	return os.Open(f.Path)
 }
 
-// closeResult closes the reader that a function has returned, also if nobody needs its result.
+// closeResult closes the reader that a function has returned, even if the result is not used.
 func closeResult(result any) {
 	file, _ := asFile(result)
 	if closer, canClose := file.Reader.(io.Closer); canClose {

@@ -106,7 +106,7 @@ class Watch:
 class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no types
     """Gets the states of tasks while the program waits.
 
-    Celery announces every result of a group, also if nobody waits for it, and cancels results in the garbage collector. So both
+    Celery announces every result of a group, even if no caller waits, and cancels results in the garbage collector. So both
     only change a set, and the subscriptions follow in `drain_events`.
     """
 
