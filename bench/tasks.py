@@ -2,7 +2,10 @@
 
     python -m bench.tasks [--tasks 2000] [--rounds 3] [--celery PYTHON]
 
-With `--celery`, the same work runs on Celery and Redis, in turn with mq9. PYTHON is an interpreter that has the package
+mq9 is measured in two ways. In the first, the caller submits all tasks and then reads their results. In the second, 50 tasks are
+open at once, and each one is timed from `submit` to its result. The processor time is that of all threads of each process.
+
+With `--celery`, Celery and Redis are measured in the first way, in turn with mq9. PYTHON is an interpreter with the package
 `celery[redis]`, and `redis-server` must be installed. Redis writes each change to the disk before it replies, as mq9 does
 (`appendfsync always`), and Celery acknowledges a task after its work (`acks_late`).
 """
@@ -17,17 +20,19 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import mq9
+from bench.broker import cpu_s
 from tests.support.server import ServerProcess
 
 WORKERS: Final = 2
 TOGETHER: Final = 100  # tasks that one worker process handles at the same time, and requests of the caller
+AT_ONCE: Final = 50  # tasks between `submit` and their result, in the second way
 QUEUE: Final = "bench"
 CELERY: Final = """\
 import os, sys, time
@@ -50,6 +55,16 @@ if __name__ == "__main__":
 """
 
 
+class Figures(NamedTuple):
+    """Of one run. Processor times are in microseconds for each task."""
+
+    rate: float
+    p99_ms: float
+    broker_us: float
+    caller_us: float
+    workers_us: float
+
+
 async def double(number: int) -> int:
     """The work of a task."""
     return 2 * number
@@ -61,47 +76,70 @@ async def work(url: str) -> None:
         await client.work(QUEUE, double, concurrency=TOGETHER)
 
 
-async def call(url: str, count: int) -> float:
-    """Submit the tasks, and read their results. Returns the tasks per second."""
+async def call(url: str, count: int) -> list[float]:
+    """Submit all tasks, and then read their results. Returns the seconds that each task has taken."""
     limit = asyncio.Semaphore(TOGETHER)
 
     async with mq9.connect(url) as client:
 
-        async def run(number: int) -> int:
+        async def run(number: int) -> float:
             async with limit:
+                started = time.perf_counter()
                 task = await client.submit(QUEUE, str(number))
             async with limit:
-                result: int = await task.result()
-                return result
+                assert await task.result() == 2 * number
+            return time.perf_counter() - started
 
-        started = time.perf_counter()
-        results = await asyncio.gather(*(run(number) for number in range(count)))
-        assert results == [2 * number for number in range(count)]
-        return count / (time.perf_counter() - started)
+        return await asyncio.gather(*(run(number) for number in range(count)))
+
+
+async def call_steadily(url: str, count: int) -> list[float]:
+    """`call` with AT_ONCE open tasks: each result is followed by the next task."""
+    numbers, times_s = iter(range(count)), []
+
+    async with mq9.connect(url) as client:
+
+        async def run() -> None:
+            for number in numbers:
+                started = time.perf_counter()
+                task = await client.submit(QUEUE, str(number))
+                assert await task.result() == 2 * number
+                times_s.append(time.perf_counter() - started)
+
+        await asyncio.gather(*(run() for _ in range(AT_ONCE)))
+    return times_s
 
 
 @contextmanager
-def processes(*commands: list[str], **options: object) -> Iterator[None]:
-    """Run programs for the duration of the block."""
+def processes(*commands: list[str], **options: object) -> Iterator[list[int]]:
+    """Run programs for the duration of the block. Yields their process ids."""
     running = [subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, **options) for command in commands]  # type: ignore[call-overload]
     try:
-        yield
+        yield [process.pid for process in running]
     finally:
         for process in running:
             process.terminate()
             process.wait()
 
 
-def measure_mq9(directory: Path, count: int) -> float:
+def measure_mq9(directory: Path, count: int, caller: Callable[[str, int], Coroutine[Any, Any, list[float]]]) -> Figures:
     """mq9 with its default settings."""
     server = ServerProcess(directory, monitor_port=-1)
     server.start()
     try:
         with server.raw() as client:
             client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": QUEUE})
-        with processes(*[[sys.executable, "-m", "bench.tasks", "--worker", server.url]] * WORKERS):
-            asyncio.run(call(server.url, 10))  # the workers are ready
-            return asyncio.run(call(server.url, count))
+        with processes(*[[sys.executable, "-m", "bench.tasks", "--worker", server.url]] * WORKERS) as workers:
+
+            def used_s() -> tuple[float, float, float]:
+                return cpu_s(server.pid), time.process_time(), sum(map(cpu_s, workers))
+
+            asyncio.run(caller(server.url, 200))  # the workers are ready
+            before, started = used_s(), time.perf_counter()
+            times_s = sorted(asyncio.run(caller(server.url, count)))
+            rate = count / (time.perf_counter() - started)
+            costs_us = [(end - start) * 1e6 / count for start, end in zip(before, used_s(), strict=True)]
+            return Figures(rate, times_s[count * 99 // 100] * 1000, *costs_us)
     finally:
         server.close_clients()
         server.stop()
@@ -136,16 +174,27 @@ def main() -> None:
     if options.worker:
         asyncio.run(work(options.worker))
         return
-    rates: dict[str, list[float]] = {"mq9": [], "Celery and Redis": []}
+    ways = {"mq9, all tasks and then all results": call, f"mq9, {AT_ONCE} tasks at once": call_steadily}
+    runs: dict[str, list[Figures]] = {name: [] for name in ways}
+    celery = []
     for _ in range(options.rounds):
-        with tempfile.TemporaryDirectory() as directory:
-            rates["mq9"].append(measure_mq9(Path(directory), options.tasks))
+        for name, caller in ways.items():
+            with tempfile.TemporaryDirectory() as directory:
+                runs[name].append(measure_mq9(Path(directory), options.tasks, caller))
         if options.celery:
             with tempfile.TemporaryDirectory() as directory:
-                rates["Celery and Redis"].append(measure_celery(Path(directory), options.tasks, options.celery))
-    for name, values in rates.items():
-        if values:
-            print(f"{name}: {median(values):,.0f} tasks per second (rounds: {', '.join(f'{value:,.0f}' for value in values)})")
+                celery.append(measure_celery(Path(directory), options.tasks, options.celery))
+    for name, figures in runs.items():
+        _print_rates(name, [each.rate for each in figures])
+        _, p99_ms, broker_us, caller_us, workers_us = map(median, zip(*figures, strict=True))
+        print(f"    p99 from submit to result: {p99_ms:,.0f} ms")
+        print(f"    processor time for a task: broker {broker_us:.0f} us, caller {caller_us:.0f} us, workers {workers_us:.0f} us")
+    if celery:
+        _print_rates("Celery and Redis", celery)
+
+
+def _print_rates(name: str, rates: list[float]) -> None:
+    print(f"{name}: {median(rates):,.0f} tasks per second (rounds: {', '.join(f'{rate:,.0f}' for rate in rates)})")
 
 
 if __name__ == "__main__":
