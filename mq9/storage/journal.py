@@ -46,6 +46,7 @@ _DISK_SHARE: Final = 64  # the ring has at most this part of a small disk
 _RING_BYTES_FIRST: Final = 1024 * 1024  # enough for a broker with little load
 _RING_BYTES_MIN: Final = 64 * 1024
 _TRANSACTION_BYTES: Final = 64 * 1024  # the pages that LMDB copies for a transaction with one message
+_ZERO_BYTES: Final = 128 * 1024  # of the ring that one commit writes in advance
 _COMMIT_BYTES: Final = 1024  # limits how many commits a recovery repeats
 
 
@@ -176,6 +177,7 @@ class Journal:
         self._apply = apply
         self.commit = commit  # the last one
         self._position = self._last_position = 0  # of the next record, and of the last one
+        self._used_bytes = 0  # of the ring: the journal has written nothing behind them
         self._applied = commit, 0  # the last commit in LMDB, and the position after it
         self._written_bytes = 0  # pages that LMDB has written since the last checkpoint began, estimated
         self._failure: OSError | None = None  # of the thread
@@ -232,8 +234,11 @@ class Journal:
             _write_header(self._fd, finished.checkpoint)  # one sync for the header and the record
         self._last_position = position
         self.commit += 1
+        offset = position % self._ring_bytes
+        end = offset + len(record)
+        data = record if end <= self._used_bytes else record + self._zeros_after(end, len(record))
         try:
-            if os.pwrite(self._fd, record, _START + position % self._ring_bytes) < len(record):
+            if os.pwrite(self._fd, data, _START + offset) < len(record):
                 raise OSError(errno.ENOSPC, "the journal has no room for the commit")
             sync_data(self._fd)
         except OSError:
@@ -243,6 +248,16 @@ class Journal:
         self._position = position + len(record)
         if finished is not None:
             self._release(finished)
+
+    def _zeros_after(self, end: int, record_bytes: int) -> bytes:
+        """What to write after a record that ends in a part of the ring that was never used.
+
+        The first write to an allocated block changes the metadata of the file, and then its sync takes twice as long. With the
+        zeros, only one of many small commits has such a write.
+        """
+        size = min(_ZERO_BYTES, max(self._ring_bytes - end, 0)) if record_bytes < _ZERO_BYTES else 0
+        self._used_bytes = end + size
+        return bytes(size)
 
     def undo(self) -> None:
         """Remove the last commit, because LMDB has no room for its changes."""
