@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Flusher:
-    """Flushes the connections with queued frames once, when an iteration of the event loop ends."""
+    """Flushes the connections with queued frames when an iteration of the event loop ends, and before and after a commit."""
 
     _hooks: LoopHooks
     _buffers: Callable[[], dict[Connection, int]]  # the bytes of unsent frames and of incomplete input
@@ -22,22 +22,32 @@ class Flusher:
     added_bytes: int = 0  # input, and output for full sockets, since the last look at the buffers
     _allowance_bytes: int = 0  # the buffers cannot reach the limit before so much is added
     _dirty: list[Connection] = field(default_factory=list)
+    _is_scheduled: bool = False
 
     def add(self, connection: Connection) -> None:
-        if not self._dirty:
-            self._hooks.call_soon(self._flush)
+        if not self._is_scheduled:
+            self._schedule()
         self._dirty.append(connection)
 
     def on_input(self, size_bytes: int) -> None:
         """A client has sent data, which its session may have to keep."""
         self.added_bytes += size_bytes
-        if self.added_bytes > self._allowance_bytes and not self._dirty:
-            self._hooks.call_soon(self._flush)
+        if self.added_bytes > self._allowance_bytes and not self._is_scheduled:
+            self._schedule()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Write the queued frames now."""
         dirty, self._dirty = self._dirty, []
         for connection in dirty:
             connection.flush()
+
+    def _schedule(self) -> None:
+        self._is_scheduled = True
+        self._hooks.call_soon(self._on_iteration_end)
+
+    def _on_iteration_end(self) -> None:
+        self._is_scheduled = False
+        self.flush()
         if self.added_bytes > self._allowance_bytes:
             self._limit_buffers()
 

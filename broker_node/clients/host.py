@@ -19,6 +19,7 @@ from broker_node.pubsub.sublist import Subscription
 from mq9.access.principal import Principal
 from mq9.nats.frames import Publish
 from mq9.shares import Shares
+from mq9.storage.commit import GroupCommit
 
 if TYPE_CHECKING:
     from broker_node.clients.base_session import AnySession
@@ -28,6 +29,7 @@ class Commands(Protocol):
     """What sessions use of the `Broker`."""
 
     core: CoreRouter
+    commit: GroupCommit
     access: AccessControl
     audit: Audit | None
     stream_directory: Directory

@@ -64,6 +64,7 @@ class ConnectionManager:
         self.timers = TimerHeap(on_earlier=lambda _: None, on_damaged=lambda _: None)  # run by `sweep`
         memory = settings.max_memory or available_bytes()
         self.flusher = Flusher(hooks, self._buffers, int(memory * limits.BUFFER_MEMORY_SHARE))
+        broker.commit.flush_output = self.flusher.flush
         self._hooks = hooks
         self.sessions: dict[int, AnySession] = {}
         self.unauthenticated: dict[int, AnySession] = {}  # oldest first

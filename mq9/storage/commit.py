@@ -165,6 +165,7 @@ class GroupCommit:
         for its disk."""
         self.batch = Batch()
         self.stats = CommitStats(inline=mode != "thread")
+        self.flush_output: Callable[[], None] = no_hook  # writes what waits for the sockets; the connections set it
         self._before_seal: BeforeSeal = no_hook
         self._on_failure: OnFailure = no_hook
         self._is_replicated = is_replicated
@@ -230,7 +231,7 @@ class GroupCommit:
             self._reject_staged()
         elif self._seal_at == _IDLE:
             self._seal_at = limits.COMMIT_BYTES_MAX
-            self._call_soon(self._commit_next)
+            self._call_soon(self._on_turn)
         else:
             self.seal()
 
@@ -241,6 +242,13 @@ class GroupCommit:
         self._waiting = []
 
     # --- Committing ---------------------------------------------------------------------------------------------
+
+    def _on_turn(self) -> None:
+        """The loop has processed its input. Clients work on earlier replies during the commit, and get the new ones before the
+        loop reads more input."""
+        self.flush_output()
+        self._commit_next()
+        self.flush_output()
 
     def _commit_next(self) -> None:
         """Start the next commit: the oldest queued group, or else the open batch."""
@@ -300,7 +308,7 @@ class GroupCommit:
         if not self._queue and not self._waiting and not self.batch:
             self._seal_at = _IDLE
         elif self.stats.inline:
-            self._call_soon(self._commit_next)  # between two commits on its thread, the loop reads its sockets
+            self._call_soon(self._on_turn)  # between two commits on its thread, the loop reads its sockets
         else:
             self._commit_next()
 
