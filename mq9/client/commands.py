@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
 
 import msgspec
@@ -132,7 +132,8 @@ class CommandClient:
         self._connection.check_open()
 
     def _attempts(self, timeout_s: float | None) -> Attempts:
-        self._check_open()
+        if self._is_closing or self._connection.is_closed:
+            self._check_open()
         return Attempts(self.timeout_s if timeout_s is None else timeout_s)
 
     def _subject(self, command: str, mail_address: str, *arguments: str) -> str:
@@ -154,21 +155,17 @@ class CommandClient:
         mailbox = fields.get("mailbox") or self.own_agents.get(str(fields.get("name")))
         return {**fields, "mailbox": self._complete(mailbox) if isinstance(mailbox, str) else mailbox}
 
-    async def _request(
+    def _request(
         self,
         attempts: Attempts,
         subject_: str,
         payload: bytes,
         decode: Callable[[bytes], Result],
         headers: dict[str, str] | None = None,
-    ) -> Result:
+    ) -> Coroutine[Any, Any, Result]:
         """Send a request and return the decoded reply.
         `decode` raises the error that an error reply contains."""
-
-        async def attempt() -> Result:
-            return decode((await self._connection.request(attempts, subject_, payload, headers)).data)
-
-        return await attempts.run(attempt)
+        return self._connection.call(attempts, subject_, payload, decode, headers)
 
     async def _command(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> dict[str, Any]:
         return await self._request(self._attempts(timeout_s), subject_, json_body(fields), reply_fields)
@@ -189,12 +186,12 @@ class CommandClient:
         limit_s = (self.timeout_s if timeout_s is None else timeout_s) + wait_s
         return await self._command_with(name, arguments, fields, {"mq9-msg-id": msg_id} if msg_id else {}, limit_s)
 
-    async def _command_with(
+    def _command_with(
         self, name: str, arguments: tuple[str, ...], fields: Mapping[str, object], headers: dict[str, str], timeout_s: float
-    ) -> dict[str, Any]:
+    ) -> Coroutine[Any, Any, dict[str, Any]]:
         """`command` with any headers."""
         target = self._subject(name, *arguments) if arguments else subject(name)
-        return await self._request(self._attempts(timeout_s), target, json_body(fields), reply_fields, headers or None)
+        return self._connection.call(self._attempts(timeout_s), target, json_body(fields), reply_fields, headers)
 
     async def _remove(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> None:
         """Send a command that removes something.
@@ -300,7 +297,10 @@ class CommandClient:
 
         With `seal_for`, `head` replaces that of an ordinary message, and the result has its id as `sealed_id`.
         """
-        raw, headers = encode_message(payload, {**send_headers(options, self._ids.next()), **extra})
+        msg_id = self._ids.next()
+        headers = send_headers(options, msg_id) if options else {"mq9-msg-id": msg_id}
+        headers.update(extra)
+        raw, headers = encode_message(payload, headers)
         if isinstance(mail_address, Capability):
             headers["mq9-capability"] = " ".join(mail_address.split())
             target = subject("AGENT.SEND")

@@ -38,9 +38,9 @@ from mq9.client.retry import Attempts, Closed, LinkRejected, ResponseLost
 from mq9.client.servers import Server, Servers, redacted, server_list
 from mq9.client.turns import connecting
 from mq9.client.wire import NO_RESPONDERS, STATUS
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
-from mq9.nats.replies import Delivery, header_block
+from mq9.nats.replies import Delivery, header_block, read_headers
 from mq9.protocol.address import hide_owner_tokens
 
 __all__ = ["DEFAULT_URL", "ConnectOptions", "Connection", "nats_connection", "redacted", "server_list"]
@@ -332,6 +332,8 @@ class Connection:
     def on_info(self, server: Server, info: dict[str, Any]) -> None:
         """The server announces the other servers, or wants to stop."""
         self._servers.on_info(server, info)
+        if self.exchange.link is not None:  # a server can change its limit
+            self.payload_max = self.exchange.link.info.get("max_payload", PAYLOAD_BYTES_MAX)
         if info.get("ldm"):
             self._servers.avoid(server)
 
@@ -367,15 +369,60 @@ class Connection:
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
-    async def _wait_connected(self, attempts: Attempts) -> Link:
-        """The link, once it is ready. Raises Closed if the client has stopped reconnecting."""
+    async def _wait_connected(self, attempts: Attempts) -> None:
+        """Wait until there is a link. Raises Closed if the client has stopped reconnecting."""
         while True:
             self.check_open()
             if self.exchange.link is not None:
-                return self.exchange.link
+                return
             attempts.set_blocked(f"not connected to {self._where}")
             await self.exchange.connected.wait()
             attempts.set_blocked("")
+
+    async def call(
+        self,
+        attempts: Attempts,
+        subject: str,
+        payload: bytes,
+        decode: Callable[[bytes], Result],
+        headers: dict[str, str] | None = None,
+    ) -> Result:
+        """Send a request, with retries, and return the decoded reply. `decode` raises the error that an error reply contains.
+
+        Usually the link is ready, and the first attempt succeeds. It then waits only for its reply, and needs no timer.
+        """
+        if self._is_ready():
+            exchange = self.exchange
+            header = header_block(headers) if headers else b""
+            _check_sizes(subject, headers, header, payload, self.payload_max)
+            token = exchange.new_token()
+            replied = exchange.begin(token, subject, header, payload, attempts.deadline_s)
+            try:
+                reply = await replied
+                if reply.header:
+                    self._check_responder(reply, subject)
+                return decode(reply.payload)
+            except UnavailableError as failure:
+                attempts.on_failure(failure)
+            except TimeoutError as failure:
+                raise attempts.deadline_error() from failure
+            finally:
+                exchange.end(token)
+        return await attempts.run(partial(self._attempt, attempts, subject, payload, decode, headers))
+
+    def _is_ready(self) -> bool:
+        """Whether the caller can give a request directly to the exchange: `request` would do nothing else."""
+        return (
+            self.loop is asyncio.get_running_loop()
+            and self.exchange.link is not None
+            and self._process == process_number()
+            and not (self.is_closed or self._task.done() or "opentelemetry.trace" in sys.modules)
+        )
+
+    async def _attempt(
+        self, attempts: Attempts, subject: str, payload: bytes, decode: Callable[[bytes], Result], headers: dict[str, str] | None
+    ) -> Result:
+        return decode((await self.request(attempts, subject, payload, headers)).data)
 
     async def request(
         self,
@@ -407,17 +454,17 @@ class Connection:
         owner = self._owner()
         if owner is not asyncio.get_running_loop():
             return await run_on(owner, self._send(attempts, subject, payload, headers, parts))
-        link = await self._wait_connected(attempts)
+        await self._wait_connected(attempts)
         header = header_block(headers) if headers else b""
-        _check_sizes(subject, headers or {}, header, payload, link.info.get("max_payload", PAYLOAD_BYTES_MAX))
+        _check_sizes(subject, headers, header, payload, self.payload_max)
         if parts is not None:  # a FETCH
             attempts.token = attempts.token or self.exchange.new_token()
-        msg = await self.exchange.request(subject, header, payload, parts, token=attempts.token, is_suspect=attempts.is_suspect)
-        self._check_responder(msg, subject)
-        return msg
+        reply = await self.exchange.request(subject, header, payload, parts, token=attempts.token, is_suspect=attempts.is_suspect)
+        self._check_responder(reply, subject)
+        return Msg(reply, self.nats)
 
-    def _check_responder(self, msg: Msg, subject: str) -> None:
-        if msg.headers and msg.headers.get(STATUS) == NO_RESPONDERS and not msg.data:
+    def _check_responder(self, reply: Delivery, subject: str) -> None:
+        if not reply.payload and read_headers(reply.header).get(STATUS) == NO_RESPONDERS:
             raise error("UNAVAILABLE", reason=f"{self._where} has no mq9 broker that answers on {subject}")
 
     async def request_all(
@@ -443,12 +490,12 @@ class Connection:
         replies = iter(await self.exchange.request_all(subject, requests, timeout_s))
         return [self._decoded(next(replies), subject, decode) if result is None else result for result in results]
 
-    def _decoded(self, reply: Msg | Mq9Error, subject: str, decode: Callable[[bytes], Result]) -> Result | Mq9Error:
+    def _decoded(self, reply: Delivery | Mq9Error, subject: str, decode: Callable[[bytes], Result]) -> Result | Mq9Error:
         if isinstance(reply, Mq9Error):
             return reply
         try:
             self._check_responder(reply, subject)
-            return decode(reply.data)
+            return decode(reply.payload)
         except Mq9Error as failure:
             return failure
 
@@ -465,13 +512,13 @@ def _read_certificates(options: ConnectOptions) -> Renewed[ssl.SSLContext] | Non
     return Renewed(files, client_tls)
 
 
-def _check_sizes(subject: str, headers: dict[str, str], header: bytes, payload: bytes, payload_max: int) -> None:
+def _check_sizes(subject: str, headers: dict[str, str] | None, header: bytes, payload: bytes, payload_max: int) -> None:
     """A server closes the connection of a client that exceeds its limits, so the client must know them."""
     subject_bytes = len(subject.encode())
     if subject_bytes > SUBJECT_BYTES_MAX:
         raise error("INVALID_ADDRESS", reason=f"the subject has {subject_bytes} bytes, and the limit is {SUBJECT_BYTES_MAX}")
-    if len(header) > HEADERS_BYTES_MAX:
-        name = max(headers, key=lambda each: len(headers[each]))
+    if headers and len(header) > HEADERS_BYTES_MAX:
+        name, _ = max(headers.items(), key=lambda each: len(each[1]))
         reason = f"all headers together have {len(header)} bytes, and the limit is {HEADERS_BYTES_MAX}"
         raise error("INVALID_HEADER", name=name, reason=reason)
     if len(header) + len(payload) > payload_max:

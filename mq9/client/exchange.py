@@ -6,14 +6,19 @@ alone, with a PING. If the server closes the connection again before its PONG, o
 
 All replies arrive in one wildcard inbox; a token in the subject identifies the request. The token is random, so that another
 client that has seen one reply subject cannot answer a later request.
+
+Nearly all replies arrive before their deadline. So the requests share one timer, which waits for the earliest deadline.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
+
+import msgspec
 
 from mq9.client.link import Link
 from mq9.client.pubsub import Msg, PubSub
@@ -24,20 +29,19 @@ from mq9.nats.replies import Delivery
 
 TOKEN_CHARS: Final = 32  # 128 random bits in each reply subject
 INBOX_SID: Final = b"1"
+EXPIRY_PAUSE_S: Final = 0.01  # at least this time is between two searches for expired requests
 
 
-class _Request:
+class _Request(msgspec.Struct):
     """A request that waits for its reply.
     `parts` collects the messages of a stream reply, which come before its end."""
 
-    __slots__ = ("future", "parts", "subject")
+    subject: str
+    future: asyncio.Future[Delivery]
+    deadline_s: float = math.inf
+    parts: list[Msg] | None = None
 
-    def __init__(self, subject: str, parts: list[Msg] | None) -> None:
-        self.subject = subject
-        self.parts = parts
-        self.future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
-
-    def fail(self, failure: Mq9Error) -> None:
+    def fail(self, failure: Mq9Error | TimeoutError) -> None:
         if not self.future.done():
             self.future.set_exception(failure)
 
@@ -52,6 +56,7 @@ class Exchange:
     def __init__(self, inbox_prefix: str, nats: PubSub) -> None:
         self.link: Link | None = None
         self.connected = asyncio.Event()  # also set when the connection has ended
+        self._loop = asyncio.get_running_loop()
         self._nats = nats
         self._inbox = f"{inbox_prefix}.{secrets.token_hex(11)}.".encode()
         self._tokens = _random_tokens()
@@ -59,13 +64,15 @@ class Exchange:
         self._open_requests: dict[bytes, OnReply] = {}  # the same for those that get several replies
         self._outbox: list[bytes] = []  # the frames of this iteration of the event loop
         self._checking = asyncio.Lock()  # one suspect at a time
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_s = math.inf  # when it fires
 
     # --- Sending --------------------------------------------------------------------------------------------------
 
     def send(self, frame: bytes) -> None:
         """Send a frame, together with all others of this iteration of the event loop. Without a link, it is lost."""
         if not self._outbox:
-            asyncio.get_running_loop().call_soon(self.flush)
+            self._loop.call_soon(self.flush)
         self._outbox.append(frame)
 
     def flush(self) -> None:
@@ -83,13 +90,13 @@ class Exchange:
         *,
         token: bytes = b"",
         is_suspect: bool = False,
-    ) -> Msg:
+    ) -> Delivery:
         """Send a request, and wait for the reply. With `parts`, a stream reply is allowed. `token` is that of an earlier attempt.
 
         Raises the error of `on_link_lost` if the link breaks, and FORBIDDEN if the server rejects the subject.
         """
         token = token or self.new_token()
-        request = self._requests[token] = _Request(subject, parts)
+        request = self._requests[token] = _Request(subject, self._loop.create_future(), parts=parts)
         frame = replies.publish(subject.encode(), self._inbox + token, header, payload)
         try:
             if is_suspect:
@@ -100,12 +107,42 @@ class Exchange:
         finally:
             del self._requests[token]
 
-    async def request_all(self, subject: str, messages: Iterable[tuple[bytes, bytes]], timeout_s: float) -> list[Msg | Mq9Error]:
+    def begin(self, token: bytes, subject: str, header: bytes, payload: bytes, deadline_s: float) -> asyncio.Future[Delivery]:
+        """Send a request. The future gets the reply, an error of `request`, or TimeoutError. Then the caller must call `end`."""
+        future = self._loop.create_future()
+        self._requests[token] = _Request(subject, future, deadline_s)
+        if deadline_s < self._timer_s:
+            self._set_timer(deadline_s)
+        self.send(replies.publish(subject.encode(), self._inbox + token, header, payload))
+        return future
+
+    def end(self, token: bytes) -> None:
+        """The caller of `begin` does not wait any more."""
+        del self._requests[token]
+
+    def _set_timer(self, at_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_s = None if at_s == math.inf else self._loop.call_at(at_s, self._expire), at_s
+
+    def _expire(self) -> None:
+        """End the requests whose deadline has passed."""
+        now_s, next_s = max(self._loop.time(), self._timer_s), math.inf  # a timer can fire a little early
+        for request in self._requests.values():
+            if request.deadline_s <= now_s:
+                request.fail(TimeoutError())
+            elif request.deadline_s < next_s:
+                next_s = request.deadline_s
+        self._set_timer(max(next_s, now_s + EXPIRY_PAUSE_S))
+
+    async def request_all(
+        self, subject: str, messages: Iterable[tuple[bytes, bytes]], timeout_s: float
+    ) -> list[Delivery | Mq9Error]:
         """Send requests with these headers and payloads at once. Returns the reply or the error of each."""
         requests = {}
         for header, payload in messages:
             token = self.new_token()
-            requests[token] = _Request(subject, None)
+            requests[token] = _Request(subject, self._loop.create_future())
             self.send(replies.publish(subject.encode(), self._inbox + token, header, payload))
         self._requests.update(requests)
         futures = [request.future for request in requests.values()]
@@ -165,6 +202,7 @@ class Exchange:
         """All requests fail."""
         self.link = None
         self.connected.clear()
+        self._set_timer(math.inf)
         for request in self._requests.values():
             request.fail(failure)
         ended, self._open_requests = self._open_requests, {}
@@ -175,21 +213,20 @@ class Exchange:
         """Messages for the inbox, and for subscriptions of the program."""
         self._nats.stats["in_msgs"] += len(deliveries)
         others: dict[bytes, list[Msg]] = {}
+        inbox_size = len(self._inbox)
         for delivery in deliveries:
-            msg = Msg(delivery, self._nats)
             if delivery.sid != INBOX_SID:
-                others.setdefault(delivery.sid, []).append(msg)
+                others.setdefault(delivery.sid, []).append(Msg(delivery, self._nats))
                 continue
-            token = delivery.subject[len(self._inbox) :]
+            token = delivery.subject[inbox_size:]
             request = self._requests.get(token)
             if request is None:
                 if token in self._open_requests:
-                    self._open_requests[token](msg)
-                continue
-            if request.parts is not None and is_streamed(msg.headers):
+                    self._open_requests[token](Msg(delivery, self._nats))
+            elif request.parts is not None and is_streamed((msg := Msg(delivery, self._nats)).headers):
                 request.parts.append(msg)
             elif not request.future.done():
-                request.future.set_result(msg)
+                request.future.set_result(delivery)
         for sid, batch in others.items():
             self._nats.on_messages(sid, batch)
 
@@ -203,13 +240,13 @@ class Exchange:
                 request.fail(error("FORBIDDEN", reason=f"permissions violation for {request.subject}"))
 
 
-def _outcome(future: asyncio.Future[Msg], timeout_s: float) -> Msg | Mq9Error:
+def _outcome(future: asyncio.Future[Delivery], timeout_s: float) -> Delivery | Mq9Error:
     if not future.done():
         return error("TIMEOUT", seconds=timeout_s)
     failure = future.exception()
     if failure is None:
         return future.result()
-    assert isinstance(failure, Mq9Error), "`_Request.fail` accepts no other exception"
+    assert isinstance(failure, Mq9Error), "only a request with a deadline gets another exception"
     return failure
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+import threading
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
@@ -25,6 +26,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.client")
 
 CLOSE_TIMEOUT_S: Final = 2.0  # for writing buffered data
+READ_BYTES_MAX: Final = 256 * 1024  # as in asyncio
+
+
+class _ReadBuffer(threading.local):
+    """All links of a thread read into this memory. Otherwise asyncio gets new memory from the system for each read."""
+
+    def __init__(self) -> None:
+        self.view = memoryview(bytearray(READ_BYTES_MAX))
+
+
+_read_buffer: Final = _ReadBuffer()
 
 
 class TlsMissing(ConnectionError):
@@ -51,7 +63,7 @@ class LinkEvents(Protocol):
         """The server has sent -ERR on a link that is ready."""
 
 
-class Link(asyncio.Protocol):
+class Link(asyncio.BufferedProtocol):
     """See the module."""
 
     def __init__(self, server: Server, events: LinkEvents) -> None:
@@ -161,7 +173,11 @@ class Link(asyncio.Protocol):
         self._descriptor = transport.get_extra_info("socket").fileno()
         open_sockets.add(self._descriptor)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return _read_buffer.view
+
+    def buffer_updated(self, nbytes: int) -> None:
+        data = _read_buffer.view[:nbytes].tobytes()
         self.received += 1
         try:
             if self._websocket is not None:

@@ -56,49 +56,56 @@ class Attempts:
     that it created the object.
     """
 
+    responses_lost = 0
+    final: type[UnavailableError] = Closed  # the caller gets these errors at once
+    is_suspect = False  # the latest attempt may have ended the connection
+    token = b""  # of the reply subject, by which the broker recognises a repeated FETCH
+    _blocked_by = ""
+    _last_failure: UnavailableError | None = None
+
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
-        self.responses_lost = 0
-        self.final: type[UnavailableError] = Closed  # the caller gets these errors at once
-        self.is_suspect = False  # the latest attempt may have ended the connection
-        self.token = b""  # of the reply subject, by which the broker recognises a repeated FETCH
-        self._deadline_s = asyncio.get_running_loop().time() + timeout_s
-        self._blocked_by = ""
-        self._last_failure: UnavailableError | None = None
+        self.deadline_s = asyncio.get_running_loop().time() + timeout_s
 
     @property
     def age_s(self) -> float:
         """Time since the call began."""
-        return asyncio.get_running_loop().time() - self._deadline_s + self.timeout_s
+        return asyncio.get_running_loop().time() - self.deadline_s + self.timeout_s
 
     def set_blocked(self, reason: str) -> None:
         """Record why the current attempt cannot be sent yet; an empty reason means that it can."""
         self._blocked_by = reason
 
     async def run(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
-        """The result of the first successful attempt.
+        """The result of the first successful attempt. If the caller has reported a failure, a pause comes first.
 
         Raises an exception of `attempt` unless a retry may help. At the deadline, raises TIMEOUT if the
         client waited for a response, otherwise the error that prevented the request.
         """
+        pauses_s = backoff_s()
         try:
-            async with asyncio.timeout_at(self._deadline_s):
-                for pause_s in backoff_s():
-                    try:
+            async with asyncio.timeout_at(self.deadline_s):
+                while True:
+                    if self._last_failure is not None:
+                        await asyncio.sleep(next(pauses_s))
                         self._last_failure = None
+                    try:
                         return await attempt()
-                    except self.final:
-                        raise
                     except UnavailableError as failure:
-                        self._last_failure = failure
-                        self.responses_lost += isinstance(failure, ResponseLost)
-                        self.is_suspect = isinstance(failure, LinkRejected)
-                    await asyncio.sleep(pause_s)
+                        self.on_failure(failure)
         except TimeoutError as failure:
-            raise self._deadline_error() from failure
-        raise AssertionError("the backoff never ends")
+            raise self.deadline_error() from failure
 
-    def _deadline_error(self) -> Mq9Error:
+    def on_failure(self, failure: UnavailableError) -> None:
+        """An attempt has failed. Raises the failure if a retry cannot help."""
+        if isinstance(failure, self.final):
+            raise failure
+        self._last_failure = failure
+        self.responses_lost += isinstance(failure, ResponseLost)
+        self.is_suspect = isinstance(failure, LinkRejected)
+
+    def deadline_error(self) -> Mq9Error:
+        """What the caller gets at the deadline."""
         if self._blocked_by:
             return error("UNAVAILABLE", reason=self._blocked_by)
         if self._last_failure is None or isinstance(self._last_failure, ResponseLost):
