@@ -325,12 +325,8 @@ class Request:
         if self.may_reply is not None and not self.may_reply():
             self.respond(b"")  # this replies with the error
             return 0
-        done = b"%b%b.%b-%%d" % (DONE_PREFIX, self.subject.split(b".", 4)[4].replace(b"%", b"%%"), fence.encode())
-        push = self.client.push
-        for sent, (header, payload) in enumerate(stream_parts(messages, fence)):
-            if not push(reply_to, done % messages[sent].msg_id, header, payload):
-                return sent
-        return len(messages)
+        done = b"%b%b.%b-" % (DONE_PREFIX, self.subject.split(b".", 4)[4], fence.encode())
+        return self.client.reply_with_messages(reply_to, messages, fence, done)
 
     def is_ready(self) -> bool:
         """Whether the client can take more messages of a window."""

@@ -66,8 +66,10 @@ class Cluster(Protocol):
         """The slot of a mailbox, and its partition if it is on this broker."""
 
 
-def acknowledge(cluster: Cluster, client: Client, subject: bytes) -> bool:
-    """Process an empty message to the subject of a delivery, without a `Request`. Returns False if `msg_done.py` must do it."""
+def acknowledge(cluster: Cluster, client: Client, subject: bytes, payload: bytes) -> bool:
+    """Process an acknowledgement to the subject of a delivery, without a `Request`. Returns False if `msg_done.py` must do it."""
+    if payload and payload != b"+ACK":
+        return False
     address, _, delivery = subject[len(DONE_PREFIX) :].rpartition(b".")
     public = address.partition(b"~")[0]
     _, partition = cluster.find_partition(public)

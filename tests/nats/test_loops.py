@@ -206,12 +206,13 @@ def test_c_reads_the_same_messages(run: list[StoredMessage], damaged: int, data:
     assert python_loops.read_messages(rows, 100_000) == ([], 0)
 
 
-@given(st.lists(stored, max_size=5), st.sampled_from(("", "0-17")))
-def test_c_writes_the_same_deliveries(run: list[StoredMessage], fence: str) -> None:
+@given(st.lists(stored, max_size=5), st.sampled_from(("", "0-17")), st.sampled_from((b"", b"done.", b"d" * 900)))
+def test_c_writes_the_same_deliveries(run: list[StoredMessage], fence: str, done: bytes) -> None:
     messages = [Fetched(number % 4, number << 50, message, number + 1) for number, message in enumerate(run)]
     parts = list(stream_parts(messages, fence))
-    frames = b"".join(hmsg(b"_INBOX.x", b"17", b"", header, payload) for header, payload in parts)
-    written = c_loops.write_deliveries(b"_INBOX.x", b"17", messages, fence.encode())
+    replies = [done and b"%b%d" % (done, each.msg_id) for each in messages]
+    frames = b"".join(hmsg(b"_INBOX.x", b"17", reply, *part) for reply, part in zip(replies, parts, strict=True))
+    written = c_loops.write_deliveries(b"_INBOX.x", b"17", messages, fence.encode(), done)
     assert written in (None, (frames, sum(len(header) + len(payload) for header, payload in parts)))
     is_simple = all(message.header in (b"", HEADER) and message.reply.isascii() for message in run)
     assert (written is not None) == is_simple
