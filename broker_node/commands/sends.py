@@ -43,24 +43,25 @@ def commit_with_sends(
     `acknowledged`: the id of a message that can be a dead letter with a context. Raises INVALID_REQUEST, INVALID_HEADER or
     POLICY_VIOLATION.
     """
-    if len(items or ()) > SENDS_MAX:
+    if not items:
+        request.partition.sends.commit_with(mailbox, (), request.request_id(), change, partial(done, []))
+        return
+    if len(items) > SENDS_MAX:
         raise error("INVALID_REQUEST", reason=f"more than {SENDS_MAX} sends")
 
     def commit(sends: list[Outgoing]) -> None:
         transfers = tuple([transfer for each in sends for transfer in _with_copy(each)])
-        if acknowledged and transfers and b"mq9-context" in request.payload:
+        if acknowledged and b"mq9-context" in request.payload:
             transfers = request.partition.sends.keep_context(mailbox, acknowledged, transfers)
         tasks = [transfer.opening.task.decode() for transfer in transfers if transfer.opening is not None]
         request.partition.sends.commit_with(mailbox, transfers, request.request_id(), change, partial(done, tasks))
 
-    sends = [_parse(item, request.author) for item in items or ()]
+    sends = [_parse(item, request.author) for item in items]
     if any(each.options.task and each.options.delay_ms for each in sends):
         request.partition.check_level(DELAY_IDS, "delayed tasks")
     if any(any(each.options.attempts) for each in sends):
         request.partition.check_level(ATTEMPT_LIMITS, "limits of attempts")
-    screen = (
-        partial(screen_sends, request, mailbox, then=commit) if sends and request.broker.access.checks is not None else commit
-    )
+    screen = partial(screen_sends, request, mailbox, then=commit) if request.broker.access.checks is not None else commit
     _with_objects(request, mailbox, sends, acknowledged, screen)
 
 

@@ -119,7 +119,9 @@ class Leases:
         """After `begin`: apply the limits of attempts. Returns the messages as the worker gets them."""
         if not (mailbox.definition.attempt_timeout_ms or may_have_limits(messages)):
             for item in messages if group.stored else ():
-                self._limit_one(mailbox, group, lease, item, NO_ATTEMPTS)  # the mailbox may have had a limit before
+                stored = group.stored.get(item.msg_id)
+                if stored is not None and stored.limits is not None:  # the mailbox has had a limit before
+                    self._limit_one(mailbox, group, lease, item, NO_ATTEMPTS)
             return messages
         limited = []
         for item in messages:
@@ -145,7 +147,8 @@ class Leases:
 
     def is_overdue(self, group: Group, msg_id: int) -> bool:
         """Whether the time limit of the latest attempt has passed."""
-        return 0 < end_of_attempt_ms(group, msg_id) <= self.mailboxes.clock.wall_ms()
+        stored = group.stored.get(msg_id)
+        return stored is not None and 0 < stored.ends_ms <= self.mailboxes.clock.wall_ms()
 
     def _store_new(self) -> None:
         """Store the leases that have existed for STORE_AFTER_S."""

@@ -29,6 +29,7 @@ from broker_node.mailbox.transfers import Transfers
 from broker_node.mailbox.writer import DELAYED_ID, MessageWriter, SendDone
 from mq9.access.principal import Author
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
+from mq9.limits import TASK_DEDUP_WINDOW_S
 from mq9.protocol.address import new_secret
 from mq9.protocol.headers import (
     NEW_TASK,
@@ -43,6 +44,7 @@ from mq9.protocol.headers import (
     without_lines,
     without_task,
 )
+from mq9.protocol.message import StoredMessage
 from mq9.storage.layout import TIERS
 from mq9.storage.object_rows import Link, message_link_key
 
@@ -50,6 +52,8 @@ _DELAY_LINES: Final = re.compile(rb"(?i)\r\nmq9-delay[ \t]*:[^\r\n]*")
 
 # Called with an error, or with the fields of the reply.
 ReplyDone = Callable[[Mq9Error | None, dict[str, object]], None]
+# The same with the complete reply.
+TaskDone = Callable[[Mq9Error | None, bytes], None]
 
 
 @dataclass(slots=True, eq=False)
@@ -78,6 +82,7 @@ class Sends:
         self._transfers = transfers
         self._tasks = tasks
         self._contexts = contexts
+        self._task_dedup_ms = max(writer.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000)
         self._turns = SessionTurns(self._mailboxes.timers, self._mailboxes.clock, contexts.histories.waiting)
 
     def close(self) -> None:
@@ -100,6 +105,37 @@ class Sends:
             self._turns.add(send.turn_key, turn)
         else:
             self._transfers.check(mailbox, (options.session,), partial(self._store, send), account=message.account)
+
+    def open_task(self, mailbox: Mailbox, options: SendOptions, message: Transfer, author: Author | None, done: TaskDone) -> bool:
+        """`send` in half of the time, for a message that only opens a task. False: it has other options, or is a duplicate.
+
+        Raises an error before any change if the mailbox has no room.
+        """
+        writer, idempotency_id = self._writer, options.idempotency_id
+        if options.task != NEW_TASK or options.session or options.task_group or options.alternatives or options.reference:
+            return False
+        if options.delay_ms or options.ttl_ms or options.fair_key:
+            return False
+        if idempotency_id and writer.ids.find(mailbox, idempotency_id) is not None:
+            return False
+        task = new_secret()
+        header = with_task(message.header, task)
+        writer.check_room(mailbox, len(header) + len(message.payload))
+        now_ms = self._mailboxes.clock.wall_ms()
+        stored = StoredMessage(max(mailbox.last_ms, now_ms), 0, header, b"", options.tags, message.reply, message.payload)
+        with mailbox.backend.commit.atomic():
+            msg_id = writer.stage(mailbox, options.tier, stored)
+            if idempotency_id:
+                writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + self._task_dedup_ms)
+            mailbox.after_commit(self._on_opened, mailbox, msg_id, task, done)
+            opening = TaskOpening(task, start_within_ms=options.start_within_ms, author=author)
+            self._tasks.open_new(mailbox, opening, options.tier, msg_id)
+        return True
+
+    def _on_opened(self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, task: bytes, done: TaskDone) -> None:
+        self._writer.on_committed(failure, mailbox, b"", msg_id, None)
+        self._mailboxes.counters.sends += failure is None
+        done(failure, b'{"error":"","task":"%b","generation":1,"msg_id":%d}' % (task, msg_id))
 
     def reject_member(self, mailbox: Mailbox, options: SendOptions, reason: str, done: ReplyDone) -> None:
         """A message for a task group may not be stored. A rejected task takes its place, so that the group can end."""
@@ -318,7 +354,7 @@ class Sends:
         try:
             with mailbox.backend.commit.atomic():
                 change(done)
-                for transfer in [self._transfers.hold(mailbox, each) for each in sends]:
+                for transfer in [self._transfers.hold(mailbox, each) for each in sends] if sends else ():
                     self._transfers.stage(mailbox, transfer)
                 if request_id:
                     until_ms = self._writer.mailboxes.clock.wall_ms() + self._writer.dedup_window_ms

@@ -9,19 +9,18 @@
     EXPIRY      the next time when the broker must do something with the task
 
 The functions that change a task use `Mailbox.tasks`, which contains changes that are not durable yet. Replies to
-clients contain only what is in the store.
+clients contain only what is durable. A task that has changed recently stays in memory, because its next request comes soon.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
 import msgspec
 
-from broker_node.mailbox.mailboxes import Done, Mailboxes, ignore_result
+from broker_node.mailbox.mailboxes import Done, Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from mq9.errors import Mq9Error
 from mq9.limits import TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
@@ -31,6 +30,13 @@ from mq9.storage.object_rows import ObjectRow, link_key
 from mq9.storage.records import seal, unseal
 
 _ROWS_BYTES: Final = 256  # the head, its EXPIRY row and its TASK_ORDER row, about
+_RECENT_MAX: Final = 4096  # tasks without staged changes that stay in memory
+_RECENT_IN_SLOT_MAX: Final = 128  # the same in a cluster, where a broker has up to all slots
+# Each access to a member of an enum takes as long as a call.
+_TASK: Final = Table.TASK
+_ORDER: Final = Table.TASK_ORDER
+_HEAD: Final = TaskRow.HEAD
+_EVENT: Final = TaskRow.EVENT
 
 
 class TaskState(StrEnum):
@@ -50,7 +56,7 @@ ENDED: Final = frozenset({TaskState.COMPLETED, TaskState.FAILED, TaskState.REJEC
 ASKING: Final = frozenset({TaskState.INPUT_REQUIRED, TaskState.AUTH_REQUIRED})
 
 
-class TaskEvent(msgspec.Struct, array_like=True, frozen=True):
+class TaskEvent(msgspec.Struct, array_like=True):
     """What happened to a task. Stored as a msgpack array: append fields with defaults."""
 
     state: TaskState
@@ -94,14 +100,15 @@ class TaskHead(msgspec.Struct, array_like=True):
         return self.state in ENDED
 
 
-@dataclass(slots=True, eq=False)
-class Task:
+class Task(msgspec.Struct, eq=False):
     """A task with its latest changes."""
 
     id: bytes
     head: TaskHead
     staged: int = 0  # changes whose commit has not returned
     is_deleted: bool = False
+    head_key: bytes = b""  # this key and the next are known from the first change on
+    order_key: bytes = b""
 
     @property
     def current(self) -> int:
@@ -127,14 +134,15 @@ def keep_ms(mailbox: Mailbox) -> int:
 class TaskStore:
     """The tasks of one partition."""
 
+    on_committed: Callable[[Mailbox, bytes], None]  # gets a durable change of a task for which requests wait
+
     def __init__(
         self,
         mailboxes: Mailboxes,
         on_event: Callable[[Mailbox, Task, TaskEvent, bytes], None],
-        on_committed: Callable[[Mailbox, bytes], None],
         on_member: Callable[[Mailbox, Task, TaskState | None], None],
     ) -> None:
-        """`on_event` gets each event and its new result, in the block that stages it; `on_committed` a durable change.
+        """`on_event` gets each event of a task that has ended or has a session, and its new result, in the block that stages it.
 
         `on_member` gets a task of a task group whose state has changed, and its previous state.
         """
@@ -143,18 +151,24 @@ class TaskStore:
         self._outputs = mailboxes.outputs
         self._objects = mailboxes.large_objects
         self._on_event = on_event
-        self._notify = on_committed
+        self._recent: dict[tuple[int, bytes], Task] = {}  # by mailbox id and task; the store has the same heads
+        self._recent_max = _RECENT_MAX if mailboxes.durable.slot is None else _RECENT_IN_SLOT_MAX
         self._on_member = on_member
 
     # --- Reading --------------------------------------------------------------------------------------------------
 
     def find(self, mailbox: Mailbox, task: bytes) -> Task | None:
         """The task with its latest changes, also if they are not durable."""
-        found = mailbox.tasks.get(task)
+        found = mailbox.tasks.get(task) or self._recent.get((mailbox.id, task))
         if found is not None:
             return None if found.is_deleted else found
         head = self.read_head(mailbox, task)
         return None if head is None else Task(task, head)
+
+    def durable_head(self, mailbox: Mailbox, task: bytes) -> TaskHead | None:
+        """`read_head`, if possible from memory. The next change of the task can change the result."""
+        found = self._recent.get((mailbox.id, task))
+        return self.read_head(mailbox, task) if found is None else found.head
 
     @staticmethod
     def read_head(mailbox: Mailbox, task: bytes) -> TaskHead | None:
@@ -181,72 +195,83 @@ class TaskStore:
 
     # --- Changing -------------------------------------------------------------------------------------------------
 
-    def change(
-        self, mailbox: Mailbox, task: Task, event: TaskEvent | None, *, result: bytes = b"", snapshot: bytes = b""
-    ) -> None:
-        """Stage the head of a task, which the caller has changed, and its new rows. `event` sets the new state.
+    def change(self, mailbox: Mailbox, task: Task, event: TaskEvent | None) -> None:
+        """Stage the head of a task, which the caller has changed. `event` sets the new state.
 
         Several changes that belong together need an atomic block.
         """
-        if not mailbox.is_removed:
-            with mailbox.backend.commit.atomic():  # an event can change a session, a task group and a delayed message too
-                self._change(mailbox, task, event, result, snapshot)
+        with mailbox.backend.commit.atomic():  # an event can change a session, a task group and a delayed message too
+            self.stage(mailbox, task, event)
 
-    def _change(self, mailbox: Mailbox, task: Task, event: TaskEvent | None, result: bytes, snapshot: bytes) -> None:
-        head, batch = task.head, mailbox.backend.commit.batch
+    def stage(self, mailbox: Mailbox, task: Task, event: TaskEvent | None, result: bytes = b"", snapshot: bytes = b"") -> None:
+        """`change` for a caller that has an atomic block, perhaps with a new result or snapshot."""
+        self._recent.pop((mailbox.id, task.id), None)
+        if mailbox.is_removed:
+            return
+        head = task.head
         size_before = head.size
         if event is not None:
             self._put_event(mailbox, task, event, result)
         if result:
             head.size += self._put_json(mailbox, task, TaskRow.RESULT, result) - head.result_size
             head.result_size = len(result)
-        if head.has_ended:
+        has_ended = head.state in ENDED
+        if has_ended:
             snapshot = b""
             if head.kept_id:
                 self._objects.keep(mailbox, head.kept_id, is_kept=False)
                 head.kept_id = 0
             if event is not None and (output := self._outputs.end(mailbox, task.id, head.attempt)):
                 head.size += self._put_json(mailbox, task, TaskRow.OUTPUT, output)
-        if snapshot or (head.has_ended and head.snapshot_size):
+        if snapshot or (has_ended and head.snapshot_size):
             head.size += self._put_json(mailbox, task, TaskRow.SNAPSHOT, snapshot) - head.snapshot_size
             head.snapshot_size = len(snapshot)
-        self._schedule(mailbox, task)
-        key = task_key(mailbox.id, task.id, TaskRow.HEAD)
-        batch.put(Table.TASK, key, seal(key, _encode(head)))
+        if has_ended or head.due_ms or head.deadline_ms or head.start_by_ms:
+            self._schedule(mailbox, task)
+        key = task.head_key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
+        mailbox.backend.commit.batch.put(_TASK, key, seal(key, _encode(head)))
         self.resize(mailbox, head.size - size_before)
-        self._stage(mailbox, task, ignore_result)
+        self._await_commit(mailbox, task)
 
-    def _stage(self, mailbox: Mailbox, task: Task, done: Done) -> None:
+    def _await_commit(self, mailbox: Mailbox, task: Task) -> None:
         mailbox.tasks[task.id] = task
         task.staged += 1
-        mailbox.after_ack_commit(self._on_committed, mailbox, task, done)
+        mailbox.staged_acks += 1
+        mailbox.backend.commit.then(self._on_committed, mailbox, task)
 
     def _put_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
-        head, batch = task.head, mailbox.backend.commit.batch
-        self._counters.tasks_failed += event.state == TaskState.FAILED
+        head, batch, state = task.head, mailbox.backend.commit.batch, event.state
         previous = head.state if head.updated_ms else None
         if head.updated_ms:
-            batch.delete(Table.TASK_ORDER, task_order_key(mailbox.id, head.updated_ms, task.id))
+            batch.delete(_ORDER, task.order_key or task_order_key(mailbox.id, head.updated_ms, task.id))
         else:
             head.size = _ROWS_BYTES
-        head.updated_ms = max(head.updated_ms, self._clock.wall_ms())
-        head.state, head.reason = event.state, event.reason
+        now_ms = self._clock.wall_ms()
+        if now_ms > head.updated_ms or not task.order_key:
+            head.updated_ms = max(head.updated_ms, now_ms)
+            task.order_key = task_order_key(mailbox.id, head.updated_ms, task.id)
+        batch.put(_ORDER, task.order_key, seal(task.order_key, state.encode()))
+        head.state, head.reason, event.time_ms = state, event.reason, head.updated_ms
         head.generation += 1
-        event = msgspec.structs.replace(event, time_ms=head.updated_ms)
-        key = task_key(mailbox.id, task.id, TaskRow.EVENT, head.generation)
+        key = task_key(mailbox.id, task.id, _EVENT, head.generation)
         row = seal(key, _encode(event))
         head.size += len(row)
-        batch.put(Table.TASK, key, row)
-        old_key = task_key(mailbox.id, task.id, TaskRow.EVENT, max(head.generation - TASK_EVENTS_MAX, 0))
-        old_row = mailbox.backend.store.get(Table.TASK, old_key) if head.generation > TASK_EVENTS_MAX else None
-        if old_row is not None:
-            head.size -= len(old_row)
-            batch.delete(Table.TASK, old_key)
-        order_key = task_order_key(mailbox.id, head.updated_ms, task.id)
-        batch.put(Table.TASK_ORDER, order_key, seal(order_key, head.state.encode()))
-        if head.task_group and head.state is not previous:
+        batch.put(_TASK, key, row)
+        if head.generation > TASK_EVENTS_MAX:
+            self._delete_oldest_event(mailbox, task)
+        if head.task_group and state is not previous:
             self._on_member(mailbox, task, previous)
-        self._on_event(mailbox, task, event, result)
+        if state in ENDED or head.opening.session:
+            self._counters.tasks_failed += state is TaskState.FAILED
+            self._on_event(mailbox, task, event, result)
+
+    @staticmethod
+    def _delete_oldest_event(mailbox: Mailbox, task: Task) -> None:
+        key = task_key(mailbox.id, task.id, _EVENT, task.head.generation - TASK_EVENTS_MAX)
+        row = mailbox.backend.store.get(_TASK, key)
+        if row is not None:
+            task.head.size -= len(row)
+            mailbox.backend.commit.batch.delete(_TASK, key)
 
     @staticmethod
     def _put_json(mailbox: Mailbox, task: Task, kind: TaskRow, value: bytes) -> int:
@@ -282,15 +307,21 @@ class TaskStore:
         if not mailbox.is_state_dirty:
             mailbox.backend.mark_dirty(mailbox)
 
-    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, task: Task, done: Done) -> None:
+    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, task: Task) -> None:
+        mailbox.staged_acks -= 1
         task.staged -= 1
         if not task.staged and mailbox.tasks.get(task.id) is task:
             del mailbox.tasks[task.id]
-        self._notify(mailbox, task.id)
-        done(failure)
+            if failure is None and not task.is_deleted:
+                if len(self._recent) >= self._recent_max:
+                    self._recent.clear()
+                self._recent[mailbox.id, task.id] = task
+        if task.id in mailbox.task_watches:
+            self.on_committed(mailbox, task.id)
 
     def delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
         """Delete all rows of a task without staged changes. Returns their number."""
+        self._recent.pop((mailbox.id, task.id), None)
         batch = mailbox.backend.commit.batch
         keys = mailbox.backend.store.keys(Table.TASK, *task_range(mailbox.id, task.id), 2 * TASK_EVENTS_MAX)
         for key in keys:
@@ -305,5 +336,6 @@ class TaskStore:
         self.resize(mailbox, -task.head.size)
         if task.head.object_bytes is not None:
             self._objects.release(mailbox, result_key(mailbox, task.id))
-        self._stage(mailbox, Task(task.id, task.head, is_deleted=True), done)
+        self._await_commit(mailbox, Task(task.id, task.head, is_deleted=True))
+        mailbox.backend.commit.then(done)
         return len(keys)

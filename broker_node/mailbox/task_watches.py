@@ -33,13 +33,15 @@ class TaskWatch:
 class TaskWatches:
     """The waiting requests of one partition."""
 
-    def __init__(self, mailboxes: Mailboxes) -> None:
+    def __init__(self, mailboxes: Mailboxes, store: TaskStore) -> None:
+        self._store = store
+        store.on_committed = self.on_changed
         self._mailboxes = mailboxes
         self._by_owner: dict[ConnectionId, dict[TaskWatch, None]] = {}
 
     def wait(self, watch: TaskWatch, wait_ms: int) -> None:
         """Call `done` as soon as the task has an event after `after`, has ended or does not exist, or after `wait_ms`."""
-        if not wait_ms or _has_news(watch):
+        if not wait_ms or self._has_news(watch):
             watch.done(None)
             return
         self._mailboxes.waits.begin(watch.owner, watch.account)
@@ -54,7 +56,7 @@ class TaskWatches:
         if not watches:
             return
         for watch in list(watches):
-            if _has_news(watch):
+            if self._has_news(watch):
                 self._finish(watch, None)
 
     def on_parts(self, mailbox: Mailbox, task: bytes) -> None:
@@ -95,9 +97,8 @@ class TaskWatches:
             del self._by_owner[owner]
         self._mailboxes.waits.end(owner, watch.account)
 
-
-def _has_news(watch: TaskWatch) -> bool:
-    if watch.has_news is not None:
-        return watch.has_news()
-    head = TaskStore.read_head(watch.mailbox, watch.task)
-    return head is None or head.has_ended or head.generation > watch.after
+    def _has_news(self, watch: TaskWatch) -> bool:
+        if watch.has_news is not None:
+            return watch.has_news()
+        head = self._store.durable_head(watch.mailbox, watch.task)
+        return head is None or head.has_ended or head.generation > watch.after

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -46,7 +46,7 @@ _MOVE_RETRY_MS: Final = 5000
 _EVENT_TAG: Final = b"task"
 
 
-class TaskUpdate(NamedTuple):
+class TaskUpdate(msgspec.Struct):
     """A TASK.UPDATE request."""
 
     fence: int = 0  # the number in the fencing token; 0: the request has `if_generation`
@@ -65,8 +65,8 @@ class Tasks:
     """The tasks of one partition."""
 
     def __init__(self, writer: MessageWriter, transfers: Transfers) -> None:
-        self.watches = TaskWatches(writer.mailboxes)
-        self.store = TaskStore(writer.mailboxes, self._on_event, self.watches.on_changed, self._on_member)
+        self.store = TaskStore(writer.mailboxes, self._on_event, self._on_member)
+        self.watches = TaskWatches(writer.mailboxes, self.store)
         self.groups = TaskGroups(writer, self.store, self.watches.on_changed)
         self._writer = writer
         self._fetcher = writer.fetcher
@@ -92,8 +92,9 @@ class Tasks:
         """Copy an event to the session of the task. When the task ends, let its group reach the remaining messages."""
         group = mailbox.groups.get(task.head.group or "") if event.state in ENDED else None
         if group is not None:
-            waiting = (group.by_id.get(msg_id) for _, msg_id in task.head.messages)
-            group.end_delay([delivery for delivery in waiting if delivery is not None])
+            for _, msg_id in task.head.messages:
+                if (delivery := group.by_id.get(msg_id)) is not None:
+                    group.end_delay([delivery])
             self._fetcher.wake(mailbox)
         if task.head.delayed_ms and event.state in ENDED:
             self._remove_delayed(mailbox, task)
@@ -137,6 +138,11 @@ class Tasks:
         """
         task = self.store.find(mailbox, opening.task) or self._new(mailbox, opening, msg_id, ttl_ms)
         return self._begin(mailbox, task, tier, msg_id)
+
+    def open_new(self, mailbox: Mailbox, opening: TaskOpening, tier: int, msg_id: int) -> None:
+        """`open` in an atomic block, for a new id and a message without a delay, a deadline and alternatives."""
+        head = TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, opening, messages=[(tier, msg_id)])
+        self.store.stage(mailbox, Task(opening.task, head), TaskEvent(head.state, tier=tier, msg_id=msg_id))
 
     def open_member(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int, refusal: str) -> int:
         """`open` for a task of a task group. With a `refusal` it has no message, and ends at once."""
@@ -184,14 +190,17 @@ class Tasks:
             self.groups.stop_if_canceled(mailbox, task)
         if task is not None and task.head.group not in mailbox.groups:
             task.head.group = None  # its group was removed, and another one can continue
-        if task is None or (task.head.group in (None, group.name) and not self.is_waiting(mailbox, task_id, delivery.msg_id)):
+        is_next = task is not None and task.current == delivery.msg_id and not task.head.has_ended
+        if task is None or not (
+            is_next or task.head.group not in (None, group.name) or self.is_waiting(mailbox, task_id, delivery.msg_id)
+        ):
             GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
             return None
         head = task.head
         if head.group not in (None, group.name):  # for this group, it is an ordinary message
             group.lease(lease, delivery)
             return message._replace(header=without_task(message.header))
-        if delivery.msg_id != task.current:
+        if not is_next:
             group.delay([delivery])  # until the messages before it are processed
             return None
         with mailbox.backend.commit.atomic():
@@ -201,8 +210,9 @@ class Tasks:
             head.group = group.name
             head.attempt += 1
             head.start_by_ms = 0
-            self.store.change(mailbox, task, TaskEvent(TaskState.WORKING))
-        return message._replace(header=with_task(message.header, task.id, head.attempt))
+            self.store.stage(mailbox, task, TaskEvent(TaskState.WORKING))
+        create_ms, expires_ms, header, key, tags, reply, payload = message
+        return StoredMessage(create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload)
 
     def is_waiting(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> bool:
         """Whether the task has not ended, and needs this message."""
@@ -245,11 +255,13 @@ class Tasks:
 
     def _end_message(self, mailbox: Mailbox, task: Task, group: Group) -> None:
         """The current message is processed: the group can get the next one."""
-        if not task.head.processed and self._objects.keep(mailbox, task.current, is_kept=True):  # a worker may begin again
-            task.head.kept_id = task.current
-        task.head.messages = task.head.messages[1:]
-        task.head.processed += 1
-        following = group.by_id.get(task.current)
+        head = task.head
+        # A worker may begin again.
+        if not head.processed and mailbox.has_links is not False and self._objects.keep(mailbox, task.current, is_kept=True):
+            head.kept_id = task.current
+        head.messages = head.messages[1:]
+        head.processed += 1
+        following = group.by_id.get(task.current) if head.messages else None
         if following is not None and following.state == DELAYED:
             group.end_delay([following])
             self._fetcher.wake(mailbox)
@@ -259,9 +271,10 @@ class Tasks:
     def update(self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done) -> None:
         """Change a task. Raises an error before any change if the request is outdated."""
         with mailbox.backend.commit.atomic():
-            self._update(mailbox, task_id, update, done)
+            self.stage_update(mailbox, task_id, update, done)
 
-    def _update(self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done) -> None:
+    def stage_update(self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done) -> None:
+        """`update` for a caller that has an atomic block."""
         is_new = update.if_generation == 0 and self.store.find(mailbox, task_id) is None
         if is_new:
             task = Task(task_id, TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, TaskOpening(task_id)))
@@ -286,7 +299,7 @@ class Tasks:
         has_event = update.state or update.reason or update.event or update.result or not task.head.generation
         if has_event or update.snapshot:
             event = TaskEvent(state, reason=update.reason, event=update.event) if has_event else None
-            self.store.change(mailbox, task, event, result=update.result, snapshot=update.snapshot)
+            self.store.stage(mailbox, task, event, update.result, update.snapshot)
             mailbox.backend.commit.then(done)
         else:
             done(None)
@@ -314,12 +327,12 @@ class Tasks:
         self._delivery_of(mailbox, self._running(mailbox, task_id), fence)
 
     def _delivery_of(self, mailbox: Mailbox, task: Task, fence: int) -> tuple[Group, Delivery, Lease]:
-        head = task.head
-        group = self._fetcher.groups.find(mailbox, head.group) if head.group is not None else None
-        is_held = group is not None and not self._fetcher.leases.hold(mailbox, group, fence, (task.current,))
-        delivery = group.fenced(fence, task.current) if group is not None and is_held else None
+        name, msg_id = task.head.group, task.current
+        group = self._fetcher.groups.find(mailbox, name) if name is not None else None
+        is_held = group is not None and not self._fetcher.leases.hold(mailbox, group, fence, (msg_id,))
+        delivery = group.by_id[msg_id] if group is not None and is_held else None
         if group is None or delivery is None or delivery.lease is None:
-            raise error("DELIVERY_LOST", msg_id=task.current)
+            raise error("DELIVERY_LOST", msg_id=msg_id)
         return group, delivery, delivery.lease
 
     def cancel(self, mailbox: Mailbox, task_id: bytes, reason: str, done: Done) -> None:

@@ -32,6 +32,11 @@ _SEND_HEADERS: Final = re.compile(
     rb"|fair-key|attempt-timeout|max-deliver|retry-delay|task-group|dead-letter-[a-z-]+)[ \t]*:[ \t]*([^\r\n]*)"
 )
 ONLY_MSG_ID: Final = re.compile(rb"NATS/1\.0\r\nmq9-msg-id: ([!-~]{1,%d})\r\n\r\n" % MSG_ID_HEADER_BYTES_MAX)
+# The blocks of most tasks: as their callers send them, as the broker stores them, and as it delivers them.
+_TASK_BLOCK: Final = re.compile(
+    rb"NATS/1\.0\r\n((?:mq9-task: \w{1,64}\r\n(?:mq9-attempt: \d{1,9}\r\n)?)?)((?:mq9-type: [a-z]{1,16}\r\n)?)"
+    rb"mq9-msg-id: ([!-~]{1,%d})\r\n(mq9-task: new\r\n)?\r\n" % MSG_ID_HEADER_BYTES_MAX
+)
 _ANY: Final = re.compile(rb"\r\n([^:\r\n]*[^: \t\r\n])[ \t]*:[ \t]*([^\r\n]*)")
 _ORIGIN_LINES: Final = re.compile(rb"(?i)\r\nmq9-(?:dead-letter-[^\r\n]*|(?:to|original-id|copied-from)[ \t]*:[^\r\n]*)")
 _WITH_ADDRESSES: Final = frozenset((b"session", b"alternatives"))
@@ -108,6 +113,10 @@ def parse_send_headers(block: bytes) -> SendOptions:
     only_msg_id = ONLY_MSG_ID.fullmatch(block)  # most SENDs of our clients
     if only_msg_id is not None:
         return SendOptions(idempotency_id=only_msg_id[1])
+    if usual := _TASK_BLOCK.fullmatch(block):
+        task_lines, _, idempotency_id, new_line = usual.groups()
+        if new_line and not task_lines:
+            return SendOptions(idempotency_id=idempotency_id, task=NEW_TASK, start_within_ms=START_WITHIN_S_DEFAULT * 1000)
     values: dict[bytes, bytes] = {}
     for name, value in _SEND_HEADERS.findall(block):
         values.setdefault(name.lower(), value.rstrip(b" \t"))
@@ -233,6 +242,8 @@ def is_sealed(block: bytes) -> bool:
 
 def object_in(block: bytes) -> bytes:
     """The value of mq9-object, or empty. An empty or repeated header gives a value that is not valid."""
+    if not _names_context(block):
+        return b""
     return b",".join([value.rstrip(b" \t") or b"?" for value in _OBJECT_LINES.findall(block)])
 
 
@@ -272,8 +283,11 @@ def task_in(block: bytes) -> bytes:
 
 def with_task(block: bytes, task: bytes, attempt: int = 0) -> bytes:
     """The header block of a message that belongs to a task. A delivered one contains the number of the attempt."""
-    others = without_task(block) if block else _EMPTY
     attempt_line = b"\r\nmq9-attempt: %d" % attempt if attempt else b""
+    if usual := _TASK_BLOCK.fullmatch(block):
+        _, type_line, idempotency_id, _ = usual.groups()
+        return b"%b%b%b\r\n%bmq9-msg-id: %b\r\n\r\n" % (TASK_START, task, attempt_line, type_line, idempotency_id)
+    others = without_task(block) if block else _EMPTY
     return TASK_START + task + attempt_line + others[others.index(b"\r\n") :]
 
 
@@ -321,6 +335,8 @@ def delivery_header(stored: bytes, msg_id: int, tier: int, create_ms: int, extra
 def _sender_lines(stored: bytes) -> bytes:
     if ONLY_MSG_ID.fullmatch(stored):  # most messages of our clients; the broker writes this header itself
         return b""
+    if usual := _TASK_BLOCK.fullmatch(stored):
+        return stored[usual.start(1) : usual.end(2)] + (usual[4] or b"")
     lines = (f"{name}: {value}\r\n" for name, value in header_dict(stored).items() if name.lower() not in _BROKER_HEADERS)
     return "".join(lines).encode()
 

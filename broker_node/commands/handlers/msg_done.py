@@ -109,10 +109,11 @@ def _complete(request: Request, mailbox: Mailbox, task: bytes, fence: int) -> No
     link, beginning = link_of_result(request, mailbox, task, update.result)
     refusal: Mq9Error | None = None
     try:
-        screen_result(request, mailbox, update.result, beginning)
-        update = update._replace(link=link)
+        if request.broker.access.checks is not None:
+            screen_result(request, mailbox, update.result, beginning)
+        update.link = link
     except Forbidden as failure:  # most clients wait for no reply here, so the worker would repeat its work
-        update, refusal = update._replace(state=TaskState.FAILED, reason=failure.text, result=b""), failure
+        update.state, update.reason, update.result, refusal = TaskState.FAILED, failure.text, b"", failure
         if request.event is not None:
             request.event.result = failure.code
     request.partition.tasks.update(mailbox, task, update, lambda failure: request.finish(failure or refusal))

@@ -47,7 +47,8 @@ def handle(request: Request) -> None:
         partition.check_storage(mailbox, options)
         account = request.author.name if request.author is not None else ""
         message = Transfer(mailbox.address, header, request.reply_to, request.payload, account=account, link=link)
-        partition.sends.send(mailbox, options, message, request.author, partial(_on_sent, request))
+        if not partition.sends.open_task(mailbox, options, message, request.author, request.finish):
+            partition.sends.send(mailbox, options, message, request.author, partial(_on_sent, request))
     elif options.reference:
         partition.check_storage(mailbox, options)
         message = Transfer(mailbox.address, header, request.reply_to, request.payload, link=link)

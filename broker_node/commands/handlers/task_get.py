@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+from copy import copy
 from functools import partial
 from typing import Any, Final
 
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.scans import Scan
-from broker_node.mailbox.task_store import TaskHead, TaskState
+from broker_node.mailbox.task_store import TaskHead, TaskState, TaskStore
 from broker_node.mailbox.task_watches import TaskWatch
 from broker_node.mailbox.tasks import event_fields
 from broker_node.partition import Partition
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, error
-from mq9.limits import FETCH_BYTES_MAX, FETCH_WAIT_MS_MAX, TASK_EVENTS_MAX
+from mq9.limits import FETCH_BYTES_MAX, FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES, TASK_EVENTS_MAX
 from mq9.protocol.replies import TEXT, message_reply, success
 from mq9.protocol.requests import TaskGetRequest, bounded, decode, parse_fence, task_get_decoder
 from mq9.storage.layout import TaskRow
@@ -31,35 +32,51 @@ def handle(request: Request) -> None:
     mailbox = request.mailbox()
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
     after = bounded("after", body.after, 0, 0, _GENERATION_MAX)
-
-    def on_news(failure: Mq9Error | None) -> None:
-        if failure is not None:
-            request.fail(failure)
-        else:
-            partition.mailboxes.scans.run(
-                request.client.id, _reply(request, mailbox, task, body, after), request.fail, watch.account
-            )
-
-    watch = TaskWatch(mailbox, task, after, request.client.id, on_news, request.account.name)
-    wait = partial(partition.tasks.watches.wait, watch, wait_ms)
+    watch = TaskWatch(
+        mailbox, task, after, request.client.id, partial(_on_news, request, mailbox, task, body), request.account.name
+    )
     if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
-        partition.run_after_commit(mailbox, wait, request.fail)
+        partition.run_after_commit(mailbox, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail)
     else:
-        wait()
+        partition.tasks.watches.wait(watch, wait_ms)
 
 
-def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest, after: int) -> Scan:
-    store = request.partition.tasks.store
-    head = None if mailbox.is_removed else store.read_head(mailbox, task)
+def _on_news(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest, failure: Mq9Error | None) -> None:
+    """The wait is over. A reply with events or with a large value waits for its turn."""
+    if failure is None and body.limit == 0 and not body.fence:
+        try:
+            head = _head(request, mailbox, task)
+            if head.result_size <= SCAN_ROW_BYTES:
+                _respond(request, mailbox, task, describe(task, head, request.partition.clock) | {"events": ()})
+                return
+        except Mq9Error as raised:
+            failure = raised
+    if failure is not None:
+        request.fail(failure)
+    else:
+        scan = _reply(request, mailbox, task, body)
+        request.partition.mailboxes.scans.run(request.client.id, scan, request.fail, request.account.name)
+
+
+def _head(request: Request, mailbox: Mailbox, task: bytes) -> TaskHead:
+    head = None if mailbox.is_removed else request.partition.tasks.store.durable_head(mailbox, task)
     if head is None:
         raise error("TASK_NOT_FOUND", task=task.decode("utf-8", "replace"))
-    if head.state is TaskState.WORKING:
-        request.partition.groups.find(mailbox, head.group or "")  # after a restart, this lets the lease of the worker end
+    if not mailbox.groups_loaded and head.state is TaskState.WORKING:
+        head = copy(head)  # the next line can change the task
+        request.partition.groups.load(mailbox)  # after a restart, this lets the lease of the worker end
+    return head
+
+
+def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest) -> Scan:
+    store = request.partition.tasks.store
+    head = _head(request, mailbox, task)
     fields = describe(task, head, request.partition.clock)
     limit = bounded("limit", body.limit, _EVENTS_DEFAULT, 0, TASK_EVENTS_MAX)
+    after = min(body.after or 0, _GENERATION_MAX)
     found = store.read_events(mailbox, task, after, head.generation, limit, FETCH_BYTES_MAX // 2) if limit else []
     budget = FETCH_BYTES_MAX // 2
-    events = []
+    events = fields["events"] = []
     for generation, event in found:
         each = event_fields(generation, event, request.partition.clock)
         if event.msg_id:
@@ -69,13 +86,18 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         if budget <= 0:
             break  # the client gets the rest with `after`
     yield len(found)
-    result = store.read_json(mailbox, task, TaskRow.RESULT)
-    snapshot = None
-    if body.fence:
-        request.partition.tasks.check_fence(mailbox, task, parse_fence(body.fence))
-        snapshot = store.read_json(mailbox, task, TaskRow.SNAPSHOT)
-    optional = {"result": result, "snapshot": snapshot}
-    request.respond(success(**fields, events=events, **{name: value for name, value in optional.items() if value is not None}))
+    _respond(request, mailbox, task, fields, body.fence)
+
+
+def _respond(request: Request, mailbox: Mailbox, task: bytes, fields: dict[str, Any], fence: str | None = None) -> None:
+    """Reply with these fields and the result. The worker with the `fence` also gets the snapshot."""
+    if (result := TaskStore.read_json(mailbox, task, TaskRow.RESULT)) is not None:
+        fields["result"] = result
+    if fence:
+        request.partition.tasks.check_fence(mailbox, task, parse_fence(fence))
+        if (snapshot := TaskStore.read_json(mailbox, task, TaskRow.SNAPSHOT)) is not None:
+            fields["snapshot"] = snapshot
+    request.respond(success(**fields))
 
 
 def _add_message(partition: Partition, mailbox: Mailbox, tier: int, msg_id: int, fields: dict[str, object]) -> int:
@@ -98,12 +120,16 @@ def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
         "created_ms": shown_ms(clock, head.created_ms),
         "updated_ms": shown_ms(clock, head.updated_ms),
     }
-    optional = {
-        "reason": head.reason,
-        "session": head.opening.session.decode("utf-8", "replace"),
-        "deadline_ms": shown_ms(clock, head.deadline_ms),
-        "due_ms": shown_ms(clock, head.delayed_ms),
-        "moved_to": head.moved_to.decode("utf-8", "replace"),
-        "result_object": head.object_bytes is not None,
-    }
-    return fields | {name: value for name, value in optional.items() if value}
+    if head.reason:
+        fields["reason"] = head.reason
+    if head.opening.session:
+        fields["session"] = head.opening.session.decode("utf-8", "replace")
+    if head.deadline_ms:
+        fields["deadline_ms"] = shown_ms(clock, head.deadline_ms)
+    if head.delayed_ms:
+        fields["due_ms"] = shown_ms(clock, head.delayed_ms)
+    if head.moved_to:
+        fields["moved_to"] = head.moved_to.decode("utf-8", "replace")
+    if head.object_bytes is not None:
+        fields["result_object"] = True
+    return fields

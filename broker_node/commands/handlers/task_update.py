@@ -20,7 +20,7 @@ from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
 from mq9.protocol.requests import TaskUpdateRequest, decode, parse_fence, task_update_decoder
 
-_STATES: Final = frozenset(TaskState)
+_STATES: Final = {state.value: state for state in TaskState}
 
 
 def handle(request: Request) -> None:
@@ -33,13 +33,12 @@ def handle(request: Request) -> None:
     mailbox = request.mailbox()
     partition.check_tasks()
     update = _update(request, body, mailbox)
-    link, beginning = link_of_result(request, mailbox, task, update.result)
-    update = update._replace(link=link)
+    update.link, beginning = link_of_result(request, mailbox, task, update.result)
     if request.broker.access.checks is not None:
         screen_result(request, mailbox, update.result, beginning)
         screen_values(request, mailbox, event=update.event, snapshot=update.snapshot)
-        update = update._replace(reason=screen_reason(request, mailbox, update.reason))
-    change = partial(partition.tasks.update, mailbox, task, update)
+        update.reason = screen_reason(request, mailbox, update.reason)
+    change = partial(partition.tasks.stage_update, mailbox, task, update)
     commit_with_sends(request, mailbox, body.sends, change, partial(_on_updated, request, mailbox, task))
 
 
@@ -56,8 +55,8 @@ def _update(request: Request, body: TaskUpdateRequest, mailbox: Mailbox) -> Task
     return TaskUpdate(
         fence=fence,
         if_generation=-1 if body.if_generation is None else body.if_generation,
-        state=TaskState(body.state) if body.state else None,
-        reason=short_reason(body.reason or ""),
+        state=_STATES[body.state] if body.state else None,
+        reason=short_reason(body.reason) if body.reason else "",
         event=event,
         result=bytes(body.result),
         snapshot=bytes(body.snapshot),
@@ -70,6 +69,9 @@ def _on_updated(request: Request, mailbox: Mailbox, task: bytes, tasks: list[str
     if failure is not None:
         request.fail(failure)
         return
-    head = request.partition.tasks.store.read_head(mailbox, task)
+    head = request.partition.tasks.store.durable_head(mailbox, task)
+    if head is not None and not tasks:
+        request.respond(b'{"error":"","state":"%b","generation":%d}' % (head.state.encode(), head.generation))
+        return
     fields = {"state": head.state, "generation": head.generation} if head is not None else {}
     request.respond(success(**fields, **({"tasks": tasks} if tasks else {})))
