@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final
 
 from mq9.client.background import Signal
@@ -52,13 +53,24 @@ class AckSender:
         self._inflight = inflight
         self._on_room = on_room
         self._has_work = Signal()
+        self._is_idle = False  # `run` waits for work
+        self._is_woken = False
         self._waiters: dict[int, asyncio.Future[bool]] = {}  # by message
         self._reported_over = 0  # the connection of the acknowledgements without a reply
         self._timer: asyncio.TimerHandle | None = None  # for the next confirmation
 
-    def wake(self) -> None:
-        """There is a handled message."""
-        self._has_work.set()
+    def wake(self, loop: asyncio.AbstractEventLoop) -> None:
+        """There is a handled message. `loop` is that of the background thread."""
+        if not self._is_woken:
+            self._is_woken = True
+            with suppress(RuntimeError):  # the loop has ended
+                loop.call_soon_threadsafe(self._on_woken)
+
+    def _on_woken(self) -> None:
+        """Messages of windows need no request, and so not the task of `run`."""
+        self._is_woken = False
+        if not (self._is_idle and self._report()):
+            self._has_work.set()
 
     async def wait(self, msg_id: int) -> bool:
         """Wait until a handled message is acknowledged. Returns False if another worker gets it."""
@@ -69,15 +81,19 @@ class AckSender:
         """Send acknowledgements until this task is cancelled."""
         pauses_s = backoff_s()
         while True:
-            await self._has_work.wait()
-            self._has_work.clear()
-            if self._report():
-                continue
-            await asyncio.sleep(ACK_DELAY_S)
+            self._is_idle = True
             try:
+                await self._has_work.wait()
+            finally:
+                self._is_idle = False
+            self._has_work.clear()
+            try:
+                if (not self._must_confirm() or await self._confirm()) and self._report():
+                    continue
+                await asyncio.sleep(ACK_DELAY_S)
                 if self._must_confirm():
                     await self._confirm()
-                while await self._send_batch():
+                while await self._send_batch() and not self._report():
                     pass
                 pauses_s = backoff_s()
             except Mq9Error as failure:
@@ -101,44 +117,46 @@ class AckSender:
         if self._must_confirm():
             return False
         self._reported_over = self._client.generation
-        is_done = True
-        for lease, messages in self._inflight.pending_acks().items():
-            is_awaited = not lease.outcome or messages[0].msg_id in self._waiters
-            if is_awaited or not self._client._report(lease.outcome):  # noqa: SLF001  # for this package
-                is_done = False
-                continue
-            self._inflight.on_reported(messages[0])
-            messages[0].set_source(ACKNOWLEDGED)
+        messages, outcomes, has_others = self._inflight.reportable(self._waiters)
+        if messages:
+            if not self._client._report(outcomes):  # noqa: SLF001  # for this package
+                return False
+            self._inflight.on_reported(*messages)
+            for message in messages:
+                message.set_source(ACKNOWLEDGED)
             if self._timer is None:
                 self._timer = asyncio.get_running_loop().call_later(CONFIRM_S, self._has_work.set)
         self._on_room()
-        return is_done
+        return not has_others
 
     def _must_confirm(self) -> bool:
         """Whether acknowledgements without a reply need one now, because they are old or many, or perhaps lost."""
         if self._timer is None:
             return False
         is_due = self._timer.when() <= asyncio.get_running_loop().time()
-        return is_due or len(self._inflight.confirmable) >= REPORTED_MAX or self._reported_over != self._client.generation
+        return is_due or self._inflight.confirmable_count >= REPORTED_MAX or self._reported_over != self._client.generation
 
-    async def _confirm(self) -> None:
-        """Wait until the acknowledgements without a reply are durable. If the connection has changed, repeat them."""
+    async def _confirm(self) -> bool:
+        """Wait until the acknowledgements without a reply are durable. Returns False if they are pending again, for example
+        because the connection has changed."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         msg_ids = self._inflight.confirmable
         if not msg_ids:
-            return
+            return True
         try:
             if self._reported_over == self._client.generation:
                 await self._client.ack(self._mail_address, self._group_name, msg_ids)
                 # A broker that was restarted replies too, but knows nothing of these deliveries.
                 if self._reported_over == self._client.generation:
                     self._inflight.on_acknowledged(msg_ids)
+                    return True
         except DeliveryLost as lost:
             log.debug("another broker has the mailbox, and does not know all acknowledgements: %s", lost)
         finally:
             self._inflight.repeat_reported()  # those that are not confirmed
+        return False
 
     async def _send_batch(self) -> bool:
         """Acknowledge what is handled; False if that is nothing. Raises an error if a retry may help."""

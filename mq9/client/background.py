@@ -166,6 +166,8 @@ class Signal:
     def set(self, count: int | None = None) -> None:
         """Wake everyone who waits, or only `count` of them."""
         self._is_set = True
+        if not self._waiters:
+            return
         by_loop: dict[asyncio.AbstractEventLoop, list[tuple[asyncio.Future[None], None]]] = {}
         while self._waiters and count != 0:
             try:

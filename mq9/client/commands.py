@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
 
 import msgspec
@@ -47,10 +48,11 @@ from mq9.client.wire import (
     streamed_message,
     subject,
     take_context,
+    usual_message,
 )
 from mq9.errors import AlreadyExists, DeliveryLost, Mq9Error, NotFound, RequestError, UnavailableError, error, from_reply
 from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_DEFAULT, FETCH_MESSAGES_MAX, RECONNECT_S
-from mq9.nats.replies import publish
+from mq9.nats.replies import Delivery, publish, read_headers
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import short_reason
@@ -63,13 +65,15 @@ FETCH_WAIT_S: Final = 0.5
 
 Result = TypeVar("Result")
 EncodedMessage = tuple[bytes, dict[str, str]]  # as `encode_message` returns it
+# The messages of one lease. In a window: one message, and the subject for its outcome. Otherwise the subject is empty.
+Batch = tuple[list[Message], bytes]
 
 
 class WindowEvents(Protocol):
     """What happens to a window."""
 
-    def on_messages(self, messages: list[Message], outcome: str) -> None:
-        """A message has arrived, with the subject for its outcome. Without this subject, it is the reply to an ordinary FETCH."""
+    def on_messages(self, batches: list[Batch]) -> None:
+        """Messages have arrived."""
 
     def on_end(self) -> None:
         """The broker has confirmed the end of the window."""
@@ -401,40 +405,54 @@ class CommandClient:
                   "ack_wait_ms": _milliseconds(lease_s)}  # fmt: skip
         body = {"group_name": group_name, "deliver": "earliest", "force_deliver": False, "encoding": "base64", "config": config}
 
-        def on_reply(msg: Msg | Mq9Error) -> None:
-            if isinstance(msg, Mq9Error):
-                events.on_lost()
-            elif is_streamed(msg.headers):
-                message = streamed_message(msg.headers or {}, msg.data)
-                events.on_messages([self._received(mail_address, message, has_group=True)], msg.reply)
-            elif msg.headers and msg.headers.get(STATUS) == STREAM_END:
-                events.on_end()
-            else:  # an error, or a broker that knows no windows
-                exchange.end_request(token)
-                try:
-                    messages = json_messages(msg.data)
-                except Mq9Error as failure:
-                    events.on_lost(is_refused=failure.code == "INVALID_REQUEST")
-                else:
-                    events.on_messages([self._received(mail_address, each, has_group=True) for each in messages], "")
-                    events.on_lost(is_refused=True)
-
+        on_reply = partial(self._on_window_reply, token, mail_address, events)
         exchange.open_request(token, self._subject("MSG.FETCH", mail_address), json_body(body), on_reply)
         return token
 
-    def _report(self, outcome: str) -> bool:
-        """Acknowledge a message of a window: `outcome` is its subject for this. Returns False if the client is not connected.
+    def _on_window_reply(self, token: bytes, mail_address: str, events: WindowEvents, replies: list[Delivery] | Mq9Error) -> None:
+        if isinstance(replies, Mq9Error):
+            events.on_lost()
+            return
+        batches: list[Batch] = []
+        for reply in replies:
+            message = usual_message(reply.header, reply.payload)
+            if message is None and is_streamed(headers := read_headers(reply.header)):
+                message = streamed_message(headers, reply.payload)
+            if message is not None:
+                batches.append(([self._received(mail_address, message, has_group=True)], reply.reply))
+                continue
+            events.on_messages(batches)
+            batches = []
+            if headers.get(STATUS) != STREAM_END:
+                self._on_window_refused(token, mail_address, events, reply.payload)
+                return
+            events.on_end()
+        events.on_messages(batches)
 
-        The broker stores it within a moment, and does not reply.
+    def _on_window_refused(self, token: bytes, mail_address: str, events: WindowEvents, reply: bytes) -> None:
+        """The reply is an error, or that of a broker that knows no windows."""
+        self._connection.exchange.end_request(token)
+        try:
+            messages = json_messages(reply)
+        except Mq9Error as failure:
+            events.on_lost(is_refused=failure.code == "INVALID_REQUEST")
+        else:
+            events.on_messages([([self._received(mail_address, each, has_group=True) for each in messages], b"")])
+            events.on_lost(is_refused=True)
+
+    def _report(self, outcomes: list[bytes]) -> bool:
+        """Acknowledge messages of a window by their subjects for this. Returns False if the client is not connected.
+
+        The broker stores this within a moment, and does not reply.
         """
         exchange = self._connection.exchange
-        if exchange.link is not None:
-            exchange.send(publish(outcome.encode(), b"", b"", b""))
+        exchange.flush(*[publish(outcome, b"", b"", b"") for outcome in outcomes])
         return exchange.link is not None
 
     def _received(self, mail_address: str, message: Message, *, has_group: bool) -> Message:
         """The message for the program: opened, with its context, and with the complete id of its task."""
-        self._opened(mail_address, message, has_group=has_group)
+        if message.headers:
+            self._opened(mail_address, message, has_group=has_group)
         if message.task:
             message.task = f"{public_address(self._complete(mail_address))}/{message.task}"
         return message

@@ -21,7 +21,7 @@ import anyio
 
 from mq9.client.acks import AckSender
 from mq9.client.background import Signal, call_on, run_on
-from mq9.client.commands import CommandClient
+from mq9.client.commands import Batch, CommandClient
 from mq9.client.functions import Function
 from mq9.client.inflight import STALLED_S, InflightMessages, Returned
 from mq9.client.leases import Lease
@@ -379,7 +379,7 @@ class Consumer:
         self._is_reply_missing = False
         self._fetch_options["force_deliver"] = False  # restarts the group, so only the first FETCH may have it
         self._drop_unfenced()
-        self._take(await self._without_early(messages) if self._inflight.is_unbuffered else messages)
+        self._take([(await self._without_early(messages) if self._inflight.is_unbuffered else messages, b"")])
         return len(messages) < count or count <= self._concurrency
 
     async def _without_early(self, messages: list[Message]) -> list[Message]:
@@ -390,24 +390,28 @@ class Consumer:
         await self._return_unhandled(NEXT_ATTEMPT_DELAY_S)
         return [message for message in messages if (message.fence, message.msg_id) not in early]
 
-    def _take(self, messages: list[Message], outcome: str = "") -> None:
-        """Messages have arrived. `outcome`: the subject that acknowledges the message of a window."""
-        if self._is_stopping or not messages:
-            self._unhandled["release"] += [(message.fence, message.msg_id) for message in messages]
-            return
-        for message in messages:
-            message.set_source(self)
-        lease = Lease(self.mail_address, self.group_name, self._lease_s, self._on_lost)
-        lease.outcome = outcome
-        lease.begin(messages[0].fence, time.monotonic(), self._client.generation)
-        self._inflight.add(messages, lease, time.monotonic())
-        if lease.fence:
-            self._reading.keeper.keep(lease)
-        self._has_messages.set(1)  # each worker wakes the next one, if there are more messages
+    def _take(self, batches: list[Batch]) -> None:
+        """Messages have arrived."""
+        now_s, generation, count = time.monotonic(), self._client.generation, 0
+        for messages, outcome in batches:
+            if self._is_stopping or not messages:
+                self._unhandled["release"] += [(message.fence, message.msg_id) for message in messages]
+                continue
+            for message in messages:
+                message.set_source(self)
+            lease = Lease(self.mail_address, self.group_name, self._lease_s, self._on_lost)
+            lease.outcome = outcome
+            lease.begin(messages[0].fence, now_s, generation)
+            self._inflight.add(messages, lease, now_s)
+            if lease.fence:
+                self._reading.keeper.keep(lease)
+            count += len(messages)
+        if count:
+            self._has_messages.set(count)  # together, so that the workers also send their requests together
 
-    def _on_pushed(self, messages: list[Message], outcome: str) -> None:
-        """The window has got a message."""
-        self._take(messages, outcome)
+    def _on_pushed(self, batches: list[Batch]) -> None:
+        """The window has got messages."""
+        self._take(batches)
         self._window.on_taken(self._inflight.count, self._inflight.window)
         if self._inflight.is_unbuffered:
             self._window.wake()
@@ -420,7 +424,7 @@ class Consumer:
 
     def _on_room(self) -> None:
         """A message was taken or handled. If the consumer can fetch now, wake it."""
-        if self._inflight.fetch_size():
+        if not self._has_room.is_set() and self._inflight.fetch_size():
             self._has_room.set()
 
     def _on_failure(self, failure: Mq9Error) -> None:
@@ -488,8 +492,6 @@ class Consumer:
             elif reason := refusal(message, sealed_only=self._sealed_only):
                 await self._refuse(message, reason)
             else:
-                if self._inflight.is_buffering:
-                    self._has_messages.set(1)
                 return message
         if self._failure is not None and self._function is None:
             raise self._failure
@@ -519,8 +521,7 @@ class Consumer:
     def on_reported(self, message: Message) -> None:
         """The broker knows the outcome of a message: it needs no acknowledgement."""
         self.processed_count += 1
-        self._inflight.on_returned(message.msg_id, time.monotonic())
-        self._inflight.on_acknowledged([message.msg_id])
+        self._inflight.on_settled(message.msg_id, time.monotonic())
         self._on_room()
 
     def on_dropped(self, message: Message) -> None:
@@ -577,6 +578,6 @@ class Consumer:
     def _schedule_ack(self, message: Message) -> bool:
         """Acknowledge the message with the next batch. Returns False if it is lost, or acknowledged already."""
         is_valid = self._inflight.on_handled(message, time.monotonic())
-        self._acks.wake()
+        self._acks.wake(self._reading.loop)
         self._on_room()
         return is_valid

@@ -46,8 +46,8 @@ class _Request(msgspec.Struct):
             self.future.set_exception(failure)
 
 
-# Gets each message of a request that stays open, or the error that has ended it.
-OnReply = Callable[[Msg | Mq9Error], None]
+# Gets the messages of a request that stays open, as many as have arrived together, or the error that has ended it.
+OnReply = Callable[[list[Delivery] | Mq9Error], None]
 
 
 class Exchange:
@@ -75,11 +75,11 @@ class Exchange:
             self._loop.call_soon(self.flush)
         self._outbox.append(frame)
 
-    def flush(self) -> None:
-        """Send the collected frames now."""
+    def flush(self, *more: bytes) -> None:
+        """Send the collected frames now, and these."""
         frames, self._outbox = self._outbox, []
-        if self.link is not None and frames:
-            self.link.write(*frames)
+        if self.link is not None and (frames or more):
+            self.link.write(*frames, *more)
 
     async def request(
         self,
@@ -213,6 +213,7 @@ class Exchange:
         """Messages for the inbox, and for subscriptions of the program."""
         self._nats.stats["in_msgs"] += len(deliveries)
         others: dict[bytes, list[Msg]] = {}
+        pushed: dict[bytes, list[Delivery]] = {}
         inbox_size = len(self._inbox)
         for delivery in deliveries:
             if delivery.sid != INBOX_SID:
@@ -221,12 +222,14 @@ class Exchange:
             token = delivery.subject[inbox_size:]
             request = self._requests.get(token)
             if request is None:
-                if token in self._open_requests:
-                    self._open_requests[token](Msg(delivery, self._nats))
+                pushed.setdefault(token, []).append(delivery)
             elif request.parts is not None and is_streamed((msg := Msg(delivery, self._nats)).headers):
                 request.parts.append(msg)
             elif not request.future.done():
                 request.future.set_result(delivery)
+        for token, arrived in pushed.items():
+            if token in self._open_requests:
+                self._open_requests[token](arrived)
         for sid, batch in others.items():
             self._nats.on_messages(sid, batch)
 

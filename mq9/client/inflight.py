@@ -19,16 +19,15 @@ Rules
   The consumer does not hand it out twice: the message continues under the new lease.
 
 Two threads use this state: that of the program takes and finishes messages, and the background thread does everything else. A
-lock protects each method.
+lock protects each method that needs more than one operation on a dict.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
-from functools import wraps
-from typing import Concatenate, Final, ParamSpec, TypeVar
+from collections.abc import Container, Iterable
+from typing import Final
 
 from mq9.client.leases import Lease
 from mq9.client.message import Message
@@ -40,22 +39,6 @@ DECAY: Final = 0.8  # after a slow message, the window grows again by a quarter 
 PENDING_ACKS_MAX: Final = 2000  # at most this number and a window of messages wait for their acknowledgements
 
 Returned = tuple[str, int]  # the fencing token and the id of a message that goes back to the group
-
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
-
-
-def _locked(
-    method: Callable[Concatenate[InflightMessages, Params], Result],
-) -> Callable[Concatenate[InflightMessages, Params], Result]:
-    """The method, for one thread at a time."""
-
-    @wraps(method)
-    def call(self: InflightMessages, /, *args: Params.args, **kwargs: Params.kwargs) -> Result:
-        with self._lock:
-            return method(self, *args, **kwargs)
-
-    return call
 
 
 class InflightMessages:
@@ -97,113 +80,119 @@ class InflightMessages:
         with self._lock:
             return sum([not lease.outcome and msg_id not in self._handled for msg_id, lease in self._leases.items()])
 
-    @_locked
     def fetch_size(self) -> int:
         """How many messages to fetch. If the consumer fetches ahead, the result is 0 until half of the window is
         free, so that fetches are batches."""
-        if len(self._handled) + len(self._kept) >= PENDING_ACKS_MAX:
-            return 0
-        window = self.window
-        free = window - len(self._buffer) - len(self._started_s)
-        return free if free > 0 and (window == self._workers or 2 * free >= window) else 0
+        with self._lock:
+            if len(self._handled) + len(self._kept) >= PENDING_ACKS_MAX:
+                return 0
+            window = self.window
+            free = window - len(self._buffer) - len(self._started_s)
+            return free if free > 0 and (window == self._workers or 2 * free >= window) else 0
 
-    @_locked
     def on_fetch_sent(self) -> None:
         """The reply to this FETCH cannot contain messages that were acknowledged before."""
-        self._acknowledged.clear()
+        with self._lock:
+            self._acknowledged.clear()
 
-    @_locked
     def add(self, messages: Iterable[Message], lease: Lease, now_s: float) -> list[Message]:
         """Buffer the new messages of a FETCH reply or of a window, and return them. The others continue under the new lease."""
-        new = []
-        lease.arrived_s = now_s
-        for message in messages:
-            msg_id = message.msg_id
-            if message.headers and must_not_wait(message):
-                self.is_unbuffered, self._limit = True, self._workers
-            if msg_id in self._acknowledged and not lease.outcome:  # a window gets a message again only if its ACK was lost
-                continue
-            old = self._leases.get(msg_id)
-            if msg_id in self._reported:  # its acknowledgement was lost
-                self._handled[msg_id] = self._reported.pop(msg_id)
-            if old is not None:
-                old.unfinished.pop(msg_id, None)
-            if old is None or msg_id in self._kept:
-                self._kept.discard(msg_id)
-                new.append(message)
-            self._leases[msg_id] = lease
-            if msg_id not in self._handled:
-                lease.unfinished[msg_id] = None
-        if not self._buffer:
-            self._waiting_since_s = now_s
-        self._buffer.extend(new)
-        return new
+        with self._lock:
+            new = []
+            lease.arrived_s = now_s
+            for message in messages:
+                msg_id = message.msg_id
+                if message.headers and must_not_wait(message):
+                    self.is_unbuffered, self._limit = True, self._workers
+                if msg_id in self._acknowledged and not lease.outcome:  # a window gets a message again only if its ACK was lost
+                    continue
+                old = self._leases.get(msg_id)
+                if msg_id in self._reported:  # its acknowledgement was lost
+                    self._handled[msg_id] = self._reported.pop(msg_id)
+                if old is not None:
+                    old.unfinished.pop(msg_id, None)
+                if old is None or msg_id in self._kept:
+                    self._kept.discard(msg_id)
+                    new.append(message)
+                self._leases[msg_id] = lease
+                if msg_id not in self._handled:
+                    lease.unfinished[msg_id] = None
+            if not self._buffer:
+                self._waiting_since_s = now_s
+            self._buffer.extend(new)
+            return new
 
-    @_locked
     def is_next_attempt(self, message: Message, now_s: float) -> bool:
         """Whether a message has arrived again because of its time limit, while the program still has the earlier attempt."""
-        lease = self._leases.get(message.msg_id) if message.msg_id in self._started_s else None
-        return lease is not None and now_s >= lease.arrived_s + time_limit_s(message) - EARLIER_S
+        with self._lock:
+            lease = self._leases.get(message.msg_id) if message.msg_id in self._started_s else None
+            return lease is not None and now_s >= lease.arrived_s + time_limit_s(message) - EARLIER_S
 
-    @_locked
     def lease_of(self, msg_id: int) -> Lease | None:
         """The lease of a message in flight."""
         return self._leases.get(msg_id)
 
     # --- Handling ---------------------------------------------------------------------------------------------
 
-    @_locked
     def next(self, now_s: float) -> Message | None:
         """The next buffered message whose lease is valid. It is now in progress."""
-        while self._buffer:
-            message = self._buffer.popleft()
-            lease = self._leases.get(message.msg_id)
-            if lease is not None and lease.end_s > now_s:
-                self._started_s[message.msg_id] = self._waiting_since_s = now_s
-                return message
-            self.remove(message.msg_id)
-        return None
+        with self._lock:
+            while self._buffer:
+                message = self._buffer.popleft()
+                lease = self._leases.get(message.msg_id)
+                if lease is not None and lease.end_s > now_s:
+                    self._started_s[message.msg_id] = self._waiting_since_s = now_s
+                    return message
+                self.remove(message.msg_id)
+            return None
 
     @property
     def is_buffering(self) -> bool:
         return bool(self._buffer)
 
-    @_locked
     def stop_waiting(self, now_s: float) -> list[Returned]:
         """If the workers have been busy for too long, forget the buffered messages."""
-        waited_s = now_s - self._waiting_since_s
-        if not self._buffer or waited_s < STALLED_S:
-            return []
-        self._slowest_s = max(self._slowest_s, waited_s)
-        return self.clear_buffer()
+        with self._lock:
+            waited_s = now_s - self._waiting_since_s
+            if not self._buffer or waited_s < STALLED_S:
+                return []
+            self._slowest_s = max(self._slowest_s, waited_s)
+            return self.clear_buffer()
 
-    @_locked
     def on_handled(self, message: Message, now_s: float) -> bool:
         """The program has handled a message. The next batch of acknowledgements will contain it.
         Returns False if the message was lost meanwhile."""
-        self._measure(message.msg_id, now_s)
-        lease = self._leases.get(message.msg_id)
-        if lease is None:
-            return False
-        lease.unfinished.pop(message.msg_id, None)
-        self._kept.discard(message.msg_id)
-        self._handled[message.msg_id] = message
-        return True
+        with self._lock:
+            self._measure(message.msg_id, now_s)
+            lease = self._leases.get(message.msg_id)
+            if lease is None:
+                return False
+            lease.unfinished.pop(message.msg_id, None)
+            self._kept.discard(message.msg_id)
+            self._handled[message.msg_id] = message
+            return True
 
-    @_locked
     def on_kept(self, msg_id: int, now_s: float) -> None:
         """The program wants the next message, and will acknowledge this one itself. Until then, it keeps its lease."""
-        self._measure(msg_id, now_s)
-        if msg_id in self._leases and msg_id not in self._handled:
-            self._kept.add(msg_id)
+        with self._lock:
+            self._measure(msg_id, now_s)
+            if msg_id in self._leases and msg_id not in self._handled:
+                self._kept.add(msg_id)
 
-    @_locked
     def on_returned(self, msg_id: int, now_s: float) -> str | None:
         """The message goes back to the group. Returns its fencing token, or None if it was lost or acknowledged before."""
-        self._measure(msg_id, now_s)
-        lease = self._leases.get(msg_id)
-        self.remove(msg_id)
-        return None if lease is None else lease.fence
+        with self._lock:
+            self._measure(msg_id, now_s)
+            lease = self._leases.get(msg_id)
+            self.remove(msg_id)
+            return None if lease is None else lease.fence
+
+    def on_settled(self, msg_id: int, now_s: float) -> None:
+        """The broker has stored the outcome of a message in progress, so it needs no acknowledgement."""
+        with self._lock:
+            self._measure(msg_id, now_s)
+            self.remove(msg_id)
+            self._acknowledged.add(msg_id)
 
     def _measure(self, msg_id: int, now_s: float) -> None:
         """A worker is free again."""
@@ -211,101 +200,115 @@ class InflightMessages:
         if started_s is not None:
             self._slowest_s = max(now_s - started_s, self._slowest_s * DECAY)
 
-    @_locked
     def pending_acks(self) -> dict[Lease, list[Message]]:
         """The messages that are handled and not acknowledged, by their leases."""
-        batches: dict[Lease, list[Message]] = {}
-        for msg_id, message in self._handled.items():
-            batches.setdefault(self._leases[msg_id], []).append(message)
-        return batches
+        with self._lock:
+            batches: dict[Lease, list[Message]] = {}
+            for msg_id, message in self._handled.items():
+                batches.setdefault(self._leases[msg_id], []).append(message)
+            return batches
 
-    @_locked
-    def on_reported(self, message: Message) -> None:
-        """The acknowledgement is sent, and has no reply. `confirmable` contains the message until `on_acknowledged`."""
-        self._handled.pop(message.msg_id, None)
-        self._reported[message.msg_id] = message
+    def reportable(self, awaited: Container[int]) -> tuple[list[Message], list[bytes], bool]:
+        """The handled messages of windows that are not `awaited`, their subjects for the outcome, and whether others wait."""
+        messages, outcomes = [], []
+        with self._lock:
+            for msg_id, message in self._handled.items():
+                if (outcome := self._leases[msg_id].outcome) and msg_id not in awaited:
+                    messages.append(message)
+                    outcomes.append(outcome)
+            return messages, outcomes, len(messages) < len(self._handled)
+
+    def on_reported(self, *messages: Message) -> None:
+        """The acknowledgements are sent, and have no reply. `confirmable` contains the messages until `on_acknowledged`."""
+        with self._lock:
+            for message in messages:
+                self._handled.pop(message.msg_id, None)
+                self._reported[message.msg_id] = message
 
     @property
     def confirmable(self) -> list[int]:
         """The messages whose acknowledgements had no reply."""
         return list(self._reported)
 
-    @_locked
+    @property
+    def confirmable_count(self) -> int:
+        return len(self._reported)
+
     def repeat_reported(self) -> None:
         """The broker may have missed some of these acknowledgements: all of them are pending again."""
-        self._handled.update(self._reported)
-        self._reported.clear()
+        with self._lock:
+            self._handled.update(self._reported)
+            self._reported.clear()
 
-    @_locked
     def on_acknowledged(self, msg_ids: Iterable[int]) -> None:
         """The acknowledgements are durable, or the broker has finally rejected them."""
-        for msg_id in msg_ids:
-            self.remove(msg_id)
-            self._acknowledged.add(msg_id)
+        with self._lock:
+            for msg_id in msg_ids:
+                self.remove(msg_id)
+                self._acknowledged.add(msg_id)
 
-    @_locked
     def on_ack_rejected(self, message: Message, *, is_finished: bool) -> None:
         """The lease had ended, for example because the broker crashed shortly after the delivery.
 
         If the broker delivers the message again, a worker must get it, unless `is_finished`.
         """
-        self.remove(message.msg_id)
-        if is_finished:
-            self._finished[message.msg_id] = message.create_time_ms
-            if len(self._finished) > PENDING_ACKS_MAX:
-                del self._finished[next(iter(self._finished))]
+        with self._lock:
+            self.remove(message.msg_id)
+            if is_finished:
+                self._finished[message.msg_id] = message.create_time_ms
+                if len(self._finished) > PENDING_ACKS_MAX:
+                    del self._finished[next(iter(self._finished))]
 
-    @_locked
     def is_finished(self, message: Message) -> bool:
         """Whether this consumer has handled the message before, and needs only to acknowledge it again."""
         return self._finished.pop(message.msg_id, None) == message.create_time_ms
 
-    @_locked
     def remove(self, msg_id: int) -> None:
         """Forget a message, for example because it is lost. The broker may deliver it again."""
-        lease = self._leases.pop(msg_id, None)
-        if lease is not None:
-            lease.unfinished.pop(msg_id, None)
-        self._started_s.pop(msg_id, None)
-        self._handled.pop(msg_id, None)
-        self._reported.pop(msg_id, None)
-        self._kept.discard(msg_id)
+        with self._lock:
+            lease = self._leases.pop(msg_id, None)
+            if lease is not None:
+                lease.unfinished.pop(msg_id, None)
+            self._started_s.pop(msg_id, None)
+            self._handled.pop(msg_id, None)
+            self._reported.pop(msg_id, None)
+            self._kept.discard(msg_id)
 
-    @_locked
     def on_lost(self, msg_id: int) -> bool:
         """Another worker has the message, or will get it. Returns whether it is in progress here."""
-        is_in_progress = msg_id in self._started_s
-        self._buffer = deque(message for message in self._buffer if message.msg_id != msg_id)
-        self.remove(msg_id)
-        return is_in_progress
+        with self._lock:
+            is_in_progress = msg_id in self._started_s
+            self._buffer = deque(message for message in self._buffer if message.msg_id != msg_id)
+            self.remove(msg_id)
+            return is_in_progress
 
     # --- Returning messages to the group ------------------------------------------------------------------------
 
-    @_locked
     def clear_buffer(self) -> list[Returned]:
         """Forget the buffered messages."""
-        msg_ids = [message.msg_id for message in self._buffer]
-        self._buffer.clear()
-        return self._forget(msg_ids)
+        with self._lock:
+            msg_ids = [message.msg_id for message in self._buffer]
+            self._buffer.clear()
+            return self._forget(msg_ids)
 
-    @_locked
     def clear_surplus(self) -> list[Returned]:
         """Forget the buffered messages for which no worker is free."""
-        msg_ids = []
-        while self._buffer and len(self._buffer) + len(self._started_s) > self._workers:
-            msg_ids.append(self._buffer.pop().msg_id)
-        return self._forget(msg_ids[::-1])
+        with self._lock:
+            msg_ids = []
+            while self._buffer and len(self._buffer) + len(self._started_s) > self._workers:
+                msg_ids.append(self._buffer.pop().msg_id)
+            return self._forget(msg_ids[::-1])
 
-    @_locked
     def clear_unfinished(self) -> list[Returned]:
         """Forget the messages that were handed out, and are neither handled nor returned."""
-        return self._forget([*self._started_s, *self._kept])
+        with self._lock:
+            return self._forget([*self._started_s, *self._kept])
 
-    @_locked
     def drop_unfenced(self) -> None:
         """Forget the buffered messages of leases without a fencing token, which end with their connection."""
-        if any((lease := self._leases.get(message.msg_id)) is not None and not lease.fence for message in self._buffer):
-            self.clear_buffer()
+        with self._lock:
+            if any((lease := self._leases.get(message.msg_id)) is not None and not lease.fence for message in self._buffer):
+                self.clear_buffer()
 
     def _forget(self, msg_ids: list[int]) -> list[Returned]:
         # A message without a lease was delivered again after a failure of the broker, and acknowledged meanwhile.

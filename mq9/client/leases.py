@@ -42,7 +42,7 @@ class Lease:
         self.length_s = length_s
         self.on_lost = on_lost
         self.fence = ""
-        self.outcome = ""  # the subject that acknowledges the only message, if it has arrived in a window
+        self.outcome = b""  # the subject that acknowledges the only message, if it has arrived in a window
         self.arrived_s = 0.0  # when a consumer has got the messages
         self.end_s = 0.0
         self.generation = 0  # the connection that holds the lease

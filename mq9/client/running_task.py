@@ -84,10 +84,9 @@ class RunningTask:
         self._answered: set[int] = set()  # the questions that this run has asked again
         self._sends: list[dict[str, Any]] = []
         self._head = message._head  # noqa: SLF001  # for this package
-        self._output: PartSender | None = None
-        if self.id:
-            sender, loop = (client, self._loop) if reading is None else (reading.client, reading.loop)
-            self._output = PartSender(sender, loop, self.id.rpartition("/")[2], lease)
+        self._reading = reading
+        self._lock = threading.Lock()  # any thread can emit the first part
+        self._output: PartSender | None = None  # from the first part on
 
     # --- For the function -------------------------------------------------------------------------------------
 
@@ -117,12 +116,17 @@ class RunningTask:
         if self._has_ended:
             raise _ended("emit")
         part = encode_json(value, "part")
-        if self._output is None:
+        if not self.id:
             return
         if self._head is not None:
             head = new_head("part", self._head.to, new_id(), self.message.sealed_id)
             part = msgspec.json.encode(self._client.sealer.seal_value(self.message.sender, head, part))
-        self._output.add(part)
+        with self._lock:
+            if self._output is None and not self._has_ended:
+                sender = (self._client, self._loop) if self._reading is None else (self._reading.client, self._reading.loop)
+                self._output = PartSender(*sender, self.id.rpartition("/")[2], self._lease)
+        if self._output is not None:
+            self._output.add(part)
 
     async def ask(self, question: Any) -> Any:
         """Ask the caller, and return the answer.
@@ -166,7 +170,13 @@ class RunningTask:
 
     def end(self) -> None:
         """The function has ended. Calls that it has left running elsewhere get an error."""
-        self._has_ended = True
+        with self._lock:
+            self._has_ended = True
+
+    @property
+    def has_output(self) -> bool:
+        """Whether the function has emitted parts."""
+        return self._output is not None
 
     async def flush_output(self) -> None:
         """Send the rest of the live output. After the end of the attempt, the broker would reject it.
@@ -188,7 +198,9 @@ class RunningTask:
 
     async def load(self) -> None:
         """Get what an earlier run has saved. Raises NOT_SEALED if the message and the snapshot do not belong together."""
-        stored = (await self._command("TASK.GET", limit=0)).get("snapshot") if self.id and self._current.attempt != 1 else None
+        stored = (
+            (await self._command("TASK.GET", {"limit": 0})).get("snapshot") if self.id and self._current.attempt != 1 else None
+        )
         first_id = ""
         if self._head is not None:
             stored, first_id = self._open_snapshot(stored, self._head)
@@ -248,7 +260,8 @@ class RunningTask:
             encoded = encode_json(result, "result")
             try:
                 if len(encoded) <= PAYLOAD_BYTES_HARD_MAX:  # no broker accepts more
-                    return await self._update(state="completed", result=msgspec.Raw(encoded), sends=sends)
+                    await self._update(state="completed", result=msgspec.Raw(encoded), sends=sends)
+                    return
             except RequestError as failure:
                 if failure.code != "PAYLOAD_TOO_LARGE":
                     raise
@@ -261,7 +274,7 @@ class RunningTask:
 
         async with read_file(source) as reader:
             reference = await objects.upload(self.id.rpartition("/")[0], reader, put, is_sealed=self._head is not None, kind=kind)
-        return await self._update(reference, state="completed", result=msgspec.Raw(reference.encoded()), sends=sends)
+        await self._update(reference, state="completed", result=msgspec.Raw(reference.encoded()), sends=sends)
 
     async def fail(self, failure: TaskFailed) -> None:
         """Report that another attempt would fail too."""
@@ -295,7 +308,7 @@ class RunningTask:
         """Wait until somebody cancels the task, or its deadline passes."""
         while True:
             try:
-                await self._command("TASK.GET", after=GENERATION_MAX, limit=0, max_wait_ms=round(WAIT_S * 1000))
+                await self._command("TASK.GET", {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(WAIT_S * 1000)})
             except (DeliveryLost, TaskEnded):
                 return
 
@@ -319,13 +332,11 @@ class RunningTask:
         sends, self._sends = self._sends, []
         return sends or None
 
-    async def _update(self, reference: Reference | None = None, /, **fields: Any) -> None:
+    def _update(self, reference: Reference | None = None, /, **fields: Any) -> Coroutine[Any, Any, object]:
         """With `reference`, the result is this reference."""
         if self._head is not None:
             fields |= self._sealed_values(fields, self._head.to, is_reference=reference is not None)
-        await self._command(
-            "TASK.UPDATE", {OBJECT: reference.header} if reference else None, msg_id=self._client.next_id(), **fields
-        )
+        return self._command("TASK.UPDATE", fields, self._client.next_id(), {OBJECT: reference.header} if reference else None)
 
     def _sealed_values(self, fields: dict[str, Any], address: str, *, is_reference: bool) -> dict[str, Any]:
         """The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record."""
@@ -338,9 +349,9 @@ class RunningTask:
             sealed[name] = sealer.seal_value(recipient, head, msgspec.json.encode(fields[name]))
         return sealed
 
-    async def _command(
-        self, name: str, headers: dict[str, str] | None = None, /, *, msg_id: str | None = None, **fields: Any
-    ) -> dict[str, Any]:
+    def _command(
+        self, name: str, fields: dict[str, Any], msg_id: str | None = None, headers: dict[str, str] | None = None
+    ) -> Coroutine[Any, Any, dict[str, Any]]:
         """Send a command about the task, with the fencing token of its current message."""
         _, _, task = self.id.rpartition("/")
         wait_s = fields.get("max_wait_ms", 0) / 1000
@@ -355,7 +366,7 @@ class RunningTask:
             all_headers, limit_s = ({"mq9-msg-id": msg_id} if msg_id else {}) | headers, client.timeout_s + wait_s
             return client._command_with(name, (lease.mail_address, task), body, all_headers, limit_s)  # noqa: SLF001  # internal
 
-        return await self._repeat(command)
+        return self._repeat(command)
 
     async def _repeat(self, request: Callable[[Lease], Coroutine[Any, Any, Result]]) -> Result:
         """Send a request, and repeat it until the broker has replied or the lease has ended.
@@ -363,7 +374,8 @@ class RunningTask:
         After the end of the function, this also waits for a broker whose disk or mailbox is full, for up to ROOM_WAIT_S.
         """
         end_s = self._loop.time() + ROOM_WAIT_S
-        for pause_s in backoff_s():
+        pauses_s = None
+        while True:
             lease = self._lease()
             if lease is None:
                 raise self.stopped_by or error("DELIVERY_LOST", msg_id=self._current.msg_id)
@@ -378,8 +390,8 @@ class RunningTask:
                     raise
                 if not isinstance(failure, UnavailableError):
                     log.warning("cannot store the result for message %d: %s; retrying", self._current.msg_id, failure)
-            await asyncio.sleep(pause_s)
-        raise AssertionError("the backoff never ends")
+            pauses_s = pauses_s or backoff_s()
+            await asyncio.sleep(next(pauses_s))
 
 
 def _json(value: Any, name: str) -> msgspec.Raw:

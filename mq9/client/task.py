@@ -303,17 +303,17 @@ class Task:
         reply = await self._client.command("TASK.MOVE", self._address, self._task, fields=due_fields(delay_s, at))
         return int(reply["due_ms"])
 
-    async def _follow(self, get: Callable[[], Awaitable[dict[str, Any]]], end_s: float) -> dict[str, Any]:
-        return await follow(get, end_s, f"task {self.id}")
+    def _follow(self, get: Callable[[], Awaitable[dict[str, Any]]], end_s: float) -> Awaitable[dict[str, Any]]:
+        return follow(get, end_s, f"task {self.id}")
 
     async def _get(self, **fields: int) -> dict[str, Any]:
         while "moved_to" in (reply := await self._get_at(self._address, **fields)):
             self._address = reply["moved_to"]
         return reply
 
-    async def _get_at(self, address: str, **fields: int) -> dict[str, Any]:
+    def _get_at(self, address: str, **fields: int) -> Awaitable[dict[str, Any]]:
         wait_s = fields.get("max_wait_ms", 0) / 1000
-        return await self._client.command("TASK.GET", address, self._task, fields=fields, wait_s=wait_s)
+        return self._client.command("TASK.GET", address, self._task, fields=fields, wait_s=wait_s)
 
 
 def split_id(id: str, form: str) -> tuple[str, str, str, str]:  # noqa: A002

@@ -24,14 +24,12 @@ from mq9.client.background import Signal
 from mq9.limits import FETCH_MESSAGES_MAX
 
 if TYPE_CHECKING:
-    from mq9.client.commands import CommandClient
-    from mq9.client.message import Message
+    from mq9.client.commands import Batch, CommandClient
 
 BEYOND_WORKERS: Final = 16  # messages that the window holds while all workers are busy, so that they never wait for the network
 CLOSE_TIMEOUT_S: Final = 2.0
 
-# Gets messages, and the subject for their outcome; without one, they need an ordinary acknowledgement.
-Take = Callable[[list["Message"], str], None]
+Take = Callable[[list["Batch"]], None]
 
 
 class Window:
@@ -73,9 +71,10 @@ class Window:
         set_window = self._client._set_window  # noqa: SLF001  # for this package
         self._token = set_window(self._token, self._mail_address, self._group_name, size, self._lease_s, self)
 
-    def on_messages(self, messages: list[Message], outcome: str) -> None:
+    def on_messages(self, batches: list[Batch]) -> None:
         """Messages have arrived."""
-        self._take(messages, outcome)
+        if batches:
+            self._take(batches)
 
     def on_end(self) -> None:
         """The broker has confirmed the end of a window."""

@@ -49,6 +49,11 @@ Payload = Any  # bytes, text, or a value that JSON can represent: see values.py
 _match_tokens: Final = re.compile(r"[^\s*>.\x00-\x1f\x7f]++(?:\.[^\s*>.\x00-\x1f\x7f]++)*+").fullmatch
 _UNSAFE_HEADER: Final = re.compile(r"[\r\n\x00]")
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_match_usual_block: Final = re.compile(
+    r"NATS/1\.0\r\n(?:mq9-task: ([!-~]++)\r\nmq9-attempt: ([0-9]{1,20}+)\r\n)?mq9-msg-id: ([0-9]{1,20}+)\r\n"
+    r"mq9-priority: normal\r\nmq9-create-time: ([0-9]{1,20}+)\r\nmq9-deliveries: ([0-9]{1,20}+)\r\n"
+    r"(?:mq9-reply: [!-~]++\r\n)?mq9-fence: ([!-~]++)\r\n\r\n"
+).fullmatch
 
 # Headers that became fields of Message, or were instructions for the broker.
 # The sender set all other headers.
@@ -59,6 +64,7 @@ _MQ9_HEADERS: Final = frozenset({
 
 # The priorities of other dialects and brokers too. An unknown word means normal.
 _PRIORITIES: Final = {str(priority): priority for priority in Priority} | {"high": Priority.CRITICAL}
+_NORMAL: Final = Priority.NORMAL
 
 
 class AttemptOptions(TypedDict, total=False):
@@ -505,6 +511,19 @@ def streamed_message(headers: Mapping[str, str], payload: bytes) -> Message:
         _sender_headers(headers), headers.get("mq9-key") or None, [tag for each in tags.split(",") if (tag := each.strip())],
         _integer(headers.get("mq9-deliveries")), _integer(headers.get("mq9-expires-at")), headers.get("mq9-fence", ""),
         headers.get("mq9-task", ""), _integer(headers.get("mq9-attempt")),
+    )  # fmt: skip
+
+
+def usual_message(block: bytes, payload: bytes) -> Message | None:
+    """`streamed_message` in a third of the time, if the header block has only the usual lines of a window. Otherwise None."""
+    found = _match_usual_block(block.decode("latin-1"))
+    if found is None:
+        return None
+    task, attempt, msg_id, created, deliveries, fence = found.groups("")
+    created_ms = int(created)
+    return Message(
+        int(msg_id), payload, _NORMAL, created_ms // 1000, created_ms, {}, None, [], int(deliveries), 0, fence, task,
+        int(attempt or 0),
     )  # fmt: skip
 
 

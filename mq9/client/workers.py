@@ -20,6 +20,7 @@ import logging
 import math
 import time
 import traceback
+from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -51,7 +52,11 @@ class Workers:
         self._consumer = consumer
         self._function = function
         self._running: dict[int, tuple[asyncio.Task[Any], RunningTask]] = {}  # by message
+        self._unwatched: dict[int, tuple[float, RunningTask]] = {}  # the same for tasks, with their start; the oldest first
         self._watchers: dict[int, asyncio.Task[None]] = {}  # the same for those that have run for WATCH_AFTER_S
+        self._loop = asyncio.get_running_loop()
+        self._context = copy_context()  # of the watchers: not that of one function
+        self._has_timer = False  # for the oldest unwatched task
         self._owner: asyncio.Task[Any] | None = None  # the consumer cancels it to stop all workers
 
     async def run(self) -> None:
@@ -70,7 +75,6 @@ class Workers:
                 with trace_processing(self._consumer.mail_address, message, self._consumer.group_name):
                     result = await self._run(task, message.msg_id)
                 if task.stopped_by is None:
-                    await task.flush_output()
                     await self._report(task, message, result)
             except Exception as failure:  # noqa: BLE001  # an exception of the function concerns its message, not the consumer
                 if task.stopped_by is None:
@@ -86,9 +90,11 @@ class Workers:
         worker = asyncio.current_task()
         assert worker is not None
         self._running[msg_id] = worker, task
-        # Not a task for each message, because most functions end earlier.
-        timer = asyncio.get_running_loop().call_later(WATCH_AFTER_S, self._begin_watch, task, msg_id) if task.id else None
-        limit = self._begin_limit(task, msg_id)
+        if task.id:  # most functions end before they need a watcher, so they share one timer
+            self._unwatched[msg_id] = self._loop.time(), task
+            if not self._has_timer:
+                self._begin_watches()
+        limit = self._begin_limit(task, msg_id) if task.message.headers else None
         try:
             await task.load()
             return await self._function(task)
@@ -103,8 +109,7 @@ class Workers:
         finally:
             task.end()
             self._running.pop(msg_id, None)
-            if timer is not None:
-                timer.cancel()
+            self._unwatched.pop(msg_id, None)
             if limit is not None:
                 limit.cancel()
             if (watcher := self._watchers.pop(msg_id, None)) is not None:
@@ -141,8 +146,17 @@ class Workers:
             lease.unfinished.pop(msg_id, None)  # no more renewals, also if the function needs long to end
         self.stop_function(msg_id, too_long(limit_s))
 
-    def _begin_watch(self, task: RunningTask, msg_id: int) -> None:
-        self._watchers[msg_id] = asyncio.create_task(self._watch(task, msg_id))
+    def _begin_watches(self) -> None:
+        """Watch the tasks that have run for WATCH_AFTER_S, and set the timer for the next one."""
+        self._has_timer = False
+        while self._unwatched and not self._has_timer:
+            msg_id, (started_s, task) = next(iter(self._unwatched.items()))
+            if started_s + WATCH_AFTER_S > self._loop.time():
+                self._loop.call_at(started_s + WATCH_AFTER_S, self._begin_watches, context=self._context)
+                self._has_timer = True
+            else:
+                del self._unwatched[msg_id]
+                self._watchers[msg_id] = asyncio.create_task(self._watch(task, msg_id))
 
     async def _watch(self, task: RunningTask, msg_id: int) -> None:
         """Stop the function if its task ends."""
@@ -163,6 +177,8 @@ class Workers:
 
     async def _report(self, task: RunningTask, message: Message, result: Any) -> None:
         """The function has returned a result or asked a question, or it has acknowledged the message itself."""
+        if task.has_output:
+            await task.flush_output()
         if not task.is_suspended and (task.is_acknowledged or not self._consumer.auto_ack or not await task.complete(result)):
             self._consumer.on_handled(message)
         else:
