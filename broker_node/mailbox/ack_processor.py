@@ -22,7 +22,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from broker_node.mailbox.attempts import definition_for, overdue_reason
-from broker_node.mailbox.delivery import DELAYED, Delivery
+from broker_node.mailbox.delivery import DELAYED, LEASED, Delivery
 from broker_node.mailbox.fetcher import MAX_DELIVER, Fetcher
 from broker_node.mailbox.group import Group
 from broker_node.mailbox.group_store import GroupStore
@@ -139,17 +139,17 @@ class AckProcessor:
             self._return(mailbox, group, deliveries, ack, done)
 
     def ack_pushed(self, mailbox: Mailbox, fence: int, msg_id: int, owner: ConnectionId) -> bool:
-        """Acknowledge a message that this connection has got directly from its commit. Returns False if `ack` must do it."""
-        msg_ids = (msg_id,)
-        for group in mailbox.groups.values():
-            if group.are_joined(msg_ids, fence) and not group.stored:
-                deliveries = group.deliveries_of(msg_ids)
-                if deliveries[0].lease is None or deliveries[0].lease.owner != owner:
-                    return False
-                self.mailboxes.counters.acks += 1
-                self._acknowledge(mailbox, group, deliveries, ignore_result, is_awaited=False)
-                return True
-        return False
+        """Acknowledge a message that is leased to this connection. Returns False if `ack` must do it."""
+        group = self.fetcher.groups.find_leased(mailbox, fence, msg_id) if fence and mailbox.groups_loaded else None
+        if group is None or group.stored:
+            return False
+        deliveries = group.deliveries_of((msg_id,))
+        lease = deliveries[0].lease if deliveries and deliveries[0].state == LEASED else None
+        if lease is None or lease.owner != owner:
+            return False
+        self.mailboxes.counters.acks += 1
+        self._acknowledge(mailbox, group, deliveries, ignore_result, is_awaited=False)
+        return True
 
     def _check_fence(self, mailbox: Mailbox, group: Group | None, ack: Ack) -> Group:
         if group is not None and group.are_joined(ack.msg_ids, ack.fence):
@@ -207,10 +207,13 @@ class AckProcessor:
     def _count_durations(self, deliveries: Iterable[Delivery]) -> None:
         """Count how long the clients have processed the messages."""
         now_ms = self.mailboxes.clock.wall_ms()
+        durations = self.mailboxes.counters.ack_seconds
         for lease, together in groupby(deliveries, _lease):
             if lease is not None and lease.started_ms:
-                count = sum([len(each.msg_ids) or 1 for each in together])
-                self.mailboxes.counters.ack_seconds.add((now_ms - lease.started_ms) / 1000, count)
+                count = 0
+                for delivery in together:
+                    count += len(delivery.msg_ids) or 1
+                durations.add((now_ms - lease.started_ms) / 1000, count)
 
     @staticmethod
     def _find_lost(mailbox: Mailbox, group: Group, msg_ids: Iterable[int]) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -47,20 +46,19 @@ class StoredDelivery(msgspec.Struct, array_like=True):
     ends_ms: int = 0  # when its time limit passes; 0: it has none, or its worker has returned the message
 
 
-@dataclass(slots=True, eq=False, weakref_slot=True)
-class Lease:
+class Lease(msgspec.Struct, eq=False, weakref=True):
     """The messages that one FETCH returned to one connection."""
 
     owner: int  # the id of the connection; NO_CONNECTION: it has closed, and the worker may return
     fence: int = 0  # the number in the fencing token; 0: the lease has none, and ends with its connection
-    deliveries: list[Delivery] = field(default_factory=list)  # in the order of the reply
+    deliveries: list[Delivery] = []  # in the order of the reply
     started_ms: int = 0  # 0: unknown
     held: int = 0  # deliveries that are still LEASED under this lease
     length_ms: int = 0  # as the FETCH has requested; 0: unknown
     deadline_s: float = 0.0
     ends_ms: int = 0  # no time limit of its messages passes earlier; 0: they have none
     timer: Timer | None = None  # ends the lease
-    late: set[int] = field(default_factory=set)  # the messages that it held when it expired: its worker may still report them
+    late: set[int] = set()  # the messages that it held when it expired: its worker may still report them
     request: bytes = b""  # the FETCH that has begun it; see repeated_fetches.py
     window: bytes = b""  # the name of the window that has got the messages
     is_deserted: bool = False  # its connection has closed, and the worker has not returned yet

@@ -75,13 +75,14 @@ from sortedcontainers import SortedList
 
 from broker_node.mailbox.delivery import ACKED, CLAIMED, DELAYED, LEASED, READY, Delivery, Lease, StoredDelivery, ranges_of
 from mq9.protocol.message import Fetched
-from mq9.storage.layout import TIERS
 
 if TYPE_CHECKING:
     from broker_node.mailbox.fair_taker import Fairness
     from broker_node.mailbox.pace import Pace
 
 _msg_id: Final = attrgetter("msg_id")
+_floor: Final = attrgetter("floor")
+_maybe_delivered_id: Final = attrgetter("last_maybe_delivered_id")
 _ORDER_SLACK: Final = 1024  # acknowledged deliveries that may stay in `TierCursor.order` behind an unacknowledged one
 
 
@@ -158,13 +159,12 @@ class TierCursor:
         self.floor = max(self.floor, order[0].low if order else self.last_delivered_id)
 
 
-@dataclass(slots=True)
-class AckChanges:
+class AckChanges(msgspec.Struct):
     """The rows that an acknowledgement changes."""
 
-    put: list[tuple[int, int, int]] = field(default_factory=list)  # ranges to store: tier, low, high
-    forget: list[int] = field(default_factory=list)  # messages whose DELIVERY row is deleted
-    delete: list[tuple[int, int]] = field(default_factory=list)  # ranges to delete: tier, low
+    put: list[tuple[int, int, int]] = []  # ranges to store: tier, low, high
+    forget: list[int] = []  # messages whose DELIVERY row is deleted
+    delete: list[tuple[int, int]] = []  # ranges to delete: tier, low
     is_group_changed: bool = False  # the GROUP row must be stored
 
 
@@ -230,7 +230,7 @@ class Group:
         Most consumers acknowledge all of them together, so they become one joined delivery. `separate` comes before any other
         event of one of them.
         """
-        msg_ids = tuple([message.msg_id for message in messages])
+        msg_ids = tuple(map(_msg_id, messages))
         cursor, last_id = self.tiers[messages[0].tier], msg_ids[-1]
         low, cursor.last_delivered_id = cursor.last_delivered_id, last_id
         delivery = Delivery(messages[0].tier, low, last_id, 1, LEASED, lease, len(lease.deliveries), msg_ids)
@@ -406,7 +406,7 @@ class Group:
     def deliveries_up_to(self, msg_ids: Iterable[int]) -> list[Delivery]:
         """The unacknowledged deliveries that a cumulative ACK of these messages covers: the messages, and those before each
         of them in its latest lease. Messages that were never delivered, or are already acknowledged, cover nothing."""
-        if not all(msg_id in self._by_id for msg_id in msg_ids):
+        if not all(map(self._by_id.__contains__, msg_ids)):
             self.separate()
         counts: dict[Lease, int] = {}
         for msg_id in msg_ids:
@@ -455,7 +455,7 @@ class Group:
     def ack(self, deliveries: list[Delivery]) -> AckChanges:
         """Acknowledge the deliveries. Returns the changed rows. Only ranges above the floor have a row."""
         changes = AckChanges(is_group_changed=bool(deliveries))
-        changed_tiers = 0
+        highest: dict[int, int] = {}  # by tier
         by_id, stored = self._by_id, self.stored
         for delivery in deliveries:
             lease = delivery.lease
@@ -471,13 +471,15 @@ class Group:
             delivery.lease = None  # ends a reference cycle, as in `end_all_leases`
             msg_id = delivery.msg_id
             by_id.pop(msg_id, None)
-            changed_tiers |= 1 << delivery.tier
+            if msg_id > highest.get(delivery.tier, -1):
+                highest[delivery.tier] = msg_id
             if stored and stored.pop(msg_id, None) is not None:
                 changes.forget.append(msg_id)
-        for tier in range(TIERS):
-            if changed_tiers & 1 << tier:
-                self._advance(tier, changes)
-        for tier, low, high in ranges_of(deliveries):
+        needs_ranges = False
+        for tier, msg_id in highest.items():
+            self._advance(tier, changes)
+            needs_ranges |= msg_id > self.tiers[tier].floor
+        for tier, low, high in ranges_of(deliveries) if needs_ranges else ():
             if high > self.tiers[tier].floor:
                 self._add_range(tier, low, high, changes)
         if changes.delete and changes.put:
@@ -572,7 +574,8 @@ class Group:
 
     def held_by(self, owner: int, window: bytes) -> int:
         """How many messages are leased to a window of this connection."""
-        return sum([lease.held for lease in self.leases.get(owner, ()) if lease.window == window])
+        leases = self.leases.get(owner)
+        return sum([lease.held for lease in leases if lease.window == window]) if leases else 0
 
     @property
     def by_id(self) -> dict[int, Delivery]:
@@ -583,12 +586,12 @@ class Group:
     @property
     def floors(self) -> tuple[int, ...]:
         """The floor of each tier, as the GROUP row stores it."""
-        return tuple(cursor.floor for cursor in self.tiers)
+        return tuple(map(_floor, self.tiers))
 
     @property
     def claims(self) -> tuple[int, ...]:
         """By tier, the id up to which clients may have received unacknowledged messages by push; 0: none. Empty: in no tier."""
-        if not any(cursor.claimed_to or cursor.last_maybe_delivered_id for cursor in self.tiers):
+        if not self.claimed and not any(map(_maybe_delivered_id, self.tiers)):
             return ()
         highest = [max(cursor.claimed_to, cursor.last_maybe_delivered_id) for cursor in self.tiers]
         return tuple(high if high > cursor.floor else 0 for high, cursor in zip(highest, self.tiers, strict=True))

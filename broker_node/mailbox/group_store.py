@@ -98,9 +98,10 @@ class GroupStore:
         if not mailbox.groups_loaded:
             self.load(mailbox)
         groups = mailbox.groups.values()
-        return next((each for each in groups if each.are_joined((msg_id,), fence) or each.fenced(fence, msg_id)), None) or next(
-            (each for each in groups if each.late(fence, msg_id)), None
-        )
+        for group in groups:
+            if group.are_joined((msg_id,), fence) or group.fenced(fence, msg_id):
+                return group
+        return next((each for each in groups if each.late(fence, msg_id)), None)
 
     def load(self, mailbox: Mailbox) -> None:
         """Read the groups of a mailbox from the store."""

@@ -29,6 +29,8 @@ from dataclasses import dataclass, field
 from queue import SimpleQueue
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from mq9 import limits
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
@@ -120,8 +122,7 @@ class CommitStats:
         self.changes_counts[bisect_left(CHANGES_BUCKETS, changes)] += 1
 
 
-@dataclass(slots=True)
-class _Group:
+class _Group(msgspec.Struct):
     """The changes of one transaction and the completions that wait for it."""
 
     batch: Batch

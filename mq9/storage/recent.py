@@ -55,14 +55,19 @@ class RecentChanges(Batch):
 def _merge(stored: Iterator[Row], changes: Changes, keys: Iterable[bytes]) -> Iterator[Row]:
     row = next(stored, None)
     for key in keys:
-        while row is not None and row[0] < key:
+        if row is not None and row[0] < key:
             yield row
-            row = next(stored, None)
+            for row in stored:  # faster than `next`: most scans read only such rows
+                if row[0] >= key:
+                    break
+                yield row
+            else:
+                row = None
         if row is not None and row[0] == key:
             row = next(stored, None)
         value = changes[key]
         if value is not None:
             yield key, value
-    while row is not None:
+    if row is not None:
         yield row
-        row = next(stored, None)
+        yield from stored
