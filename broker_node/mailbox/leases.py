@@ -106,14 +106,19 @@ class Leases:
         """A FETCH returns the messages of this lease to its connection."""
         group.begin_lease(lease)
         lease.length_ms = lease_ms
-        self._start_timer(mailbox, group, lease, lease_ms / 1000)
-        self.groups_of.setdefault(lease.owner, _GroupsOf()).include(mailbox, group, lease.owner)
+        now_s = self.mailboxes.clock.monotonic_s()
+        lease.deadline_s = now_s + lease_ms / 1000
+        if not lease.fence or lease.deadline_s <= now_s + STORE_AFTER_S:  # most others end before `_store_next` sets their timer
+            self._set_timer(mailbox, group, lease)
+        groups = self.groups_of.get(lease.owner)
+        if groups is None or (mailbox, group) not in groups:
+            self.groups_of.setdefault(lease.owner, _GroupsOf()).include(mailbox, group, lease.owner)
         if not lease.window:  # a window has no reply that could be lost as a whole
             self._repeated.add(lease.request, lease)
         if lease.fence:
             if not self._new:
-                self.mailboxes.timers.at(self.mailboxes.clock.monotonic_s() + STORE_AFTER_S, self._store_new)
-            self._new.append((self.mailboxes.clock.monotonic_s(), mailbox, group, lease))
+                self.mailboxes.timers.at(now_s + STORE_AFTER_S, self._store_new)
+            self._new.append((now_s, mailbox, group, lease))
 
     def limit(self, mailbox: Mailbox, group: Group, lease: Lease, messages: list[Fetched]) -> list[Fetched]:
         """After `begin`: apply the limits of attempts. Returns the messages as the worker gets them."""
@@ -160,9 +165,12 @@ class Leases:
 
     def _store_next(self) -> None:
         _, mailbox, group, lease = self._new.popleft()
-        if lease.held:
-            group.separate()
-        held = [each for each in lease.deliveries if each.state == LEASED and each.lease is lease] if lease.held else []
+        if not lease.held:
+            return
+        if lease.timer is None:
+            self._set_timer(mailbox, group, lease)
+        group.separate()
+        held = [each for each in lease.deliveries if each.state == LEASED and each.lease is lease]
         if held and mailbox.has_group(group):
             for delivery in held:
                 self.store(mailbox, group, delivery, fence=lease.fence)
