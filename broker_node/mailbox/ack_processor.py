@@ -275,6 +275,9 @@ class AckProcessor:
 
     def _move(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack) -> None:
         """Make a dead letter of the message, if it still exists."""
+        if delivery.msg_id > mailbox.visible_id:  # see `Fetcher._take_staged`
+            self.nack(mailbox, group, [delivery], _RETRY_S)
+            return
         try:
             message = self.fetcher.reader.read(mailbox, delivery.tier, delivery.msg_id, self.mailboxes.clock.wall_ms())
         except NotLoaded as missing:

@@ -37,6 +37,7 @@ from mq9.storage.layout import TIERS, tier_range
 
 MAX_DELIVER: Final = "max_deliver"  # the reason in a dead letter
 _CHUNK: Final = 128  # deliveries of a group that are examined together
+_STAGED_RETRY_S: Final = 0.05  # longer than most commits
 
 
 class FetchEvents(LeaseEvents, Protocol):
@@ -181,7 +182,7 @@ class Fetcher:
             return True
         if not group.is_start_durable:
             return False  # `_on_group_durable` wakes the mailbox
-        if poll.window is not None and group.has_read(mailbox.visible_id):
+        if poll.window is not None and group.has_read(mailbox.visible_id) and not mailbox.staged_openings:
             self._reply_or_wait(poll, [])
             return False
         try:
@@ -353,6 +354,8 @@ class Fetcher:
             # Each attempt begins a lease of its own, so that an acknowledgement cannot count for a later delivery.
             params = params._replace(limit=room, fence=poll.window.new_fence(), request=client_key(params.request))
         batch = self._take(mailbox, group, params, poll.examined if poll.is_searching else None)
+        if poll.window is not None and mailbox.staged_openings and not params.tags and params.tiers == ALL_TIERS:
+            self._take_staged(mailbox, group, batch)
         if batch.messages:
             batch.lease.window = poll.window.name if poll.window is not None else b""
             self.leases.begin(mailbox, group, batch.lease, params.lease_ms)
@@ -398,6 +401,19 @@ class Fetcher:
                 group.on_read(mailbox.visible_id)
         return batch
 
+    def _take_staged(self, mailbox: Mailbox, group: Group, batch: FetchBatch) -> None:
+        """Lease new tasks in the commit that stores them. The window gets them after this commit, as it gets every task."""
+        staged, definition = mailbox.staged_openings, mailbox.definition
+        if len(staged) < mailbox.last_id - mailbox.visible_id or not group.has_read(mailbox.visible_id):
+            return  # another message may have to come first
+        if definition.rate_limit or definition.overtake_limit or last_fair_ids(mailbox):
+            return
+        for msg_id in range(max(group.tiers[NORMAL].last_delivered_id, mailbox.visible_id) + 1, mailbox.last_id + 1):
+            if batch.is_full or group.unacked_count >= UNACKED_PER_GROUP_MAX:
+                return
+            self._lease(mailbox, group, group.track(NORMAL, msg_id), staged[msg_id], batch)
+        group.on_read(mailbox.last_id)
+
     def _take_tier(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int] | None) -> None:
         if examined is not None or group.tiers[tier].ready:
             self._take_reached(mailbox, group, tier, batch, examined)
@@ -439,6 +455,9 @@ class Fetcher:
         """Lease a READY delivery, if its message exists, has the tags, and was not delivered too often. Returns
         whether the batch is full."""
         tier, msg_id = delivery.tier, delivery.msg_id
+        if msg_id > mailbox.visible_id:  # the lease of `_take_staged` has ended before its commit
+            self.leases.delay(mailbox, group, [delivery], _STAGED_RETRY_S)
+            return False
         max_deliver = definition_for(mailbox, group, msg_id).max_deliver
         message = self.reader.read(mailbox, tier, msg_id, batch.now_ms)
         if message is None:

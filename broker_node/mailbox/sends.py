@@ -45,6 +45,7 @@ from mq9.protocol.headers import (
     without_task,
 )
 from mq9.protocol.message import StoredMessage
+from mq9.protocol.priority import NORMAL
 from mq9.storage.layout import TIERS
 from mq9.storage.object_rows import Link, message_link_key
 
@@ -125,6 +126,9 @@ class Sends:
         stored = StoredMessage(max(mailbox.last_ms, now_ms), 0, header, b"", options.tags, message.reply, message.payload)
         with mailbox.backend.commit.atomic():
             msg_id = writer.stage(mailbox, options.tier, stored)
+            if mailbox.windows and options.tier == NORMAL:
+                mailbox.staged_openings[msg_id] = stored
+                writer.fetcher.wake(mailbox)  # before `then`, so that the loop serves the windows before it commits
             if idempotency_id:
                 writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + self._task_dedup_ms)
             mailbox.after_commit(self._on_opened, mailbox, msg_id, task, done)
@@ -133,6 +137,7 @@ class Sends:
         return True
 
     def _on_opened(self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, task: bytes, done: TaskDone) -> None:
+        mailbox.staged_openings.pop(msg_id, None)
         self._writer.on_committed(failure, mailbox, b"", msg_id, None)
         self._mailboxes.counters.sends += failure is None
         done(failure, b'{"error":"","task":"%b","generation":1,"msg_id":%d}' % (task, msg_id))
