@@ -380,7 +380,7 @@ class Fetcher:
             self.fair.take(mailbox, group, batch, examined)
             return batch
         for tier in range(TIERS):
-            if not params.tiers >> tier & 1:
+            if not params.tiers >> tier & 1 or not (mailbox.counts[tier] or group.tiers[tier].ready or examined):
                 continue
             try:
                 self._take_tier(mailbox, group, tier, batch, examined)

@@ -245,11 +245,9 @@ class GroupCommit:
     # --- Committing ---------------------------------------------------------------------------------------------
 
     def _on_turn(self) -> None:
-        """The loop has processed its input. Clients work on earlier replies during the commit, and get the new ones before the
-        loop reads more input."""
+        """The loop has processed its input. Clients can work on their earlier replies during the commit."""
         self.flush_output()
         self._commit_next()
-        self.flush_output()
 
     def _commit_next(self) -> None:
         """Start the next commit: the oldest queued group, or else the open batch."""
@@ -288,21 +286,25 @@ class GroupCommit:
         return None
 
     def _finish(self, group: _Group, failure: Mq9Error | None) -> None:
-        """Count a finished commit, start the next one, and run the completions last, so that the disk never
-        waits for them."""
+        """Start the next commit, so that the disk never waits for the completions. Then run them, and count the commit last, so
+        that no reply waits for that."""
         self._queued_bytes -= group.batch.bytes_staged
+        sync_s, commit_s = self._store.sync_s, self._commit_s  # before the writer thread changes them
         if failure is not None:
             self.stats.failures += 1
             self._fail_staged(failure, group.waiting)
-        elif group.batch:
-            self.stats.on_committed(group.batch, len(group.waiting), self._store.sync_s)
-            self._choose_thread()
-        else:
-            self.stats.completions += len(group.waiting)
         if not self._closed:
             self._continue()
-        if failure is None:
-            complete(group.waiting, None)
+        if failure is not None:
+            return
+        complete(group.waiting, None)
+        if not self._closed:
+            self.flush_output()  # before the loop reads more input
+        if group.batch:
+            self.stats.on_committed(group.batch, len(group.waiting), sync_s)
+            self._choose_thread(commit_s)
+        else:
+            self.stats.completions += len(group.waiting)
 
     def _continue(self) -> None:
         """Start or schedule the next commit; become idle when nothing is staged."""
@@ -313,7 +315,7 @@ class GroupCommit:
         else:
             self._commit_next()
 
-    def _choose_thread(self) -> None:
+    def _choose_thread(self, commit_s: float) -> None:
         """Decide where the next commit runs. The loop's thread costs least, but a slow disk would block the
         loop. A fast disk that is busy most of the time blocks it too, which matters when other brokers wait
         for this loop."""
@@ -322,7 +324,7 @@ class GroupCommit:
         stats = self.stats
         now = self._clock.monotonic_s()
         if now > self._finished_s:
-            stats.busy_ewma += _EWMA_WEIGHT * (min(self._commit_s / (now - self._finished_s), 1.0) - stats.busy_ewma)
+            stats.busy_ewma += _EWMA_WEIGHT * (min(commit_s / (now - self._finished_s), 1.0) - stats.busy_ewma)
         self._finished_s = now
         busy = stats.busy_ewma if self._is_replicated else 0.0
         if stats.sync_ewma_s > limits.INLINE_COMMIT_S_MAX or busy > _BUSY:
