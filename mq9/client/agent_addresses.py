@@ -27,28 +27,27 @@ Command = Callable[Concatenate[Owner, Params], Coroutine[Any, Any, Result]]
 AGENTS_MAX: Final = 100  # with the words of the address
 
 
-def finds_agent(position: int = 0) -> Callable[[Command[Owner, Params, Result]], Command[Owner, Params, Result]]:
-    """The method also accepts the address of an agent, as its argument `mail_address` or at this position."""
+def finds_agent(method: Command[Owner, Params, Result]) -> Command[Owner, Params, Result]:
+    """The method also accepts the address of an agent as its first argument, `mail_address`.
 
-    def decorate(method: Command[Owner, Params, Result]) -> Command[Owner, Params, Result]:
-        @wraps(method)
-        async def call(client: Owner, /, *args: Params.args, **kwargs: Params.kwargs) -> Result:
-            try:
-                return await method(client, *args, **kwargs)
-            except NotFound as failure:
-                address = args[position] if len(args) > position else kwargs.get("mail_address")
-                if failure.code != "MAILBOX_NOT_FOUND" or not isinstance(address, str) or not await _find(client, address):
-                    raise
+    The most frequent ones, `post` and `command`, save this call: they use `find_agent` themselves.
+    """
+
+    @wraps(method)
+    async def call(client: Owner, /, *args: Params.args, **kwargs: Params.kwargs) -> Result:
+        try:
             return await method(client, *args, **kwargs)
+        except NotFound as failure:
+            if not await find_agent(client, args[0] if args else kwargs.get("mail_address"), failure):
+                raise
+        return await method(client, *args, **kwargs)
 
-        return call
-
-    return decorate
+    return call
 
 
-async def _find(client: CommandClient, address: str) -> bool:
-    """Make the client use the right address instead of this one. Returns whether there is one."""
-    if "~" in address or address in client.own_mailboxes:
+async def find_agent(client: CommandClient, address: object, failure: NotFound) -> bool:
+    """A request for this address has failed. Make the client use the right address, and return whether there is one."""
+    if failure.code != "MAILBOX_NOT_FOUND" or not isinstance(address, str) or "~" in address or address in client.own_mailboxes:
         return False
     if await open_with_key(client, address):
         return True

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
 
 import msgspec
 
-from mq9.client.agent_addresses import finds_agent, open_with_key
+from mq9.client.agent_addresses import find_agent, finds_agent, open_with_key
 from mq9.client.connection import Connection, ConnectOptions, server_list
 from mq9.client.message import AgentAddress, Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
 from mq9.client.objects import ObjectStore
@@ -178,7 +178,6 @@ class CommandClient:
         """An idempotency id for one request and its retries."""
         return self._ids.next()
 
-    @finds_agent(1)
     async def command(
         self, name: str, *arguments: str, fields: Mapping[str, object], msg_id: str | None = None, wait_s: float = 0,
         timeout_s: float | None = None,
@@ -188,11 +187,18 @@ class CommandClient:
         `wait_s` is added to the deadline. Returns the fields of the reply.
         """
         limit_s = (self.timeout_s if timeout_s is None else timeout_s) + wait_s
-        return await self._command_with(name, arguments, fields, {"mq9-msg-id": msg_id} if msg_id else {}, limit_s)
+        headers = {"mq9-msg-id": msg_id} if msg_id else None
+        try:
+            return await self._command_with(name, arguments, fields, headers, limit_s)
+        except NotFound as failure:
+            if not (arguments and await find_agent(self, arguments[0], failure)):
+                raise
+        return await self._command_with(name, arguments, fields, headers, limit_s)
 
     def _command_with(
-        self, name: str, arguments: tuple[str, ...], fields: Mapping[str, object], headers: dict[str, str], timeout_s: float
-    ) -> Coroutine[Any, Any, dict[str, Any]]:
+        self, name: str, arguments: tuple[str, ...], fields: Mapping[str, object], headers: dict[str, str] | None,
+        timeout_s: float,
+    ) -> Coroutine[Any, Any, dict[str, Any]]:  # fmt: skip
         """`command` with any headers."""
         target = self._subject(name, *arguments) if arguments else subject(name)
         return self._connection.call(self._attempts(timeout_s), target, json_body(fields), reply_fields, headers)
@@ -247,7 +253,7 @@ class CommandClient:
         body = json_body({"prefix": prefix, "limit": limit, "after": after})
         return await self._request(self._attempts(timeout_s), subject("MAILBOX.LS"), body, _mailbox_page)
 
-    @finds_agent()
+    @finds_agent
     async def mailbox_info(self, mail_address: str, *, timeout_s: float | None = None) -> MailboxInfo:
         """The settings, sizes and consumer groups of one mailbox. Raises NotFound."""
         return await self._mailbox_info(mail_address, timeout_s)
@@ -264,12 +270,12 @@ class CommandClient:
         reply = await self.command("MAILBOX.UPDATE", mail_address, fields=mailbox_fields(settings), timeout_s=timeout_s)
         return msgspec.convert(reply, MailboxInfo)
 
-    @finds_agent()
+    @finds_agent
     async def mailbox_remove(self, mail_address: str, *, timeout_s: float | None = None) -> None:
         """Remove a mailbox and all its messages. Raises NotFound."""
         await self._remove(self._subject("MAILBOX.REMOVE", mail_address), {}, timeout_s)
 
-    @finds_agent()
+    @finds_agent
     async def group_remove(self, mail_address: str, group_name: str, *, timeout_s: float | None = None) -> None:
         """Remove an unused consumer group. The mailbox then stores no messages for it any more. Raises NotFound."""
         await self._remove(self._subject("GROUP.REMOVE", mail_address), {"group_name": group_name}, timeout_s)
@@ -292,7 +298,6 @@ class CommandClient:
             payload, options = await self.objects.file_message(mail_address, payload, options, timeout_s)
         return _as_receipt(await self.post(mail_address, payload, options, {}, timeout_s))
 
-    @finds_agent()
     async def post(
         self, mail_address: str, payload: Payload, options: SendOptions, extra: Mapping[str, str], timeout_s: float | None = None,
         head: Head | None = None,
@@ -301,7 +306,7 @@ class CommandClient:
 
         With `seal_for`, `head` replaces that of an ordinary message, and the result has its id as `sealed_id`.
         """
-        msg_id = self._ids.next()
+        msg_id, given_head = self._ids.next(), head
         headers = send_headers(options, msg_id) if options else {"mq9-msg-id": msg_id}
         headers.update(extra)
         raw, headers = encode_message(payload, headers)
@@ -314,7 +319,11 @@ class CommandClient:
             head = head or new_head("message", self._destination(mail_address), new_id(options.get("msg_id")))
             raw, headers = self.sealer.seal_message(name, head, raw, headers)
         try:
-            fields = await self._request(self._attempts(timeout_s), target, raw, reply_fields, headers)
+            fields = await self._connection.call(self._attempts(timeout_s), target, raw, reply_fields, headers)
+        except NotFound as failure:
+            if not await find_agent(self, mail_address, failure):  # at most once for an address
+                raise
+            return await self.post(mail_address, payload, options, extra, timeout_s, given_head)
         except RequestError as failure:
             if failure.code != "PAYLOAD_TOO_LARGE" or "mq9-if-generation" in extra:  # an answer cannot be a file
                 raise
@@ -323,7 +332,7 @@ class CommandClient:
             fields["sealed_id"] = head.id
         return fields
 
-    @finds_agent()
+    @finds_agent
     async def send_run(self, mail_address: str, messages: Sequence[EncodedMessage]) -> list[Receipt | Mq9Error]:
         """Send many messages at once. Returns the receipt or the error of each.
 
@@ -345,7 +354,7 @@ class CommandClient:
         return results
 
     @accepts_older("max_wait_ms", "ack_wait_ms")
-    @finds_agent()
+    @finds_agent
     async def fetch(
         self, mail_address: str, *, group_name: str | None = None, num_msgs: int = FETCH_MESSAGES_DEFAULT,
         max_wait_s: float = FETCH_WAIT_S, timeout_s: float | None = None, **options: Unpack[FetchOptions],
@@ -465,7 +474,7 @@ class CommandClient:
                 message._objects = self.objects  # noqa: SLF001  # for this package
         return message
 
-    @finds_agent()
+    @finds_agent
     async def ack(
         self, mail_address: str, group_name: str, msg_id: int | Iterable[int], *, timeout_s: float | None = None,
         **options: Unpack[AckOptions],
@@ -513,7 +522,7 @@ class CommandClient:
         """Return messages to a group: the broker delivers them again, at once or after `delay_s` seconds."""
         await self.ack(mail_address, group_name, msg_id, timeout_s=timeout_s, outcome="retry", delay_s=delay_s)
 
-    @finds_agent()
+    @finds_agent
     async def query(
         self, mail_address: str, *, key: str | None = None, limit: int | None = None, since: float | None = None,
         tags: Iterable[str] | None = None, timeout_s: float | None = None,
@@ -524,7 +533,7 @@ class CommandClient:
         messages = await self._request(self._attempts(timeout_s), self._subject("MSG.QUERY", mail_address), body, json_messages)
         return [self._opened(mail_address, message) for message in messages]
 
-    @finds_agent()
+    @finds_agent
     async def delete(self, mail_address: str, msg_id: int, *, timeout_s: float | None = None) -> None:
         """Delete one message. Raises NotFound."""
         await self._remove(self._subject("MSG.DELETE", mail_address, str(int(msg_id))), {}, timeout_s)

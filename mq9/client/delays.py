@@ -13,7 +13,7 @@ from mq9.errors import error
 class DelayCommands(CommandClient):
     """The methods of `Client` for delayed messages. `delay_id` is that of the receipt of `send`, or the receipt itself."""
 
-    @finds_agent()
+    @finds_agent
     async def delayed_cancel(self, mail_address: str, delay_id: str | Receipt, *, timeout_s: float | None = None) -> None:
         """Delete a delayed message. Raises NotFound if it is unknown, or due already."""
         check_mailbox(mail_address, "delayed_cancel")

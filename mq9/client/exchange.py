@@ -16,6 +16,7 @@ import asyncio
 import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -59,7 +60,7 @@ class Exchange:
         self._loop = asyncio.get_running_loop()
         self._nats = nats
         self._inbox = f"{inbox_prefix}.{secrets.token_hex(11)}.".encode()
-        self._tokens = _random_tokens()
+        self.new_token = chain.from_iterable(_random_tokens()).__next__  # returns a token for one reply subject
         self._requests: dict[bytes, _Request] = {}  # by token
         self._open_requests: dict[bytes, OnReply] = {}  # the same for those that get several replies
         self._outbox: list[bytes] = []  # the frames of this iteration of the event loop
@@ -162,10 +163,6 @@ class Exchange:
         """Ignore further replies."""
         self._open_requests.pop(token, None)
 
-    def new_token(self) -> bytes:
-        """A token for one reply subject."""
-        return next(self._tokens)
-
     async def _send_alone(self, frame: bytes) -> None:
         """Send a suspect. Raises INVALID_REQUEST if the server closes the connection again."""
         async with self._checking:
@@ -253,10 +250,8 @@ def _outcome(future: asyncio.Future[Delivery], timeout_s: float) -> Delivery | M
     return failure
 
 
-def _random_tokens() -> Iterator[bytes]:
+def _random_tokens() -> Iterator[list[bytes]]:
     """Unpredictable tokens. The generator reads random data for 64 of them at once, because each system call takes
     several microseconds."""
     while True:
-        digits = secrets.token_hex(64 * TOKEN_CHARS // 2).encode()
-        for start in range(0, len(digits), TOKEN_CHARS):
-            yield digits[start : start + TOKEN_CHARS]
+        yield secrets.token_bytes(64 * TOKEN_CHARS // 2).hex(" ", TOKEN_CHARS // 2).encode().split()

@@ -27,6 +27,7 @@ RENEW_TIMEOUT_S: Final = 3.0  # a renewal that takes longer is repeated with the
 # A report of the function moves the lease to the connection of the program. If this one breaks, the broker waits only
 # RECONNECT_S.
 RENEW_AFTER_S: Final = RECONNECT_S / 2
+FINISHED_MAX: Final = 64  # about this many finished leases wait for the next check; thousands would start the garbage collector
 
 
 class Lease:
@@ -69,10 +70,13 @@ class LeaseKeeper:
     def __init__(self, client: CommandClient) -> None:
         self._client = client
         self._leases: dict[Lease, None] = {}
+        self._forget_at = FINISHED_MAX  # leases
         self._task: asyncio.Task[None] | None = None
 
     def keep(self, lease: Lease) -> None:
         """Renew the lease until none of its messages is unfinished."""
+        if len(self._leases) >= self._forget_at:
+            self._forget_finished()
         self._leases[lease] = None
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run())
@@ -85,10 +89,13 @@ class LeaseKeeper:
         while self._leases:
             shortest_s = min(lease.length_s for lease in self._leases)
             await asyncio.sleep(min(TICK_S, shortest_s / 6))
-            for lease in [each for each in self._leases if not each.unfinished or each.is_abandoned()]:
-                del self._leases[lease]
+            self._forget_finished()
             due = [lease for lease in self._leases if lease.is_due(self._client.generation, time.monotonic())]
             await asyncio.gather(*map(self._renew, due))
+
+    def _forget_finished(self) -> None:
+        self._leases = {lease: None for lease in self._leases if lease.unfinished and not lease.is_abandoned()}
+        self._forget_at = 2 * len(self._leases) + FINISHED_MAX
 
     async def _renew(self, lease: Lease) -> None:
         """Renew a lease for its first unfinished message, and report each message that it does not hold any more."""

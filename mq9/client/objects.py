@@ -166,7 +166,7 @@ class ObjectStore:
         return max(self._client.timeout_s, PART_TIMEOUT_S)
 
 
-@finds_agent()
+@finds_agent
 async def _put(client: CommandClient, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float) -> None:
     target = subject("OBJECT.PUT", client._destination(mail_address))  # noqa: SLF001  # for this package
     await client._request(client._attempts(timeout_s), target, part, reply_fields, headers)  # noqa: SLF001

@@ -72,7 +72,7 @@ class RunningTask:
         self.message = message
         self.snapshot: Any = None
         self.is_suspended = False
-        self.is_loaded = False
+        self.is_loaded = message._head is None and (message.attempt == 1 or not message.task)  # noqa: SLF001  # nothing is saved
         self.stopped_by: Mq9Error | None = None  # why the program must stop its work
         self.limit_end_s = math.inf  # when the time limit of the attempt ends, by `time.monotonic`
         self._client = client

@@ -112,7 +112,7 @@ class ScheduleCommands(CommandClient):
         fields = {"name": name, "paused": False}
         return _schedule(await self.command("SCHEDULE.PAUSE", mail_address, fields=fields, timeout_s=timeout_s))
 
-    @finds_agent()
+    @finds_agent
     async def schedule_remove(self, mail_address: str, name: str = NAME_DEFAULT, *, timeout_s: float | None = None) -> None:
         """Remove a schedule. The messages of its earlier runs stay. Raises NotFound."""
         await self._remove(self._subject("SCHEDULE.REMOVE", mail_address), {"name": name}, timeout_s)

@@ -203,9 +203,17 @@ class Task:
         end_s = math.inf if timeout_s is None else _now_s() + timeout_s
         is_question_logged = False
         while True:
-            wait_s = max(0.0, min(WAIT_S, end_s - _now_s()))
-            getting = partial(self._get, after=GENERATION_MAX, limit=0, max_wait_ms=round(wait_s * 1000))
-            status = self._status(await self._follow(getting, end_s))
+            wait_s = WAIT_S if timeout_s is None else max(0.0, min(WAIT_S, end_s - _now_s()))
+            fields = {"after": GENERATION_MAX, "limit": 0, "max_wait_ms": round(wait_s * 1000)}
+            try:
+                reply = await self._client.command("TASK.GET", self._address, self._task, fields=fields, wait_s=wait_s)
+            except UnavailableError as failure:
+                _check_retry(failure, end_s, f"task {self.id}")
+                continue
+            if "moved_to" in reply:
+                self._address = reply["moved_to"]
+                continue
+            status = self._status(reply)
             if status.state == "completed":
                 return status
             if status.has_ended:
@@ -319,7 +327,7 @@ class Task:
 def split_id(id: str, form: str) -> tuple[str, str, str, str]:  # noqa: A002
     """The address, the name for the broker, and if it is sealed, the key of the agent and the id of the envelope."""
     address, separator, name = id.rpartition("/")
-    sealed = _match_sealed_id(name)
+    sealed = "." in name and _match_sealed_id(name)
     if not separator or not address or not name or ("." in name and not sealed):
         raise error("INVALID_REQUEST", reason=f"{id!r} is not the id of {form}")
     return (address, sealed[1], sealed[2], sealed[3]) if sealed else (address, name, "", "")
@@ -331,9 +339,14 @@ async def follow(get: Callable[[], Awaitable[dict[str, Any]]], end_s: float, wha
         try:
             return await get()
         except UnavailableError as failure:
-            if isinstance(failure, Closed) or _now_s() >= end_s:
-                raise
-            log.warning("cannot follow %s: %s; retrying", what, failure)
+            _check_retry(failure, end_s, what)
+
+
+def _check_retry(failure: UnavailableError, end_s: float, what: str) -> None:
+    """Raise the failure if the caller must not repeat its request."""
+    if isinstance(failure, Closed) or _now_s() >= end_s:
+        raise failure
+    log.warning("cannot follow %s: %s; retrying", what, failure)
 
 
 def _now_s() -> float:

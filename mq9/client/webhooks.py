@@ -42,7 +42,7 @@ class WebhookCommands(CommandClient):
         reply = await self.command("WEBHOOK.GET", mail_address, fields={}, timeout_s=timeout_s)
         return msgspec.convert(reply["webhook"], Webhook)
 
-    @finds_agent()
+    @finds_agent
     async def webhook_remove(self, mail_address: str, *, timeout_s: float | None = None) -> None:
         """Remove the webhook of a mailbox. Raises NotFound."""
         await self._remove(self._subject("WEBHOOK.REMOVE", mail_address), {}, timeout_s)

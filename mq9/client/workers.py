@@ -69,11 +69,13 @@ class Workers:
                 group.create_task(self._work())
 
     async def _work(self) -> None:
+        worker = asyncio.current_task()
+        assert worker is not None
         while (message := await self._consumer.next_message()) is not None:
             task = RunningTask(self._client, message, partial(self._consumer.lease_of, message.msg_id), self._reading)
             try:
                 with trace_processing(self._consumer.mail_address, message, self._consumer.group_name):
-                    result = await self._run(task, message.msg_id)
+                    result = await self._run(worker, task, message.msg_id)
                 if task.stopped_by is None:
                     await self._report(task, message, result)
             except Exception as failure:  # noqa: BLE001  # an exception of the function concerns its message, not the consumer
@@ -85,10 +87,8 @@ class Workers:
             if task.stopped_by is not None:
                 self._consumer.on_dropped(message)
 
-    async def _run(self, task: RunningTask, msg_id: int) -> Any:
+    async def _run(self, worker: asyncio.Task[Any], task: RunningTask, msg_id: int) -> Any:
         """Run the function. Its result counts only if the task is not stopped or suspended."""
-        worker = asyncio.current_task()
-        assert worker is not None
         self._running[msg_id] = worker, task
         if task.id:  # most functions end before they need a watcher, so they share one timer
             self._unwatched[msg_id] = self._loop.time(), task
@@ -96,7 +96,8 @@ class Workers:
                 self._begin_watches()
         limit = self._begin_limit(task, msg_id) if task.message.headers else None
         try:
-            await task.load()
+            if not task.is_loaded:
+                await task.load()
             return await self._function(task)
         except BaseException as failure:  # a question and a cancellation end the function too
             if self._is_stopping or not self._consumer.is_running:  # also a second signal, which ends the program

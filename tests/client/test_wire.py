@@ -13,6 +13,11 @@ import pytest
 import mq9
 from mq9.client import wire
 from mq9.client.message import Mailbox, Message, Priority
+from mq9.nats.replies import read_headers
+from mq9.protocol.headers import with_task
+from mq9.protocol.message import Fetched, StoredMessage
+from mq9.protocol.priority import NORMAL
+from mq9.protocol.replies import stream_parts
 
 
 def _item(**changes: Any) -> dict[str, Any]:
@@ -99,6 +104,19 @@ def test_dead_letter_headers_stay_in_the_message() -> None:
 
 
 # --- Requests ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("task", [b"", b"t-1_A"])
+@pytest.mark.parametrize("reply", [b"", b"_INBOX.a"])
+def test_usual_message_is_decoded_like_all_others(task: bytes, reply: bytes) -> None:
+    def block(header: bytes = b"", tier: int = NORMAL, expires_ms: int = 0) -> bytes:
+        stored = StoredMessage(1700000000123, expires_ms, with_task(header, task, 2) if task else header, b"", b"", reply, b"hi")
+        [(delivered, _)] = stream_parts([Fetched(tier, 7, stored, 3)], "ab12")
+        return delivered
+
+    assert wire.usual_message(block(), b"hi") == wire.streamed_message(read_headers(block()), b"hi")
+    for other in (block(b"NATS/1.0\r\nX-A: 1\r\n\r\n"), block(tier=NORMAL - 1), block(expires_ms=5000), b""):
+        assert wire.usual_message(other, b"hi") is None
 
 
 def test_send_headers_contain_only_given_options() -> None:
