@@ -86,9 +86,8 @@ class Batch:
         self.tables[table][key] = value
         self.bytes_staged += len(key) + len(value)
 
-    def update(self, rows: Mapping[int, Mapping[bytes, bytes | None]], size_bytes: int = 0) -> None:
-        """Stage many changes, by table number and key. `size_bytes`: at least the size of their keys and values, if the caller
-        knows it; counting takes longer than staging.
+    def update(self, rows: Mapping[int, Mapping[bytes, bytes | None]]) -> None:
+        """Stage many changes, by table number and key.
 
         Raises STORAGE_FAILED, and stages nothing, when a table number is unknown: a newer release sent the
         rows.
@@ -98,9 +97,7 @@ class Batch:
         tables = self.tables
         for table, changes in rows.items():
             tables[table].update(changes)
-            if not size_bytes:
-                self.bytes_staged += sum(map(len, changes)) + sum(map(len, filter(None, changes.values())))
-        self.bytes_staged += size_bytes
+            self.bytes_staged += sum(map(len, changes)) + sum(map(len, filter(None, changes.values())))
 
     def add(self, later: Batch) -> None:
         """Stage the changes of another batch."""

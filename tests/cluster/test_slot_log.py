@@ -81,6 +81,21 @@ def test_truncated_joint_entry_is_useless(offset: int, log_start: int, rows: lis
     check_restart(log)
 
 
+def test_slot_without_replicas_removes_its_log_in_steps() -> None:
+    log, rows = SlotLog(MemoryStore(), SLOT), Batch()
+    append(log, *range(1, 151))
+    rows.update(ROWS)
+    for expected in (list(range(101, 152)), [], []):
+        batch = Batch()
+        log.append_unlogged(batch, rows)
+        log.store.commit(batch)
+        assert stored(log) == expected
+        check_restart(log)
+    append(log, 154)
+    assert (log.log_start, stored(log)) == (154, [154])
+    check_restart(log)
+
+
 def test_new_log_replaces_a_damaged_one() -> None:
     log = SlotLog(MemoryStore(), SLOT)
     append(log, 1, 2, 3)

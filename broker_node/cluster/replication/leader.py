@@ -166,7 +166,10 @@ class Leader:
         previous = self.log.last
         offset = previous + 1
         data = encode(rows)
-        self.log.append(batch, offset, rows, len(data))
+        if self.replicas:
+            self.log.append(batch, offset, rows, len(data))
+        else:
+            self.log.append_unlogged(batch, staged)
         floors = (staged.tables[_GROUP], staged.tables[_TRASH]) if _GROUP in rows or _TRASH in rows else None
         now_s = self.host.now_s()
         self.pending.append(Entry(offset, waiting, data, now_s, floors))
@@ -330,7 +333,8 @@ class Leader:
         probe = replica.probe
 
         def repair() -> None:
-            if not self.is_ended and replica.probe == probe and replica.state in {State.PROBE, State.SNAPSHOT}:
+            is_current = not self.is_ended and self.replicas.get(replica.node) is replica and replica.probe == probe
+            if is_current and replica.state in {State.PROBE, State.SNAPSHOT}:
                 self._catch_up(replica, common, keys)
 
         self.host.run_repair(repair)

@@ -165,17 +165,32 @@ class SlotLog:
     # --- Writing ------------------------------------------------------------------------------------------------
 
     def append(self, batch: Batch, offset: int, rows: Rows, size_bytes: int = 0) -> None:
-        """Stage the rows of the entries up to `offset`, and the log row for them. `size_bytes`: see `Batch.update`."""
-        batch.update(rows, size_bytes)
+        """Stage the rows of the entries up to `offset`, which have at most this size, and the log row for them."""
+        tables, keys = batch.tables, {}
+        for table, changes in rows.items():
+            tables[table].update(changes)
+            keys[table] = [*changes]
+        batch.bytes_staged += size_bytes
         first = self.last + 1
         if offset >= first:
             key = _LOG.pack(self.slot, offset)
-            row = seal(key, encode(LogRow(first, {table: [*changes] for table, changes in rows.items()})))
-            batch.put(_SLOT_LOG, key, row)
+            tables[_SLOT_LOG][key] = row = seal(key, encode((first, keys)))  # a LogRow
+            batch.bytes_staged += _LOG.size + len(row)
             self._add(first, offset, len(row))
             self.last = offset
             if len(self._sizes) > SLOT_LOG_ENTRIES_MAX or self._bytes > SLOT_LOG_BYTES_MAX:
                 self._limit(batch)
+        self._stage(batch)
+
+    def append_unlogged(self, batch: Batch, rows: Batch) -> None:
+        """Stage the next entry of a slot without other replicas. It needs no log: a new replica begins with a snapshot."""
+        for _ in range(min(len(self._sizes), _DROPS_MAX)):
+            self._drop(batch, self.log_start, self._sizes.popleft())
+        if self._sizes:  # the rest of an earlier log must have no gap
+            self.append(batch, self.last + 1, rows.tables, rows.bytes_staged)
+            return
+        batch.add(rows)
+        self.last += 1
         self._stage(batch)
 
     def _limit(self, batch: Batch) -> None:
@@ -186,8 +201,8 @@ class SlotLog:
             surplus -= 1
 
     def _stage(self, batch: Batch) -> None:
-        row = SlotRow(self.last, self.history[-_HISTORY_MAX:], self.needs_snapshot)
-        batch.put(_SLOT, self._slot_key, seal(self._slot_key, encode(row)))
+        key = self._slot_key
+        batch.put(_SLOT, key, seal(key, encode((self.last, self.history[-_HISTORY_MAX:], self.needs_snapshot))))  # a SlotRow
 
     def begin_epoch(self, epoch: int) -> None:
         """The next entry is the first one of `epoch`."""
