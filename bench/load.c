@@ -244,7 +244,7 @@ static void store(Connection *connection, const char *subject, int slot)
         return;
     }
     // The same form as in the clients: ascending ids that are unique among all connections.
-    char header[128];
+    char header[256];
     int header_size = snprintf(header, sizeof header, "NATS/1.0\r\n%s: %015llx%08x%08llx\r\n\r\n", id_header,
         (unsigned long long)started_ns >> 4, connection->number, (unsigned long long)connection->ids++);
     size_t total = (size_t)header_size + payload_size;

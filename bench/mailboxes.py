@@ -4,6 +4,9 @@
 
 64 clients have 16 requests each, and are connected to all brokers in turn. Printed are medians: messages per second, and the
 processor time of all processes for 100,000 messages of 256 bytes, without the time that they need at rest.
+
+`access`, `audit` and `traces` are one broker with access control, an audit log, or tracing. With the last one, each message with an
+id belongs to a trace that is not sampled.
 """
 
 from __future__ import annotations
@@ -15,17 +18,20 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from bench.broker import MANY, Load, Target
 from bench.cluster import end
 from bench.mq9_cluster import Mq9Cluster
 from bench.systems import HOST, used_s
+from bench.tracing import ignore_spans
+from tests.support.http_service import serving
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
 
 CLUSTERS: Final = {"workers": (2, 1), "replicas": (3, 3)}  # brokers and replicas
-SYSTEMS: Final = ("single", *CLUSTERS)
+SYSTEMS: Final = ("single", "access", "audit", "traces", *CLUSTERS)
+TRACE: Final = f"traceparent: 00-{1:032x}-{1:016x}-00\r\n"
 CASES: Final = {"1 mailbox": (1, False), f"{MANY:,} mailboxes": (MANY, False), "the same with ids": (MANY, True)}
 REST_S: Final = 1.0
 
@@ -35,6 +41,7 @@ class System(NamedTuple):
 
     ports: list[int]
     pids: list[int]
+    id_header: str = "mq9-msg-id"  # what load.c writes before an idempotency id
 
 
 def start(name: str, directory: Path, stack: ExitStack, slots: int) -> System:
@@ -43,9 +50,15 @@ def start(name: str, directory: Path, stack: ExitStack, slots: int) -> System:
         brokers, replicas = CLUSTERS[name]
         cluster = Mq9Cluster(directory, stack, brokers=brokers, replicas=replicas, slots=slots)
         return System(cluster.ports, cluster.pids())
-    server = ServerProcess(directory, embedding="none").start()
+    values: dict[str, Any] = {"embedding": "none", "audit_retention_s": 86_400 if name == "audit" else 0}
+    if name == "access":
+        values["access_file"] = directory.with_name("access.txt")
+        values["access_file"].write_text("anyone may send, manage >\n")
+    if name == "traces":
+        values["environment"] = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{HOST}:{stack.enter_context(serving(ignore_spans))}"}
+    server = ServerProcess(directory, **values).start()
     stack.callback(server.stop)
-    return System([server.port], [server.pid])
+    return System([server.port], [server.pid], TRACE * (name == "traces") + "mq9-msg-id")
 
 
 def create_mailboxes(system: System) -> str:
@@ -62,7 +75,7 @@ def measure(load: Load, system: System, name: str, case: str, seconds: float) ->
     time.sleep(REST_S)  # the length of the measurement
     started_s, rested_s = time.monotonic(), used_s(system.pids)
     ports, subjects = ",".join(map(str, system.ports)), f"$mq9.AI.MSG.SEND.{name}.#{mailboxes}"
-    result = load.run("send", ports, subjects, 64, 16, 256, seconds, '"error":""', *["mq9-msg-id"] * has_ids, seconds=seconds)
+    result = load.run("send", ports, subjects, 64, 16, 256, seconds, '"error":""', *[system.id_header] * has_ids, seconds=seconds)
     rest_s = (rested_s - before_s) / REST_S * (time.monotonic() - started_s)
     return result["rate"], 100_000 * (used_s(system.pids) - rested_s - rest_s) / result["messages"]
 

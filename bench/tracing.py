@@ -27,7 +27,8 @@ OUTSTANDING: Final = 200
 PAYLOAD: Final = b"x" * 256
 
 
-async def _ignore(request: web.Request) -> web.Response:
+async def ignore_spans(request: web.Request) -> web.Response:
+    """A collector."""
     await request.read()
     return web.Response(content_type="application/x-protobuf")
 
@@ -65,7 +66,7 @@ def main() -> None:
     results: dict[str, list[float]] = {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))
-        port = stack.enter_context(serving(_ignore))
+        port = stack.enter_context(serving(ignore_spans))
         off = ServerProcess(directory / "off", embedding="none").start()
         stack.callback(off.stop)
         os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"] = f"http://127.0.0.1:{port}"
