@@ -219,7 +219,8 @@ class _Node:
         found: list[tuple[int, Grant]] = []
         level = [self]
         for token in where.split(b"."):
-            found += [line for node in level for line in node.open_lines]
+            for node in level:
+                found += node.open_lines
             if token == b">":
                 while is_part_enough and level:
                     level = [child for node in level for child in node.children.values()]
@@ -228,7 +229,9 @@ class _Node:
             if token == b"*" and is_part_enough:
                 level = [child for node in level for child in node.children.values()]
             else:
-                level = [node.children[key] for node in level for key in {token, b"*"} if key in node.children]
+                level = [node.children[key] for node in level if node.children for key in {token, b"*"} if key in node.children]
+            if not level:
+                return found
         return found + [line for node in level for line in node.lines]
 
 
@@ -251,23 +254,31 @@ class Grants:
 
         The owner of a mailbox needs no `may` line.
         """
-        who = principal.grantees
+        who, is_special = principal.grantees, where.startswith(b"$")
 
         def find(*, is_never: bool, is_part_enough: bool = False) -> list[Grant]:
             """The lines that apply, in the order of the file."""
-            trees = [self._trees.get((name, is_never, where.startswith(b"$"))) for name in who]
-            found = [each for tree in trees if tree for each in tree.find(where, is_part_enough=is_part_enough)]
-            lines = [line for _, line in sorted(found) if operation in line.operations and now_ms < line.until_ms]
-            return [line for line in lines if line.includes(address)]
+            found: list[tuple[int, Grant]] = []
+            for name in who:
+                if tree := self._trees.get((name, is_never, is_special)):
+                    found += tree.find(where, is_part_enough=is_part_enough)
+            if not found:
+                return []
+            found.sort()
+            return [
+                line for _, line in found if operation in line.operations and now_ms < line.until_ms and line.includes(address)
+            ]
 
         never = find(is_never=True)
-        if reason := next((line for line in never if line.is_for_all_messages), None):
+        if never and (reason := next((line for line in never if line.is_for_all_messages), None)):
             return Decision(False, reason, reason.until_ms)
         may = [OWNER] if is_owner else find(is_never=False)
         if not may:
             return Decision(False, None)
         if has_wildcard(where):
             never = find(is_never=True, is_part_enough=True)
+        elif not never and may[0].is_for_all_messages:  # usual
+            return Decision(True, may[0], may[0].until_ms, where[:1] in (b"*", b">"), (), (may[0],), principal.name, self._rates)
         # One line for all messages is enough. Else lines with a rate come last, because they count the messages.
         always = [line for line in may if line.is_for_all_messages][:1]
         may = always or sorted(may, key=lambda line: line.rate < inf)
