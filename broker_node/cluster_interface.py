@@ -44,8 +44,8 @@ class Cluster(Protocol):
     def forward_sends(self, sends: msg_send.SendRun, run: list[Publish]) -> int:
         """Send a run to the broker that serves its mailbox. Returns how many messages; the others need `locate`."""
 
-    def send_plain(self, client: Client, route: Route, message: Publish) -> bool:
-        """Store or forward a SEND without options, which needs no check of the gate. False: it needs `on_command`."""
+    def send_plain(self, client: Client, route: Route, run: list[Publish], started_s: float) -> bool:
+        """Store or forward a run of one SEND without options, which needs no check of the gate. False: it needs `on_command`."""
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error | None:
         """The error to reply with. None: the slot has moved to another broker, and the request follows it."""

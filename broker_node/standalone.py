@@ -67,7 +67,7 @@ class Standalone:
     def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
         return 0  # there is no other broker
 
-    def send_plain(self, client: Client, route: Route, message: Publish) -> bool:
+    def send_plain(self, client: Client, route: Route, run: list[Publish], started_s: float) -> bool:
         return False  # `MixedSends` stores the whole run
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error:

@@ -25,6 +25,7 @@ from broker_node.client import Client
 from broker_node.commands.request import Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
 from broker_node.mailbox.model import QUEUE_PREFIX
+from mq9.access.grants import Decision
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address, split_token
 from mq9.protocol.agent_names import hashed_address
@@ -111,8 +112,20 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
     if command.scope is Scope.AGENT:
         request.owner_hash = None if _manages_mailbox(request, access) else b""
     is_unique = command.is_long_poll or command.scope in (Scope.AGENT, Scope.ADDRESS_AND_ID)  # the decision, or the subject
-    if decision.valid_until_ms == inf and not (decision.is_conditional or is_unique):
+    if _is_final(decision) and not is_unique:
         access.remember(request.subject, Route(request.subject, command, request.argument, request.owner_hash))
+
+
+def admit_sends(access: ClientAccess, route: Route) -> None:
+    """If the client may always send messages with this subject, add it to `access.routes`. Otherwise, `admit` decides later."""
+    decision = access.decide(Permission.SEND, route.argument, is_owner=bool(route.owner_hash))
+    if decision.is_permitted and _is_final(decision) and not route.argument.startswith(QUEUE_PREFIX):
+        access.remember(route.subject, route)
+
+
+def _is_final(decision: Decision) -> bool:
+    """Whether neither the time nor the message can change the decision."""
+    return decision.valid_until_ms == inf and not decision.is_conditional
 
 
 def _priority(request: Request) -> str:

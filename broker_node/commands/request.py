@@ -187,6 +187,9 @@ class Broker(Protocol):
     def route(self, subject: bytes) -> Route:
         """Resolve a subject."""
 
+    def known_routes(self, client: Client) -> Mapping[bytes, Route]:
+        """The subjects that the client may use without another check."""
+
     def process(self, request: Request) -> None:
         """Run a request that is permitted, here or at another broker."""
 

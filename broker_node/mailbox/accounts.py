@@ -69,7 +69,8 @@ class Accounts:
         if mailboxes > 0:
             total.groups = row.groups
         total.add(mailboxes, size_bytes)
-        self._mailboxes.add(name, mailboxes)
+        if mailboxes:
+            self._mailboxes.add(name, mailboxes)
         self._size_bytes += size_bytes
         self._changed.add(name)
 
@@ -132,7 +133,7 @@ class SlotAccounts:
         """Count mailboxes or bytes of an account. Negative numbers remove them."""
         if not name:
             return
-        row = self._rows.setdefault(name, AccountRow(name))
+        row = self._rows.get(name) or self._rows.setdefault(name, AccountRow(name))
         row.add(mailboxes, size_bytes)
         self._accounts.add(row, mailboxes, size_bytes)
         if mailboxes or abs(row.size_bytes - self._saved_bytes.get(name, 0)) > _UNSAVED_BYTES_MAX:

@@ -28,6 +28,7 @@ from mq9.clock import shown_ms, stored_ms
 from mq9.errors import Mq9Error, StorageError
 from mq9.features import AUDIT
 from mq9.limits import AUDIT_EVENTS_PER_ROW, AUDIT_WAIT_MS, GENERATED_ADDRESS_CHARS
+from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 from mq9.storage.interface import Row, Table
 from mq9.storage.layout import audit_key, unpack_audit_key
@@ -237,6 +238,16 @@ class AuditLog:
             self._commit()
         if done is not None:
             self._backend.commit.then(done)
+
+    def add_sends(self, actor: Actor, mailboxes: list[Mailbox], msg_ids: list[int], run: list[Publish]) -> None:
+        """`add_change` for each message of a run to several mailboxes."""
+        self._last_ms = time_ms = max(self._last_ms, self._clock.wall_ms())
+        for mailbox, msg_id, message in zip(mailboxes, msg_ids, run, strict=True):
+            size, trace_id = len(message.payload), trace_id_in(message.header) if message.header else b""
+            self._events.append(
+                AuditEvent(actor, "MSG.SEND", name_of(mailbox), size, ((msg_id, msg_id),), "", trace_id, time_ms=time_ms)
+            )
+        self._commit()
 
     def _commit(self) -> None:
         if not self._has_commit:

@@ -1,32 +1,32 @@
 """Consecutive SENDs of one client to different mailboxes, which are stored in one step.
 
 It only processes messages without options, except an idempotency id, for mailboxes that are in use and have room. Anything else
-ends the run, and `MessageWriter` decides. In a cluster, the mailboxes are in different partitions, so each message is a step.
+ends the run, and `MessageWriter` decides. In a cluster, each mailbox has its own partition, so each message is a run of one.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol
 
-from broker_node.mailbox.audit_log import AuditEvent, name_of, trace_id_in
+import msgspec
+
 from broker_node.mailbox.idempotency import NewIds
 from broker_node.mailbox.model import Mailbox, StorageBackend
-from broker_node.mailbox.writer import ROWS_MAX, MessageWriter, SendDone
+from broker_node.mailbox.writer import ROWS_MAX, MessageWriter, stage_plain
 from mq9.access.principal import Actor
 from mq9.errors import Mq9Error, error
-from mq9.loops import PLAIN_RECORD_BYTES, pack_rows
+from mq9.loops import PLAIN_RECORD_BYTES, stage_sends
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import plain_idempotency_id
 from mq9.protocol.message import StoredMessage
-from mq9.protocol.priority import NORMAL
 from mq9.storage.interface import Table
-from mq9.storage.layout import message_key
 
 log = logging.getLogger("mq9.broker")
 
-COMMAND: Final = "MSG.SEND"  # in the audit log
+_MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 
 # The result: (error or None, ids of the messages, messages).
 Done = Callable[[Mq9Error | None, list[int], list[Publish]], None]
@@ -34,6 +34,10 @@ Done = Callable[[Mq9Error | None, list[int], list[Publish]], None]
 
 class Target(Protocol):
     """The mailbox that a subject names."""
+
+    @property
+    def command(self) -> object:
+        """The command in the subject."""
 
     @property
     def argument(self) -> bytes:
@@ -44,6 +48,15 @@ class Target(Protocol):
         """Of the owner token; None if the client needs none."""
 
 
+class Sender(msgspec.Struct, gc=False):
+    """The client of a run."""
+
+    find: Callable[[bytes], Target | None]  # what it may do with a subject without another check
+    command: object  # the SEND among the commands
+    id_owner: bytes  # to whom its idempotency ids belong
+    actor: Actor
+
+
 class MixedSends:
     """Stores messages in the durable mailboxes of a partition."""
 
@@ -51,105 +64,77 @@ class MixedSends:
         self._writer = writer
         self._backend = backend
 
-    def send(self, run: list[Publish], find: Callable[[bytes], Target | None], id_owner: bytes, actor: Actor, done: Done) -> int:
-        """Store the first messages of `run`. Returns how many; `MessageWriter.send` must process the next one.
-
-        `find`: the mailbox that the client may use with this subject. `id_owner`: to whom their idempotency ids belong. If the
-        result is not 0, calls `done`.
-        """
-        mailboxes, commit = self._writer.mailboxes, self._backend.commit
-        now_ms = mailboxes.clock.wall_ms()
-        with commit.atomic():
-            staged = self._stage(run, find, id_owner, now_ms) if self._backend.is_writable else []
-            if not staged:
-                return 0
-            run = run[: len(staged)]
-            rows = commit.batch.tables[Table.MESSAGE]
-            keys = [message_key(mailbox.id, NORMAL, msg_id) for mailbox, msg_id in staged]
-            commit.batch.bytes_staged += pack_rows(rows, keys, now_ms, run)
-            if mailboxes.audit is not None:
-                for (mailbox, msg_id), message in zip(staged, run, strict=True):
-                    mailboxes.audit.add_change(_event(actor, mailbox, msg_id, message))
-            commit.then(self._on_stored, staged, now_ms, run, done)
-            if len(rows) > ROWS_MAX:
-                commit.seal()
-        return len(staged)
-
-    def send_one(self, target: Target, message: Publish, id_owner: bytes, actor: Actor, done: SendDone) -> bool:
-        """`send` for one message. Never raises. False: it is not staged, and the handler of the command must process it."""
+    def send(self, run: list[Publish], sender: Sender, done: Done) -> int:
+        """Store the first messages of `run`, and call `done` if there are any. Returns how many; `MessageWriter.send` must
+        process the next one. Never raises."""
         try:
-            return self._send_one(target, message, id_owner, actor, done)
-        except Mq9Error:
-            return False  # the handler will reply with the error
+            with self._backend.commit.atomic():
+                return self._send(run, sender, done) if self._backend.is_writable else 0
         except Exception:  # not with the handler, which would take a staged message for a stored one
             log.exception("a bug in a SEND")
             self._writer.counters.errors += 1
-            done(error("INTERNAL"), 0, False)
-            return True
+            done(error("INTERNAL"), [], run)
+            return len(run)
 
-    def _send_one(self, target: Target, message: Publish, id_owner: bytes, actor: Actor, done: SendDone) -> bool:
-        writer, header = self._writer, message.header
-        idempotency_id = plain_idempotency_id(header) if header else b""
-        mailbox = writer.mailboxes.lookup(target.argument)
-        if idempotency_id is None or mailbox is None or mailbox.backend is not self._backend:
+    def _send(self, run: list[Publish], sender: Sender, done: Done) -> int:
+        writer, backend, mailboxes = self._writer, self._backend, self._writer.mailboxes
+        commit, now_ms = backend.commit, mailboxes.clock.wall_ms()
+        rows, until_ms = commit.batch.tables[_MESSAGE], now_ms + writer.dedup_window_ms
+        has_shares = writer.full_accounts or backend.in_memory is not None
+        targets, msg_ids, size_bytes = stage_sends(
+            run,
+            (sender.find, sender.command),
+            (partial(writer.ids.plain_entries, sender.id_owner, until_ms), until_ms),
+            (mailboxes.active, backend, rows, backend.dirty_mailboxes),
+            (0 if has_shares else writer.max_messages, min(writer.max_bytes, backend.crowded_bytes)),
+            now_ms,
+        )
+        commit.batch.bytes_staged += size_bytes
+        if len(targets) < len(run):
+            new_ids = NewIds(writer.ids, sender.id_owner, until_ms)
+            for message in run[len(targets) :]:
+                mailbox = self._find(sender, message.subject, now_ms)
+                if mailbox is None or not self._stage(mailbox, message, new_ids, now_ms):
+                    break
+                targets.append(mailbox)
+                msg_ids.append(mailbox.last_id)
+            if not targets:
+                return 0
+            run = run[: len(targets)]
+        if mailboxes.audit is not None:
+            mailboxes.audit.add_sends(sender.actor, targets, msg_ids, run)
+        commit.then(self._on_stored, targets, msg_ids, now_ms, run, done)
+        if len(rows) > ROWS_MAX:
+            commit.seal()
+        return len(run)
+
+    def _find(self, sender: Sender, subject: bytes, now_ms: int) -> Mailbox | None:
+        """The mailbox of a message, if it is in use, and the client may send messages to it."""
+        target = sender.find(subject)
+        if target is None or target.command is not sender.command:
+            return None
+        mailbox = self._writer.mailboxes.active.get(target.argument)
+        if mailbox is None or mailbox.backend is not self._backend or mailbox.definition.stream:
+            return None
+        if mailbox.expires_ms <= now_ms or mailbox.last_ms > now_ms:
+            return None
+        return mailbox if target.owner_hash is None or mailbox.is_owner(target.owner_hash) else None
+
+    def _stage(self, mailbox: Mailbox, message: Publish, new_ids: NewIds, now_ms: int) -> bool:
+        """Stage a message. False: it has no room, has other options, or is not new."""
+        header = message.header
+        size_bytes = mailbox.size_bytes + PLAIN_RECORD_BYTES + len(message.reply) + len(header) + len(message.payload)
+        if not self._has_room(mailbox, size_bytes, len(message.payload)):
             return False
-        if target.owner_hash is not None and not mailbox.is_owner(target.owner_hash):
-            return False
-        if idempotency_id:
-            idempotency_id = id_owner + idempotency_id
-            if writer.ids.find(mailbox, idempotency_id) is not None:
+        if header:
+            idempotency_id = plain_idempotency_id(header)
+            if idempotency_id is None or (idempotency_id and not new_ids.add(mailbox, idempotency_id, mailbox.last_id + 1)):
                 return False
-        audit = writer.mailboxes.audit
-        if audit is None:
-            writer.send_plain(mailbox, idempotency_id, header, message.reply, message.payload, done)
-            return True
-        with self._backend.commit.atomic():
-            writer.send_plain(mailbox, idempotency_id, header, message.reply, message.payload, done)
-            audit.add_change(_event(actor, mailbox, mailbox.last_id, message))
+        stage_plain(mailbox, now_ms, header, message.reply, message.payload)
         return True
 
-    def _stage(
-        self, run: list[Publish], find: Callable[[bytes], Target | None], id_owner: bytes, now_ms: int
-    ) -> list[tuple[Mailbox, int]]:
-        """Count the first messages in their mailboxes, and stage their idempotency ids. Returns mailboxes and message ids."""
-        writer, backend, active = self._writer, self._backend, self._writer.mailboxes.active
-        new_ids = NewIds(writer.ids, id_owner, now_ms + writer.dedup_window_ms)
-        staged: list[tuple[Mailbox, int]] = []
-        payload_bytes = 0
-        has_shares = bool(writer.full_accounts) or backend.in_memory is not None
-        roomy_bytes = min(writer.max_bytes, backend.crowded_bytes)
-        for message in run:
-            target = find(message.subject)
-            mailbox = active.get(target.argument) if target is not None else None
-            if target is None or mailbox is None or mailbox.backend is not backend:
-                break
-            if mailbox.expires_ms <= now_ms or mailbox.last_ms > now_ms or mailbox.definition.stream:
-                break
-            if target.owner_hash is not None and not mailbox.is_owner(target.owner_hash):
-                break
-            header = message.header
-            payload_bytes += len(message.payload)
-            size_bytes = mailbox.size_bytes + PLAIN_RECORD_BYTES + len(message.reply) + len(header) + len(message.payload)
-            msg_id = mailbox.last_id + 1
-            is_roomy = size_bytes <= roomy_bytes and msg_id + mailbox.delayed <= writer.max_messages and not has_shares
-            if not is_roomy and not self._has_room(mailbox, size_bytes, payload_bytes):
-                break
-            if header:
-                idempotency_id = plain_idempotency_id(header)
-                if idempotency_id is None or (idempotency_id and not new_ids.add(mailbox, idempotency_id, msg_id)):
-                    break  # the message has other options, or is not new
-            mailbox.last_id = msg_id
-            mailbox.last_ms = now_ms
-            mailbox.size_bytes = size_bytes
-            mailbox.counts[NORMAL] += 1
-            mailbox.staged_ops += 1
-            if not mailbox.is_state_dirty:
-                backend.mark_dirty(mailbox)
-            staged.append((mailbox, msg_id))
-        return staged
-
     def _has_room(self, mailbox: Mailbox, size_bytes: int, payload_bytes: int) -> bool:
-        """Whether the mailbox may have one more message and this size, and its account all payloads of the run."""
+        """Whether the mailbox may have one more message and this size, and its account the payload."""
         writer, backend = self._writer, mailbox.backend
         if mailbox.limited_messages >= writer.max_messages or size_bytes > writer.max_bytes:
             return False
@@ -161,23 +146,24 @@ class MixedSends:
         return backend.has_room(account, payload_bytes)
 
     def _on_stored(
-        self, failure: Mq9Error | None, staged: list[tuple[Mailbox, int]], create_ms: int, run: list[Publish], done: Done
+        self,
+        failure: Mq9Error | None,
+        targets: list[Mailbox],
+        msg_ids: list[int],
+        create_ms: int,
+        run: list[Publish],
+        done: Done,
     ) -> None:
-        for (mailbox, msg_id), message in zip(staged, run, strict=True):
+        for position, mailbox in enumerate(targets):
             mailbox.staged_ops -= 1
             if failure is None:
-                mailbox.visible_id = msg_id
+                mailbox.visible_id = msg_id = msg_ids[position]
                 if mailbox.windows:
+                    message = run[position]
                     plain = StoredMessage(create_ms, 0, message.header, b"", b"", message.reply, message.payload)
                     self._writer.fetcher.on_stored(mailbox, msg_id, plain)
                 elif mailbox.long_polls or mailbox.has_subscribers:
                     self._writer.fetcher.wake(mailbox)
         if failure is None:
             self._writer.counters.sends += len(run)
-        done(failure, [msg_id for _, msg_id in staged], run)
-
-
-def _event(actor: Actor, mailbox: Mailbox, msg_id: int, message: Publish) -> AuditEvent:
-    """The event of a stored message."""
-    ids = ((msg_id, msg_id),)
-    return AuditEvent(actor, COMMAND, name_of(mailbox), len(message.payload), ids, trace_id=trace_id_in(message.header))
+        done(failure, msg_ids, run)

@@ -42,7 +42,24 @@ SendDone = Callable[[Mq9Error | None, int, bool], None]
 RunDone = Callable[[Mq9Error | None, int, list[Publish]], None]
 DELAYED_ID: Final = -1
 ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # messages in one commit
+_MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 _NOTHING: Final = KeyedMessage(MessageRef(NORMAL, 0, 0), b"", b"", staged=False)
+
+
+def stage_plain(mailbox: Mailbox, create_ms: int, header: bytes, reply: bytes, payload: bytes) -> int:
+    """Put a message without options into the open batch, and return its id. Its completion must decrement `staged_ops`."""
+    mailbox.last_ms = create_ms
+    mailbox.last_id = msg_id = mailbox.last_id + 1
+    row_key = message_key(mailbox.id, NORMAL, msg_id)
+    batch = mailbox.backend.commit.batch
+    batch.tables[_MESSAGE][row_key] = record = pack_plain_message(row_key, create_ms, header, reply, payload)
+    batch.bytes_staged += len(record)
+    mailbox.size_bytes += len(record)
+    mailbox.counts[NORMAL] += 1
+    mailbox.staged_ops += 1
+    if not mailbox.is_state_dirty:
+        mailbox.backend.mark_dirty(mailbox)
+    return msg_id
 
 
 class MessageWriter:
@@ -114,27 +131,13 @@ class MessageWriter:
         The idempotency id, if there is one, must be new.
         """
         self.check_room(mailbox, len(payload) + len(header))
-        now_ms = create_ms = self.mailboxes.clock.wall_ms()
-        if create_ms > mailbox.last_ms:
-            mailbox.last_ms = create_ms
-        else:
-            create_ms = mailbox.last_ms
-        mailbox.last_id = msg_id = mailbox.last_id + 1
-        row_key = message_key(mailbox.id, NORMAL, msg_id)
-        record = pack_plain_message(row_key, create_ms, header, reply, payload)
-        size = len(record)
-        commit = mailbox.backend.commit
-        commit.batch.tables[Table.MESSAGE][row_key] = record
-        commit.batch.bytes_staged += size
-        mailbox.counts[NORMAL] += 1
-        mailbox.size_bytes += size
-        if not mailbox.is_state_dirty:
-            mailbox.backend.mark_dirty(mailbox)
+        now_ms = self.mailboxes.clock.wall_ms()
+        create_ms = max(mailbox.last_ms, now_ms)
+        msg_id = stage_plain(mailbox, create_ms, header, reply, payload)
         if idempotency_id:
             self.ids.stage(mailbox, idempotency_id, msg_id, now_ms + self.dedup_window_ms)
-        mailbox.staged_ops += 1
         message = StoredMessage(create_ms, 0, header, b"", b"", reply, payload) if mailbox.windows else None
-        commit.then(self._on_plain_stored, mailbox, msg_id, message, done)
+        mailbox.backend.commit.then(self._on_plain_stored, mailbox, msg_id, message, done)
 
     def _on_plain_stored(
         self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, message: StoredMessage | None, done: SendDone

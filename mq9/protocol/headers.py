@@ -32,6 +32,11 @@ _SEND_HEADERS: Final = re.compile(
     rb"|fair-key|attempt-timeout|max-deliver|retry-delay|task-group|dead-letter-[a-z-]+)[ \t]*:[ \t]*([^\r\n]*)"
 )
 ONLY_MSG_ID: Final = re.compile(rb"NATS/1\.0\r\nmq9-msg-id: ([!-~]{1,%d})\r\n\r\n" % MSG_ID_HEADER_BYTES_MAX)
+_TRACE_LINE: Final = rb"(?:traceparent: [-0-9a-f]{55}\r\n)?"
+# The block of most SENDs of our clients. It contains no option except the idempotency id.
+USUAL_SEND: Final = re.compile(
+    rb"NATS/1\.0\r\n%bmq9-msg-id: ([!-~]{1,%d})\r\n%b\r\n" % (_TRACE_LINE, MSG_ID_HEADER_BYTES_MAX, _TRACE_LINE)
+)
 # The blocks of most tasks: as their callers send them, as the broker stores them, and as it delivers them.
 _TASK_BLOCK: Final = re.compile(
     rb"NATS/1\.0\r\n((?:mq9-task: \w{1,64}\r\n(?:mq9-attempt: \d{1,9}\r\n)?)?)((?:mq9-type: [a-z]{1,16}\r\n)?)"
@@ -98,7 +103,7 @@ _is_for_archive: Final = re.compile(rb"(?i)\r\nmq9-storage[ \t]*:[ \t]*archive[ 
 
 def plain_idempotency_id(block: bytes) -> bytes | None:
     """The idempotency id of a message that has no other options; empty if it has none. None: it has others."""
-    only_msg_id = ONLY_MSG_ID.fullmatch(block)
+    only_msg_id = USUAL_SEND.fullmatch(block)
     if only_msg_id is not None:
         return only_msg_id[1]
     try:
@@ -110,7 +115,7 @@ def plain_idempotency_id(block: bytes) -> bytes | None:
 
 def parse_send_headers(block: bytes) -> SendOptions:
     """Parse a header block, which may be empty. Raises INVALID_HEADER."""
-    only_msg_id = ONLY_MSG_ID.fullmatch(block)  # most SENDs of our clients
+    only_msg_id = USUAL_SEND.fullmatch(block)
     if only_msg_id is not None:
         return SendOptions(idempotency_id=only_msg_id[1])
     if usual := _TASK_BLOCK.fullmatch(block):

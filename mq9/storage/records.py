@@ -18,16 +18,12 @@ from zlib import crc32
 
 from mq9.errors import error
 from mq9.loops import MESSAGE, SEAL, STATE
+from mq9.loops import seal as seal  # noqa: PLC0414  # it belongs to `unseal`, and has a version in C
 from mq9.protocol.message import StoredMessage
 
 VERSION: Final = 1
 _SEAL_BYTES: Final = SEAL.size
 _MESSAGE_BYTES: Final = MESSAGE.size
-
-
-def seal(key: bytes, payload: bytes, version: int = VERSION) -> bytes:
-    """The value to store under `key`."""
-    return SEAL.pack(version, crc32(payload, crc32(key))) + payload
 
 
 def unseal(key: bytes, value: bytes, version: int = VERSION) -> bytes:

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from broker_node.mailbox.model import Definition, Mailbox
 from mq9 import loops
 from mq9.loops import SEND_REPLY
 from mq9.nats.encoder import hmsg
@@ -25,6 +26,7 @@ from mq9.storage.records import MailboxState, pack_message, unpack_state
 c_loops = pytest.importorskip("mq9._loops", reason="there was no C compiler when mq9 was installed")
 
 HEADER = b"NATS/1.0\r\nmq9-msg-id: a\r\n\r\n"
+ROUTE = SimpleNamespace(command=1, argument=b"", owner_hash=None)
 SPACES = st.sampled_from((b" ", b" ", b" ", b" ", b"  ", b"\t", b""))
 WORDS = st.sampled_from(
     (b"a", b"a", b"a.b", b"_INBOX.x.1", b"\xff", b"0", b"3", b"12", b"1234567890", b"a" * 1024, b"a" * 1025, b"\x7f")
@@ -94,14 +96,11 @@ def test_c_packs_the_same_records(run: list[Publish], first_id: int, tier: int, 
     assert results[0] == results[1]
 
 
-@given(st.lists(messages, max_size=5), st.integers(0, 1 << 62))
-def test_c_packs_the_same_rows(run: list[Publish], create_ms: int) -> None:
-    keys = [message_key(number << 60, 2, number) for number in range(len(run))]
-    results: list[Any] = []
-    for module in (c_loops, python_loops):
-        rows: dict[bytes, bytes | None] = {}
-        results.append((module.pack_rows(rows, keys, create_ms, run), rows))
-    assert results[0] == results[1]
+@given(messages, st.integers(0, 1 << 62), st.binary(max_size=80))
+def test_c_seals_the_same_rows(message: Publish, create_ms: int, key: bytes) -> None:
+    arguments = message_key(1 << 63, 2, 1), create_ms, message.header, message.reply, message.payload
+    assert c_loops.pack_plain_message(*arguments) == python_loops.pack_plain_message(*arguments)
+    assert c_loops.seal(key, message.payload) == python_loops.seal(key, message.payload)
 
 
 NUMBERS = st.integers(0, (1 << 64) - 1)
@@ -110,10 +109,11 @@ states = st.tuples(NUMBERS, NUMBERS, st.tuples(*[NUMBERS] * 4), NUMBERS, NUMBERS
 
 @given(st.lists(states, max_size=3, unique_by=itemgetter(0)))
 def test_c_packs_the_same_states(values: list[tuple[Any, ...]]) -> None:
-    names = "id", "last_id", "counts", "size_bytes", "delayed", "last_ms", "address"
-    mailboxes = [SimpleNamespace(**dict(zip(names, each, strict=True))) for each in values]
-    for mailbox in mailboxes:
-        mailbox.counts = list(mailbox.counts)
+    backend = cast("Any", SimpleNamespace(store=None))
+    mailboxes = [
+        Mailbox(address, Definition(number, 0), MailboxState(last_id, counts, size_bytes, delayed, last_ms), backend)
+        for number, last_id, counts, size_bytes, delayed, last_ms, address in values
+    ]
     results: list[Any] = []
     for module in (c_loops, python_loops):
         rows: dict[bytes, bytes | None] = {}
@@ -125,7 +125,9 @@ def test_c_packs_the_same_states(values: list[tuple[Any, ...]]) -> None:
 
 
 MESSAGE_IDS = st.sampled_from((b"a1", b"a2", b"a2", b"b1", b"a", b"a" * 255, b"a" * 256, b"a" * 257, b"a b", b"", b"\xff"))
-headers_with_ids = MESSAGE_IDS.map(lambda message_id: b"NATS/1.0\r\nmq9-msg-id: %b\r\n\r\n" % message_id)
+TRACE = b"traceparent: 00-%032x-%016x-00\r\n" % (1, 1)
+TRACES = st.sampled_from((b"", b"", b"", TRACE, TRACE, TRACE * 2, TRACE[:-3] + b"\r\n", TRACE.replace(b"-", b"x"), TRACE[:-1]))
+headers_with_ids = st.tuples(TRACES, MESSAGE_IDS, TRACES).map(b"NATS/1.0\r\n%bmq9-msg-id: %b\r\n%b\r\n".__mod__)
 other_headers = st.sampled_from((b"", b"NATS/1.0\r\n\r\n", b"NATS/1.0\r\nmq9-msg-id: a1\r\nx: 1\r\n\r\n", b"\r\n\r\n"))
 sends = st.builds(Publish, st.just(b"a"), REPLIES, headers_with_ids | other_headers, st.binary(max_size=20))
 
@@ -163,8 +165,12 @@ def test_reply_is_that_of_a_single_send() -> None:
     ("pack_messages", {}, 1, 1, 1, 1, [None]), ("pack_messages", {}, 1, 1, 1, 1, [Publish(b"", b"", b"", cast("bytes", "text"))]),
     ("pack_messages", {}, 1, 1, 1, 1, [Publish(b"", b"", bytes(70_000), b"")]), ("write_replies", b"a.", b"1", 1, [None]),
     ("write_replies", b"a.", b"1", [1], []), ("write_replies", b"a.", b"1", [None], [Publish(b"", b"a.b", b"", b"")]),
-    ("pack_rows", {}, [b"x" * 17], 1, []), ("pack_rows", {}, [b"x"], 1, [Publish(b"", b"", b"", b"")]),
-    ("pack_rows", {}, ["x" * 17], 1, [Publish(b"", b"", b"", b"")]), ("pack_rows", {}, [b"x" * 17], 1, [None]),
+    ("seal", b"key"), ("seal", "key", b""), ("seal", b"key", "text"), ("pack_plain_message", b"", 1, b"", b"", "text"),
+    ("stage_sends", [None], (id, 1), (id, 1), ({}, 1, {}, []), (1, 1), 1),
+    ("stage_sends", [], (id, 1), (id, 1), ({}, 1, {}, []), (1, 1), -1),
+    ("stage_sends", [Publish(b"", b"", b"", b"")], (id, 1), (id, 1), ({}, 1, {}, []), (1, 1), 1),
+    ("stage_sends", [Publish(b"", b"", b"", b"")], ({b"": ROUTE}.get, 1), (id, 1), ({b"": 1}, 1, {}, []), (1, 1), 1),
+    ("pack_states", {}, [Mailbox.__new__(Mailbox)]),
     ("pack_states", {}, [None]), ("pack_states", {}, [MailboxState(1, (1, 1, 1, 1), 1, 1, 1)]),
     ("count_plain", [None], 0, 9), ("count_plain", [], 1, 9), ("count_plain", [], -1, 9),
     ("write_messages", b"1", [None], True), ("write_messages", b"1", [Publish(cast("bytes", "a"), b"", b"", b"")], True),

@@ -27,7 +27,7 @@ def test_plain_message_has_same_record(create_ms: int, header: bytes, reply: byt
 def test_error_for_a_damaged_record_has_no_address() -> None:
     """Logs contain these errors, and the key of a mailbox contains its address."""
     key = mailbox_key(b"private")
-    for damaged in (b"", seal(key, b"x")[:-1], seal(key, b"x", version=9)):
+    for damaged in (b"", seal(key, b"x")[:-1], b"\x09" + seal(key, b"x")[1:]):
         with pytest.raises(StorageError, match=label(key)) as failure:
             unseal(key, damaged)
         assert b"private".hex() not in failure.value.text

@@ -35,6 +35,7 @@ from broker_node.commands.request import Agents, Request, Route, id_owner
 from broker_node.jetstream import copy_reads
 from broker_node.loop_hooks import Cancellable
 from broker_node.mailbox import context, transfers
+from broker_node.mailbox.mixed_sends import Sender
 from broker_node.partition import Partition
 from broker_node.permissions import PUBLIC_LIST
 from broker_node.pubsub.sublist import Subscription
@@ -133,13 +134,13 @@ class MailboxRouter:
     def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
         return self.forwarder.forward_sends(sends, run)
 
-    def send_plain(self, client: Client, route: Route, message: Publish) -> bool:
-        broker, author = self._broker, None if client.access is None else client.access.author
-        slot, partition = self.find_partition(route.argument)
-        send = PlainSend(broker, client, author, route, message, slot, broker.clock.monotonic_s())
-        if partition is not None:
-            store = partition.mixed_sends.send_one
-            return needs_no_check(broker.access, route) and store(route, message, id_owner(author), client.actor, send.on_stored)
+    def send_plain(self, client: Client, route: Route, run: list[Publish], started_s: float) -> bool:
+        broker, author, message = self._broker, None if client.access is None else client.access.author, run[0]
+        slot = slot_of_mailbox(route.argument, self._view.slots)
+        send = PlainSend(broker, client, author, route, message, slot, started_s)
+        if (partition := self.partitions_here.get(slot)) is not None:
+            sender = Sender(broker.known_routes(client).get, route.command, id_owner(author), client.actor)
+            return needs_no_check(broker.access, route) and partition.mixed_sends.send(run, sender, send.on_stored) > 0
         is_plain = not message.header or plain_idempotency_id(message.header) is not None
         return is_plain and self.forwarder.forward_plain(send)
 

@@ -37,5 +37,5 @@ def slot_for(request: Request, slots: int) -> int:
 
 def slot_of_mailbox(address: bytes, slots: int) -> int:
     """The slot of a mailbox. The address of a mailbox without a name contains it."""
-    number = id_in_address(address)
+    number = id_in_address(address) if address[:1] == b"$" else None
     return slot_of(address, slots) if number is None else (number >> SEQUENCE_BITS) % slots

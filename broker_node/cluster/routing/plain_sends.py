@@ -32,10 +32,10 @@ class PlainSend(msgspec.Struct):
     slot: int
     started_s: float
 
-    def on_stored(self, failure: Mq9Error | None, msg_id: int, _is_duplicate: bool) -> None:
+    def on_stored(self, failure: Mq9Error | None, msg_ids: list[int], _: list[Publish]) -> None:
         """The message is committed on this broker, or has failed."""
         if failure is None:
-            self.respond(SEND_REPLY % msg_id)
+            self.respond(SEND_REPLY % msg_ids[0])
         else:
             self.request().fail(failure)
 

@@ -24,7 +24,8 @@ from broker_node.cluster.routing.plain_sends import needs_no_check
 from broker_node.cluster.routing.requests import NO_SLOT, InternalRequest, NullClient
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.handlers.msg_send import SendRun
-from broker_node.commands.request import Request, id_owner
+from broker_node.commands.request import Request, Route, id_owner
+from broker_node.mailbox.mixed_sends import Sender
 from broker_node.partition import Partition
 from broker_node.permissions import SEND_PREFIX
 from broker_node.v1.dialect import Dialect
@@ -231,14 +232,14 @@ class RemoteRequestHandler:
         if route.command.run is not SendRun or not needs_no_check(self._broker.access, route):
             return False
         if forward.is_permitted and route.owner_hash is not None:
-            route = route._replace(owner_hash=None)
-        message = Publish(forward.subject, forward.reply_to, forward.header, forward.payload)
-        done = partial(self._on_plain_stored, link, forward)
-        return partition.mixed_sends.send_one(route, message, id_owner(forward.author), forward.actor or NO_ACTOR, done)
+            route = Route(route.subject, route.command, route.argument)
+        run = [Publish(forward.subject, forward.reply_to, forward.header, forward.payload)]
+        sender = Sender({forward.subject: route}.get, route.command, id_owner(forward.author), forward.actor or NO_ACTOR)
+        return partition.mixed_sends.send(run, sender, partial(self._on_plain_stored, link, forward)) > 0
 
-    def _on_plain_stored(self, link: PeerLink, forward: Forward, failure: Mq9Error | None, msg_id: int, _: bool) -> None:
+    def _on_plain_stored(self, link: PeerLink, forward: Forward, failure: Mq9Error | None, msg_ids: list[int], _: object) -> None:
         if failure is None:
-            _reply_stored(link, forward, msg_id)
+            _reply_stored(link, forward, msg_ids[0])
             return
         client = RemoteClient(forward.client_name, forward.dialect)  # the real one may have disconnected
         client.actor = forward.actor or NO_ACTOR

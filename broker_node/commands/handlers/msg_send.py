@@ -9,6 +9,7 @@ from broker_node.commands.content import screen_send
 from broker_node.commands.references import link_of_send
 from broker_node.commands.request import Request, RequestRun, Route
 from broker_node.mailbox.delay_queue import delay_fields
+from broker_node.mailbox.mixed_sends import Sender
 from broker_node.mailbox.model import Mailbox, Transfer
 from broker_node.mailbox.writer import DELAYED_ID, SendDone
 from broker_node.partition import Partition
@@ -143,15 +144,11 @@ class MixedSendRun(RequestRun):
         return self._stage(partition, run)
 
     def _stage(self, partition: Partition, run: list[Publish]) -> int:
-        count = partition.mixed_sends.send(run, self._find, self.id_owner, self.client.actor, self._on_all_stored)
+        find = self.broker.known_routes(self.client).get
+        sender = Sender(find, self.route.command, self.id_owner, self.client.actor)
+        count = partition.mixed_sends.send(run, sender, self._on_all_stored)
         self.broker.counters.commands += count
         return count
-
-    def _find(self, subject: bytes) -> Route | None:
-        """The mailbox of a message, if the client may send it there without another check."""
-        access = self.client.access
-        route: Route | None = self.broker.route(subject) if access is None else access.routes.get(subject)
-        return route if route is not None and route.command is self.route.command else None
 
     def _on_all_stored(self, failure: Mq9Error | None, ids: list[int], run: list[Publish]) -> None:
         if failure is None:
@@ -162,7 +159,7 @@ class MixedSendRun(RequestRun):
             request.fail(failure)
 
     def _route_of(self, message: Publish) -> Route:
-        return self._find(message.subject) or self.broker.route(message.subject)
+        return self.broker.known_routes(self.client).get(message.subject) or self.broker.route(message.subject)
 
 
 def _on_sent(request: Request, failure: Mq9Error | None, fields: dict[str, Any]) -> None:
