@@ -118,6 +118,8 @@ class Leases:
         if lease.fence:
             if not self._new:
                 self.mailboxes.timers.at(now_s + STORE_AFTER_S, self._store_new)
+            while self._new and not (self._new[0][3].held or self._new[0][3].late):  # it has ended: its timer would find nothing
+                self._new.popleft()
             self._new.append((now_s, mailbox, group, lease))
 
     def limit(self, mailbox: Mailbox, group: Group, lease: Lease, messages: list[Fetched]) -> list[Fetched]:

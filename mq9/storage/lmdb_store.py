@@ -26,7 +26,7 @@ import threading
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from itertools import chain, islice, repeat, takewhile
+from itertools import islice, repeat, takewhile
 from operator import itemgetter
 from pathlib import Path
 from typing import ClassVar, Final
@@ -267,9 +267,9 @@ class LmdbStore:
             with suppress(Mq9Error):  # the next commit raises it
                 self._apply()
             return
-        tables = batch.tables.values()
-        if max(map(len, chain(*tables)), default=0) > KEY_BYTES_MAX or any(b"" in changes for changes in tables):
-            raise ValueError(f"a key is empty or longer than {KEY_BYTES_MAX} bytes")
+        for changes in batch.tables.values():
+            if changes and (b"" in changes or max(map(len, changes)) > KEY_BYTES_MAX):
+                raise ValueError(f"a key is empty or longer than {KEY_BYTES_MAX} bytes")
         must_apply = not self._has_room(batch) or self._journal is None or batch.bytes_staged > self._recent_limit
         if must_apply or self._recent.bytes_staged > self._recent_limit or len(self._recent) > limits.RECENT_ROWS_MAX:
             self._apply()
