@@ -46,6 +46,7 @@ class LongPoll:
     after_id: int = 0  # where a reader without a group continues
     timer: Timer | None = None  # ends the wait; a window has none
     is_searching: bool = False
+    is_served: bool = False  # a window that ends with its messages has leased them, and waits for their commit
     # With tags: by tier, the id up to which the messages of the group do not match. This is valid until a delivery
     # returns to the group; `searched` is the group and its number of returned deliveries when the search began.
     examined: list[int] = field(default_factory=lambda: [0] * TIERS)

@@ -206,6 +206,7 @@ class Fetcher:
             return
         self._reply_or_wait(poll, [])
         if batch.messages:
+            poll.is_served = poll.window.ends_with_messages
             batch.when_durable(mailbox, partial(self._deliver, group, poll, batch.lease))(None, batch.messages)
             if batch.room and not group.has_read(mailbox.visible_id):
                 self.wake(mailbox)
@@ -215,6 +216,7 @@ class Fetcher:
     def _deliver(self, group: Group, poll: LongPoll, lease: Lease, failure: Mq9Error | None, messages: list[Fetched]) -> None:
         """Send leased messages to a window. If its client does not receive them, the group gets them back."""
         if failure is not None:
+            poll.is_served = False
             return  # the leases have ended with the commit
         self.counters.fetched_messages += len(messages)
         received = poll.window.send(lease.fence, messages) if poll.done is not None and poll.window is not None else 0
@@ -266,6 +268,8 @@ class Fetcher:
         """How many messages the client can take now."""
         if poll.window is None:
             return poll.params.limit
+        if poll.is_served:
+            return 0
         return poll.window.size - group.held_by(poll.params.owner, poll.window.name) if poll.window.is_ready() else 0
 
     def on_room(self, mailbox: Mailbox, group: Group) -> None:

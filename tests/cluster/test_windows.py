@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.testing.broker import InProcessClient
+from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 
 END = (b"NATS/1.0 204\r\nmq9-count: 0\r\n\r\n", b"")
@@ -132,3 +132,19 @@ def test_windows_need_the_new_release_on_all_brokers(cluster: InProcessCluster) 
         reply = client.command(f"MSG.FETCH.{box}", {"group_name": "g", "config": {"window": 1}})
         assert reply["code"] == "INVALID_REQUEST"
         assert "newest release" in reply["error"]
+
+
+def test_tasks_during_a_slow_commit_have_one_attempt(cluster: InProcessCluster) -> None:
+    """The request of the other broker ends with its first messages, so it must not lease more while they wait for their commit."""
+    box = cluster.address_at("b")
+    client, sender = cluster["a"].client(), cluster["b"].client()
+    sender.command("MAILBOX.CREATE", {"name": box})
+    reply = open_window(client, box)
+    cluster.loop.run()
+    for _ in range(5):
+        cluster["b"].commits[cluster.slot(box)].seal()  # each of these commits takes one turn
+    for _ in range(2):
+        sender.publish(f"MSG.SEND.{box}", b"work", header_block(task="new"))
+        cluster.loop.turn()
+    cluster.loop.run()
+    assert [b"mq9-attempt: 1\r\n" in header for header, _ in client.replies(reply)] == [True, True]
