@@ -5,8 +5,8 @@
 64 clients have 16 requests each, and are connected to all brokers in turn. Printed are medians: messages per second, and the
 processor time of all processes for 100,000 messages of 256 bytes, without the time that they need at rest.
 
-`access`, `audit` and `traces` are one broker with access control, an audit log, or tracing. With the last one, each message with an
-id belongs to a trace that is not sampled.
+`access`, `audit` and `traces` are one broker with access control, an audit log, or tracing. With the last one, each message with
+an id belongs to a trace that is not sampled.
 """
 
 from __future__ import annotations
