@@ -1,0 +1,188 @@
+"""Windows: single messages arrive without a request, and none is lost or repeated if the consumer stops or reconnects."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from typing import Any, cast
+
+import pytest
+
+from mq9.nats.frames import Publish
+from mq9.nats.parser import Parser
+from sdk.conformance.broker import NO_MESSAGES, scripted_broker
+from sdk.conformance.driver import DEADLINE_S, Driver
+from tests.client.proxy import Proxy
+from tests.support.nats_server import NatsServer
+from tests.support.server import ServerProcess
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
+
+WITH_WINDOWS = {
+    "python",
+}
+GROUP = {"group_name": "g", "max_wait_s": 20, "ack_wait_s": 600}  # no FETCH and no lease ends by itself
+
+
+@pytest.fixture(autouse=True)
+def _has_windows(driver_process: Driver) -> None:
+    if driver_process.language not in WITH_WINDOWS:
+        pytest.skip("this client has no windows")
+
+
+class Tap(Proxy):
+    """A proxy that records what the client publishes. The data waits here while `is_passing` is not set."""
+
+    def __init__(self, port: int) -> None:
+        super().__init__(port)
+        self.published: list[Publish] = []
+        self.changed = asyncio.Event()
+        self.is_passing = asyncio.Event()
+        self.is_passing.set()
+
+    async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await super()._accepted(cast("asyncio.StreamReader", _TappedReader(self, reader)), writer)
+
+    def bodies(self, command: str) -> list[Any]:
+        return [json.loads(each.payload or b"{}") for each in self.published if f".MSG.{command}.".encode() in each.subject]
+
+    def windows(self) -> list[int | None]:
+        """The size of the window in each FETCH; None for an ordinary one."""
+        return [body["config"].get("window") for body in self.bodies("FETCH")]
+
+    def has_window(self) -> bool:
+        return any(self.windows()[-1:])
+
+    def acknowledged(self) -> set[int]:
+        """The messages in ordinary ACKs, whose replies say that they are durable."""
+        acks = [body for body in self.bodies("ACK") if body.get("outcome", "done") == "done"]
+        return {msg_id for body in acks for msg_id in body.get("msg_ids") or [body["msg_id"]]}
+
+    async def until(self, is_reached: Callable[[], object]) -> None:
+        async with asyncio.timeout(DEADLINE_S):
+            while not is_reached():
+                self.changed.clear()
+                await self.changed.wait()
+
+
+class _TappedReader:
+    def __init__(self, tap: Tap, reader: asyncio.StreamReader) -> None:
+        self._tap = tap
+        self._reader = reader
+        self._parser = Parser(1 << 20)
+
+    async def read(self, size: int) -> bytes:
+        data = await self._reader.read(size)
+        self._tap.published += [frame for frame in self._parser.feed(data) if isinstance(frame, Publish)]
+        self._tap.changed.set()
+        await self._tap.is_passing.wait()
+        return data
+
+
+@pytest.fixture
+async def tap(shared_server: ServerProcess) -> AsyncIterator[Tap]:
+    async with Tap(shared_server.port) as running:
+        yield running
+        running.is_passing.set()
+
+
+@pytest.fixture
+async def worker(tap: Tap, sdk: Driver, client: Any, box: str) -> Any:
+    """A worker behind the tap that has finished message 1, and has opened its window."""
+    await client.send(box, "first")
+    behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S, reconnect_delay_s=0.02)
+    started = await behind.work(box, **GROUP)
+    await (await started.event("run")).finish(None)
+    await tap.until(tap.has_window)
+    await until_group(client, box, (0, 0))
+    return started
+
+
+async def until_group(client: Any, box: str, expected: tuple[int, int]) -> None:
+    """Wait for the number of unacknowledged messages, and for how many of them are delivered."""
+    async with asyncio.timeout(DEADLINE_S):
+        while [(group.lag, group.unacked) for group in (await client.mailbox_info(box)).groups] != [expected]:
+            pass
+
+
+async def test_single_messages_need_no_fetch(tap: Tap, client: Any, box: str, worker: Any) -> None:
+    """K14: messages and tasks arrive in a window. An ordinary ACK confirms the acknowledgements that have no reply."""
+    for msg_id in range(2, 21):
+        await client.send(box, str(msg_id))
+        run = await worker.event("run")
+        assert (run.value, run.message.msg_id, run.message.deliveries) == (str(msg_id), msg_id, 1)
+        await run.finish(None)
+    task = await client.submit(box, "a task")
+    await (await worker.event("run")).finish("its result")
+    assert await task.result() == "its result"
+    await worker.drain()
+    assert len(tap.windows()) < 15  # the first FETCH, and changes of the size
+    assert tap.windows().count(None) < 3
+    assert len(tap.bodies("DONE")) > 5
+    assert tap.acknowledged() >= set(range(1, 21))
+    await until_group(client, box, (0, 0))
+
+
+async def test_window_after_a_reconnect(tap: Tap, client: Any, box: str, worker: Any) -> None:
+    """K15: the consumer repeats an acknowledgement that was lost with the connection, and opens its window again."""
+    await client.send(box, "second")
+    run = await worker.event("run")
+    tap.is_passing.clear()
+    count = len(tap.published)
+    await run.finish(None)
+    await tap.until(lambda: len(tap.published) > count)
+    tap.cut()
+    tap.published.clear()
+    tap.is_passing.set()
+    await until_group(client, box, (0, 0))
+    for value in ("third", "fourth"):
+        await client.send(box, value)
+        run = await worker.event("run")
+        assert run.value == value
+        await run.finish(None)
+    await tap.until(tap.has_window)
+    await worker.drain()
+    await until_group(client, box, (0, 0))
+
+
+@pytest.mark.parametrize("end", ["stop", "drain"])
+async def test_message_on_its_way_at_the_end(tap: Tap, client: Any, box: str, worker: Any, end: str) -> None:
+    """K16: the broker sends a message before it learns that the window ends. The group gets it back, and no attempt counts."""
+    tap.is_passing.clear()
+    ending = asyncio.ensure_future(getattr(worker, end)())
+    await tap.until(lambda: tap.windows()[-1] == 0)
+    await client.send(box, "late")
+    await until_group(client, box, (1, 1))
+    tap.is_passing.set()
+    await ending
+    (message,) = await client.fetch(box, group_name="g", max_wait_s=10)
+    assert (message.msg_id, message.deliveries) == (2, 1)
+
+
+@pytest.mark.parametrize("rejects", [False, True])
+async def test_broker_without_windows(sdk: Driver, nats_server: NatsServer, *, rejects: bool) -> None:
+    """K17: the broker rejects a window, or replies as to an ordinary FETCH. The consumer tries it once, and misses nothing."""
+    waiting = [{"msg_id": msg_id, "payload": "YQ==", "fence": f"f{msg_id}", "deliveries": 1} for msg_id in range(6, 0, -1)]
+
+    def answer(request: dict[str, Any]) -> Any:
+        if ".MSG.FETCH." not in request["subject"]:
+            return {"error": ""}
+        if rejects and "window" in request["body"]["config"]:
+            return {"error": "invalid request: `window` needs the newest release", "code": "INVALID_REQUEST"}
+        return {"error": "", "messages": [waiting.pop()]} if waiting else NO_MESSAGES
+
+    async with scripted_broker(nats_server) as broker:
+        broker.answer = answer
+        client = await sdk.connect(nats_server.url, timeout_s=DEADLINE_S)
+        worker = await client.work("box~token")
+        for msg_id in range(1, 7):
+            run = await worker.event("run")
+            assert run.message.msg_id == msg_id
+            await run.finish(None)
+        await worker.drain()
+        await client.close()
+    bodies = [request["body"] for request in broker.requests]
+    assert len([body for body in bodies if body.get("config", {}).get("window")]) == 1
+    acks = [body for body in bodies if "config" not in body and "outcome" not in body]
+    assert {msg_id for body in acks for msg_id in body["msg_ids"]} == set(range(1, 7))
