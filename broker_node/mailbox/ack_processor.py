@@ -275,7 +275,7 @@ class AckProcessor:
 
     def _move(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack) -> None:
         """Make a dead letter of the message, if it still exists."""
-        if delivery.msg_id > mailbox.visible_id:  # see `Fetcher._take_staged`
+        if delivery.msg_id > mailbox.visible_id:  # see staged_tasks.py
             self.nack(mailbox, group, [delivery], _RETRY_S)
             return
         try:

@@ -26,6 +26,7 @@ from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reader import has_tags
 from broker_node.mailbox.repeated_fetches import RepeatedFetches, client_key
 from broker_node.mailbox.scans import Scan
+from broker_node.mailbox.staged_tasks import reach_staged
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.loops import read_messages
@@ -358,8 +359,9 @@ class Fetcher:
             # Each attempt begins a lease of its own, so that an acknowledgement cannot count for a later delivery.
             params = params._replace(limit=room, fence=poll.window.new_fence(), request=client_key(params.request))
         batch = self._take(mailbox, group, params, poll.examined if poll.is_searching else None)
-        if poll.window is not None and mailbox.staged_openings and not params.tags and params.tiers == ALL_TIERS:
-            self._take_staged(mailbox, group, batch)
+        if poll.window is not None and mailbox.staged_openings:
+            for delivery, message in reach_staged(mailbox, group, batch):
+                self._lease(mailbox, group, delivery, message, batch)
         if batch.messages:
             batch.lease.window = poll.window.name if poll.window is not None else b""
             self.leases.begin(mailbox, group, batch.lease, params.lease_ms)
@@ -405,19 +407,6 @@ class Fetcher:
                 group.on_read(mailbox.visible_id)
         return batch
 
-    def _take_staged(self, mailbox: Mailbox, group: Group, batch: FetchBatch) -> None:
-        """Lease new tasks in the commit that stores them. The window gets them after this commit, as it gets every task."""
-        staged, definition = mailbox.staged_openings, mailbox.definition
-        if len(staged) < mailbox.last_id - mailbox.visible_id or not group.has_read(mailbox.visible_id):
-            return  # another message may have to come first
-        if definition.rate_limit or definition.overtake_limit or last_fair_ids(mailbox):
-            return
-        for msg_id in range(max(group.tiers[NORMAL].last_delivered_id, mailbox.visible_id) + 1, mailbox.last_id + 1):
-            if batch.is_full or group.unacked_count >= UNACKED_PER_GROUP_MAX:
-                return
-            self._lease(mailbox, group, group.track(NORMAL, msg_id), staged[msg_id], batch)
-        group.on_read(mailbox.last_id)
-
     def _take_tier(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int] | None) -> None:
         if examined is not None or group.tiers[tier].ready:
             self._take_reached(mailbox, group, tier, batch, examined)
@@ -459,7 +448,7 @@ class Fetcher:
         """Lease a READY delivery, if its message exists, has the tags, and was not delivered too often. Returns
         whether the batch is full."""
         tier, msg_id = delivery.tier, delivery.msg_id
-        if msg_id > mailbox.visible_id:  # the lease of `_take_staged` has ended before its commit
+        if msg_id > mailbox.visible_id:  # its lease has ended before its commit: see staged_tasks.py
             self.leases.delay(mailbox, group, [delivery], _STAGED_RETRY_S)
             return False
         max_deliver = definition_for(mailbox, group, msg_id).max_deliver

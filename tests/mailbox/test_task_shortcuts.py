@@ -35,7 +35,7 @@ def test_usual_headers_are_read_like_all_others() -> None:
             assert delivery_header(usual, 1, 2, 3) == delivery_header(unusual, 1, 2, 3).replace(other, b"")
 
 
-def _life(broker: OneBroker, **headers: str) -> str:
+def _life(broker: OneBroker, **headers: Any) -> str:
     """All that clients see of a task, without its random parts."""
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
