@@ -55,19 +55,14 @@ class RecentChanges(Batch):
 def _merge(stored: Iterator[Row], changes: Changes, keys: Iterable[bytes]) -> Iterator[Row]:
     row = next(stored, None)
     for key in keys:
-        if row is not None and row[0] < key:
+        while row is not None and row[0] < key:
             yield row
-            for row in stored:  # faster than `next`: most scans read only such rows
-                if row[0] >= key:
-                    break
-                yield row
-            else:
-                row = None
+            row = next(stored, None)
         if row is not None and row[0] == key:
             row = next(stored, None)
         value = changes[key]
         if value is not None:
             yield key, value
-    if row is not None:
+    while row is not None:
         yield row
-        yield from stored
+        row = next(stored, None)
