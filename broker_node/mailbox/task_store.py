@@ -56,7 +56,7 @@ ENDED: Final = frozenset({TaskState.COMPLETED, TaskState.FAILED, TaskState.REJEC
 ASKING: Final = frozenset({TaskState.INPUT_REQUIRED, TaskState.AUTH_REQUIRED})
 
 
-class TaskEvent(msgspec.Struct, array_like=True):
+class TaskEvent(msgspec.Struct, array_like=True, gc=False):
     """What happened to a task. Stored as a msgpack array: append fields with defaults."""
 
     state: TaskState
@@ -67,7 +67,7 @@ class TaskEvent(msgspec.Struct, array_like=True):
     msg_id: int = 0  # 0: none
 
 
-class TaskHead(msgspec.Struct, array_like=True):
+class TaskHead(msgspec.Struct, array_like=True, gc=False):
     """The current state of a task. Stored as a msgpack array: append fields with defaults."""
 
     state: TaskState
@@ -100,7 +100,7 @@ class TaskHead(msgspec.Struct, array_like=True):
         return self.state in ENDED
 
 
-class Task(msgspec.Struct, eq=False):
+class Task(msgspec.Struct, eq=False, gc=False):
     """A task with its latest changes."""
 
     id: bytes
@@ -181,7 +181,7 @@ class TaskStore:
     def read_json(mailbox: Mailbox, task: bytes, kind: TaskRow) -> msgspec.Raw | None:
         """The result, the snapshot or the output of a task."""
         key = task_key(mailbox.id, task, kind)
-        row = mailbox.backend.store.get(Table.TASK, key)
+        row = mailbox.backend.store.get(_TASK, key)
         return None if row is None else msgspec.Raw(unseal(key, row))
 
     @staticmethod
@@ -241,22 +241,22 @@ class TaskStore:
 
     def _put_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
         head, batch, state = task.head, mailbox.backend.commit.batch, event.state
-        previous = head.state if head.updated_ms else None
-        if head.updated_ms:
-            batch.delete(_ORDER, task.order_key or task_order_key(mailbox.id, head.updated_ms, task.id))
-        else:
-            head.size = _ROWS_BYTES
         now_ms = self._clock.wall_ms()
+        previous = head.state if head.updated_ms else None
+        if previous is None:
+            head.size = _ROWS_BYTES
+        elif now_ms > head.updated_ms:
+            batch.delete(_ORDER, task.order_key or task_order_key(mailbox.id, head.updated_ms, task.id))
         if now_ms > head.updated_ms or not task.order_key:
-            head.updated_ms = max(head.updated_ms, now_ms)
+            head.updated_ms = max(now_ms, head.updated_ms)
             task.order_key = task_order_key(mailbox.id, head.updated_ms, task.id)
-        batch.put(_ORDER, task.order_key, seal(task.order_key, state.encode()))
         head.state, head.reason, event.time_ms = state, event.reason, head.updated_ms
         head.generation += 1
         key = task_key(mailbox.id, task.id, _EVENT, head.generation)
         row = seal(key, _encode(event))
         head.size += len(row)
         batch.put(_TASK, key, row)
+        batch.put(_ORDER, task.order_key, seal(task.order_key, state.encode()))
         if head.generation > TASK_EVENTS_MAX:
             self._delete_oldest_event(mailbox, task)
         if head.task_group and state is not previous:
@@ -276,11 +276,11 @@ class TaskStore:
     @staticmethod
     def _put_json(mailbox: Mailbox, task: Task, kind: TaskRow, value: bytes) -> int:
         """Replace the result, the snapshot or the output. Returns the new size."""
-        key = task_key(mailbox.id, task.id, kind)
+        key, batch = task_key(mailbox.id, task.id, kind), mailbox.backend.commit.batch
         if value:
-            mailbox.backend.commit.batch.put(Table.TASK, key, seal(key, value))
+            batch.put(_TASK, key, seal(key, value))
         else:
-            mailbox.backend.commit.batch.delete(Table.TASK, key)
+            batch.delete(_TASK, key)
         return len(value)
 
     def _schedule(self, mailbox: Mailbox, task: Task) -> None:
