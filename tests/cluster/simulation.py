@@ -678,7 +678,9 @@ class World:
         for number in range(SLOTS):
             self._check_slot(number)
         for name, broker in self.brokers.items():
-            if broker.replicator.uncommitted_entries or any(self.unanswered[each] for each in broker.partitions.values()):
+            if broker.replicator.uncommitted_bytes or broker.replicator.uncommitted_entries:
+                raise InvariantError(f"{name} counts uncommitted changes at the end")
+            if any(self.unanswered[each] for each in broker.partitions.values()):
                 raise InvariantError(f"{name} has changes without a result at the end")
 
     def _is_quiet(self) -> bool:

@@ -52,8 +52,8 @@ class Host(Protocol):
     commit: GroupCommit
     now_s: Callable[[], float]  # monotonic
     slow_brokers: SlowBrokers  # the leaders add what they measure
-    uncommitted_bytes: int  # of all entries that leaders here have sealed and not committed; the leaders count them
-    uncommitted_entries: int  # the number of these entries
+    uncommitted_bytes: int  # of all changes that leaders here have not committed; the leaders count them
+    uncommitted_entries: int  # that they have sealed and not committed
 
     def send(self, node: str, kind: str, message: Message) -> bool:
         """Send a message to a replica. False: there is no link, or it is congested, and nothing is sent."""

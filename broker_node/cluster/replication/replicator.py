@@ -464,11 +464,8 @@ class Replicator:
 
     @property
     def staged_bytes(self) -> int:
-        """Bytes that are staged, or sealed and not committed. At a limit, clients are not read.
-
-        Without the small changes that wait for an entry of their slot: at most HELD_BYTES_MAX for each uncommitted entry.
-        """
-        return self.commit.staged_bytes + self.uncommitted_bytes + sum(each.commit.batch.bytes_staged for each in self._to_seal)
+        """Bytes that are staged, or sealed and not committed. At a limit, clients are not read."""
+        return self.commit.staged_bytes + self.uncommitted_bytes
 
     def close(self) -> None:
         """Stop leading all slots. The broker closes its commit after that."""

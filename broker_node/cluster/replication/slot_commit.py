@@ -34,6 +34,7 @@ class SlotCommit:
         self.is_ended = False
         self._leader = leader
         self._waiting: list[Completion] = []
+        self._counted_bytes = 0  # of the batch, in `Host.uncommitted_bytes`
         self._is_scheduled = False  # the leader will seal the batch with the next commit of the broker
 
     def set_hooks(self, before_seal: BeforeSeal, on_failure: OnFailure) -> None:
@@ -54,6 +55,7 @@ class SlotCommit:
         """Call `done(error_or_None, *args)` when everything staged so far is committed, or has failed."""
         waiting = self._waiting
         waiting.append((done, args))
+        self._count(self.batch.bytes_staged)
         if not self._is_scheduled:
             if self.is_ended:
                 self.end()
@@ -61,6 +63,10 @@ class SlotCommit:
                 self.schedule()
         elif self.batch.bytes_staged > limits.COMMIT_BYTES_MAX or len(waiting) > _WAITING_MAX:
             self._leader.host.commit.seal()
+
+    def _count(self, size_bytes: int) -> None:
+        self._leader.host.uncommitted_bytes += size_bytes - self._counted_bytes
+        self._counted_bytes = size_bytes
 
     def _may_wait(self) -> bool:
         """Whether the staged changes wait for the earlier entries. The leader calls `schedule` when it has committed these."""
@@ -87,6 +93,7 @@ class SlotCommit:
     def take(self) -> tuple[Batch, list[Completion]]:
         """Return everything that is staged, and start a new batch."""
         self._before_seal()
+        self._count(0)
         staged = self.batch, self._waiting
         self.batch, self._waiting, self._is_scheduled = Batch(), [], False
         return staged
@@ -97,6 +104,7 @@ class SlotCommit:
         self._is_scheduled = False  # so that later calls of `then` fail at once
         waiting, self._waiting = self._waiting, []
         self.batch = Batch()
+        self._count(0)
         complete(waiting, outcome_unknown())
 
 
