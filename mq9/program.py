@@ -26,6 +26,8 @@ from mq9.settings import flag
 T = TypeVar("T")
 EXAMINE_ALL_S: Final = 3600.0
 _OLDEST: Final = 2  # generation of the garbage collector
+# Requests in flight consist of thousands of objects, which end without a collection. Full ones are as frequent as by default.
+_THRESHOLDS: Final = (10_000, 2, 2)
 SWITCH_S: Final = 0.0005
 PROBE_S: Final = 0.5  # a NATS server greets its clients at once
 Resolve = Callable[[Mapping[str, Any], Mapping[str, str], str], T]
@@ -127,6 +129,7 @@ def run(
         def on_ready() -> None:
             loop.add_signal_handler(signal.SIGTERM, server.stop)
             loop.add_signal_handler(signal.SIGINT, server.interrupt)
+            gc.set_threshold(*_THRESHOLDS)
             gc.callbacks.append(ShortCollections())
             gc.collect()
             print(ready_line(server), flush=True)  # noqa: T201  # supervisors and tests wait for this line
