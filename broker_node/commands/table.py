@@ -136,6 +136,8 @@ def _reject_unknown(request: Request) -> None:
 
 
 _UNKNOWN: Final = Command(_reject_unknown, _S.BROKER, None, name="UNKNOWN")
+_WITHOUT_ARGUMENT: Final = (_S.IN_BODY, _S.AGENT, _S.BROKER)
+_SEND: Final = _P.SEND
 _RESERVED: Final = Command(_reject_reserved, _S.BROKER, None)
 
 
@@ -143,14 +145,16 @@ def resolve(subject: bytes) -> Route:
     """The route of a subject under `$mq9.AI.`. An unknown subject gets a command that rejects it."""
     if subject in BROKER_ONLY:
         return Route(subject, _RESERVED, b"")
-    _, _, noun, verb, argument = (*subject.split(b".", 4), b"", b"", b"")[:5]
+    _, _, noun, verb, argument = parts if len(parts := subject.split(b".", 4)) == 5 else (*parts, b"", b"", b"")[:5]
     command = COMMANDS.get((noun, verb))
     if command is None:
         return Route(subject, _UNKNOWN, b"")
-    takes_argument = command.scope not in {Scope.IN_BODY, Scope.AGENT, Scope.BROKER}
+    takes_argument = command.scope not in _WITHOUT_ARGUMENT
     if takes_argument is not bool(argument):
         is_v1 = command.dialect is Dialect.V1  # then the error is in that dialect too
         return Route(subject, _UNKNOWN._replace(dialect=Dialect.V1) if is_v1 else _UNKNOWN, b"")
+    if b"~" not in argument:  # each request about a task has a new subject
+        return Route(subject, command, argument, None if command.permission is _SEND else b"")
     argument, token = split_token(argument)
-    needs_owner = bool(token) or command.permission is not Permission.SEND
+    needs_owner = bool(token) or command.permission is not _SEND
     return Route(subject, command, argument, hash_token(token) if needs_owner else None)

@@ -182,9 +182,12 @@ def test_wrong_arguments_raise(arguments: tuple[Any, ...]) -> None:
         getattr(c_loops, arguments[0])(*arguments[1:])
 
 
-HEADERS = st.sampled_from(
-    (b"", HEADER, HEADER, TASK_START + b"t\r\n\r\n", b"NATS/1.0\r\nx: 1\r\n\r\n", b"NATS/1.0\r\nmq9-msg-id: a b\r\n\r\n")
-)
+USUAL_HEADERS = (
+    b"", HEADER, HEADER, TASK_START + b"t\r\n\r\n", b"NATS/1.0\r\nmq9-type: json\r\nmq9-msg-id: a\r\n\r\n",
+    TASK_START + b"t" * 900 + b"\r\nmq9-attempt: 1\r\nmq9-type: json\r\nmq9-msg-id: a\r\n\r\n",
+)  # fmt: skip
+OTHER_LINES = (b"x: 1", b"mq9-msg-id: a b", b"mq9-type: ", b"mq9-type: \xff", b"mq9-type: a\r\nmq9-type: b")
+HEADERS = st.sampled_from((*USUAL_HEADERS, *[b"NATS/1.0\r\n%b\r\n\r\n" % lines for lines in OTHER_LINES]))
 TIMES = st.sampled_from((0, 0, 0, 99_999, 100_000, 100_001, 1 << 62))
 stored = st.builds(
     StoredMessage, st.integers(0, 1 << 62), TIMES, HEADERS, st.just(b""), st.just(b""),
@@ -220,5 +223,5 @@ def test_c_writes_the_same_deliveries(run: list[StoredMessage], fence: str, done
     frames = b"".join(hmsg(b"_INBOX.x", b"17", reply, *part) for reply, part in zip(replies, parts, strict=True))
     written = c_loops.write_deliveries(b"_INBOX.x", b"17", messages, fence.encode(), done)
     assert written in (None, (frames, sum(len(header) + len(payload) for header, payload in parts)))
-    is_simple = all(message.header in (b"", HEADER) and message.reply.isascii() for message in run)
+    is_simple = all(message.header in USUAL_HEADERS and message.reply.isascii() for message in run)
     assert (written is not None) == is_simple
