@@ -374,3 +374,16 @@ def test_random_steps(broker: InProcessBroker, seed: int) -> None:
     steps = RandomSteps(broker, seed)
     steps.run(120)
     steps.finish()
+
+
+def test_end_does_not_overtake_a_waiting_request(broker: InProcessBroker, sender: InProcessClient) -> None:
+    """A change of the size waits for the commit of an earlier message."""
+    worker = Worker(broker)
+    sender.publish("MSG.SEND.box", b"a")
+    for size in (b"8", b"0"):
+        body = b'{"group_name": "g", "config": {"window": %b}}' % size
+        broker.broker.on_command(worker.client, b"$mq9.AI.MSG.FETCH.box", worker.reply, b"", body)
+    broker.loop.run()
+    assert worker.client.replies(worker.reply)[-1][0].startswith(b"NATS/1.0 204")
+    send(sender, b"b")
+    assert worker.ids() == []
