@@ -55,10 +55,7 @@ def open_window(request: Request, mailbox: Mailbox, params: FetchParams, size: i
 
 def end_window(request: Request, mailbox: Mailbox) -> None:
     """End the window with this reply subject. The reply comes when its acknowledgements are durable."""
-    end = partial(request.partition.fetcher.end_window, request.client.id, request.reply_to)
-    end()
-    if mailbox.staged_ops:  # an earlier request may wait for these messages, and then open the window
-        mailbox.backend.commit.then(lambda _: end())
+    request.partition.fetcher.end_window(request.client.id, request.reply_to)
     mailbox.after_ack_commit(partial(_on_end, request), [])
 
 

@@ -84,8 +84,7 @@ class Fetcher:
         self.leases = Leases(groups, self.wake, events)
         self.fair = FairTaker(groups, self.leases, FetcherSteps(self._take_tier, self._take_reached, self._offer, self.wake))
         self.repeated_polls: RepeatedFetches[LongPoll] = RepeatedFetches()
-        self.deferred: dict[ConnectionId, int] = {}  # requests that continue after a commit
-        self.disconnected: set[ConnectionId] = set()  # closed connections with deferred requests
+        self.deferred: dict[ConnectionId, set[LongPoll]] = {}  # requests that continue after a commit
         self.to_wake: list[Mailbox] = []
 
     # --- Requests -------------------------------------------------------------------------------------------------
@@ -98,8 +97,10 @@ class Fetcher:
         """
         self.counters.fetches += 1
         poll = LongPoll(mailbox, params, done, window)
+        if window is not None:
+            self.end_window(params.owner, window.name)
         if mailbox.staged_ops:
-            self._defer(params.owner)
+            self._defer(poll)
             mailbox.backend.commit.then(self._on_visible, poll)
         else:
             self._begin(poll)
@@ -114,9 +115,7 @@ class Fetcher:
         former = self.repeated_polls.find(params.request)
         if former is not None and former.done is not None and former.params.owner != params.owner:
             self._drop(former)  # its client has given up that connection
-        if poll.window is not None:
-            self.end_window(params.owner, poll.window.name)
-        elif params.feed:
+        if params.feed and poll.window is None:
             for former in [each for each in self.long_polls_of.get(params.owner, ()) if each.params.feed == params.feed]:
                 self._finish(former, None, [])
         if not params.group:
@@ -137,7 +136,7 @@ class Fetcher:
             group = self.groups.create_group(mailbox, group, params)
         # The start of a group must be durable before its first delivery. Otherwise a crash could move the
         # start behind messages that the group has not acknowledged.
-        self._defer(params.owner)
+        self._defer(poll)
         mailbox.after_ack_commit(self._on_group_durable, group, poll)
 
     def _on_group_durable(self, failure: Mq9Error | None, group: Group, poll: LongPoll) -> None:
@@ -149,19 +148,17 @@ class Fetcher:
         poll.params = poll.params._replace(restart_group=False)
         self._resume(failure, poll)
 
-    def _defer(self, owner: ConnectionId) -> None:
-        """A request of this connection will continue after a commit."""
-        self.deferred[owner] = self.deferred.get(owner, 0) + 1
+    def _defer(self, poll: LongPoll) -> None:
+        """The request will continue after a commit."""
+        self.deferred.setdefault(poll.params.owner, set()).add(poll)
 
     def _resume(self, failure: Mq9Error | None, poll: LongPoll) -> None:
-        """Continue a deferred request, unless its connection has closed: that must not get a lease."""
-        owner = poll.params.owner
-        is_connected = owner not in self.disconnected
-        self.deferred[owner] -= 1
-        if not self.deferred[owner]:
-            del self.deferred[owner]
-            self.disconnected.discard(owner)
-        if not is_connected:
+        """Continue a deferred request, unless its connection or its window has ended: that must not get a lease."""
+        polls = self.deferred[poll.params.owner]
+        polls.remove(poll)
+        if not polls:
+            del self.deferred[poll.params.owner]
+        if poll.done is None:
             return
         if failure is None:
             try:
@@ -286,7 +283,7 @@ class Fetcher:
 
     def end_window(self, owner: ConnectionId, name: bytes) -> None:
         """A client ends a window, or replaces it by a new one. It keeps the leases that it has."""
-        for poll in list(self.long_polls_of.get(owner, ())):
+        for poll in [*self.long_polls_of.get(owner, ()), *self.deferred.get(owner, ())]:
             if poll.window is not None and poll.window.name == name:
                 if poll.window.ends_with_messages:
                     self._finish(poll, None, [])  # the broker of the client expects a reply
@@ -621,9 +618,7 @@ class Fetcher:
     def on_disconnected(self, owner: ConnectionId) -> None:
         """A connection closed: its waiting requests end without a reply, and its leases end."""
         self.mailboxes.scans.drop(owner)
-        if owner in self.deferred:
-            self.disconnected.add(owner)
-        for poll in list(self.long_polls_of.get(owner, ())):
+        for poll in [*self.long_polls_of.get(owner, ()), *self.deferred.get(owner, ())]:
             self._drop(poll)
         self.leases.on_disconnected(owner)
 

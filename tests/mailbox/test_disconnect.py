@@ -23,7 +23,6 @@ def test_fetch_of_closed_connection_leases_nothing(broker: InProcessBroker, *, s
     assert [message["payload"] for message in other.command("MSG.FETCH.box", FETCH)["messages"]] == ["a"]
     fetcher = broker.broker.partition.fetcher
     assert not fetcher.deferred
-    assert not fetcher.disconnected
     assert not fetcher.long_poll_count
 
 

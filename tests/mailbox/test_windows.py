@@ -387,3 +387,14 @@ def test_end_does_not_overtake_a_waiting_request(broker: InProcessBroker, sender
     assert worker.client.replies(worker.reply)[-1][0].startswith(b"NATS/1.0 204")
     send(sender, b"b")
     assert worker.ids() == []
+
+
+def test_last_of_several_waiting_requests_counts(broker: InProcessBroker, sender: InProcessClient) -> None:
+    worker = Worker(broker)
+    for payload in (b"a", b"b", b"c"):
+        sender.publish("MSG.SEND.box", payload)
+    for size in (b"8", b"0", b"2"):
+        body = b'{"group_name": "g", "config": {"window": %b}}' % size
+        broker.broker.on_command(worker.client, b"$mq9.AI.MSG.FETCH.box", worker.reply, b"", body)
+    broker.loop.run()
+    assert [payload for _, payload in worker.client.replies(worker.reply) if payload] == [b"a", b"b"]
