@@ -527,11 +527,13 @@ class Consumer:
     def on_dropped(self, message: Message) -> None:
         """The program has stopped its work on a message. The broker may deliver it again."""
         self._inflight.on_returned(message.msg_id, time.monotonic())
+        self._window.on_dropped()
         self._on_room()
 
     def _on_lost(self, msg_id: int, reason: Mq9Error) -> None:
         """Another worker has the message, or will get it, or its task has ended. This runs on the background thread."""
         is_in_progress = self._inflight.on_lost(msg_id)
+        self._window.on_dropped()
         if self._workers is not None:
             call_on(self._program, self._workers.stop_function, msg_id, reason)
         elif is_in_progress:

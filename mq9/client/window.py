@@ -16,6 +16,7 @@ with FETCH until the next reconnect. All of this runs on the background thread.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -52,6 +53,7 @@ class Window:
         self._closing: deque[asyncio.Future[None]] = deque()  # for each end that the broker has not confirmed
         self._changed = Signal()
         self._refused_by = 0  # the connection whose broker has no windows
+        self._blocked_until_s = 0.0  # see `on_dropped`
 
     def open(self, soon: int, others: int) -> None:
         """Get the next messages, or change the size of the window.
@@ -59,7 +61,7 @@ class Window:
         `soon`: how many messages the workers can start soon. `others`: how many are in flight that a FETCH has got.
         """
         size = self._size_for(soon, others)
-        if size > 0 and self._refused_by != self._client.generation:
+        if size > 0 and self._refused_by != self._client.generation and time.monotonic() >= self._blocked_until_s:
             self._size = size
             self.is_open = True
             self._send(size)
@@ -90,6 +92,11 @@ class Window:
         self.is_open = False
         self._changed.set()
 
+    def on_dropped(self) -> None:
+        """The consumer has dropped a message: it keeps its place in the window until its lease ends. Any thread can call this."""
+        self._blocked_until_s = time.monotonic() + self._lease_s
+        self.wake()
+
     def on_taken(self, count: int, soon: int) -> None:
         """`count` messages are in flight. If the workers could start more, end `wait`."""
         if count >= self._size and (max(soon, self._workers) >= 2 * self._size or self._size == self._size_max):
@@ -100,9 +107,10 @@ class Window:
         if not self.is_open:
             return
         is_full = count >= self._size
-        if is_full and self._size == self._size_max and soon > self._size:
+        least = self._size + 1 if self._size < self._workers else 2 * self._size  # a smaller step is not worth a request
+        if (is_full and self._size == self._size_max and soon > self._size) or time.monotonic() < self._blocked_until_s:
             self._end()
-        elif (is_full and self._size_for(soon, others) >= 2 * self._size) or max(2 * soon, self._workers) < self._size:
+        elif (is_full and self._size_for(soon, others) >= least) or max(2 * soon, self._workers) < self._size:
             self.open(soon, others)
 
     def _end(self) -> asyncio.Future[None]:
