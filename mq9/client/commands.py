@@ -39,9 +39,11 @@ from mq9.client.wire import (
     SendOptions,
     check_options,
     encode_message,
+    fetched_messages,
     is_streamed,
     json_body,
     json_messages,
+    lease_length_s,
     mailbox_fields,
     reply_fields,
     send_headers,
@@ -51,7 +53,7 @@ from mq9.client.wire import (
     usual_message,
 )
 from mq9.errors import AlreadyExists, DeliveryLost, Mq9Error, NotFound, RequestError, UnavailableError, error, from_reply
-from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_DEFAULT, FETCH_MESSAGES_MAX, RECONNECT_S
+from mq9.limits import FETCH_MESSAGES_DEFAULT, FETCH_MESSAGES_MAX, RECONNECT_S
 from mq9.nats.replies import Delivery, publish, read_headers
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
@@ -388,7 +390,7 @@ class CommandClient:
             request = json_body({**body, "config": {name: value for name, value in config.items() if value is not None}})
             last = await self._connection.request(attempts, target, request, parts=parts)
             size_bytes = len(last.data) + sum(part.size_bytes for part in parts)
-            return Leased(_fetched_messages(last, parts), _lease_s(last, config["ack_wait_ms"]), size_bytes)
+            return Leased(fetched_messages(last, parts), lease_length_s(last, config["ack_wait_ms"]), size_bytes)
 
         messages = await attempts.run(attempt)
         self._reply_form.update(mail_address, messages)
@@ -623,37 +625,6 @@ def _ack_selections(msg_id: int | Iterable[int]) -> Iterator[dict[str, object]]:
     for first in range(0, len(msg_ids), FETCH_MESSAGES_MAX):
         batch = msg_ids[first : first + FETCH_MESSAGES_MAX]
         yield {"msg_id": batch[-1], "msg_ids": batch, "mode": "single"}
-
-
-def _fetched_messages(last: Msg, parts: list[Msg]) -> list[Message]:
-    """The messages of a FETCH reply in either form.
-    `last` is the end marker of a stream, or the single JSON reply."""
-    if last.headers and last.headers.get(STATUS) == STREAM_END:
-        if last.headers.get("mq9-count", str(len(parts))) != str(len(parts)):
-            raise error("UNAVAILABLE", reason="messages of a stream reply are missing")
-        return [streamed_message(part.headers or {}, part.data) for part in parts]
-    return json_messages(last.data)
-
-
-class _LeaseLength(msgspec.Struct):
-    """The part of a FETCH reply that says how long its messages are leased."""
-
-    ack_wait_ms: int = ACK_WAIT_MS_DEFAULT
-
-
-_lease_length: Final = msgspec.json.Decoder(_LeaseLength)
-
-
-def _lease_s(last: Msg, requested_ms: object) -> float:
-    """The length of the lease: as requested, or as the mailbox defines it. Older brokers do not say it."""
-    if isinstance(requested_ms, int):
-        return requested_ms / 1000
-    try:
-        if last.headers and STATUS in last.headers:
-            return int(last.headers.get("mq9-ack-wait", ACK_WAIT_MS_DEFAULT)) / 1000
-        return _lease_length.decode(last.data).ack_wait_ms / 1000
-    except ValueError:
-        return ACK_WAIT_MS_DEFAULT / 1000
 
 
 def _mailbox_page(data: bytes) -> MailboxPage:

@@ -173,11 +173,6 @@ class RunningTask:
         with self._lock:
             self._has_ended = True
 
-    @property
-    def has_output(self) -> bool:
-        """Whether the function has emitted parts."""
-        return self._output is not None
-
     async def flush_output(self) -> None:
         """Send the rest of the live output. After the end of the attempt, the broker would reject it.
 

@@ -24,7 +24,7 @@ import secrets
 import time
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 import msgspec
 
@@ -34,7 +34,11 @@ from mq9.client.spans import add_context
 from mq9.client.times import Duration, Moment, seconds, seconds_list
 from mq9.client.values import TYPE, encode_payload
 from mq9.errors import Mq9Error, error, from_reply
+from mq9.limits import ACK_WAIT_MS_DEFAULT
 from mq9.protocol.duration import milliseconds
+
+if TYPE_CHECKING:
+    from mq9.client.pubsub import Msg
 
 PREFIX: Final = "$mq9.AI."
 STATUS: Final = "Status"  # the header in which `read_headers` returns the number of a status line
@@ -534,6 +538,37 @@ def _integer(text: str | None) -> int:
 def _sender_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """The headers that the sender set."""
     return {name: value for name, value in headers.items() if name.lower() not in _MQ9_HEADERS} if headers else {}
+
+
+def fetched_messages(last: Msg, parts: list[Msg]) -> list[Message]:
+    """The messages of a FETCH reply in either form.
+    `last` is the end marker of a stream, or the single JSON reply."""
+    if last.headers and last.headers.get(STATUS) == STREAM_END:
+        if last.headers.get("mq9-count", str(len(parts))) != str(len(parts)):
+            raise error("UNAVAILABLE", reason="messages of a stream reply are missing")
+        return [streamed_message(part.headers or {}, part.data) for part in parts]
+    return json_messages(last.data)
+
+
+class _LeaseLength(msgspec.Struct):
+    """The part of a FETCH reply that says how long its messages are leased."""
+
+    ack_wait_ms: int = ACK_WAIT_MS_DEFAULT
+
+
+_lease_length: Final = msgspec.json.Decoder(_LeaseLength)
+
+
+def lease_length_s(last: Msg, requested_ms: object) -> float:
+    """The length of the lease: as requested, or as the mailbox defines it. Older brokers do not say it."""
+    if isinstance(requested_ms, int):
+        return requested_ms / 1000
+    try:
+        if last.headers and STATUS in last.headers:
+            return int(last.headers.get("mq9-ack-wait", ACK_WAIT_MS_DEFAULT)) / 1000
+        return _lease_length.decode(last.data).ack_wait_ms / 1000
+    except ValueError:
+        return ACK_WAIT_MS_DEFAULT / 1000
 
 
 class ReplyForm:

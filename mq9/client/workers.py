@@ -178,8 +178,7 @@ class Workers:
 
     async def _report(self, task: RunningTask, message: Message, result: Any) -> None:
         """The function has returned a result or asked a question, or it has acknowledged the message itself."""
-        if task.has_output:
-            await task.flush_output()
+        await task.flush_output()
         if not task.is_suspended and (task.is_acknowledged or not self._consumer.auto_ack or not await task.complete(result)):
             self._consumer.on_handled(message)
         else:
