@@ -3,16 +3,23 @@
  *
  * The messages that are handled within ACK_DELAY_MS share a request and an fsync. While the broker is not available, the
  * acknowledgements wait, and the consumer stops fetching when too many of them wait (inflight.ts).
+ *
+ * A message of a window has a subject of its own for this, so its acknowledgement is sent at once, and has no reply. The sender
+ * *confirms* such acknowledgements together: after CONFIRM_MS, or when there are many. If the connection breaks before, it sends
+ * them again as ordinary ones.
  */
 
 import type { CommandClient } from "./commands.js";
 import { DeliveryLost, Mq9Error, unavailable } from "./errors.js";
 import type { InflightMessages } from "./inflight.js";
-import type { Lease } from "./leases.js";
+import { type Lease, nowS } from "./leases.js";
 import { ACKNOWLEDGED, type Message } from "./message.js";
 import { Backoff, Event } from "./retry.js";
 
 const ACK_DELAY_MS = 10;
+const CONFIRM_MS = 500;
+const CONFIRM_TIMEOUT_MS = 2000; // shorter than a lease survives its connection, because a confirmation has no fencing token
+const REPORTED_MAX = 200; // acknowledgements that are not confirmed
 const LAST_TIMEOUT_MS = 2000; // for the last acknowledgements of a consumer
 
 interface Waiter {
@@ -26,6 +33,8 @@ export class AckSender {
   readonly #isFinishing = new Event();
   readonly #ended = new Event(); // of `run`
   readonly #waiters = new Map<number, Waiter>(); // by message
+  #timer?: ReturnType<typeof setTimeout>; // for the next confirmation
+  #mustConfirm = false;
 
   /** `onRoom` is called when the consumer may fetch more messages. */
   constructor(
@@ -34,9 +43,31 @@ export class AckSender {
     private readonly onRoom: () => void,
   ) {}
 
-  /** There is a handled message. */
+  /** Acknowledge a handled message. If the caller will `wait`, it needs a reply. Returns false if the message is lost. */
+  add(message: Message, needsReply: boolean): boolean {
+    const { inflight, client } = this;
+    const outcome = needsReply || this.#isFinishing.isSet ? "" : inflight.outcomeOf(message.msgId, client.generation, nowS());
+    if (!inflight.onHandled(message, nowS())) return false;
+    if (outcome && client.report(outcome)) {
+      inflight.onReported(message);
+      this.#timer ??= setTimeout(() => this.#confirmSoon(), CONFIRM_MS);
+      if (inflight.reported.size >= REPORTED_MAX) this.#confirmSoon();
+    } else if (inflight.reported.has(message.msgId)) {
+      this.#confirmSoon();
+    } else {
+      this.wake();
+    }
+    return true;
+  }
+
+  /** An acknowledgement is pending. */
   wake(): void {
     this.#hasWork.set();
+  }
+
+  #confirmSoon(): void {
+    this.#mustConfirm = true;
+    this.wake();
   }
 
   /** Wait until a handled message is acknowledged. Returns false if another worker gets it. */
@@ -75,18 +106,44 @@ export class AckSender {
   async finish(): Promise<void> {
     const endMs = performance.now() + LAST_TIMEOUT_MS;
     this.#isFinishing.set();
-    this.#hasWork.set();
+    this.wake();
     await this.#ended.wait(LAST_TIMEOUT_MS); // two acknowledgements of one message would look like a lost message
+    clearTimeout(this.#timer);
+    const leftMs = () => Math.max(1, endMs - performance.now());
     try {
-      while (this.#ended.isSet && (await this.#sendBatch(Math.max(1, endMs - performance.now()))));
+      if (this.#ended.isSet) await this.#confirm(leftMs());
+      while (this.#ended.isSet && (await this.#sendBatch(leftMs())));
     } catch {
       // The broker delivers the messages again.
     }
     this.#settle([...this.#waiters.keys()], unavailable("the consumer ended before the acknowledgement"));
   }
 
+  /** Wait until the acknowledgements without a reply are durable. Those that are not confirmed are pending again. */
+  async #confirm(timeoutMs: number): Promise<void> {
+    clearTimeout(this.#timer);
+    this.#timer = undefined;
+    this.#mustConfirm = false;
+    const { inflight, client } = this;
+    const messages = [...inflight.reported.values()];
+    const msgIds = messages.map(({ msgId }) => msgId);
+    const leases = msgIds.map((msgId) => inflight.leaseOf(msgId) as Lease);
+    // A broker that was restarted replies too, but knows nothing of these deliveries.
+    const isSameConnection = () => leases.every(({ generation }) => generation === client.generation);
+    try {
+      if (!leases[0] || !isSameConnection()) return;
+      await client.ack(leases[0].mailAddress, leases[0].groupName, msgIds, { timeoutMs });
+      if (isSameConnection()) this.#onAcknowledged(messages, true);
+    } catch {
+      // For example, another broker has the mailbox, and does not know all acknowledgements.
+    } finally {
+      for (const msgId of msgIds) inflight.repeatReported(msgId);
+    }
+  }
+
   /** Acknowledge what is handled; false if that is nothing. Throws an error if a retry may help. */
   async #sendBatch(timeoutMs?: number): Promise<boolean> {
+    if (this.#mustConfirm) await this.#confirm(timeoutMs ?? CONFIRM_TIMEOUT_MS);
     const batches = [...this.inflight.pendingAcks()];
     const results = await Promise.allSettled(batches.map(([lease, messages]) => this.#acknowledge(lease, messages, timeoutMs)));
     for (const result of results) {
@@ -109,13 +166,20 @@ export class AckSender {
           await Promise.all(messages.map((message) => this.#acknowledge(lease, [message], timeoutMs)));
           return;
         }
-        for (const message of messages) this.inflight.onAckRejected(message, !this.#waiters.has(message.msgId));
+        const [message] = messages as [Message];
+        if ((this.inflight.leaseOf(message.msgId) ?? lease) !== lease) return; // it has arrived again: the next batch has it
+        this.inflight.onAckRejected(message, !this.#waiters.has(message.msgId));
         this.#settle(msgIds, false);
         return;
       }
       if (!(failure instanceof Mq9Error) || failure.retryable) throw failure;
       result = failure;
     }
+    this.#onAcknowledged(messages, result);
+  }
+
+  #onAcknowledged(messages: Message[], result: boolean | Mq9Error): void {
+    const msgIds = messages.map((message) => message.msgId);
     this.inflight.onAcknowledged(msgIds);
     if (result === true) for (const message of messages) message.setSource(ACKNOWLEDGED);
     this.#settle(msgIds, result);

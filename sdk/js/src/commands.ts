@@ -8,7 +8,7 @@
 import { knownKey } from "./agent-key.js";
 import { OwnAgents } from "./agent-mailbox.js";
 import { ownerToken } from "./agent-names.js";
-import { Connection, type ConnectOptions, type Logger } from "./connection.js";
+import { Connection, type ConnectOptions, type Logger, type OpenRequest, type Reply } from "./connection.js";
 import type { FileSource } from "./content.js";
 import {
   AlreadyExists,
@@ -16,6 +16,7 @@ import {
   Forbidden,
   invalidRequest,
   isError,
+  type Mq9Error,
   NotFound,
   RequestError,
   UnavailableError,
@@ -42,6 +43,7 @@ import {
   checkMailbox,
   encodeMessage,
   type Fields,
+  fetchBody,
   IdSource,
   jsonBody,
   jsonMessages,
@@ -424,38 +426,37 @@ export class CommandClient {
   }
 
   async #fetch(mailAddress: Address, options: FetchOptions): Promise<Fetched> {
-    const { maxWaitMs = 500, tags, deliver = "earliest" } = options;
+    const { maxWaitMs = 500 } = options;
     const address = String(mailAddress);
     const target = this.#target("MSG.FETCH", address);
     const attempts = this.#attempts(options, maxWaitMs);
     const { messages, leaseMs, sizeBytes } = await attempts.run(async () => {
-      const request = jsonBody({
-        group_name: options.groupName || undefined,
-        deliver,
-        force_deliver: options.forceDeliver ?? false,
-        from_id: options.fromId,
-        from_time: options.fromTime,
-        tags: tags && [...tags],
-        encoding: "base64",
-        config: {
-          num_msgs: options.numMsgs ?? 100,
-          max_wait_ms: wholeMs(maxWaitMs),
-          ack_wait_ms: wholeMs(options.ackWaitMs),
-          fence: options.fence,
-          stream: false,
-          // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
-          hold: options.hold && !attempts.responsesLost,
-        },
-      });
+      // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
+      const request = fetchBody({ ...options, maxWaitMs, hold: options.hold && !attempts.responsesLost });
       const reply = await this.connection.request(attempts, target, request);
       return { ...leasedMessages(reply), sizeBytes: reply.length };
     });
-    await this.sealer.openMessages(messages, address, Boolean(options.groupName));
+    await this.received(messages, address, Boolean(options.groupName));
+    return { messages, leaseMs: options.ackWaitMs ?? leaseMs, sizeBytes };
+  }
+
+  /** Prepare fetched messages for the program: opened, with their content, and with the complete ids of their tasks. @internal */
+  async received(messages: Message[], address: string, hasGroup: boolean): Promise<void> {
+    await this.sealer.openMessages(messages, address, hasGroup);
     for (const message of messages) {
       this.objects.attach(message);
       if (message.task) message.task = `${publicAddress(address)}/${message.task}`;
     }
-    return { messages, leaseMs: options.ackWaitMs ?? leaseMs, sizeBytes };
+  }
+
+  /** The FETCH of a window. @internal */
+  openFetch(mailAddress: string, onReply: (reply: Reply | Mq9Error) => void): OpenRequest {
+    return this.connection.openRequest(this.#target("MSG.FETCH", mailAddress), onReply);
+  }
+
+  /** Acknowledge a message of a window by its subject for this, without a reply. False if the client is not connected. @internal */
+  report(outcome: string): boolean {
+    return this.connection.publish(outcome);
   }
 
   /**

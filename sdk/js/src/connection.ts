@@ -20,14 +20,16 @@ import {
 import { authenticatorOf } from "./credentials.js";
 import { Forbidden, invalidRequest, type Mq9Error, RequestError, unavailable } from "./errors.js";
 import { type Attempts, Closed, Event, LinkRejected, ResponseLost } from "./retry.js";
-import { randomHex } from "./wire.js";
+import { newToken, randomHex } from "./wire.js";
 
 export const DEFAULT_URL = "nats://127.0.0.1:4222";
 const NO_RESPONDERS = 503;
+const LATE_MS = 10_000; // in a cluster, a message of a window can follow its last reply
 const SUBJECT_BYTES_MAX = 1024; // four times the longest address
 const HEADERS_BYTES_MAX = 16 * 1024; // the broker rejects a command with more
 
 const encoder = new TextEncoder();
+const decoder = new TextDecoder();
 
 /** Where the client reports what no call can return, for example that a consumer retries. `console` is one. */
 export interface Logger {
@@ -117,6 +119,22 @@ interface PendingRequest {
   reject(failure: Mq9Error): void;
 }
 
+/** One of the replies to an open request. @internal */
+export interface Reply {
+  /** The header block; empty if there is none. */
+  headers: string;
+  data: Uint8Array;
+  replyTo: string;
+}
+
+/** A request that gets any number of replies. @internal */
+export interface OpenRequest {
+  /** Send the request, or replace it. */
+  send(payload: Uint8Array): void;
+  /** Expect no more replies. Those that arrive within LATE_MS are still reported. */
+  end(): void;
+}
+
 /** @internal */
 export class Connection {
   /** The number of connections so far. */
@@ -126,6 +144,7 @@ export class Connection {
   readonly #silenceMs: number;
   readonly #credentials?: string;
   readonly #pending = new Map<string, PendingRequest>(); // by token
+  readonly #late = new Map<string, PendingRequest>(); // open requests that have ended
   readonly #connected = new Event(); // also set when the connection is closed
   readonly #idle = new Event();
   #inbox = "";
@@ -264,7 +283,8 @@ export class Connection {
   }
 
   #onReply(msg: Msg): void {
-    this.#pending.get(msg.subject.slice(this.#inbox.length))?.resolve(msg);
+    const token = msg.subject.slice(this.#inbox.length);
+    (this.#pending.get(token) ?? this.#late.get(token))?.resolve(msg);
   }
 
   #failAll(failure: () => Mq9Error): void {
@@ -317,6 +337,35 @@ export class Connection {
     }
     if (!this.#nats || this.isClosed) throw this.#closedError();
     return this.#nats;
+  }
+
+  /** Publish a message that gets no reply. Returns false if the client is not connected. */
+  publish(subject: string, payload?: Uint8Array, reply?: string): boolean {
+    if (!this.#connected.isSet || this.isClosed) return false;
+    this.#nats?.publish(subject, payload, { reply });
+    return true;
+  }
+
+  /** A request with any number of replies. `onReply` gets an error if the connection breaks; nothing is repeated. */
+  openRequest(subject: string, onReply: (reply: Reply | Mq9Error) => void): OpenRequest {
+    const token = newToken();
+    const request = { subject, resolve: (msg: Msg) => onReply(replyFrom(msg)), reject: onReply };
+    this.#pending.set(token, request);
+    return {
+      send: (payload) => {
+        if (!this.publish(subject, payload, this.#inbox + token)) onReply(responseLost("the connection broke"));
+      },
+      end: () => {
+        this.#forget(token);
+        this.#late.set(token, request);
+        (setTimeout(() => this.#late.delete(token), LATE_MS) as { unref?(): void }).unref?.();
+      },
+    };
+  }
+
+  #forget(token: string): void {
+    this.#pending.delete(token);
+    if (!this.#pending.size) this.#idle.set();
   }
 
   /**
@@ -381,8 +430,7 @@ export class Connection {
       }
       return msg.data;
     } finally {
-      this.#pending.delete(token);
-      if (!this.#pending.size) this.#idle.set();
+      this.#forget(token);
     }
   }
 }
@@ -439,6 +487,12 @@ function publish(
     if (nats.isClosed()) throw responseLost(String(failure));
     throw new RequestError("PAYLOAD_TOO_LARGE", `payload too large: with its headers, ${failure}`); // all else is checked before
   }
+}
+
+/** `msg.headers` throws an error for names that other clients can send, for example with a space. So this reads their bytes. */
+function replyFrom(msg: Msg): Reply {
+  const { data, reply = "", _rdata: whole } = msg as Msg & { _rdata?: Uint8Array };
+  return { headers: decoder.decode(whole?.subarray(0, whole.length - data.length)), data, replyTo: reply };
 }
 
 /** Close the socket and discard the buffered data. nats.js has no method for this. */

@@ -13,13 +13,13 @@ import { Lease, type LeaseKeeper, nowS } from "./leases.js";
 import type { Address, Message, NackOptions } from "./message.js";
 import { Backoff, Event } from "./retry.js";
 import { checkSealOptions, refusal } from "./sealing.js";
+import { FETCH_MESSAGES_MAX, Window } from "./window.js";
 import type { StartOptions } from "./wire.js";
 import { Workers, type WorkFunction } from "./workers.js";
 
 export const GROUP_DEFAULT = "default";
 const WAIT_MS = 5000; // an idle consumer sends one request in this time
 const FETCH_AHEAD_MAX = 250; // with 100, a message costs the broker and the client a fifth more time
-const FETCH_MESSAGES_MAX = 1000;
 const UNNOTICED_MS = 3000; // a program that calls `wait` later than this has not noticed the error
 const RETURN_TIMEOUT_MS = 2000; // for returning messages to the group
 const NEXT_ATTEMPT_DELAY_MS = 200; // a message waits this long if the function for its previous attempt has not ended
@@ -83,6 +83,8 @@ export class Consumer implements AsyncIterable<Message> {
   #hasFetched = false;
   /** Of the last FETCH: it may have leased messages to this connection. */
   #isReplyMissing = false;
+  #window?: Window;
+  #refusedBy = 0; // the connection whose broker has no windows
   #failure?: Mq9Error;
   #isWatched = false; // the program waits for the end, or has stopped the consumer
   #running?: Promise<void>; // ends later than the workers: when the last FETCH has its response
@@ -179,6 +181,7 @@ export class Consumer implements AsyncIterable<Message> {
     this.#isStopping = true;
     this.#hasMessages.set();
     this.#hasRoom.set();
+    this.#window?.wake();
   }
 
   async #run(): Promise<void> {
@@ -209,10 +212,12 @@ export class Consumer implements AsyncIterable<Message> {
 
   async #fetchUntilStopped(): Promise<void> {
     let backoff = new Backoff();
+    let windowLeaseMs: number | undefined; // if the last FETCH has probably found the last messages
     while (!this.#isStopping) {
       // Other members of the group can have the buffered messages while all workers are busy.
       this.#unhandled.release.push(...this.#inflight.stopWaiting(nowS()), ...this.#inflight.clearSurplus());
       await this.#returnUnhandled();
+      if (this.#isStopping) return;
       const count = this.#inflight.fetchSize();
       if (!count) {
         // Wait until a worker takes a message, or until the buffered messages have waited too long.
@@ -221,7 +226,10 @@ export class Consumer implements AsyncIterable<Message> {
         continue;
       }
       try {
-        await this.#fetch(count);
+        const leaseMs = windowLeaseMs;
+        windowLeaseMs = undefined;
+        if (leaseMs && this.#mayUseWindow) await this.#useWindow(leaseMs);
+        else windowLeaseMs = await this.#fetch(count);
         backoff = new Backoff();
       } catch (failure) {
         if (!(failure instanceof Mq9Error)) return; // the client closes
@@ -236,7 +244,8 @@ export class Consumer implements AsyncIterable<Message> {
     }
   }
 
-  async #fetch(count: number): Promise<void> {
+  /** Fetch up to `count` messages. If they were probably the last ones, returns the length of their lease. */
+  async #fetch(count: number): Promise<number | undefined> {
     this.#inflight.onFetchSent();
     const hold = !this.#isReplyMissing;
     this.#isReplyMissing = true;
@@ -252,24 +261,76 @@ export class Consumer implements AsyncIterable<Message> {
     });
     this.#isReplyMissing = false;
     this.#hasFetched = true;
+    // The previous attempts of these messages still run here. The end of those would drop the new ones.
+    const early = messages.filter((message) => this.#inflight.isNextAttempt(message, nowS()));
+    this.#take(early.length ? messages.filter((message) => !early.includes(message)) : messages, leaseMs);
+    if (early.length) {
+      this.#unhandled.release.push(...early);
+      await this.#returnUnhandled(NEXT_ATTEMPT_DELAY_MS);
+    }
+    return messages.length && (messages.length < count || count <= this.#inflight.workers) ? leaseMs : undefined;
+  }
+
+  get #mayUseWindow(): boolean {
+    return this.autoAck && !this.#options.tags && !this.#inflight.isUnbuffered && this.#refusedBy !== this.client.generation;
+  }
+
+  /**
+   * Get messages through a window, as long as this is better than FETCH.
+   *
+   * A window does not say how long its leases are, so it asks for the length that the last FETCH has got. It ends after some
+   * seconds, and the next FETCH finds out whether the mailbox has another length now.
+   */
+  async #useWindow(leaseMs: number): Promise<void> {
+    const { client } = this;
+    const { generation } = client;
+    const maxWaitMs = this.#options.maxWaitMs ?? WAIT_MS;
+    const endS = nowS() + Math.max(maxWaitMs, WAIT_MS) / 1000;
+    const options = { groupName: this.#groupName, forceDeliver: false, maxWaitMs, ackWaitMs: leaseMs, hold: true, fence: true };
+    const window = new Window(
+      client,
+      this.mailAddress,
+      { ...this.#options, ...options },
+      this.#inflight,
+      (messages, outcome) => {
+        this.#take(messages, leaseMs, window, outcome);
+        if (window.isClosed && this.#isStopping) void this.#returnUnhandled();
+      },
+    );
+    this.#window = window;
+    while (!this.#isStopping && nowS() < endS && !this.#inflight.isStalled(nowS()) && window.fit()) {
+      this.#inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
+      await window.wait(STALLED_S * 1000);
+    }
+    this.#window = undefined;
+    await window.close();
+    if (window.isRefused) this.#refusedBy = generation;
+    // As after the lost reply of a FETCH. Later, the request would also end the leases that the keeper has renewed.
+    this.#isReplyMissing = window.isLost && this.#inflight.fetchSize() > 0;
+  }
+
+  /** Messages of one lease have arrived. */
+  #take(messages: Message[], leaseMs: number | undefined, window?: Window, outcome = ""): void {
     const [first] = messages;
-    if (!first) return;
-    if (this.#isStopping) {
+    if (!first || this.#isStopping) {
       this.#unhandled.release.push(...messages);
       return;
     }
     const onLost = (msgId: number, reason: Mq9Error) => this.#onLost(msgId, reason);
     const { mailAddress, client } = this;
     const lease = new Lease(mailAddress, this.#groupName, leaseMs, onLost, first.fence, client.generation, nowS());
-    // The previous attempts of these messages still run here. The end of those would drop the new ones.
-    const early = messages.filter((message) => this.#inflight.isNextAttempt(message, nowS()));
-    const others = messages.filter((message) => !early.includes(message));
-    for (const message of this.#inflight.add(others, lease, nowS())) message.setSource(this);
+    lease.window = window;
+    lease.outcome = outcome;
+    for (const message of this.#inflight.add(messages, lease, nowS())) message.setSource(this);
+    if (this.#inflight.hasPendingAcks) this.#acks.wake(); // a message whose acknowledgement was lost
     this.keeper.keep(lease);
     this.#hasMessages.set();
-    if (!early.length) return;
-    this.#unhandled.release.push(...early);
-    await this.#returnUnhandled(NEXT_ATTEMPT_DELAY_MS);
+  }
+
+  /** A message was taken or handled, so the consumer may be able to fetch, or its window may need another size. */
+  #onRoom(): void {
+    this.#hasRoom.set();
+    this.#window?.check();
   }
 
   /** End the consumer with an error that a retry cannot fix. A loop throws it, and so does `wait`. */
@@ -308,7 +369,7 @@ export class Consumer implements AsyncIterable<Message> {
   async nextMessage(): Promise<Message | undefined> {
     while (!this.#isStopping) {
       const message = this.#inflight.next(nowS());
-      this.#hasRoom.set();
+      this.#onRoom();
       if (!message) {
         this.#hasMessages.clear();
         await this.#hasMessages.wait();
@@ -343,7 +404,7 @@ export class Consumer implements AsyncIterable<Message> {
     this.processedCount += 1;
     if (this.autoAck) this.#scheduleAck(message);
     else this.#inflight.onKept(message.msgId, nowS());
-    this.#hasRoom.set();
+    this.#onRoom();
   }
 
   /** The broker knows the outcome of a message: it needs no acknowledgement. @internal */
@@ -351,18 +412,20 @@ export class Consumer implements AsyncIterable<Message> {
     this.processedCount += 1;
     this.#inflight.onReturned(message.msgId, nowS());
     this.#inflight.onAcknowledged([message.msgId]);
-    this.#hasRoom.set();
+    this.#onRoom();
   }
 
   /** The program has stopped its work on a message. The broker may deliver it again. @internal */
   onDropped(message: Message): void {
     this.#inflight.onReturned(message.msgId, nowS());
-    this.#hasRoom.set();
+    this.#window?.onDropped();
+    this.#onRoom();
   }
 
   /** Another worker has the message, or will get it, or its task has ended. */
   #onLost(msgId: number, reason: Mq9Error): void {
     const isInProgress = this.#inflight.onLost(msgId);
+    this.#window?.onDropped();
     if (this.#workers) {
       this.#workers.stopFunction(msgId, reason);
     } else if (isInProgress) {
@@ -379,7 +442,7 @@ export class Consumer implements AsyncIterable<Message> {
 
   /** See `Message.ack`. */
   async ack(message: Message): Promise<boolean> {
-    if (!this.#ended.isSet) return this.#scheduleAck(message) && (await this.#acks.wait(message.msgId));
+    if (!this.#ended.isSet) return this.#scheduleAck(message, true) && (await this.#acks.wait(message.msgId));
     try {
       await this.client.ack(this.mailAddress, this.#groupName, [message.msgId], { fence: message.fence || undefined });
     } catch (failure) {
@@ -397,16 +460,15 @@ export class Consumer implements AsyncIterable<Message> {
   /** Return a message to the group with this outcome. @internal */
   async return(message: Message, options: NackOptions & Pick<AckOptions, "outcome">): Promise<void> {
     const fence = this.#inflight.onReturned(message.msgId, nowS());
-    this.#hasRoom.set();
+    this.#onRoom();
     if (fence === undefined) return; // another worker has it already
     await this.client.ack(this.mailAddress, this.#groupName, message.msgId, { ...options, fence: fence || undefined });
   }
 
-  /** Acknowledge the message with the next batch. Returns false if it is lost, or acknowledged already. */
-  #scheduleAck(message: Message): boolean {
-    const isValid = this.#inflight.onHandled(message, nowS());
-    this.#acks.wake();
-    this.#hasRoom.set();
+  /** Acknowledge the message, at once or with the next batch. Returns false if it is lost, or acknowledged already. */
+  #scheduleAck(message: Message, needsReply = false): boolean {
+    const isValid = this.#acks.add(message, needsReply);
+    this.#onRoom();
     return isValid;
   }
 }

@@ -3,7 +3,7 @@
  *
  * A message is *in flight* from the FETCH that delivered it until its acknowledgement is durable or the consumer returned it to
  * the group. It passes three states: buffered, in progress (the program handles it), handled. With `autoAck: false`, it is
- * *kept* instead of handled, until the program acknowledges it.
+ * *kept* instead of handled, until the program acknowledges it. After an acknowledgement without a reply, it is *reported*.
  *
  * The consumer holds only messages that its workers can start soon, because other members of the group could start them now.
  * The *window* is the number of messages that the workers handle in SOON_S, calculated from the slowest of the latest messages.
@@ -25,8 +25,9 @@ export type Returned = { fence: string; msgId: number };
 
 /** The messages in flight of one consumer. All times are in seconds of one monotonic clock. */
 export class InflightMessages {
+  isUnbuffered = false; // since a message that must not wait
+  readonly reported = new Map<number, Message>(); // acknowledged, but the broker has not confirmed it
   #limit: number;
-  #isUnbuffered = false; // since a message that must not wait
   readonly #leases = new Map<number, Lease>(); // of every message in flight
   #buffer: Message[] = [];
   readonly #startedS = new Map<number, number>(); // the messages in progress
@@ -40,7 +41,7 @@ export class InflightMessages {
   /** `limit` is the largest window. `workers` handle messages at the same time. */
   constructor(
     limit: number,
-    private readonly workers: number,
+    readonly workers: number,
   ) {
     this.#limit = Math.max(limit, workers);
   }
@@ -53,11 +54,22 @@ export class InflightMessages {
     return Math.min(this.#limit, Math.max(this.workers, soon));
   }
 
+  /** How many messages are buffered or in progress. */
+  get unfinishedCount(): number {
+    return this.#buffer.length + this.#startedS.size;
+  }
+
+  /** How many of them have not arrived in this window. */
+  outside(window: object): number {
+    const msgIds = [...this.#buffer.map(({ msgId }) => msgId), ...this.#startedS.keys()];
+    return msgIds.filter((msgId) => this.#leases.get(msgId)?.window !== window).length;
+  }
+
   /** How many messages to fetch: if the consumer fetches ahead, none until half of the window is free. */
   fetchSize(): number {
     if (this.#handled.size + this.#kept.size >= PENDING_ACKS_MAX) return 0;
     const window = this.window;
-    const free = window - this.#buffer.length - this.#startedS.size;
+    const free = window - this.unfinishedCount;
     return free > 0 && (window === this.workers || 2 * free >= window) ? free : 0;
   }
 
@@ -71,11 +83,12 @@ export class InflightMessages {
     const added: Message[] = [];
     for (const message of messages) {
       const { msgId } = message;
-      if (!this.#isUnbuffered && mustNotWait(message)) {
-        this.#isUnbuffered = true;
+      if (!this.isUnbuffered && mustNotWait(message)) {
+        this.isUnbuffered = true;
         this.#limit = this.workers;
       }
-      if (this.#acknowledged.has(msgId)) continue;
+      if (this.#acknowledged.has(msgId) && !lease.outcome) continue; // a window gets no message whose ACK has arrived
+      this.repeatReported(msgId);
       const old = this.#leases.get(msgId);
       old?.unfinished.delete(msgId);
       if (this.#kept.delete(msgId) || !old) added.push(message);
@@ -118,11 +131,15 @@ export class InflightMessages {
     return this.#buffer.length > 0;
   }
 
+  /** Whether buffered messages wait because the workers have been busy for too long. */
+  isStalled(nowS: number): boolean {
+    return this.#buffer.length > 0 && nowS - this.#waitingSinceS >= STALLED_S;
+  }
+
   /** If the workers have been busy for too long, forget the buffered messages. */
   stopWaiting(nowS: number): Returned[] {
-    const waitedS = nowS - this.#waitingSinceS;
-    if (!this.#buffer.length || waitedS < STALLED_S) return [];
-    this.#slowestS = Math.max(this.#slowestS, waitedS);
+    if (!this.isStalled(nowS)) return [];
+    this.#slowestS = Math.max(this.#slowestS, nowS - this.#waitingSinceS);
     return this.clearBuffer();
   }
 
@@ -133,8 +150,31 @@ export class InflightMessages {
     if (!lease) return false;
     lease.unfinished.delete(message.msgId);
     this.#kept.delete(message.msgId);
-    this.#handled.set(message.msgId, message);
+    if (!this.reported.has(message.msgId)) this.#handled.set(message.msgId, message);
     return true;
+  }
+
+  /** The subject that acknowledges a message in progress without a reply, if its lease is certainly valid on this connection. */
+  outcomeOf(msgId: number, generation: number, nowS: number): string | undefined {
+    const lease = this.#startedS.has(msgId) ? this.#leases.get(msgId) : undefined;
+    return lease?.generation === generation && lease.endS > nowS ? lease.outcome : undefined;
+  }
+
+  /** The acknowledgement of a handled message is sent, and has no reply. */
+  onReported(message: Message): void {
+    this.#handled.delete(message.msgId);
+    this.reported.set(message.msgId, message);
+  }
+
+  /** The broker may have missed this acknowledgement: it is pending again. */
+  repeatReported(msgId: number): void {
+    const message = this.reported.get(msgId);
+    if (message) this.#handled.set(msgId, message);
+    this.reported.delete(msgId);
+  }
+
+  get hasPendingAcks(): boolean {
+    return this.#handled.size > 0;
   }
 
   /** The program has finished with a message, and will acknowledge it itself. */
@@ -145,6 +185,7 @@ export class InflightMessages {
 
   /** The message goes back to the group. Returns its fencing token, or undefined if it was lost or acknowledged before. */
   onReturned(msgId: number, nowS: number): string | undefined {
+    if (this.reported.has(msgId)) return undefined;
     this.#measure(msgId, nowS);
     const lease = this.#leases.get(msgId);
     this.remove(msgId);
@@ -199,7 +240,7 @@ export class InflightMessages {
   /** Forget a message, for example because it is lost. The broker may deliver it again. */
   remove(msgId: number): void {
     this.#leases.get(msgId)?.unfinished.delete(msgId);
-    for (const messages of [this.#leases, this.#startedS, this.#handled, this.#kept]) messages.delete(msgId);
+    for (const messages of [this.#leases, this.#startedS, this.#handled, this.reported, this.#kept]) messages.delete(msgId);
   }
 
   /** Another worker has the message, or will get it. Returns whether it is in progress here. */
@@ -219,7 +260,7 @@ export class InflightMessages {
 
   /** If messages must not wait, forget the buffered ones for which no worker is free. */
   clearSurplus(): Returned[] {
-    if (!this.#isUnbuffered) return [];
+    if (!this.isUnbuffered) return [];
     return this.#forget(this.#buffer.splice(Math.max(0, this.workers - this.#startedS.size)).map((message) => message.msgId));
   }
 

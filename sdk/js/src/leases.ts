@@ -27,6 +27,9 @@ export class Lease {
   readonly arrivedS: number;
   /** The ids of the messages that the program still works on. */
   readonly unfinished = new Set<number>();
+  /** If the only message has arrived in a window: this window, and the subject that acknowledges the message. */
+  window?: object;
+  outcome = "";
 
   /**
    * `onLost` is called for each message that the program must not process any more, with the reason. Older brokers do not say how

@@ -31,7 +31,8 @@ interface Unsent {
 export class PartSender {
   readonly #unsent = new Map<number, Unsent>(); // by number; unlike an array, it removes its oldest item in constant time
   readonly #idle = new Event(); // no request is in flight, and no part is unsent
-  readonly #closing = new AbortController();
+  #isClosed = false;
+  #closing?: AbortController; // from the first request on, because aborting is expensive
   #unsentBytes = 0;
   #number = 1; // of the first unsent part
   #isFlushing = false;
@@ -57,7 +58,7 @@ export class PartSender {
         `payload too large: a part has ${sizeBytes} bytes, the limit is ${PART_BYTES_MAX}`,
       );
     }
-    if (this.#closing.signal.aborted) return;
+    if (this.#isClosed) return;
     this.#unsent.set(this.#number + this.#unsent.size, { json, sizeBytes });
     this.#unsentBytes += sizeBytes;
     while (this.#unsentBytes > UNSENT_BYTES_MAX) {
@@ -80,7 +81,8 @@ export class PartSender {
   /** The attempt has ended: drop all parts. */
   close(): void {
     this.#unsent.clear();
-    this.#closing.abort();
+    this.#isClosed = true;
+    this.#closing?.abort();
   }
 
   async #sendAll(): Promise<void> {
@@ -120,6 +122,8 @@ export class PartSender {
 
   /** Send one request. Repeat it while the function runs and no broker is available: the broker ignores known numbers. */
   async #send(number: number, parts: unknown[]): Promise<void> {
+    if (this.#isClosed) return;
+    this.#closing ??= new AbortController();
     const { signal } = this.#closing;
     for (let lease = this.lease(); lease; lease = this.lease()) {
       try {

@@ -8,11 +8,10 @@
  */
 
 import { type Mq9Error, RequestTimeout, UnavailableError, unavailable } from "./errors.js";
-import { randomHex } from "./wire.js";
+import { newToken } from "./wire.js";
 
 const PAUSE_FIRST_MS = 50;
 const PAUSE_MAX_MS = 2000;
-const TOKEN_BYTES = 16;
 export const TIMER_MAX_MS = 2 ** 31 - 1; // a longer timer fires at once
 
 /** The connection ended before the response arrived. The broker may have executed the request. */
@@ -83,7 +82,7 @@ export class Attempts {
   /** The latest attempt may have ended the connection. */
   isSuspect = false;
   /** The end of the reply subject. It is the same for all attempts, so that the broker recognizes a repeated FETCH. */
-  readonly token = randomHex(TOKEN_BYTES);
+  readonly token = newToken();
   /** The caller gets these errors at once. */
   final: typeof UnavailableError = Closed;
   readonly #startMs = performance.now();

@@ -1,8 +1,10 @@
 /** Encodes requests and decodes replies. No IO. */
 
+import type { FetchOptions } from "./commands.js";
 import { errorFromReply, invalidRequest, RequestError } from "./errors.js";
 import { type Address, Capability, type ContextMessage, Message, type Payload, type Priority } from "./message.js";
 import type { CallOptions } from "./retry.js";
+import { wholeMs } from "./times.js";
 import { encodeJson, encodePayload, parseJson, TYPE } from "./values.js";
 
 const PREFIX = "$mq9.AI.";
@@ -107,6 +109,28 @@ export function jsonBody(value: object): Uint8Array {
   return encoder.encode(encodeJson(value, ""));
 }
 
+/** The body of a FETCH. With `window`, it opens a window of this size, changes its size, or ends it with 0. */
+export function fetchBody(options: FetchOptions, window?: number): Uint8Array {
+  return jsonBody({
+    group_name: options.groupName || undefined,
+    deliver: options.deliver ?? "earliest",
+    force_deliver: options.forceDeliver ?? false,
+    from_id: options.fromId,
+    from_time: options.fromTime,
+    tags: options.tags && [...options.tags],
+    encoding: "base64",
+    config: {
+      num_msgs: options.numMsgs ?? 100,
+      max_wait_ms: wholeMs(options.maxWaitMs),
+      ack_wait_ms: wholeMs(options.ackWaitMs),
+      fence: options.fence,
+      stream: false,
+      hold: options.hold,
+      window,
+    },
+  });
+}
+
 /** A message as the broker gets it. */
 export type Encoded = [payload: Uint8Array, headers: Record<string, string>];
 
@@ -140,9 +164,23 @@ export function fromBase64(text: string): Uint8Array<ArrayBuffer> {
   return data;
 }
 
+const HEX = Array.from({ length: 256 }, (_, byte) => byte.toString(16).padStart(2, "0"));
+const TOKEN_DIGITS = 32;
+let tokens = ""; // a call of the generator costs as much for one token as for a hundred
+
 /** Random hexadecimal digits, two for each byte. */
 export function randomHex(bytes: number): string {
-  return Array.from(crypto.getRandomValues(new Uint8Array(bytes)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+  let text = "";
+  for (const byte of crypto.getRandomValues(new Uint8Array(bytes))) text += HEX[byte];
+  return text;
+}
+
+/** The random end of a reply subject. */
+export function newToken(): string {
+  tokens ||= randomHex(50 * TOKEN_DIGITS);
+  const token = tokens.slice(0, TOKEN_DIGITS);
+  tokens = tokens.slice(TOKEN_DIGITS);
+  return token;
 }
 
 /** Creates idempotency ids, which are unique among all clients, and ascending. */
@@ -210,8 +248,8 @@ function invalidHeader(name: string, reason: string): RequestError {
 function seconds(name: string, durationMs: number | undefined): string | undefined {
   if (durationMs === undefined || durationMs === 0) return undefined;
   if (!(durationMs >= 0 && durationMs < 1e15)) throw invalidHeader(name, "not a duration");
-  const wholeMs = Math.round(durationMs) || 1; // 0 would mean `never`
-  return wholeMs % 1000 ? (wholeMs / 1000).toFixed(3) : String(wholeMs / 1000);
+  const roundedMs = Math.round(durationMs) || 1; // 0 would mean `never`
+  return roundedMs % 1000 ? (roundedMs / 1000).toFixed(3) : String(roundedMs / 1000);
 }
 
 /** A message for the field `sends` of an ACK or a TASK.UPDATE. */
@@ -257,7 +295,7 @@ export function jsonMessages(data: Uint8Array): Message[] {
 /** The same for a FETCH, and how long the messages are leased, if the broker says it. */
 export function leasedMessages(data: Uint8Array): { messages: Message[]; leaseMs?: number } {
   const reply = replyFields(data, JSON.parse); // the payloads are encoded, so there is no number of a program
-  return { messages: (reply.messages ?? []).map(messageFrom), leaseMs: reply.ack_wait_ms };
+  return { messages: (reply.messages ?? []).map((item: Fields) => messageFrom(item)), leaseMs: reply.ack_wait_ms };
 }
 
 /** The payload of a message in a reply. Without `payload_encoding`, it is base64, as in the published SDK. */
@@ -265,14 +303,37 @@ export function messagePayload(item: Fields): Uint8Array {
   return item.payload_encoding === "text" ? encoder.encode(item.payload) : fromBase64(item.payload ?? "");
 }
 
+/** Decode a message of a window from its header block and its payload. */
+export function streamedMessage(block: string, payload: Uint8Array): Message {
+  const headers: Record<string, string> = Object.create(null); // a sender can use any name
+  for (const line of block.split("\r\n")) {
+    const colon = line.indexOf(": ");
+    if (colon > 0) headers[line.slice(0, colon)] ??= line.slice(colon + 2);
+  }
+  const tags = header(headers, "mq9-tags")?.split(",");
+  const item = {
+    msg_id: headers["mq9-msg-id"],
+    priority: headers["mq9-priority"],
+    create_time_ms: integer(headers["mq9-create-time"]),
+    headers,
+    key: header(headers, "mq9-key"),
+    tags: tags?.map((tag) => tag.trim()).filter(Boolean),
+    deliveries: integer(headers["mq9-deliveries"]),
+    expires_at: integer(headers["mq9-expires-at"]),
+    fence: headers["mq9-fence"],
+    task: headers["mq9-task"],
+  };
+  return messageFrom(item, new Uint8Array(payload)); // a copy: the buffer of the socket contains other data too
+}
+
 /** Decode one message of a JSON reply. */
-export function messageFrom(item: Fields): Message {
+export function messageFrom(item: Fields, payload?: Uint8Array): Message {
   try {
     const msgId = Number(item.msg_id);
     if (!Number.isInteger(msgId)) throw new TypeError("there is no msg_id");
     const message = new Message({
       msgId,
-      payload: messagePayload(item),
+      payload: payload ?? messagePayload(item),
       priority: priorityFrom(item.priority),
       createTimeMs: item.create_time_ms || Math.trunc(item.create_time || 0) * 1000,
       headers: senderHeaders(Object.entries(item.headers ?? {})),

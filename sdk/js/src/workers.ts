@@ -93,8 +93,9 @@ export class Workers {
 
   async #run(task: RunningTask, msgId: number): Promise<unknown> {
     this.#running.set(msgId, task);
-    const watching = new AbortController();
+    let watching: AbortController | undefined; // only for a long run, because aborting is expensive
     const watcher = setTimeout(async () => {
+      watching = new AbortController();
       await task.waitForEnd(watching.signal);
       if (task.stoppedBy) this.stopFunction(msgId, task.stoppedBy);
     }, WATCH_AFTER_MS);
@@ -115,7 +116,7 @@ export class Workers {
       this.#running.delete(msgId);
       clearTimeout(watcher);
       clearTimeout(limit);
-      watching.abort();
+      watching?.abort();
     }
   }
 
