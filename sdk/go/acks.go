@@ -3,12 +3,18 @@ package mq9
 import (
 	"context"
 	"errors"
+	"maps"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
 const (
 	ackDelay       = 10 * time.Millisecond
+	confirmAfter   = 500 * time.Millisecond
+	confirmTimeout = 2 * time.Second // shorter than a lease survives its connection: a confirmation has no fencing token
+	reportedMax    = 200             // acknowledgements that are not confirmed
 	lastAckTimeout = 2 * time.Second // for the last acknowledgements of a consumer
 )
 
@@ -21,16 +27,52 @@ type ackResult struct {
 //
 // The messages that are handled within ackDelay share a request and an fsync. While the broker is not available, the
 // acknowledgements wait, and the consumer stops fetching when too many of them wait (inflight.go).
+//
+// A message of a window has a subject of its own for this, so its acknowledgement is sent at once, and has no reply. The sender
+// *confirms* such acknowledgements together: after confirmAfter, or when there are many. If the connection breaks before, it
+// sends them again as ordinary ones.
 type ackSender struct {
 	consumer    *Consumer
 	hasWork     *event
 	isFinishing *event
-	ended       *event                     // of run
-	waiters     map[int64][]chan ackResult // by message; the lock of the keeper protects it
+	ended       *event // of run
+	mustConfirm atomic.Bool
+	waiters     map[int64][]chan ackResult // by message; the lock of the keeper protects it and the next field
+	timer       *time.Timer                // for the next confirmation
 }
 
 func newAckSender(consumer *Consumer) *ackSender {
-	return &ackSender{consumer, newEvent(), newEvent(), newEvent(), map[int64][]chan ackResult{}}
+	return &ackSender{
+		consumer: consumer, hasWork: newEvent(), isFinishing: newEvent(), ended: newEvent(), waiters: map[int64][]chan ackResult{},
+	}
+}
+
+// add acknowledges a handled message, at once or with the next batch.
+func (s *ackSender) add(message *Message) {
+	c := s.consumer
+	generation, now := c.client.connection.generation(), time.Now()
+	c.lock().Lock()
+	outcome := c.inflight.outcomeOf(message.MsgID, generation, now)
+	c.inflight.onHandled(message, now)
+	if outcome == "" || s.isFinishing.happened() {
+		c.lock().Unlock()
+		s.hasWork.set()
+		return
+	}
+	c.inflight.onReported(message)
+	if s.timer == nil {
+		s.timer = time.AfterFunc(confirmAfter, s.confirmSoon)
+	}
+	areMany := len(c.inflight.reported) >= reportedMax
+	c.lock().Unlock()
+	if err := c.client.connection.publish(outcome, "", nil); err != nil || areMany {
+		s.confirmSoon()
+	}
+}
+
+func (s *ackSender) confirmSoon() {
+	s.mustConfirm.Store(true)
+	s.hasWork.set()
 }
 
 // run sends acknowledgements until finish is called.
@@ -62,6 +104,7 @@ func (s *ackSender) finish() {
 	s.isFinishing.set()
 	s.hasWork.set()
 	s.ended.waitFor(lastAckTimeout) // two acknowledgements of one message would look like a lost message
+	s.mustConfirm.Store(true)
 	for s.ended.happened() {
 		if count, err := s.sendBatch(ctx); count == 0 || err != nil {
 			break
@@ -74,8 +117,40 @@ func (s *ackSender) finish() {
 	}
 }
 
+// confirm waits until the acknowledgements without a reply are durable. Those that are not confirmed are pending again.
+func (s *ackSender) confirm(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
+	defer cancel()
+	c := s.consumer
+	generation := c.client.connection.generation()
+	c.lock().Lock()
+	if s.timer != nil {
+		s.timer.Stop()
+		s.timer = nil
+	}
+	ids := slices.Sorted(maps.Keys(c.inflight.reported))
+	isConfirmed := !slices.ContainsFunc(ids, func(id int64) bool { return c.inflight.leases[id].generation != generation })
+	c.lock().Unlock()
+	// A broker that was restarted replies too, but knows nothing of these deliveries.
+	isConfirmed = isConfirmed && c.client.Ack(ctx, c.mailAddress, c.options.GroupName, ids, AckOptions{Outcome: "done"}) == nil &&
+		c.client.connection.generation() == generation
+	c.lock().Lock()
+	defer c.lock().Unlock()
+	for _, id := range ids {
+		if isConfirmed {
+			c.inflight.onAcknowledged(id)
+			s.settle(id, ackResult{isAcknowledged: true})
+		} else {
+			c.inflight.repeatReported(id)
+		}
+	}
+}
+
 // sendBatch acknowledges what is handled, and returns the number of its leases. It returns an error if a retry may help.
 func (s *ackSender) sendBatch(ctx context.Context) (int, error) {
+	if s.mustConfirm.Swap(false) {
+		s.confirm(ctx)
+	}
 	s.consumer.lock().Lock()
 	batches := s.consumer.inflight.pendingAcks()
 	s.consumer.lock().Unlock()
@@ -116,6 +191,9 @@ func (s *ackSender) acknowledge(ctx context.Context, lease *lease, messages []*M
 	s.consumer.lock().Lock()
 	defer s.consumer.lock().Unlock()
 	for _, message := range messages {
+		if latest := s.consumer.inflight.leases[message.MsgID]; isLost && latest != nil && latest != lease {
+			continue // it has arrived again: the next batch has it
+		}
 		if isLost {
 			s.consumer.inflight.onAckRejected(message, len(s.waiters[message.MsgID]) == 0)
 			s.settle(message.MsgID, ackResult{})

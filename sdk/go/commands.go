@@ -429,29 +429,17 @@ func (c *commands) fetchOnce(ctx context.Context, mailAddress string, options Fe
 	if err != nil {
 		return fetched{}, err
 	}
-	wait := max(0, orDefault(options.MaxWait, 500*time.Millisecond))
-	a, err := c.attempts(ctx, wait)
+	a, err := c.attempts(ctx, options.wait())
 	if err != nil {
 		return fetched{}, err
 	}
 	result, err := run(a, func() (fetched, error) {
-		config := map[string]any{"num_msgs": orDefault(options.NumMsgs, 100), "max_wait_ms": wholeMs(wait).Milliseconds(), "stream": true}
-		if options.AckWait > 0 {
-			config["ack_wait_ms"] = wholeMs(options.AckWait).Milliseconds()
-		}
-		if options.Fence {
-			config["fence"] = true
-		}
+		config := map[string]any{"stream": true}
 		// A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
 		if options.Hold {
 			config["hold"] = a.responsesLost == 0
 		}
-		body, err := fields{
-			"group_name": optional(options.GroupName), "deliver": orDefault(options.Deliver, "earliest"),
-			"force_deliver": options.ForceDeliver,
-			"from_id":       optional(options.FromID), "from_time": unixMs(options.FromTime), "tags": optionalList(options.Tags),
-			"encoding": "base64", "config": config,
-		}.body()
+		body, err := fetchBody(options, config)
 		if err != nil {
 			return fetched{}, err
 		}
@@ -470,14 +458,38 @@ func (c *commands) fetchOnce(ctx context.Context, mailAddress string, options Fe
 		}
 		return fetched{messages, length, size}, err
 	})
-	for _, message := range result.messages {
+	c.received(result.messages, mailAddress, options.GroupName != "")
+	return result, err
+}
+
+func (o FetchOptions) wait() time.Duration { return max(0, orDefault(o.MaxWait, 500*time.Millisecond)) }
+
+// fetchBody returns the body of a FETCH. It adds the options to config.
+func fetchBody(options FetchOptions, config map[string]any) ([]byte, error) {
+	config["num_msgs"], config["max_wait_ms"] = orDefault(options.NumMsgs, 100), wholeMs(options.wait()).Milliseconds()
+	if options.AckWait > 0 {
+		config["ack_wait_ms"] = wholeMs(options.AckWait).Milliseconds()
+	}
+	if options.Fence {
+		config["fence"] = true
+	}
+	return fields{
+		"group_name": optional(options.GroupName), "deliver": orDefault(options.Deliver, "earliest"),
+		"force_deliver": options.ForceDeliver,
+		"from_id":       optional(options.FromID), "from_time": unixMs(options.FromTime), "tags": optionalList(options.Tags),
+		"encoding": "base64", "config": config,
+	}.body()
+}
+
+// received prepares fetched messages for the program: opened, and with the complete ids of their tasks.
+func (c *commands) received(messages []*Message, mailAddress string, hasGroup bool) {
+	for _, message := range messages {
 		message.client = c
-		c.keys.openMessage(message, mailAddress, options.GroupName != "")
+		c.keys.openMessage(message, mailAddress, hasGroup)
 		if message.Task != "" {
 			message.Task = publicAddress(mailAddress) + "/" + message.Task
 		}
 	}
-	return result, err
 }
 
 // fetchedMessages returns the messages of a FETCH reply. last is the end marker of a stream, or the single JSON reply of an

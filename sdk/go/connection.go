@@ -21,8 +21,9 @@ const (
 	statusHeader      = "Status"
 	noRespondersReply = "503"
 	streamEnd         = "204"
-	subjectBytesMax   = 1024      // four times the longest address
-	headersBytesMax   = 16 * 1024 // the broker rejects a command with more
+	subjectBytesMax   = 1024             // four times the longest address
+	headersBytesMax   = 16 * 1024        // the broker rejects a command with more
+	lateReplies       = 10 * time.Second // in a cluster, a message of a window can follow its last reply
 )
 
 // ConnectOptions say how to connect. All zero values mean the defaults.
@@ -163,6 +164,8 @@ type connection struct {
 	latest      *nats.Conn
 	generations int // the number of connections so far
 	pending     map[string]*pendingRequest
+	opened      map[string]*openRequest
+	openCount   int // those that have not ended
 	idle        *event
 }
 
@@ -174,7 +177,7 @@ func openConnection(servers string, options ConnectOptions, logger *slog.Logger)
 	c := &connection{
 		attempts: orDefault(options.ReconnectAttempts, -1), checking: make(chan struct{}, 1), closing: newEvent(),
 		silence: orDefault(options.Silence, 2*time.Second), logger: logger, connected: newEvent(), ended: newEvent(),
-		pending: map[string]*pendingRequest{}, idle: newEvent(), generations: 1,
+		pending: map[string]*pendingRequest{}, opened: map[string]*openRequest{}, idle: newEvent(), generations: 1,
 		sockets: &dialer{timeout: orDefault(options.ConnectTimeout, 5*time.Second)},
 		inbox:   orDefault(options.InboxPrefix, "_INBOX") + "." + randomHex(11) + ".",
 	}
@@ -354,8 +357,12 @@ func (c *connection) onError(err error) {
 func (c *connection) onReply(msg *nats.Msg) {
 	c.replies.Add(1)
 	c.mu.Lock()
-	request := c.pending[msg.Subject[len(c.inbox):]]
+	token := msg.Subject[len(c.inbox):]
+	request, open := c.pending[token], c.opened[token]
 	c.mu.Unlock()
+	if open != nil {
+		open.onReply(msg)
+	}
 	if request == nil {
 		return
 	}
@@ -375,6 +382,9 @@ func (c *connection) failAll(err error) {
 	for _, request := range c.pending {
 		request.fail(err)
 	}
+	for _, request := range c.opened {
+		go request.onLost(err) // without the lock
+	}
 }
 
 func (c *connection) closedError() *Error {
@@ -393,7 +403,7 @@ func (c *connection) watch() {
 		isSilent := messages == before
 		before = messages
 		c.mu.Lock()
-		isWaiting := len(c.pending) > 0
+		isWaiting := len(c.pending) > 0 || c.openCount > 0
 		c.mu.Unlock()
 		if !isSilent || !isWaiting || !c.connected.happened() {
 			continue
@@ -484,6 +494,58 @@ func (c *connection) request(
 	case <-a.ctx.Done():
 		return nil, nil, a.ctx.Err()
 	}
+}
+
+// publish sends a message, and waits for no reply.
+func (c *connection) publish(subject, reply string, payload []byte) error {
+	if !c.connected.happened() {
+		return unavailable(errResponseLost, "the connection broke")
+	}
+	if err := c.link().PublishMsg(&nats.Msg{Subject: subject, Reply: reply, Data: payload}); err != nil {
+		return unavailable(errResponseLost, "%v", err)
+	}
+	return nil
+}
+
+// openRequest is a request that gets any number of replies. It is not repeated if the connection breaks.
+type openRequest struct {
+	connection *connection
+	subject    string
+	token      string
+	generation int
+	onReply    func(*nats.Msg) // it must not wait for another reply
+	onLost     func(error)
+}
+
+// open returns a request that is not sent yet. The caller must end it.
+func (c *connection) open(subject string, onReply func(*nats.Msg), onLost func(error)) *openRequest {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	request := &openRequest{c, subject, randomHex(16), c.generations, onReply, onLost}
+	c.opened[request.token] = request
+	c.openCount++
+	return request
+}
+
+// send sends the request, or replaces it.
+func (r *openRequest) send(payload []byte) error {
+	if r.connection.generation() != r.generation {
+		return unavailable(errResponseLost, "the connection broke")
+	}
+	return r.connection.publish(r.subject, r.connection.inbox+r.token, payload)
+}
+
+// end: the caller expects no more replies. It still gets those that arrive within lateReplies.
+func (r *openRequest) end() {
+	c := r.connection
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.openCount--
+	time.AfterFunc(lateReplies, func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		delete(c.opened, r.token)
+	})
 }
 
 // checkSizes: a server closes the connection of a client that exceeds its limits, so the client must know them.

@@ -51,9 +51,10 @@ type Consumer struct {
 	mailAddress string
 	options     ConsumeOptions
 	workers     *workers
-	inflight    *inflightMessages // the lock of the keeper protects it and the next two fields
+	inflight    *inflightMessages // the lock of the keeper protects it and the next three fields
 	unhandled   map[string][]returned
 	failure     error
+	window      *window // the open one
 	acks        *ackSender
 	hasMessages *event // also set at the end, as is the next one
 	hasRoom     *event
@@ -65,6 +66,7 @@ type Consumer struct {
 	stopFetch   context.CancelFunc
 	starting    sync.Once
 	hasFailed   bool // the last FETCH: its reply may have leased messages to this connection
+	refusedBy   int  // the connection whose broker has no windows
 	onStart     func(*Consumer)
 }
 
@@ -172,6 +174,11 @@ func (c *Consumer) stopFetching() {
 	c.isStopping.set()
 	c.hasMessages.set()
 	c.hasRoom.set()
+	c.lock().Lock()
+	defer c.lock().Unlock()
+	if c.window != nil {
+		c.window.changed.set()
+	}
 }
 
 func (c *Consumer) run() {
@@ -222,10 +229,12 @@ func (c *Consumer) fetchUntilStopped() {
 		return
 	}
 	pauses := newBackoff()
+	var windowLease time.Duration // above 0 if the last FETCH has probably found the last messages
 	for isFirst := true; !c.isStopping.happened(); {
 		c.lock().Lock()
 		// Other members of the group can have the buffered messages while all workers are busy.
 		c.unhandled["release"] = append(c.unhandled["release"], c.inflight.stopWaiting(time.Now())...)
+		c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
 		count, isBuffering := c.inflight.fetchSize(), len(c.inflight.buffer) > 0
 		if count == 0 {
 			c.hasRoom.clear()
@@ -243,7 +252,13 @@ func (c *Consumer) fetchUntilStopped() {
 			<-c.hasRoom.done()
 			continue
 		}
-		err := c.fetch(count, isFirst)
+		if windowLease > 0 {
+			c.useWindow(windowLease)
+			windowLease = 0
+			continue
+		}
+		var err error
+		windowLease, err = c.fetch(count, isFirst)
 		if failure := (*Error)(nil); errors.As(err, &failure) && failure.Retryable() {
 			c.client.logger.Warn("mq9: cannot fetch; retrying", "mailbox", publicAddress(c.mailAddress), "error", err)
 			c.isStopping.waitFor(pauses.next())
@@ -257,7 +272,8 @@ func (c *Consumer) fetchUntilStopped() {
 	}
 }
 
-func (c *Consumer) fetch(count int, isFirst bool) error {
+// fetch fetches up to count messages. If a window should get the next ones, it returns the length of their lease.
+func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	c.lock().Lock()
 	c.inflight.onFetchSent()
 	c.lock().Unlock()
@@ -268,29 +284,70 @@ func (c *Consumer) fetch(count int, isFirst bool) error {
 	c.hasFailed = err != nil
 	messages := result.messages
 	if err != nil || len(messages) == 0 {
-		return err
+		return 0, err
 	}
+	isRead := len(messages) < count || count <= c.inflight.workers
 	if messages = c.withoutEarly(messages); len(messages) == 0 {
-		return nil
+		return 0, nil
 	}
 	generation := c.client.connection.generation()
 	c.lock().Lock()
 	defer c.lock().Unlock()
+	c.take(messages, newLease(c.mailAddress, c.options.GroupName, messages[0].Fence, result.lease, generation, c.onLost))
+	c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
+	if !isRead || c.options.ManualAck || len(c.options.Tags) > 0 || c.inflight.isUnbuffered || c.refusedBy == generation {
+		return 0, nil
+	}
+	return result.lease, nil
+}
+
+// useWindow gets messages through a window, as long as this is better than FETCH.
+//
+// A window does not say how long its leases are, so it asks for the length that the last FETCH has got. It ends after some
+// seconds, and the next FETCH finds out whether the mailbox has another length now.
+func (c *Consumer) useWindow(length time.Duration) {
+	w := newWindow(c, length)
+	c.lock().Lock()
+	c.window = w
+	c.lock().Unlock()
+	for end := time.Now().Add(max(c.options.MaxWait, defaultWait)); time.Now().Before(end) && w.fit(); {
+		w.changed.waitFor(stalled)
+	}
+	err := w.close() // the next FETCH gets the same error, unless it concerns only the window
+	if failure := (*Error)(nil); errors.As(err, &failure) && failure.Code == "INVALID_REQUEST" {
+		c.refusedBy = w.request.generation
+	}
+	c.lock().Lock()
+	defer c.lock().Unlock()
+	c.window = nil
+	// As after the lost reply of a FETCH. Later, the request would also end the leases that the keeper has renewed.
+	c.hasFailed = errors.Is(err, errResponseLost) && c.inflight.fetchSize() > 0
+}
+
+// take: the messages of a lease have arrived. The caller holds the lock.
+func (c *Consumer) take(messages []*Message, lease *lease) {
 	if c.isStopping.happened() {
 		for _, message := range messages {
 			c.unhandled["release"] = append(c.unhandled["release"], returned{message.Fence, message.MsgID})
 		}
-		return nil
+		return
 	}
-	now := time.Now()
-	lease := newLease(c.mailAddress, c.options.GroupName, messages[0].Fence, result.lease, generation, c.onLost)
-	for _, message := range c.inflight.add(messages, lease, now) {
+	for _, message := range c.inflight.add(messages, lease, time.Now()) {
 		message.source = c
 	}
-	c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
+	if len(c.inflight.handled) > 0 {
+		c.acks.hasWork.set() // a message whose acknowledgement was lost
+	}
 	c.keeper.keep(lease)
 	c.hasMessages.set()
-	return nil
+}
+
+// onRoom: a message is finished, so the consumer may be able to fetch, or its window may need another size.
+func (c *Consumer) onRoom() {
+	c.hasRoom.set()
+	c.lock().Lock()
+	defer c.lock().Unlock()
+	c.window.check()
 }
 
 // withoutEarly returns messages to the group if their previous attempts still run here. Otherwise the end of those would drop the
@@ -421,15 +478,14 @@ func (c *Consumer) onOverdue(message *Message) {
 
 // onHandled: the program has finished with a message.
 func (c *Consumer) onHandled(message *Message) {
-	c.lock().Lock()
 	if c.options.ManualAck {
+		c.lock().Lock()
 		c.inflight.onKept(message.MsgID, time.Now())
+		c.lock().Unlock()
 	} else {
-		c.inflight.onHandled(message, time.Now())
+		c.acks.add(message)
 	}
-	c.lock().Unlock()
-	c.acks.hasWork.set()
-	c.hasRoom.set()
+	c.onRoom()
 }
 
 // onReported: the broker knows the outcome of a message, so it needs no acknowledgement. With isDropped, the program
@@ -437,17 +493,20 @@ func (c *Consumer) onHandled(message *Message) {
 func (c *Consumer) onReported(message *Message, isDropped bool) {
 	c.lock().Lock()
 	c.inflight.onReturned(message.MsgID, time.Now())
-	if !isDropped {
+	if isDropped {
+		c.window.onDropped()
+	} else {
 		c.inflight.onAcknowledged(message.MsgID)
 	}
 	c.lock().Unlock()
-	c.hasRoom.set()
+	c.onRoom()
 }
 
 // onLost: another worker has the message, or will get it, or its task has ended.
 func (c *Consumer) onLost(msgID int64, reason error) {
 	c.lock().Lock()
 	isInProgress := c.inflight.onLost(msgID)
+	c.window.onDropped()
 	c.lock().Unlock()
 	if isInProgress {
 		c.client.logger.Warn("mq9: the program should stop its work on a message", "msg_id", msgID, "error", reason)
@@ -475,8 +534,8 @@ func (c *Consumer) ack(ctx context.Context, message *Message) (bool, error) {
 	waiter := make(chan ackResult, 1)
 	c.acks.waiters[message.MsgID] = append(c.acks.waiters[message.MsgID], waiter)
 	c.lock().Unlock()
-	c.acks.hasWork.set()
-	c.hasRoom.set()
+	c.acks.confirmSoon() // it may be reported already
+	c.onRoom()
 	select {
 	case result := <-waiter:
 		if result.isAcknowledged {
@@ -500,7 +559,7 @@ func (c *Consumer) giveBack(ctx context.Context, message *Message, options AckOp
 		lease = c.inflight.onReturned(message.MsgID, time.Now())
 	}
 	c.lock().Unlock()
-	c.hasRoom.set()
+	c.onRoom()
 	if lease == nil {
 		return nil // another worker has it already
 	}

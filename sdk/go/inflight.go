@@ -24,7 +24,8 @@ type returned struct {
 //
 // A message is *in flight* from the FETCH that delivered it until its acknowledgement is durable or the consumer
 // returned it to the group. It passes three states: buffered, in progress (the program handles it), handled. With
-// ManualAck, it is *kept* instead of handled, until the program acknowledges it.
+// ManualAck, it is *kept* instead of handled, until the program acknowledges it. After an acknowledgement without a reply, it
+// is *reported*.
 //
 // The consumer holds only messages that its workers can start soon, because other members of the group could start them
 // now. The *window* is the number of messages that the workers handle in that time, calculated from the slowest of the
@@ -37,6 +38,7 @@ type inflightMessages struct {
 	buffer       []*Message
 	started      map[int64]time.Time // the messages in progress
 	handled      map[int64]*Message  // not acknowledged yet
+	reported     map[int64]*Message  // acknowledged, but the broker has not confirmed it
 	kept         map[int64]bool      // the program will acknowledge these messages itself
 	finished     map[int64]time.Time // the create times of messages; see onAckRejected
 	acknowledged map[int64]bool      // since the last FETCH was sent, whose reply may still contain them
@@ -49,7 +51,8 @@ type inflightMessages struct {
 func newInflightMessages(limit, workers int) *inflightMessages {
 	return &inflightMessages{
 		limit: max(limit, workers), workers: workers, leases: map[int64]*lease{}, started: map[int64]time.Time{},
-		handled: map[int64]*Message{}, kept: map[int64]bool{}, finished: map[int64]time.Time{}, acknowledged: map[int64]bool{}, slowest: soon.Seconds(),
+		handled: map[int64]*Message{}, reported: map[int64]*Message{}, kept: map[int64]bool{}, finished: map[int64]time.Time{},
+		acknowledged: map[int64]bool{}, slowest: soon.Seconds(),
 	}
 }
 
@@ -62,13 +65,33 @@ func (f *inflightMessages) window() int {
 	return min(f.limit, max(f.workers, int(window)))
 }
 
+// unfinishedCount returns how many messages are buffered or in progress.
+func (f *inflightMessages) unfinishedCount() int { return len(f.buffer) + len(f.started) }
+
+// outside returns how many of them have not arrived in this window.
+func (f *inflightMessages) outside(w *window) int {
+	count := 0
+	add := func(id int64) {
+		if lease := f.leases[id]; lease == nil || lease.window != w {
+			count++
+		}
+	}
+	for _, message := range f.buffer {
+		add(message.MsgID)
+	}
+	for id := range f.started {
+		add(id)
+	}
+	return count
+}
+
 // fetchSize returns how many messages to fetch: if the consumer fetches ahead, none until half of the window is free.
 func (f *inflightMessages) fetchSize() int {
 	if len(f.handled)+len(f.kept) >= pendingAcksMax {
 		return 0
 	}
 	window := f.window()
-	free := window - len(f.buffer) - len(f.started)
+	free := window - f.unfinishedCount()
 	if free > 0 && (window == f.workers || 2*free >= window) {
 		return free
 	}
@@ -87,9 +110,10 @@ func (f *inflightMessages) add(messages []*Message, lease *lease, now time.Time)
 		if mustNotWait(message) {
 			f.isUnbuffered, f.limit = true, f.workers
 		}
-		if f.acknowledged[id] {
+		if f.acknowledged[id] && lease.outcome == "" { // a window gets no message whose ACK has arrived
 			continue
 		}
+		f.repeatReported(id)
 		old := f.leases[id]
 		if old != nil {
 			delete(old.unfinished, id)
@@ -135,13 +159,17 @@ func (f *inflightMessages) next(now time.Time) *Message {
 	return nil
 }
 
+// isStalled reports whether buffered messages wait because the workers have been busy for too long.
+func (f *inflightMessages) isStalled(now time.Time) bool {
+	return len(f.buffer) > 0 && now.Sub(f.waitingSince) >= stalled
+}
+
 // stopWaiting forgets the buffered messages if the workers have been busy for too long.
 func (f *inflightMessages) stopWaiting(now time.Time) []returned {
-	waited := now.Sub(f.waitingSince)
-	if len(f.buffer) == 0 || waited < stalled {
+	if !f.isStalled(now) {
 		return nil
 	}
-	f.slowest = max(f.slowest, waited.Seconds())
+	f.slowest = max(f.slowest, now.Sub(f.waitingSince).Seconds())
 	return f.clearBuffer()
 }
 
@@ -155,8 +183,34 @@ func (f *inflightMessages) onHandled(message *Message, now time.Time) bool {
 	}
 	delete(lease.unfinished, id)
 	delete(f.kept, id)
-	f.handled[id] = message
+	if f.reported[id] == nil {
+		f.handled[id] = message
+	}
 	return true
+}
+
+// outcomeOf returns the subject that acknowledges a message in progress without a reply, if its lease is certainly valid on this
+// connection.
+func (f *inflightMessages) outcomeOf(id int64, generation int, now time.Time) string {
+	lease := f.leases[id]
+	if _, isInProgress := f.started[id]; !isInProgress || lease == nil || lease.generation != generation || !lease.end.After(now) {
+		return ""
+	}
+	return lease.outcome
+}
+
+// onReported: the acknowledgement of a handled message has no reply.
+func (f *inflightMessages) onReported(message *Message) {
+	delete(f.handled, message.MsgID)
+	f.reported[message.MsgID] = message
+}
+
+// repeatReported: the broker may have missed this acknowledgement, so it is pending again.
+func (f *inflightMessages) repeatReported(id int64) {
+	if message := f.reported[id]; message != nil {
+		f.handled[id] = message
+		delete(f.reported, id)
+	}
 }
 
 // onKept: the program has finished with a message, and will acknowledge it itself.
@@ -169,6 +223,9 @@ func (f *inflightMessages) onKept(id int64, now time.Time) {
 
 // onReturned: the message goes back to the group. The result is its lease, or nil if it was lost or acknowledged before.
 func (f *inflightMessages) onReturned(id int64, now time.Time) *lease {
+	if f.reported[id] != nil {
+		return nil
+	}
 	f.measure(id, now)
 	lease := f.leases[id]
 	f.remove(id)
@@ -238,6 +295,7 @@ func (f *inflightMessages) remove(id int64) {
 	delete(f.leases, id)
 	delete(f.started, id)
 	delete(f.handled, id)
+	delete(f.reported, id)
 	delete(f.kept, id)
 }
 

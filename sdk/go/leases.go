@@ -25,6 +25,9 @@ type lease struct {
 	end        time.Time
 	generation int                // the connection that holds the lease
 	unfinished map[int64]struct{} // the ids of the messages that the program still works on
+	// If the only message has arrived in a window: this window, and the subject that acknowledges the message.
+	window  *window
+	outcome string
 }
 
 // newLease returns a lease that has just begun. Older brokers do not say how long it is. Then the keeper renews it at once, with
