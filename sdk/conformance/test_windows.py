@@ -21,6 +21,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 
 WITH_WINDOWS = {
     "python",
+    "js",
+    "go",
 }
 GROUP = {"group_name": "g", "max_wait_s": 20, "ack_wait_s": 600}  # no FETCH and no lease ends by itself
 
@@ -124,6 +126,25 @@ async def test_single_messages_need_no_fetch(tap: Tap, client: Any, box: str, wo
     await until_group(client, box, (0, 0))
 
 
+async def test_headers_in_a_window(client: Any, box: str, worker: Any) -> None:
+    """K14, M1: a message has the same fields as in the reply to a FETCH."""
+    await client.send(box, b"\xff", headers={"X-City": "Zürich: 1"}, key="größe", tags=["été", "b"], priority="urgent", ttl_s=600)
+    pushed = (await worker.event("run")).message
+    (fetched,) = await client.fetch(box, deliver="from_id", from_id=2)
+    for name in ("msg_id", "payload", "headers", "key", "tags", "priority", "create_time_ms"):
+        assert pushed.fields[name] == fetched.fields[name]
+
+
+async def test_dropped_message_leaves_the_window(client: Any, box: str, worker: Any) -> None:
+    """K14: the message of a canceled task does not keep the next one away until its lease ends."""
+    task = await client.submit(box, "canceled")
+    run = await worker.event("run")
+    await task.cancel()
+    await run.event("stopped")
+    await client.send(box, "next")
+    assert (await worker.event("run")).value == "next"
+
+
 async def test_window_after_a_reconnect(tap: Tap, client: Any, box: str, worker: Any) -> None:
     """K15: the consumer repeats an acknowledgement that was lost with the connection, and opens its window again."""
     await client.send(box, "second")
@@ -175,7 +196,7 @@ async def test_broker_without_windows(sdk: Driver, nats_server: NatsServer, *, r
     async with scripted_broker(nats_server) as broker:
         broker.answer = answer
         client = await sdk.connect(nats_server.url, timeout_s=DEADLINE_S)
-        worker = await client.work("box~token")
+        worker = await client.work("box~token", ack_wait_s=600)
         for msg_id in range(1, 7):
             run = await worker.event("run")
             assert run.message.msg_id == msg_id
