@@ -23,6 +23,7 @@ WITH_WINDOWS = {
     "python",
     "js",
     "go",
+    "rust",
 }
 GROUP = {"group_name": "g", "max_wait_s": 20, "ack_wait_s": 600}  # no FETCH and no lease ends by itself
 

@@ -31,6 +31,7 @@ use crate::wire::{
 };
 
 const ACK_IDS_MAX: usize = 1000; // in one request
+const FETCH_WAIT: Duration = Duration::from_millis(500);
 const RECONNECT: Duration = Duration::from_secs(10); // how long a lease survives the end of its connection
 // Without MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.
 const REMOVALS: [&str; 6] =
@@ -339,35 +340,21 @@ impl Client {
     }
 
     async fn fetch_once(&self, mail_address: &str, options: &FetchOptions) -> Result<Batch, Error> {
-        let wait = options.max_wait.unwrap_or(Duration::from_millis(500));
+        let wait = options.max_wait.unwrap_or(FETCH_WAIT);
         let request = Request { wait, ..Request::new(self.target("MSG.FETCH", mail_address, &[])?) };
-        let data = |is_lost: bool| {
-            let mut config = json!({
-                "num_msgs": options.num_msgs.unwrap_or(100), "max_wait_ms": milliseconds(wait), "stream": false,
-            });
-            if let Some(ack_wait) = options.ack_wait {
-                config["ack_wait_ms"] = milliseconds(ack_wait).into();
-            }
-            if options.fence == Some(true) {
-                config["fence"] = true.into();
-            }
-            // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
-            if options.hold == Some(true) {
-                config["hold"] = (!is_lost).into();
-            }
-            body(json!({
-                "group_name": options.group_name, "deliver": options.deliver.as_deref().unwrap_or("earliest"),
-                "force_deliver": options.force_deliver.unwrap_or_default(), "from_id": options.from_id,
-                "from_time": since(options.from_time), "tags": not_empty(options.tags.clone()), "encoding": "base64", "config": config,
-            }))
-        };
+        let data = |is_lost| body(fetch_fields(options, is_lost));
         let decode = |reply: &[u8]| Ok((leased_from(reply)?, reply.len()));
         let ((mut messages, lease), size_bytes) = self.exchange(request, data, decode).await.0?;
-        self.open(&mut messages, mail_address, options.group_name.as_ref().is_some_and(|name| !name.is_empty())).await;
+        self.on_fetched(&mut messages, mail_address, options.group_name.as_ref().is_some_and(|name| !name.is_empty())).await;
+        Ok(Batch { messages, lease: options.ack_wait.or(lease).unwrap_or(LEASE), size_bytes })
+    }
+
+    /// Prepare messages for the program: open them, and complete the ids of their tasks.
+    pub(crate) async fn on_fetched(&self, messages: &mut [Message], mail_address: &str, has_group: bool) {
+        self.open(messages, mail_address, has_group).await;
         for message in messages.iter_mut().filter(|message| !message.task.is_empty()) {
             message.task = format!("{}/{}", public_address(mail_address), message.task);
         }
-        Ok(Batch { messages, lease: options.ack_wait.or(lease).unwrap_or(LEASE), size_bytes })
     }
 
     /// Open the sealed messages, and read the context of the others.
@@ -516,6 +503,28 @@ impl Client {
         let request = Request { is_final: true, ..Request::new(subject("ACCESS.SET", &[])?) };
         self.send_command(request, json!({"document": document, "previous": previous})).await.map(drop)
     }
+}
+
+/// The body of a FETCH. `is_lost`: the response of an earlier attempt was lost.
+pub(crate) fn fetch_fields(options: &FetchOptions, is_lost: bool) -> Value {
+    let mut config = json!({
+        "num_msgs": options.num_msgs.unwrap_or(100), "max_wait_ms": milliseconds(options.max_wait.unwrap_or(FETCH_WAIT)), "stream": false,
+    });
+    if let Some(ack_wait) = options.ack_wait {
+        config["ack_wait_ms"] = milliseconds(ack_wait).into();
+    }
+    if options.fence == Some(true) {
+        config["fence"] = true.into();
+    }
+    // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
+    if options.hold == Some(true) {
+        config["hold"] = (!is_lost).into();
+    }
+    json!({
+        "group_name": options.group_name, "deliver": options.deliver.as_deref().unwrap_or("earliest"),
+        "force_deliver": options.force_deliver.unwrap_or_default(), "from_id": options.from_id,
+        "from_time": since(options.from_time), "tags": not_empty(options.tags.clone()), "encoding": "base64", "config": config,
+    })
 }
 
 /// JSON would contain `null` for a number that is not finite, and the setting would have no effect.

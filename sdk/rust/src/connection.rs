@@ -9,10 +9,13 @@ use std::thread;
 use std::time::Duration;
 
 use async_nats::client::PublishErrorKind;
-use async_nats::{ClientError, ConnectErrorKind, HeaderMap, HeaderName, HeaderValue, ServerAddr, ServerError, StatusCode};
+use async_nats::{
+    ClientError, ConnectErrorKind, HeaderMap, HeaderName, HeaderValue, ServerAddr, ServerError, StatusCode, Subject,
+};
 use percent_encoding::percent_decode_str;
 use tokio::runtime::{self, Handle};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 
 use crate::credentials::Credentials;
 use crate::errors::Error;
@@ -44,6 +47,7 @@ struct Shared {
     servers: String,                      // without credentials
     status: watch::Sender<(Status, u64)>, // with the number of connections so far
     pending: Mutex<HashMap<String, Pending>>,
+    open: Mutex<HashMap<String, mpsc::UnboundedSender<Option<async_nats::Message>>>>, // by token; see `OpenRequest`
 }
 
 pub(crate) struct Connection {
@@ -68,7 +72,7 @@ impl Connection {
         let (addresses, names) = server_list(servers)?;
         let inbox = format!("{}.{}.", options.inbox_prefix.as_deref().unwrap_or("_INBOX"), random_hex());
         let status = watch::Sender::new((Status::Disconnected, 0));
-        let shared = Arc::new(Shared { inbox, servers: names, status, pending: Mutex::default() });
+        let shared = Arc::new(Shared { inbox, servers: names, status, pending: Mutex::default(), open: Mutex::default() });
         let (stop, stopped) = oneshot::channel();
         let (opened, opening) = oneshot::channel();
         let connecting = shared.clone();
@@ -90,6 +94,17 @@ impl Connection {
     /// the connection.
     pub fn runtime(&self) -> &Handle {
         &self.runtime
+    }
+
+    /// Run a future in that runtime. Dropping the call cancels it. `None` means that the connection has ended.
+    pub async fn run<T: Send + 'static>(&self, future: impl Future<Output = T> + Send + 'static) -> Option<T> {
+        let mut tasks = JoinSet::new();
+        tasks.spawn_on(future, &self.runtime);
+        tasks.join_next().await?.ok()
+    }
+
+    pub fn is_connected(&self) -> bool {
+        self.shared.status.borrow().0 == Status::Connected
     }
 
     /// Whether the server checks who its clients are.
@@ -163,7 +178,7 @@ impl Connection {
         let pending = Pending { subject: subject.into(), reply };
         self.shared.pending().insert(token.into(), pending);
         let _forget = Forget { shared: &self.shared, token };
-        if self.shared.status.borrow().0 != Status::Connected {
+        if !self.is_connected() {
             // The connection broke before this request was pending, so its end has not failed the request.
             return Err(Error::unavailable(format_args!("not connected to {}", self.shared.servers)));
         }
@@ -179,6 +194,47 @@ impl Connection {
             });
         }
         response.await.unwrap_or_else(|_| Err(self.shared.closed()))
+    }
+
+    /// Publish an empty message that gets no reply. It can be lost with the connection.
+    pub async fn notify(&self, subject: Subject) {
+        let _ = self.nats.publish(subject, Default::default()).await;
+    }
+
+    pub fn open_request(&self, subject: String) -> OpenRequest {
+        let (token, (sender, receiver)) = (random_hex() + &random_hex(), mpsc::unbounded_channel());
+        self.shared.open.lock().unwrap().insert(token.clone(), sender);
+        OpenRequest { nats: self.nats.clone(), shared: self.shared.clone(), subject, token, receiver }
+    }
+}
+
+/// A request that gets any number of replies, until it is dropped.
+pub(crate) struct OpenRequest {
+    nats: async_nats::Client,
+    shared: Arc<Shared>,
+    subject: String,
+    token: String,
+    receiver: mpsc::UnboundedReceiver<Option<async_nats::Message>>,
+}
+
+impl OpenRequest {
+    /// Send the request, or replace it. Without a connection, async-nats sends it on the next one.
+    pub async fn send(&self, payload: Vec<u8>) {
+        let inbox = format!("{}{}", self.shared.inbox, self.token);
+        let _ = self.nats.publish_with_reply(self.subject.clone(), inbox, payload.into()).await;
+    }
+
+    /// Wait for the next replies. `None` stands where a connection was lost.
+    pub async fn replies(&mut self) -> Vec<Option<async_nats::Message>> {
+        let mut replies = Vec::new();
+        self.receiver.recv_many(&mut replies, usize::MAX).await;
+        replies
+    }
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        self.shared.open.lock().unwrap().remove(&self.token);
     }
 }
 
@@ -245,6 +301,7 @@ impl Shared {
             Disconnected => {
                 self.status.send_modify(|status| status.0 = Status::Disconnected);
                 self.fail(Error::response_lost, |_| true);
+                self.open.lock().unwrap().values().for_each(|replies| drop(replies.send(None)));
             }
             ClientFailed(ClientError::MaxReconnects) => self.on_closed(),
             ServerFailed(ServerError::Other(reason)) => self.on_server_error(&reason.to_lowercase()),
@@ -263,7 +320,12 @@ impl Shared {
 
     fn on_reply(&self, message: async_nats::Message) {
         let Some(token) = message.subject.strip_prefix(&self.inbox) else { return };
-        let Some(pending) = self.pending().remove(token) else { return };
+        let Some(pending) = self.pending().remove(token) else {
+            if let Some(replies) = self.open.lock().unwrap().get(token) {
+                let _ = replies.send(Some(message));
+            }
+            return;
+        };
         let is_unanswered = message.status == Some(StatusCode::NO_RESPONDERS) && message.payload.is_empty();
         let _ = pending.reply.send(if is_unanswered {
             let reason = format!("{} has no mq9 broker that answers on {}", self.servers, pending.subject);

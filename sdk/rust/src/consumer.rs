@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use async_nats::Subject;
 use tokio::task::{Id, try_id};
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -16,13 +17,15 @@ use tracing::{info, warn};
 use crate::acks::AckSender;
 use crate::client::Client;
 use crate::errors::Error;
-use crate::inflight::{Handled, InflightMessages, Returned};
+use crate::inflight::{Handled, InflightMessages, Report, Returned};
 use crate::leases::{Lease, keep};
 use crate::logs::report;
 use crate::message::{Message, Source, public_address};
 use crate::options::{AckOptions, ConsumeOptions, FetchOptions};
 use crate::retry::{Backoff, Event, either};
 use crate::sealing::refusal;
+use crate::time_limits::must_not_wait;
+use crate::window::{End, is_readable};
 use crate::workers::{Workers, current};
 
 pub(crate) const LEASE: Duration = Duration::from_secs(30);
@@ -32,7 +35,7 @@ pub(crate) const FETCH_MESSAGES_MAX: usize = 1000;
 /// Kubernetes kills a container after 30 s, and closing may take some seconds.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 const AT_ONCE: Duration = Duration::from_secs(1); // a worker that is dropped so early is probably a mistake
-const STALLED: Duration = Duration::from_secs(1);
+pub(crate) const STALLED: Duration = Duration::from_secs(1);
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2); // for returning messages to the group
 const CLOSE_DELAY: Duration = Duration::from_millis(100); // a returned message waits until the connection is closed
 const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(200); // a message waits while its previous attempt still runs
@@ -43,7 +46,7 @@ pub(crate) struct Consumer {
     pub group_name: String,
     pub ack_wait: Duration,
     pub auto_ack: bool,
-    options: ConsumeOptions,
+    pub options: ConsumeOptions,
     started: Instant,
     state: Mutex<State>,
     pub acks: AckSender,
@@ -51,11 +54,12 @@ pub(crate) struct Consumer {
     reader: Mutex<Option<Id>>, // the task that has requested the latest message in a loop
     has_messages: Event,       // also set at the end, as is the next one
     pub has_room: Event,
-    is_stopping: Event,
+    pub has_returned: Event, // a message, since the window was opened
+    pub is_stopping: Event,
     is_canceled: Event,
     pub ended: Event,
-    is_closing: Event, // the last FETCH must end
-    fetched: Event,    // the last FETCH has its response
+    pub is_closing: Event, // the last FETCH must end
+    fetched: Event,        // the last FETCH has its response
 }
 
 pub(crate) struct State {
@@ -82,6 +86,7 @@ impl Consumer {
             reader: Mutex::new(try_id()),
             has_messages: Event::new(),
             has_room: Event::new(),
+            has_returned: Event::new(),
             is_stopping: Event::new(),
             is_canceled: Event::new(),
             ended: Event::new(),
@@ -185,19 +190,20 @@ impl Consumer {
             return self.on_failure(failure);
         }
         let (mut is_first, mut has_failed, mut pauses) = (true, false, Backoff::new());
+        let connection = &self.client.core.connection;
+        let mut may_open = self.auto_ack && self.options.tags.is_none(); // a window
+        let mut refused_by = 0; // the connection whose broker knows no windows
+        let mut is_read = false; // the last FETCH has probably got the last messages
         while !self.is_stopping.happened() {
+            self.return_waiting().await;
             let (count, is_buffering) = {
-                let mut state = self.state();
-                // Other members of the group can have the buffered messages while all workers are busy.
-                let waited = state.inflight.stop_waiting(Instant::now());
-                state.unhandled.entry("release").or_default().extend(waited);
+                let state = self.state();
                 let count = state.inflight.fetch_size();
                 if count == 0 {
                     self.has_room.clear();
                 }
                 (count, state.inflight.has_buffered())
             };
-            self.return_unhandled(Duration::ZERO).await;
             if self.is_stopping.happened() {
                 return; // it may have happened before `has_room` was cleared
             }
@@ -206,9 +212,29 @@ impl Consumer {
                 self.has_room.wait_for(if is_buffering { STALLED } else { Duration::MAX }).await;
                 continue;
             }
-            match either(self.fetch(count, is_first, has_failed), self.is_closing.wait()).await {
+            if take(&mut is_read) && may_open && refused_by != connection.generation() {
+                match connection.run(self.clone().read_window()).await {
+                    // A later FETCH without `hold` would also end the leases that the new connection has renewed by then.
+                    Some(End::Lost) => has_failed = self.state().inflight.fetch_size() > 0,
+                    Some(End::Refused) => refused_by = connection.generation(),
+                    _ => {}
+                }
+                continue;
+            }
+            let options = FetchOptions {
+                force_deliver: self.options.force_deliver.filter(|_| is_first),
+                hold: Some(!has_failed), // a lost reply may have leased messages to this connection
+                ..self.fetch_options(count)
+            };
+            self.state().inflight.on_fetch_sent();
+            match either(self.client.fetch_messages(&self.mail_address, options), self.is_closing.wait()).await {
                 None => return,
-                Some(Ok(())) => (is_first, has_failed, pauses) = (false, false, Backoff::new()),
+                Some(Ok(messages)) => {
+                    (is_first, has_failed, pauses) = (false, false, Backoff::new());
+                    is_read = !messages.is_empty() && (messages.len() < count || count <= self.state().inflight.workers);
+                    may_open = may_open && messages.iter().all(|message| is_readable(message) && !must_not_wait(message));
+                    self.take(messages, None).await;
+                }
                 Some(Err(failure)) if failure.is_retryable() => {
                     warn!("cannot fetch from {}: {failure}; retrying", public_address(&self.mail_address));
                     has_failed = true;
@@ -219,25 +245,38 @@ impl Consumer {
         }
     }
 
-    async fn fetch(self: &Arc<Self>, count: usize, is_first: bool, has_failed: bool) -> Result<(), Error> {
-        self.state().inflight.on_fetch_sent();
-        let options = FetchOptions {
+    /// Other members of the group can have the buffered messages while all workers are busy.
+    pub async fn return_waiting(&self) {
+        {
+            let mut state = self.state();
+            let waited = state.inflight.stop_waiting(Instant::now());
+            state.unhandled.entry("release").or_default().extend(waited);
+        }
+        self.return_unhandled(Duration::ZERO).await;
+    }
+
+    pub fn fetch_options(&self, count: usize) -> FetchOptions {
+        FetchOptions {
             group_name: Some(self.group_name.clone()),
             num_msgs: Some(count),
             max_wait: Some(self.options.max_wait.unwrap_or(WAIT)),
             deliver: self.options.deliver.clone(),
             from_id: self.options.from_id,
             from_time: self.options.from_time,
-            force_deliver: self.options.force_deliver.filter(|_| is_first),
+            force_deliver: None,
             tags: self.options.tags.clone(),
             ack_wait: Some(self.ack_wait),
-            hold: Some(!has_failed), // a lost reply may have leased messages to this connection
+            hold: Some(true),
             fence: Some(true),
-        };
-        let messages = self.client.fetch_messages(&self.mail_address, options).await?;
+        }
+    }
+
+    /// The messages of one lease have arrived. A window delivers one, with the subject for its `outcome`.
+    pub async fn take(self: &Arc<Self>, messages: Vec<Message>, outcome: Option<Subject>) {
         let (now, generation) = (Instant::now(), self.client.core.connection.generation());
         let messages = self.without_early(messages, now).await;
-        let Some(first) = messages.first() else { return Ok(()) };
+        let Some(first) = messages.first() else { return };
+        let report = outcome.map(|subject| Report { msg_id: first.msg_id, subject, generation });
         let consumer = Arc::downgrade(self);
         let on_lost = move |msg_id, reason| {
             if let Some(consumer) = consumer.upgrade() {
@@ -248,6 +287,12 @@ impl Consumer {
         {
             let mut state = self.state();
             state.inflight.add(messages, &lease, now);
+            if let Some(report) = report {
+                state.inflight.on_reportable(report);
+            }
+            if state.inflight.has_handled() {
+                self.acks.has_work.set(); // a reported message may have arrived again
+            }
             let surplus = state.inflight.clear_surplus();
             state.unhandled.entry("release").or_default().extend(surplus);
         }
@@ -256,7 +301,6 @@ impl Consumer {
         if self.is_stopping.happened() {
             self.return_buffered();
         }
-        Ok(())
     }
 
     /// Return the messages whose previous attempts still run here. Otherwise the end of those would drop the new ones.
@@ -342,27 +386,32 @@ impl Consumer {
     /// The program has finished with a message.
     pub fn on_handled(&self, message: Handled, is_acknowledged: bool) {
         let (mut state, now) = (self.state(), Instant::now());
-        if is_acknowledged {
-            state.inflight.on_handled(message, now);
-        } else {
+        let is_reported = is_acknowledged && state.inflight.report(message, now);
+        if !is_acknowledged {
             state.inflight.on_kept(message.0, now);
+        } else if !is_reported {
+            state.inflight.on_handled(message, now);
         }
         drop(state);
-        self.acks.has_work.set();
+        if is_reported { &self.acks.has_reports } else { &self.acks.has_work }.set();
         self.has_room.set();
     }
 
     /// The message goes back to the group. Returns its lease, or `None` if another worker has the message.
     pub fn on_returned(&self, msg_id: i64) -> Option<Arc<Lease>> {
         let lease = self.state().inflight.on_returned(msg_id, Instant::now());
+        self.has_returned.set();
         self.has_room.set();
         lease
     }
 
     /// The broker knows the outcome of a message, so it needs no acknowledgement.
     pub fn on_reported(&self, msg_id: i64) {
-        self.on_returned(msg_id);
-        self.state().inflight.on_acknowledged(msg_id);
+        let mut state = self.state();
+        state.inflight.on_returned(msg_id, Instant::now());
+        state.inflight.on_acknowledged(msg_id);
+        drop(state);
+        self.has_room.set();
     }
 
     /// The lease of a message, or `None` if it is lost or acknowledged.

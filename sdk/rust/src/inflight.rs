@@ -2,7 +2,8 @@
 //!
 //! A message is *in flight* from the FETCH that delivered it until its acknowledgement is durable or the consumer returned
 //! it to the group. It passes three states: buffered, in progress (the program handles it), handled. Without `auto_ack`,
-//! it is *kept* instead of handled, until the program acknowledges it.
+//! it is *kept* instead of handled, until the program acknowledges it. A message of a window (window.rs) is *reported* instead of
+//! handled: its acknowledgement has no reply, and waits for a confirmation (acks.rs).
 //!
 //! The consumer holds only messages that its workers can start soon, because other members of the group could start them
 //! now. The *window* is the number of messages that the workers handle in that time, calculated from the slowest of the
@@ -10,8 +11,11 @@
 //! a rate limit on, the window is one message for each worker. mq9/client/inflight.py explains all rules.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
+
+use async_nats::Subject;
 
 use crate::leases::Lease;
 use crate::message::Message;
@@ -27,11 +31,19 @@ pub(crate) type Returned = (String, i64);
 /// A message that the program has handled: its id, and when it was created.
 pub(crate) type Handled = (i64, SystemTime);
 
+/// How to acknowledge a message of a window without a reply.
+pub(crate) struct Report {
+    pub msg_id: i64,
+    pub subject: Subject,
+    /// The connection that has delivered the message.
+    pub generation: u64,
+}
+
 pub(crate) struct InflightMessages {
     limit: usize,
-    workers: usize,
-    is_unbuffered: bool,                  // since a message that must not wait
-    pub leases: HashMap<i64, Arc<Lease>>, // of every message in flight
+    pub workers: usize,
+    pub is_unbuffered: bool,              // since a message that must not wait
+    pub leases: HashMap<i64, Arc<Lease>>, // of every message in flight that is not reported
     buffer: VecDeque<Message>,
     started: HashMap<i64, Instant>,     // the messages in progress
     handled: BTreeMap<i64, SystemTime>, // not acknowledged yet, with their create times
@@ -40,6 +52,10 @@ pub(crate) struct InflightMessages {
     acknowledged: HashSet<i64>,         // since the last FETCH was sent, whose reply may still contain them
     slowest: f64,                       // seconds for one message; until the first one is handled, assume slow work
     waiting_since: Instant,             // when the workers last took a message, or when the buffer was last empty
+
+    reportable: HashMap<i64, Report>,                 // the unfinished messages of windows
+    reports: Vec<Report>,                             // not sent yet
+    reported: HashMap<i64, (SystemTime, Arc<Lease>)>, // not confirmed yet, with their create times
 }
 
 impl InflightMessages {
@@ -58,6 +74,9 @@ impl InflightMessages {
             acknowledged: HashSet::new(),
             slowest: SOON.as_secs_f64(),
             waiting_since: now,
+            reportable: HashMap::new(),
+            reports: Vec::new(),
+            reported: HashMap::new(),
         }
     }
 
@@ -75,6 +94,20 @@ impl InflightMessages {
         let window = self.window();
         let free = window.saturating_sub(self.buffer.len() + self.started.len());
         if window == self.workers || 2 * free >= window { free } else { 0 }
+    }
+
+    /// The messages in flight that the broker counts too.
+    pub fn count(&self) -> usize {
+        self.leases.len() + self.reports.len()
+    }
+
+    pub fn is_handled(&self, id: i64) -> bool {
+        self.handled.contains_key(&id)
+    }
+
+    /// Whether messages wait for an ordinary acknowledgement.
+    pub fn has_handled(&self) -> bool {
+        !self.handled.is_empty()
     }
 
     pub fn has_buffered(&self) -> bool {
@@ -100,9 +133,11 @@ impl InflightMessages {
             if self.acknowledged.contains(&id) {
                 continue;
             }
+            self.on_unconfirmed(id); // if it is reported, that was lost
             let old = self.leases.insert(id, lease.clone());
             if let Some(old) = &old {
                 old.finish(id);
+                self.reportable.remove(&id);
             }
             if !self.handled.contains_key(&id) {
                 lease.begin(id);
@@ -113,6 +148,11 @@ impl InflightMessages {
             }
         }
         added
+    }
+
+    /// A message that `add` has got is from a window.
+    pub fn on_reportable(&mut self, report: Report) {
+        self.reportable.insert(report.msg_id, report);
     }
 
     /// The time limit of a message in flight, if it has one.
@@ -138,24 +178,65 @@ impl InflightMessages {
         None
     }
 
-    /// Forget the buffered messages if the workers have been busy for too long.
+    /// Whether buffered messages wait for workers that have been busy for too long.
+    pub fn is_stalled(&self, now: Instant) -> bool {
+        self.has_buffered() && now.saturating_duration_since(self.waiting_since) >= STALLED
+    }
+
+    /// Forget the buffered messages if they are stalled.
     pub fn stop_waiting(&mut self, now: Instant) -> Vec<Returned> {
-        let waited = now.saturating_duration_since(self.waiting_since);
-        if self.buffer.is_empty() || waited < STALLED {
+        if !self.is_stalled(now) {
             return Vec::new();
         }
-        self.slowest = self.slowest.max(waited.as_secs_f64());
+        self.slowest = self.slowest.max((now - self.waiting_since).as_secs_f64());
         self.clear_buffer()
     }
 
     /// The program has handled a message. Returns false if the message was lost meanwhile.
     pub fn on_handled(&mut self, (id, create_time): Handled, now: Instant) -> bool {
         self.measure(id, now);
-        let Some(lease) = self.leases.get(&id) else { return false };
+        let Some(lease) = self.leases.get(&id) else { return self.reported.contains_key(&id) };
         lease.finish(id);
         self.kept.remove(&id);
         self.handled.insert(id, create_time);
         true
+    }
+
+    /// The same, if nobody waits for the acknowledgement. Returns false, and does nothing, if it must be an ordinary one.
+    pub fn report(&mut self, (id, create_time): Handled, now: Instant) -> bool {
+        let Some(report) = self.reportable.remove(&id).filter(|_| !self.is_handled(id)) else { return false };
+        let Some(lease) = self.on_returned(id, now) else { return false };
+        self.reported.insert(id, (create_time, lease));
+        self.reports.push(report);
+        true
+    }
+
+    /// The caller sends these reports, and then calls `on_confirmed` or `on_unconfirmed` for each.
+    pub fn take_reports(&mut self) -> Vec<Report> {
+        take(&mut self.reports)
+    }
+
+    /// A report is durable. Returns false if the message has arrived again meanwhile.
+    pub fn on_confirmed(&mut self, id: i64) -> bool {
+        let is_reported = self.reported.remove(&id).is_some();
+        if is_reported {
+            self.on_acknowledged(id);
+        }
+        is_reported
+    }
+
+    /// The broker may have missed a report: the message needs an ordinary acknowledgement.
+    pub fn on_unconfirmed(&mut self, id: i64) {
+        if let Some((create_time, lease)) = self.reported.remove(&id) {
+            self.leases.insert(id, lease);
+            self.handled.insert(id, create_time);
+        }
+    }
+
+    pub fn on_all_unconfirmed(&mut self) {
+        for id in self.reported.keys().copied().collect::<Vec<_>>() {
+            self.on_unconfirmed(id);
+        }
     }
 
     /// The program has finished with a message, and will acknowledge it itself.
@@ -225,6 +306,7 @@ impl InflightMessages {
         self.started.remove(&id);
         self.kept.remove(&id);
         self.handled.remove(&id);
+        self.reportable.remove(&id);
     }
 
     /// Another worker has the message, or will get it. Returns whether the message is in progress here.

@@ -62,6 +62,7 @@ mod time_limits;
 mod times;
 mod values;
 mod webhooks;
+mod window;
 mod wire;
 mod workers;
 

@@ -279,6 +279,30 @@ impl WireMessage {
         Self::deserialize(item).map_err(unknown_form)
     }
 
+    /// The message in a reply of a window, or `None` if it is another reply.
+    pub fn streamed(reply: &async_nats::Message) -> Option<Message> {
+        let lines = reply.headers.as_ref()?.iter();
+        let headers: Headers =
+            lines.filter_map(|(name, values)| Some((name.to_string(), values.first()?.to_string()))).collect();
+        let text = |name| headers.get(name).cloned().unwrap_or_default();
+        let number = |name| headers.get(name).and_then(|text| text.parse::<u64>().ok());
+        let tags = header(&headers, "mq9-tags").unwrap_or_default().split(',').map(str::trim);
+        let fields = Self {
+            msg_id: Some(number("mq9-msg-id")? as i64),
+            priority: text("mq9-priority"),
+            create_time_ms: number("mq9-create-time"),
+            key: header(&headers, "mq9-key").map(Into::into),
+            tags: tags.filter(|tag| !tag.is_empty()).map(Into::into).collect(),
+            deliveries: number("mq9-deliveries").unwrap_or_default() as i64,
+            expires_at: number("mq9-expires-at"),
+            fence: text("mq9-fence"),
+            task: text("mq9-task"),
+            headers,
+            ..Default::default()
+        };
+        Some(Message { payload: reply.payload.to_vec(), ..fields.message().ok()? })
+    }
+
     /// What the sender has sent.
     pub fn value(&self) -> Result<Decoded, Error> {
         Ok(Decoded::new(&self.payload()?, &self.headers))
