@@ -51,9 +51,10 @@ pub(crate) fn is_readable(message: &Message) -> bool {
 struct Window {
     consumer: Arc<Consumer>,
     request: OpenRequest,
-    size: usize,       // 0: it is closing
-    unanswered: usize, // requests; one reply ends all of them, unless the broker knows no windows
-    earlier: Vec<i64>, // the messages in flight that have not arrived in this window
+    size: usize,            // 0: it is closing
+    unanswered: usize,      // requests; one reply ends all of them, unless the broker knows no windows
+    earlier: Vec<i64>,      // the messages in flight that have not arrived in this window
+    lease: (String, usize), // the latest fencing token, and how many messages have arrived with it
     end: End,
 }
 
@@ -64,7 +65,15 @@ impl Consumer {
         let request = self.client.core.connection.open_request(subject);
         self.has_returned.clear();
         let earlier = self.state().inflight.leases.keys().copied().collect();
-        let mut window = Window { consumer: self.clone(), request, size: 0, unanswered: 0, earlier, end: End::Closed };
+        let mut window = Window {
+            consumer: self.clone(),
+            request,
+            size: 0,
+            unanswered: 0,
+            earlier,
+            lease: Default::default(),
+            end: End::Closed,
+        };
         window.fit().await;
         while window.size > 0 {
             window.wait().await;
@@ -118,7 +127,8 @@ impl Window {
         let size_max = (workers + BEYOND_WORKERS).min(FETCH_MESSAGES_MAX);
         let others = self.earlier.iter().filter(|id| !inflight.is_handled(**id)).count();
         let wanted = soon.min(size_max).saturating_sub(others);
-        let is_full = inflight.count() - self.earlier.len() >= size;
+        // Fast workers can keep the count below the size although messages wait. Those arrive with a common lease.
+        let is_full = inflight.count() - self.earlier.len() >= size || 2 * self.lease.1 > size;
         if is_full && size == size_max && soon > size {
             return 0;
         }
@@ -161,6 +171,7 @@ impl Window {
     async fn on_reply(&mut self, reply: Option<async_nats::Message>) {
         let Some(reply) = reply else { return self.on_end(End::Lost).await };
         if let Some(message) = WireMessage::streamed(&reply) {
+            self.lease = (message.fence.clone(), if message.fence == self.lease.0 { self.lease.1 + 1 } else { 1 });
             return self.take(vec![message], reply.reply).await;
         }
         if reply.status.is_some() {
