@@ -81,6 +81,7 @@ _WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4  # completions per transaction;
 _IDLE: Final = -1
 _EWMA_WEIGHT: Final = 0.05
 _SAMPLE_S_MAX: Final = 10 * limits.INLINE_COMMIT_S_MAX  # so that one stall of the disk does not outweigh twenty fast syncs
+_SAMPLE_CHANGES: Final = 512  # a larger commit may wait longer: the loop has needed more time than that to stage it
 _INLINE_AGAIN: Final = 0.5  # commits return to the loop only below this part of the limit, so that they do not alternate
 _BUSY: Final = 0.5  # above this share of time in commits, a replicated broker commits on the writer thread
 _BUSY_NO_MORE: Final = 0.4
@@ -102,7 +103,7 @@ class CommitStats:
     commit_sum_s: float = 0.0  # time in commits; during a commit on the loop's thread, the loop does nothing else
     busy_ewma: float = 0.0  # share of the time in which a commit runs, 0 to 1
     sync_last_s: float = 0.0  # the part of a commit that waits for the disk
-    sync_ewma_s: float = 0.0
+    sync_ewma_s: float = 0.0  # for at most _SAMPLE_CHANGES
     sync_sum_s: float = 0.0
     inline: bool = True  # the next commit runs on the loop's thread
     sync_counts: list[int] = field(default_factory=lambda: [0] * (len(SYNC_BUCKETS_S) + 1))
@@ -117,7 +118,8 @@ class CommitStats:
         self.completions += completions
         self.sync_last_s = sync_s
         self.sync_sum_s += sync_s
-        self.sync_ewma_s += _EWMA_WEIGHT * (min(sync_s, _SAMPLE_S_MAX) - self.sync_ewma_s)
+        sample_s = sync_s if changes <= _SAMPLE_CHANGES else sync_s * _SAMPLE_CHANGES / changes
+        self.sync_ewma_s += _EWMA_WEIGHT * (min(sample_s, _SAMPLE_S_MAX) - self.sync_ewma_s)
         self.sync_counts[bisect_left(SYNC_BUCKETS_S, sync_s)] += 1
         self.changes_counts[bisect_left(CHANGES_BUCKETS, changes)] += 1
 

@@ -383,6 +383,17 @@ def test_auto_uses_thread_while_disk_is_slow() -> None:
     bench.commit.close()
 
 
+def test_auto_takes_no_large_commit_for_a_slow_disk() -> None:
+    bench = Bench("auto")
+    bench.store.sync_s = 2 * limits.INLINE_COMMIT_S_MAX
+    for count in range(2000, 60_001, 2000):
+        for number in range(count - 2000, count):
+            bench.send(number)
+        bench.wait_for(count)
+    assert set(bench.store.threads) == {threading.current_thread().name}
+    bench.commit.close()
+
+
 @pytest.mark.parametrize("is_replicated", [True, False])
 def test_auto_uses_thread_on_busy_replicated_broker(is_replicated: bool) -> None:
     """With three brokers and many clients, each loop would otherwise wait for the disks of the other
