@@ -315,6 +315,7 @@ class World:
     """The whole cluster, and what its clients have done."""
 
     seed: int
+    replicas: int = REPLICAS
     now_s: float = 0.0
     calm_until_s: float = 0.0  # no further faults happen until then
     last_message: int = 0
@@ -341,11 +342,14 @@ class World:
         self.rev = 0
         self.changed_rev = 0  # the last command that changed something
         self.command(
-            rules.bootstrap, raft.Found(cluster_id=b"sim", slots=SLOTS, replication_factor=REPLICAS, min_in_sync=MIN_IN_SYNC)
+            rules.bootstrap,
+            raft.Found(
+                cluster_id=b"sim", slots=SLOTS, replication_factor=self.replicas, min_in_sync=min(MIN_IN_SYNC, self.replicas)
+            ),
         )
         for name in NODES:
             self.start(name)
-        order = [[NODES[(slot + place) % len(NODES)] for place in range(REPLICAS)] for slot in range(SLOTS)]
+        order = [[NODES[(slot + place) % len(NODES)] for place in range(self.replicas)] for slot in range(SLOTS)]
         assign = raft.Assign()
         for slot in range(SLOTS):
             known = self.view.slots[slot]
@@ -608,7 +612,7 @@ class World:
         """Lose a disk, if all other brokers run and have all data."""
         if self.wiped or any(len(slot.isr) < REPLICAS for slot in self.view.slots.values() if name in slot.isr):
             return
-        if len(self.brokers) < len(NODES):
+        if len(self.brokers) < len(NODES) or self.replicas == 1:
             return
         self.count("wiped")
         self.heal()
@@ -656,7 +660,7 @@ class World:
             if (self.stores[name].get(Table.MESSAGE, key) is not None) is not is_written:
                 raise InvariantError(f"a change of {key.hex()} in slot {slot} was acknowledged and is not on {name} of {isr}")
         having = [name for name, store in self.stores.items() if store.get(Table.MESSAGE, key) is not None]
-        if is_written and len(having) + len(self.wiped) < MIN_IN_SYNC:
+        if is_written and len(having) + len(self.wiped) < min(MIN_IN_SYNC, self.replicas):
             raise InvariantError(f"{key.hex()} of slot {slot} was acknowledged and is on {having} only")
 
     def settle(self) -> None:
@@ -760,10 +764,10 @@ def small_limits(seed: int) -> Iterator[None]:
             logger.removeHandler(handler)
 
 
-def run(seed: int, steps: int = 300) -> World:
+def run(seed: int, steps: int = 300, replicas: int = REPLICAS) -> World:
     """Run one schedule. Raises InvariantError."""
     with small_limits(seed):
-        return _run(World(seed), steps)
+        return _run(World(seed, replicas), steps)
 
 
 def _run(world: World, steps: int) -> World:

@@ -43,12 +43,9 @@ def test_no_schedule_loses_acknowledged_changes(part: int) -> None:
 
 
 @pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=pytest.mark.long) for part in range(1, PARTS))])
-def test_slots_without_replicas_move_completely(part: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slots_without_replicas_move_completely(part: int) -> None:
     """As with workers. Such a slot has a log only while it moves. No disk is lost, because it would be the only one."""
-    monkeypatch.setattr(simulation, "REPLICAS", 1)
-    monkeypatch.setattr(simulation, "MIN_IN_SYNC", 1)
-    monkeypatch.setattr(simulation.World, "_wipe_if_allowed", lambda world, _: world._move())
-    worlds = [simulation.run(seed, steps=500) for seed in range(4 * part, 4 * part + 4)]
+    worlds = [simulation.run(seed, steps=500, replicas=1) for seed in range(4 * part, 4 * part + 4)]
     assert sum(world.counts.get("moves ended", 0) for world in worlds) > 0
 
 

@@ -96,7 +96,7 @@ def test_reclaimer_skips_a_damaged_row() -> None:
         client.send("box", b"one", msg_id=f"id{number}")
     [(damaged, _), *_] = store.scan(Table.IDS, *ALL_ROWS)
     store.put(Table.IDS, damaged, b"damaged")
-    broker.advance(130)
+    broker.advance(190)  # a row stays a minute longer than its ids
     assert [key for key, _ in store.scan(Table.IDS, *ALL_ROWS)] == [damaged]
     assert store.scan(Table.EXPIRY, *ALL_ROWS) == []
     assert broker.broker.counters.damaged_records == 1

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from broker_node.mailbox import mixed_sends
 from mq9.access.principal import Identity, Principal
-from mq9.storage.interface import Table
+from mq9.nats.frames import Publish
+from mq9.storage.interface import Store, Table
+from mq9.storage.lmdb_store import LmdbStore
 from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, header_block
-from tests.nats.test_loops import TRACE, python_loops
 
 TOKEN = "~secret-token-of-the-owner"
 GRANTS = "anyone may manage, send >\nanyone never send closed\nanyone never send small max-bytes=1KiB"
@@ -21,7 +22,8 @@ BOXES: dict[str, dict[str, Any]] = {
     "closed": {}, "small": {}, "own" + TOKEN: {}, "brief": {"ttl": 20}, "memory": {"storage": "memory"},
 }  # fmt: skip
 OTHERS = ("unknown", "own", "own~wrong-token-of-a-stranger", "box0" + TOKEN, "$js.stream", "$mqtt.queue")
-TABLES = (Table.MESSAGE, Table.STATE)
+TRACE = b"traceparent: 00-%032x-%016x-00\r\n" % (1, 1)
+TABLES = (Table.MESSAGE, Table.STATE, Table.IDS)
 
 
 def random_run(rng: random.Random, sent: int) -> list[tuple[str, bytes, bytes]]:
@@ -37,13 +39,14 @@ def random_run(rng: random.Random, sent: int) -> list[tuple[str, bytes, bytes]]:
     return run
 
 
-def results(seed: int, *, is_together: bool = True) -> list[object]:
+def results(seed: int, store: Store, *, is_together: bool = True) -> list[object]:
     """The replies and the rows. Odd seeds have access control."""
-    rng, store = random.Random(seed), MemoryStore()
+    rng = random.Random(seed)
     broker = InProcessBroker(store=store, max_mailbox_messages=70, max_mailbox_bytes=40_000, dedup_window_s=15)
     client = broker.client()
     for name, options in BOXES.items():
         assert not client.command("MAILBOX.CREATE", {"name": name, **options})["error"]
+    broker.broker.on_stream_message(client, Publish(b"$JS.API.STREAM.CREATE.stream", b"created", b"", b'{"name": "stream"}'))
     if seed % 2:
         broker.broker.access.load(GRANTS)
         client.access = broker.broker.access.access_of(Identity(Principal("anna"), "key", ""), "192.0.2.1")
@@ -59,11 +62,24 @@ def results(seed: int, *, is_together: bool = True) -> list[object]:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_all_ways_have_the_same_results(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    in_c = results(seed)
+def test_all_ways_have_the_same_results(seed: int, tmp_path: Path) -> None:
+    """C stages no messages for a store in memory, whose ids also have other rows."""
+    in_c = results(seed, LmdbStore(tmp_path / "runs", sync=False))
     replies = [reply for reply in in_c if isinstance(reply, dict)]
-    assert {"MAILBOX_FULL", "MAILBOX_NOT_FOUND"} <= {reply.get("code") for reply in replies}
+    assert {"MAILBOX_FULL", "MAILBOX_NOT_FOUND", "FORBIDDEN" if seed % 2 else "INVALID_REQUEST"} <= {
+        reply.get("code") for reply in replies
+    }
     assert any("duplicate" in reply for reply in replies)
-    assert results(seed, is_together=False)[: len(replies)] == replies
-    monkeypatch.setattr(mixed_sends, "stage_sends", python_loops.stage_sends)
-    assert results(seed) == in_c
+    assert results(seed, LmdbStore(tmp_path / "single", sync=False), is_together=False) == in_c
+    assert results(seed, MemoryStore())[:-1] == in_c[:-1]
+
+
+def test_mailbox_that_has_just_expired_gets_no_message(tmp_path: Path) -> None:
+    broker = InProcessBroker(store=LmdbStore(tmp_path, sync=False))
+    client = broker.client()
+    for name in ("box0", "brief"):
+        client.command("MAILBOX.CREATE", {"name": name, **BOXES[name]})
+    broker.clock.advance(21)  # no timer runs, so the broker has not removed it yet
+    replies = client.send_mixed([("box0", b"", b"x"), ("brief", b"", b"x")])
+    assert [reply.get("code") for reply in replies] == [None, "MAILBOX_NOT_FOUND"]
+    broker.close()
