@@ -13,13 +13,21 @@ import java.util.concurrent.atomic.AtomicReference;
  *
  * <p>The messages that are handled within DELAY share a request and an fsync. While the broker is not available, the
  * acknowledgements wait, and the consumer stops fetching when too many of them wait.
+ *
+ * <p>A message of a window has a subject of its own for this, so its acknowledgement is sent at once, and has no reply. The sender
+ * <i>confirms</i> such acknowledgements together: after CONFIRM_AFTER, or when there are many. If the connection breaks before, it
+ * sends them again as ordinary ones.
  */
 final class AckSender {
     private static final Duration DELAY = Duration.ofMillis(10);
     private static final Duration LAST_TIMEOUT = Duration.ofSeconds(2); // for the last acknowledgements of a consumer
+    private static final Duration CONFIRM_AFTER = Duration.ofMillis(500);
+    private static final int REPORTED_MAX = 200; // acknowledgements that are not confirmed
+    private static final byte[] DONE = {};
 
-    final Event hasWork = new Event();
     private final Consumer consumer;
+    private final Event hasWork = new Event();
+    private final Event isUrgent = new Event(); // the work is not only a confirmation
     private final Event isFinishing = new Event();
     private final Event ended = new Event(); // of run
     private final Map<Long, CompletableFuture<Boolean>> waiters = new HashMap<>(); // the lock of the keeper protects it
@@ -33,13 +41,40 @@ final class AckSender {
         return waiters.computeIfAbsent(msgId, id -> new CompletableFuture<>());
     }
 
+    /** There is a handled message. */
+    void wake() {
+        isUrgent.set();
+        hasWork.set();
+    }
+
+    /** The program has handled a message, and does not wait for its acknowledgement. */
+    void onHandled(Message message) {
+        Connection connection = consumer.client.connection;
+        String outcome = consumer.keeper.locked(() -> {
+            long now = System.nanoTime();
+            String subject = consumer.inflight.report(message, connection.generation.get(), now);
+            if (subject.isEmpty()
+                    ? consumer.inflight.onHandled(message, now)
+                    : consumer.inflight.reportedCount() >= REPORTED_MAX) {
+                wake();
+            }
+            return subject;
+        });
+        if (!outcome.isEmpty()) {
+            connection.publish(outcome, null, DONE); // if this fails, the confirmation acknowledges the message
+            hasWork.set();
+        }
+    }
+
     /** Sends acknowledgements until {@code finish} is called. */
     void run() {
         Backoff pauses = new Backoff();
         while (!isFinishing.isSet()) {
             hasWork.await();
+            isUrgent.await(CONFIRM_AFTER);
             isFinishing.await(DELAY);
             hasWork.clear();
+            isUrgent.clear();
             boolean hasMore = true;
             while (hasMore && !isFinishing.isSet()) {
                 try {
@@ -57,7 +92,7 @@ final class AckSender {
     /** Acknowledges what is handled. If the broker does not respond, it delivers these messages again. */
     void finish() {
         isFinishing.set();
-        hasWork.set();
+        wake();
         // Two acknowledgements of one message would look like a lost message.
         boolean hasMore = ended.await(LAST_TIMEOUT);
         try {
@@ -72,8 +107,40 @@ final class AckSender {
         remaining.forEach(waiter -> waiter.completeExceptionally(reason));
     }
 
+    /** Waits until the acknowledgements without a reply are durable. If this is not sure, they are pending again. */
+    private void confirm(Commands client) {
+        Map<Long, Lease> messages = consumer.keeper.locked(consumer.inflight::confirmable);
+        if (messages.isEmpty()) {
+            return;
+        }
+        try {
+            client.ack(consumer.mailAddress, consumer.groupName, knownIds(messages), new AckOptions());
+            consumer.keeper.locked(() -> settle(knownIds(messages), null));
+        } catch (Mq9Exception failure) { // otherwise the ordinary acknowledgements find the messages that it concerns
+            if (failure.isRetryable()) {
+                throw failure;
+            }
+        } finally {
+            consumer.keeper.locked(() -> {
+                messages.keySet().forEach(consumer.inflight::repeat);
+                return null;
+            });
+        }
+    }
+
+    /** Those that are still leased to this connection. A broker that was restarted replies too, but knows nothing of others. */
+    private List<Long> knownIds(Map<Long, Lease> messages) {
+        int generation = consumer.client.connection.generation.get();
+        return consumer.keeper.locked(() -> messages.entrySet().stream()
+                .filter(each -> each.getValue().generation == generation
+                        && consumer.inflight.leases.get(each.getKey()) == each.getValue())
+                .map(Map.Entry::getKey)
+                .toList());
+    }
+
     /** Acknowledges what is handled. Returns false if that is nothing. Throws an error if a retry may help. */
     private boolean sendBatch(Commands client) {
+        confirm(client);
         Map<Lease, List<Message>> batches = consumer.keeper.locked(() -> consumer.inflight.pendingAcks());
         AtomicReference<Mq9Exception> failure = new AtomicReference<>();
         Parallel.each(client.connection.executor, batches.entrySet(), batch -> {
@@ -83,7 +150,7 @@ final class AckSender {
                 failure.set(temporary);
             }
         });
-        consumer.hasRoom.set();
+        consumer.onRoom();
         if (failure.get() != null) {
             throw failure.get();
         }
@@ -102,6 +169,9 @@ final class AckSender {
                 return;
             }
             consumer.keeper.locked(() -> {
+                if (hasOtherLease(ids.get(0), lease)) {
+                    return false;
+                }
                 consumer.inflight.onAckRejected(messages.get(0), !waiters.containsKey(ids.get(0)));
                 return waiter(ids.get(0)).complete(false) && waiters.remove(ids.get(0)) != null;
             });
@@ -112,12 +182,19 @@ final class AckSender {
             }
             rejection = failure;
         }
-        settle(ids, rejection);
+        Mq9Exception reason = rejection;
+        consumer.keeper.locked(() ->
+                settle(ids.stream().filter(id -> !hasOtherLease(id, lease)).toList(), reason));
+    }
+
+    /** Whether the message has arrived again, and needs an acknowledgement for its new lease. The caller holds the lock. */
+    private boolean hasOtherLease(long id, Lease lease) {
+        return consumer.inflight.leases.getOrDefault(id, lease) != lease;
     }
 
     /** The broker has acknowledged the messages, or finally rejected that. */
-    private void settle(List<Long> ids, Mq9Exception rejection) {
-        consumer.keeper.locked(() -> {
+    private Void settle(List<Long> ids, Mq9Exception rejection) {
+        return consumer.keeper.locked(() -> {
             for (long id : ids) {
                 consumer.inflight.onAcknowledged(id);
                 CompletableFuture<Boolean> waiter = waiters.remove(id);

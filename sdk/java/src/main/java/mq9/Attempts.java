@@ -31,13 +31,18 @@ final class Attempts {
     /** The latest attempt may have ended the connection. */
     boolean isSuspect;
     /** The end of the reply subject. It is the same for all attempts, so that the broker recognizes a repeated FETCH. */
-    final String token = Wire.randomHex(16);
+    final String token;
     /** The caller gets UnavailableError at once, because the same request would fail again. */
     boolean isRejectionFinal;
 
     private String blockedBy; // why the current attempt cannot be sent yet
 
     Attempts(Duration timeout) {
+        this(timeout, Wire.randomHex(16));
+    }
+
+    Attempts(Duration timeout, String token) {
+        this.token = token;
         this.timeout = timeout;
         this.end = System.nanoTime() + timeout.toNanos();
     }

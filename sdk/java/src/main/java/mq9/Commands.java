@@ -326,15 +326,20 @@ public class Commands {
             config.computeIfPresent("hold", (name, hold) -> attempts.responsesLost == 0 && (Boolean) hold);
             return Wire.messages(connection.request(attempts, subject, Wire.body(body), Map.of()));
         });
-        for (Message message : batch.messages()) {
-            open(message, mailAddress, body.containsKey("group_name"));
-            message.task = message.task.isEmpty() ? "" : Wire.publicAddress(mailAddress) + "/" + message.task;
-        }
+        onFetched(batch.messages(), mailAddress, body.containsKey("group_name"));
         long requestedMs = options.get("ack_wait_ms", batch.lease().toMillis());
         return new Wire.Batch(
                 batch.messages(),
                 requestedMs == 0 ? Consumer.LEASE : Duration.ofMillis(requestedMs),
                 batch.sizeBytes());
+    }
+
+    /** Makes the messages for the program: opened, and with the complete ids of their tasks. */
+    final void onFetched(List<Message> messages, String mailAddress, boolean hasGroup) {
+        for (Message message : messages) {
+            open(message, mailAddress, hasGroup);
+            message.task = message.task.isEmpty() ? "" : Wire.publicAddress(mailAddress) + "/" + message.task;
+        }
     }
 
     /** Opens a sealed message, or reads the context of a plain one. */

@@ -52,6 +52,7 @@ final class Connection implements ConnectionListener, ErrorListener {
     private static final Set<String> SCHEMES = Set.of("nats", "tls", "ws", "wss");
     private static final int NO_RESPONDERS = 503;
     private static final Duration SUSPECT_TIME = Duration.ofSeconds(1); // for an error of the server
+    private static final long LATE_S = 10; // in a cluster, a message of a window can follow the last reply
     private static final int SUBJECT_BYTES_MAX = 1024; // four times the longest address
     private static final int HEADERS_BYTES_MAX = 16 * 1024;
     private static final int HEADERS_BYTES = "NATS/1.0\r\n\r\n".length();
@@ -63,6 +64,17 @@ final class Connection implements ConnectionListener, ErrorListener {
     };
     private static final ExecutorService EXECUTOR = Executors.newCachedThreadPool(THREADS);
     private static final ScheduledExecutorService TIMER = Executors.newScheduledThreadPool(1, THREADS);
+
+    /** Gets all replies to a request that stays open, on the thread that delivers replies. */
+    interface Listener {
+        /** A reply that has a reply subject itself. The data begins with the header block: see {@link RawHeaders}. */
+        void onMessage(byte[] data, String replyTo);
+
+        void onReply(byte[] data);
+
+        /** The connection has broken. */
+        void onLost();
+    }
 
     private record Pending(String subject, CompletableFuture<Message> reply) {}
 
@@ -78,6 +90,7 @@ final class Connection implements ConnectionListener, ErrorListener {
     private final Duration silence;
     private final AtomicLong replies = new AtomicLong();
     private final Map<String, Pending> pending = new ConcurrentHashMap<>();
+    private final Map<String, Listener> listeners = new ConcurrentHashMap<>();
     private final Event connected = new Event(); // also set when the connection is closed
     private final Event ended = new Event();
     private volatile String serverError; // the latest one of this connection
@@ -113,6 +126,8 @@ final class Connection implements ConnectionListener, ErrorListener {
                 .reconnectBufferSize(0)
                 // Keeps the host name, which a certificate must contain.
                 .hostnameResolveMode(HostnameResolveMode.HappyEyeballs)
+                .dataPortType(RawHeaders.IS_AVAILABLE ? RawHeaders.Port.class.getName() : null)
+                .supportUTF8Subjects() // the reply subject of a message of a window contains its address
                 .executor(EXECUTOR)
                 .scheduledExecutor(TIMER)
                 .connectThreadFactory(THREADS)
@@ -203,6 +218,10 @@ final class Connection implements ConnectionListener, ErrorListener {
         return nats.getMaxPayload();
     }
 
+    boolean isConnected() {
+        return connected.isSet() && !isClosed();
+    }
+
     boolean isClosed() {
         return ended.isSet();
     }
@@ -284,7 +303,16 @@ final class Connection implements ConnectionListener, ErrorListener {
 
     private void onReply(Message message) {
         replies.incrementAndGet();
-        Pending request = pending.get(message.getSubject().substring(inbox.length()));
+        String token = message.getSubject().substring(inbox.length());
+        Listener listener = listeners.get(token);
+        if (listener != null && message.getReplyTo() != null) {
+            listener.onMessage(message.getData(), message.getReplyTo());
+            return;
+        }
+        if (listener != null) {
+            listener.onReply(message.getData());
+        }
+        Pending request = pending.get(token);
         if (request != null) {
             request.reply.complete(message);
         }
@@ -292,6 +320,7 @@ final class Connection implements ConnectionListener, ErrorListener {
 
     private void failAll(Supplier<Mq9Exception> error) {
         pending.values().forEach(request -> request.reply.completeExceptionally(error.get()));
+        listeners.values().forEach(Listener::onLost);
     }
 
     private Mq9Exception closedError() {
@@ -309,7 +338,7 @@ final class Connection implements ConnectionListener, ErrorListener {
         while (!ended.await(silence)) {
             boolean isSilent = replies.get() == before;
             before = replies.get();
-            if (!isSilent || pending.isEmpty() || !connected.isSet() || isAlive()) {
+            if (!isSilent || (pending.isEmpty() && listeners.isEmpty()) || !connected.isSet() || isAlive()) {
                 continue;
             }
             LOGGER.log(System.Logger.Level.WARNING, "no response from " + where + "; reconnecting");
@@ -342,6 +371,29 @@ final class Connection implements ConnectionListener, ErrorListener {
     }
 
     // --- Requests ---------------------------------------------------------------------------------------------------
+
+    /** The listener gets the replies to the requests with this token. */
+    void listen(String token, Listener listener) {
+        listeners.put(token, listener);
+    }
+
+    /** The listener still gets late replies. */
+    void stopListening(String token) {
+        TIMER.schedule(() -> listeners.remove(token), LATE_S, TimeUnit.SECONDS);
+    }
+
+    /** Publishes without waiting. Without a token, there is no reply. Returns false if the client is not connected. */
+    boolean publish(String subject, String token, byte[] payload) {
+        try {
+            if (!isConnected()) {
+                return false;
+            }
+            nats.publish(subject, token == null ? null : inbox + token, payload);
+            return true;
+        } catch (IllegalStateException notConnected) {
+            return false;
+        }
+    }
 
     /** Publishes a request and waits for the reply. */
     byte[] request(Attempts attempts, String subject, byte[] payload, Map<String, String> headers) {

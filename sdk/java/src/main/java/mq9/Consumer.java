@@ -11,6 +11,7 @@ import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
+import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.locks.ReentrantLock;
 
@@ -32,9 +33,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     static final Duration WAIT = Duration.ofSeconds(5); // an idle consumer sends one request in this time
     static final Duration LEASE = Duration.ofSeconds(30);
     static final Duration RETURN_TIMEOUT = Duration.ofSeconds(2); // for returning messages to the group
+    static final int FETCH_MESSAGES_MAX = 1000;
 
     private static final int FETCH_AHEAD_MAX = 250; // with 100, a message costs a fifth more time
-    private static final int FETCH_MESSAGES_MAX = 1000;
     private static final Duration CLOSE_DELAY =
             Duration.ofMillis(100); // a returned message waits until the client closed
     /** A message waits this long if the function for its previous attempt has not ended. */
@@ -47,12 +48,16 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     final boolean isAutoAck;
     private final boolean isSealedOnly;
     final InflightMessages inflight; // the lock of the keeper protects it and the next two fields
-    final Event hasRoom = new Event(); // also set at the end, as is the next one
+    final Event hasRoom = new Event(); // also set at the end
     private final Map<Outcome, List<Long>> unhandled = new HashMap<>();
     private Mq9Exception failure;
     private volatile Thread reader; // has requested the latest message in a loop
     private boolean isReplyMissing; // of the last FETCH: it may have leased messages to this connection
-    private final Event hasMessages = new Event();
+    private volatile Window window; // only the thread that fetches changes it, and the next field
+    private int refusedBy; // the connection whose broker has no windows
+    /** A message wakes only one worker. At the end, each wakes the next one. */
+    private final Semaphore hasMessages = new Semaphore(0);
+
     private final Event isStopping = new Event();
     private final Event isFinished = new Event(); // the functions have returned, or the program does not wait for them
     private final Event ended = new Event();
@@ -60,8 +65,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private final AtomicBoolean isStarted = new AtomicBoolean();
     private final ReentrantLock closing = new ReentrantLock(); // a drain and its deadline wait for the same requests
     final String mailAddress;
-    private final String groupName;
-    private final Duration ackWait;
+    final String groupName;
+    final Duration ackWait;
+    private final int concurrency;
     private final ConsumeOptions options;
     private final AckSender acks = new AckSender(this);
     private final Workers workers;
@@ -81,7 +87,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         if (isSealedOnly) {
             client.sealer.ownKey();
         }
-        int concurrency = options.get("concurrency", 1);
+        this.concurrency = options.get("concurrency", 1);
         int limit = Math.min(options.get("num_msgs", FETCH_AHEAD_MAX), FETCH_MESSAGES_MAX);
         this.inflight = new InflightMessages(limit, concurrency);
         this.workers = function == null ? null : new Workers(this, function, concurrency, isFinished);
@@ -211,6 +217,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /** Stops because the client closes. Returned messages wait until then, so that a waiting FETCH does not get them. */
     void closeWithClient() {
         close();
+        if (window != null && client.connection.isConnected()) {
+            fetched.await(RETURN_TIMEOUT); // messages can be on their way
+        }
         fetching.cancel(true);
         fetched.await(RETURN_TIMEOUT);
         closing.lock();
@@ -227,7 +236,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     private void stopFetching() {
         isStopping.set();
-        hasMessages.set();
+        hasMessages.release();
         hasRoom.set();
     }
 
@@ -257,42 +266,49 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private void fetchMessages() {
         try {
             fetchUntilStopped();
+            closeLastWindow();
             returnUnhandled(Duration.ZERO);
             ended.await();
             if (!client.isClosing.get()) {
                 returnUnhandled(Duration.ZERO);
             }
         } finally {
+            if (window != null) {
+                window.forget();
+            }
             fetched.set();
+        }
+    }
+
+    private void closeLastWindow() {
+        try {
+            if (window != null) {
+                window.close();
+            }
+        } catch (Mq9Exception problem) {
+            log("the group gets messages when their lease expires", problem);
         }
     }
 
     private void fetchUntilStopped() {
         Backoff pauses = new Backoff();
         boolean isFirst = true;
+        boolean isRead = false; // the last FETCH has found messages, and probably all
         while (!isStopping.isSet()) {
-            int count = keeper.locked(() -> {
-                // Other members of the group can have the buffered messages while all workers are busy.
-                addUnhandled("release", inflight.stopWaiting(System.nanoTime()));
-                addUnhandled("release", inflight.clearSurplus());
-                if (inflight.fetchSize() == 0) {
-                    hasRoom.clear();
-                }
-                return inflight.fetchSize();
-            });
-            returnUnhandled(Duration.ZERO);
-            if (isStopping.isSet()) {
-                return;
-            }
-            if (count == 0) {
-                // Until a worker takes a message, or until the buffered ones have waited too long.
-                hasRoom.await(Duration.ofSeconds((long) InflightMessages.STALLED_S));
-                continue;
-            }
             try {
-                fetch(count, isFirst);
-                isFirst = false;
-                pauses.reset();
+                if (window != null) {
+                    keepWindow();
+                    continue;
+                }
+                int count = awaitRoom();
+                if (count > 0 && isRead && openWindow()) {
+                    isRead = false;
+                } else if (count > 0 && !isStopping.isSet()) {
+                    int found = fetch(count, isFirst);
+                    isRead = found > 0 && (found < count || count <= concurrency);
+                    isFirst = false;
+                    pauses.reset();
+                }
             } catch (Mq9Exception problem) {
                 if (!problem.isRetryable()) {
                     onFailure(problem);
@@ -304,7 +320,76 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
     }
 
-    private void fetch(int count, boolean isFirst) {
+    /** Other members of the group can have the buffered messages while all workers are busy. The caller holds the lock. */
+    private void giveUpWaiting() {
+        addUnhandled("release", inflight.stopWaiting(System.nanoTime()));
+        addUnhandled("release", inflight.clearSurplus());
+    }
+
+    /** How many messages to fetch. If that is none, waits until this may have changed. */
+    private int awaitRoom() {
+        int count = keeper.locked(() -> {
+            hasRoom.clear();
+            giveUpWaiting();
+            return inflight.fetchSize();
+        });
+        returnUnhandled(Duration.ZERO);
+        if (count == 0) {
+            awaitChange();
+        }
+        return count;
+    }
+
+    /** Until a worker takes a message, or until the buffered ones have waited too long. */
+    private void awaitChange() {
+        if (!isStopping.isSet()) {
+            hasRoom.await(Duration.ofSeconds((long) InflightMessages.STALLED_S));
+        }
+    }
+
+    /** Returns false if this consumer needs ordinary FETCHes. */
+    private boolean openWindow() {
+        boolean isPossible = RawHeaders.IS_AVAILABLE
+                && isAutoAck
+                && !options.fields.containsKey("tags")
+                && concurrency <= FETCH_MESSAGES_MAX
+                && refusedBy != client.connection.generation.get();
+        Duration lifetime = Duration.ofMillis(Math.max(WAIT.toMillis(), options.get("max_wait_ms", 0L)));
+        return keeper.locked(() -> {
+            if (isPossible && !inflight.isUnbuffered && !isStopping.isSet()) {
+                window = new Window(this, concurrency, lifetime);
+            }
+            return window != null;
+        });
+    }
+
+    /** Changes the size of the window and waits, or closes it. It must be closed before messages return, or it gets them again. */
+    private void keepWindow() {
+        int size = keeper.locked(() -> {
+            hasRoom.clear();
+            giveUpWaiting();
+            inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
+            if (inflight.isUnbuffered || !unhandled.isEmpty()) {
+                window.isOver = true;
+            }
+            return window.fit();
+        });
+        if (size > 0) {
+            window.send(size);
+        }
+        if (!window.isOver) {
+            awaitChange();
+        } else if (!isStopping.isSet()) {
+            window.close();
+            // Not while the workers have messages: a FETCH without hold would end their renewed leases.
+            isReplyMissing = window.isBroken && keeper.locked(inflight::isIdle);
+            refusedBy = window.isRefused ? window.generation : refusedBy;
+            window = null;
+        }
+    }
+
+    /** Returns how many messages it has found. */
+    private int fetch(int count, boolean isFirst) {
         keeper.locked(() -> {
             inflight.onFetchSent();
             return null;
@@ -322,34 +407,67 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         isReplyMissing = true;
         List<Message> messages = client.fetch(mailAddress, request);
         isReplyMissing = false;
-        if (messages.isEmpty()) {
-            return;
-        }
         int generation = client.connection.generation.get();
-        String fence = messages.get(0).fence();
-        List<InflightMessages.Returned> early = new ArrayList<>();
-        keeper.locked(() -> {
-            if (isStopping.isSet()) {
-                return addUnhandled(
-                        "release", messages.stream().map(Consumer::returned).toList());
-            }
-            long now = System.nanoTime();
-            List<Message> taken = new ArrayList<>();
-            for (Message message : messages) {
-                if (inflight.isNextAttempt(message, now)) { // the end of the earlier attempt would drop this one
-                    early.add(returned(message));
-                } else {
-                    taken.add(message);
-                }
-            }
-            addUnhandled("release", early);
-            Lease lease = new Lease(mailAddress, groupName, ackWait, fence, this::onLost, now, generation);
-            inflight.add(taken, lease, now).forEach(message -> message.source = this);
-            return keeper.keep(lease);
-        });
-        hasMessages.set();
-        if (!early.isEmpty()) {
+        boolean hasEarly = keeper.locked(() -> take(messages, generation, null, ""));
+        if (hasEarly && !isStopping.isSet()) {
             returnUnhandled(NEXT_ATTEMPT_DELAY);
+        }
+        return messages.size();
+    }
+
+    /** Messages of a window have arrived. Only those of a broker without windows have no subject for their outcome. */
+    void onPushed(Window source, List<Message> messages, String outcome) {
+        boolean isChanged = keeper.locked(() -> take(messages, source.generation, source, outcome)
+                || inflight.isUnbuffered
+                || (!outcome.isEmpty() && source.onTaken(messages.get(0))));
+        if (isChanged) {
+            hasRoom.set();
+        }
+        if (isChanged && source.isClosed && isStopping.isSet()) { // the thread that fetches may have ended
+            client.connection.executor.execute(() -> returnUnhandled(Duration.ZERO));
+        }
+    }
+
+    /** Buffers messages of one lease. Returns whether some must go back to the group. The caller holds the lock. */
+    private boolean take(List<Message> messages, int generation, Window source, String outcome) {
+        long now = System.nanoTime();
+        List<Message> taken = new ArrayList<>();
+        for (Message message : messages) {
+            // The end of an earlier attempt would drop the next one.
+            if (isStopping.isSet() || inflight.isNextAttempt(message, now)) {
+                addUnhandled("release", List.of(returned(message)));
+            } else {
+                taken.add(message);
+            }
+        }
+        if (!taken.isEmpty()) {
+            Lease lease =
+                    new Lease(mailAddress, groupName, ackWait, taken.get(0).fence(), this::onLost, now, generation);
+            lease.window = source;
+            lease.outcome = outcome;
+            inflight.add(taken, lease, now).forEach(message -> message.source = this);
+            keeper.keep(lease);
+            hasMessages.release(hasMessages.availablePermits() < concurrency ? taken.size() : 0);
+            if (inflight.hasPendingAcks()) {
+                acks.wake();
+            }
+        }
+        return taken.size() < messages.size();
+    }
+
+    /** A message was taken or handled. */
+    void onRoom() {
+        Window open = window;
+        if (open == null || !open.isSteady) {
+            hasRoom.set();
+        }
+    }
+
+    /** The broker may still count a message that the consumer has forgotten, so it would keep its place in the window. */
+    private void onDropped() {
+        Window open = window;
+        if (open != null) {
+            open.end();
         }
     }
 
@@ -423,25 +541,30 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 Message buffered = inflight.next(System.nanoTime());
                 while (buffered != null && inflight.isFinished(buffered)) {
                     inflight.onHandled(buffered, System.nanoTime());
-                    acks.hasWork.set();
+                    acks.wake();
                     buffered = inflight.next(System.nanoTime());
                 }
                 if (buffered == null) {
-                    hasMessages.clear();
+                    hasMessages.drainPermits();
                 }
                 return buffered;
             });
-            hasRoom.set();
+            onRoom();
             if (message != null) {
                 String refusal = Sealer.refusal(message, isSealedOnly);
                 if (refusal.isEmpty()) {
                     return message;
                 }
                 refuse(message, refusal);
-            } else if (!isStopping.isSet()) { // it may have happened before hasMessages was cleared
-                hasMessages.await();
+            } else if (!isStopping.isSet()) { // it may have happened before hasMessages was emptied
+                try {
+                    hasMessages.acquire();
+                } catch (InterruptedException interrupt) {
+                    throw Event.interrupted();
+                }
             }
         }
+        hasMessages.release();
         throwFailure();
         return null;
     }
@@ -466,15 +589,15 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** The program has finished with a message. */
     void onHandled(Message message) {
-        keeper.locked(() -> {
-            if (isAutoAck) {
-                return inflight.onHandled(message, System.nanoTime());
-            }
-            inflight.onKept(message.msgId(), System.nanoTime());
-            return null;
-        });
-        acks.hasWork.set();
-        hasRoom.set();
+        if (isAutoAck) {
+            acks.onHandled(message);
+        } else {
+            keeper.locked(() -> {
+                inflight.onKept(message.msgId(), System.nanoTime());
+                return null;
+            });
+        }
+        onRoom();
     }
 
     /**
@@ -492,7 +615,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             }
             return null;
         });
-        hasRoom.set();
+        if (isDropped) {
+            onDropped();
+        }
+        onRoom();
     }
 
     /** Another worker has the message, or will get it, or its task has ended. */
@@ -520,8 +646,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         CompletableFuture<Boolean> waiter = keeper.locked(() -> inflight.onHandled(message, System.nanoTime())
                 ? acks.waiter(message.msgId())
                 : CompletableFuture.completedFuture(false));
-        acks.hasWork.set();
-        hasRoom.set();
+        acks.wake();
+        onRoom();
         try {
             if (waiter.get()) {
                 message.source = Message.ACKNOWLEDGED;
@@ -539,11 +665,16 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     @Override
     void nack(Message message, AckOptions given) {
         Lease lease = keeper.locked(() -> inflight.onReturned(message.msgId(), System.nanoTime()));
-        hasRoom.set();
+        onRoom();
         if (lease != null) { // otherwise another worker has it already
             AckOptions ack = new AckOptions().outcome("retry").fence(lease.fence);
             ack.fields.putAll(given.fields);
-            client.ack(mailAddress, groupName, List.of(message.msgId()), ack);
+            try {
+                client.ack(mailAddress, groupName, List.of(message.msgId()), ack);
+            } catch (RuntimeException failure) {
+                onDropped();
+                throw failure;
+            }
         }
     }
 }

@@ -10,7 +10,7 @@ import java.util.concurrent.locks.ReentrantLock;
 final class Event {
     private final ReentrantLock lock = new ReentrantLock();
     private final Condition changed = lock.newCondition();
-    private boolean isSet;
+    private volatile boolean isSet;
 
     void set() {
         change(true);
@@ -21,6 +21,9 @@ final class Event {
     }
 
     private void change(boolean value) {
+        if (isSet == value) {
+            return;
+        }
         lock.lock();
         try {
             isSet = value;
@@ -31,12 +34,7 @@ final class Event {
     }
 
     boolean isSet() {
-        lock.lock();
-        try {
-            return isSet;
-        } finally {
-            lock.unlock();
-        }
+        return isSet;
     }
 
     void await() {

@@ -12,13 +12,15 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import java.util.stream.Stream;
 
 /**
  * The messages that one consumer has fetched and not acknowledged yet: a state machine with explicit time.
  *
  * <p>A message is <i>in flight</i> from the FETCH that delivered it until its acknowledgement is durable or the consumer
  * returned it to the group. It passes three states: buffered, in progress (the program handles it), handled. Without
- * autoAck, it is <i>kept</i> instead of handled, until the program acknowledges it.
+ * autoAck, it is <i>kept</i> instead of handled, until the program acknowledges it. A message of a {@link Window} is
+ * <i>reported</i> instead: its acknowledgement is sent, and has no reply.
  *
  * <p>The consumer holds only messages that its workers can start soon, because other members of the group could start
  * them now. The <i>window</i> is the number of messages that the workers handle in that time, calculated from the
@@ -40,12 +42,13 @@ final class InflightMessages {
     final Deque<Message> buffer = new ArrayDeque<>();
     final Map<Long, Lease> leases = new HashMap<>(); // of every message in flight
     long waitingSinceNs; // when the workers last took a message, or when the buffer was last empty
-    private boolean isUnbuffered; // since a message that must not wait
+    boolean isUnbuffered; // since a message that must not wait
     private final int limit;
     private final int workers;
     private final Map<Long, Message> latest = new HashMap<>(); // the delivery that the program gets
     private final Map<Long, Long> started = new HashMap<>(); // the messages in progress, with their starts
     private final Map<Long, Message> handled = new LinkedHashMap<>(); // not acknowledged yet
+    private final Map<Long, Message> reported = new LinkedHashMap<>(); // acknowledged, but not confirmed
     private final Set<Long> kept = new HashSet<>(); // the program will acknowledge these messages itself
     private final Map<Long, Instant> finished = new HashMap<>(); // the create times of messages; see onAckRejected
     private final Set<Long> acknowledged = new HashSet<>(); // since the last FETCH, whose reply may still contain them
@@ -74,6 +77,19 @@ final class InflightMessages {
         return isWorthIt && handled.size() + kept.size() < PENDING_ACKS_MAX ? free : 0;
     }
 
+    /** The messages in flight that the broker counts too. */
+    int count() {
+        return leases.size() - reported.size();
+    }
+
+    /** The buffered messages and those in progress that have not arrived in this window. */
+    int countOutside(Window window) {
+        return (int) Stream.concat(buffer.stream().map(Message::msgId), started.keySet().stream())
+                .map(leases::get)
+                .filter(lease -> lease != null && lease.window != window)
+                .count();
+    }
+
     /** The reply to this FETCH cannot contain messages that were acknowledged before. */
     void onFetchSent() {
         acknowledged.clear();
@@ -85,9 +101,11 @@ final class InflightMessages {
         for (Message message : messages) {
             long id = message.msgId();
             isUnbuffered = isUnbuffered || TimeLimits.mustNotWait(message);
-            if (acknowledged.contains(id)) {
+            if (lease.outcome.isEmpty()
+                    && acknowledged.contains(id)) { // a window gets it again only if the ACK was lost
                 continue;
             }
+            repeat(id); // if it was reported, its acknowledgement was lost
             Lease old = leases.put(id, lease);
             if (old != null) {
                 old.unfinished.remove(id);
@@ -156,8 +174,55 @@ final class InflightMessages {
         }
         lease.unfinished.remove(id);
         kept.remove(id);
-        handled.put(id, message);
+        if (!reported.containsKey(id)) {
+            handled.put(id, message);
+        }
         return true;
+    }
+
+    /**
+     * Like {@code onHandled} for a message that can be acknowledged without a reply: it is in progress, and has arrived in a
+     * window of this connection. Returns the subject for this. For other messages, changes nothing and returns "".
+     */
+    String report(Message message, int generation, long nowNs) {
+        long id = message.msgId();
+        Lease lease = started.containsKey(id) ? leases.get(id) : null;
+        if (lease == null
+                || lease.outcome.isEmpty()
+                || lease.generation != generation
+                || reported.size() >= PENDING_ACKS_MAX) {
+            return "";
+        }
+        onHandled(message, nowNs);
+        reported.put(id, handled.remove(id));
+        return lease.outcome;
+    }
+
+    int reportedCount() {
+        return reported.size();
+    }
+
+    /** The reported messages with their leases. */
+    Map<Long, Lease> confirmable() {
+        Map<Long, Lease> messages = new LinkedHashMap<>();
+        reported.keySet().forEach(id -> messages.put(id, leases.get(id)));
+        return messages;
+    }
+
+    /** If the message is reported, it needs an ordinary acknowledgement. */
+    void repeat(long id) {
+        Message message = reported.remove(id);
+        if (message != null) {
+            handled.put(id, message);
+        }
+    }
+
+    boolean isIdle() {
+        return buffer.isEmpty() && started.isEmpty();
+    }
+
+    boolean hasPendingAcks() {
+        return !handled.isEmpty();
     }
 
     /** The program has finished with a message, and will acknowledge it itself. */
@@ -170,6 +235,9 @@ final class InflightMessages {
 
     /** The message goes back to the group. Returns its lease, or null if it was lost or acknowledged before. */
     Lease onReturned(long id, long nowNs) {
+        if (reported.containsKey(id)) {
+            return null;
+        }
         measure(id, nowNs);
         Lease lease = leases.get(id);
         remove(id);
@@ -228,6 +296,7 @@ final class InflightMessages {
         latest.remove(id);
         started.remove(id);
         handled.remove(id);
+        reported.remove(id);
         kept.remove(id);
     }
 

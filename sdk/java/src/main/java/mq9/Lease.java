@@ -18,6 +18,10 @@ final class Lease {
 
     final long arrivedNs;
 
+    /** Of a message that has arrived in a window: that window, and the subject that acknowledges the message. */
+    Window window;
+
+    String outcome = "";
     long endNs;
     int generation; // the connection that holds the lease
 

@@ -75,6 +75,7 @@ final class LeaseKeeper {
         int generation = client.connection.generation.get();
         long now = System.nanoTime();
         return locked(() -> leases.stream()
+                .filter(lease -> !lease.unfinished.isEmpty())
                 .filter(lease -> lease.generation != generation || lease.endNs - now < lease.length.toNanos() * 2 / 3)
                 .toList());
     }

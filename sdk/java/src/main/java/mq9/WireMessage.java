@@ -2,11 +2,13 @@ package mq9;
 
 import java.nio.charset.StandardCharsets;
 import java.time.Instant;
+import java.util.Arrays;
 import java.util.Base64;
 import java.util.HashMap;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
-import java.util.regex.Pattern;
+import java.util.Set;
 
 /** A message in a reply, with the field names of the protocol. */
 record WireMessage(
@@ -25,20 +27,63 @@ record WireMessage(
         String task) {
 
     // Headers that became fields of a message, or were instructions for the broker. The sender set all other headers.
-    private static final Pattern MQ9_HEADER =
-            Pattern.compile("(?i)mq9-(msg-id|priority|create-time|deliveries|expires-at"
-                    + "|key|tags|delay|ttl|count|reply|fence|task|task-group|attempt)");
+    private static final Set<String> MQ9_HEADERS =
+            Set.of(("mq9-msg-id mq9-priority mq9-create-time mq9-deliveries mq9-expires-at "
+                            + "mq9-key mq9-tags mq9-delay mq9-ttl mq9-count mq9-reply mq9-fence mq9-task mq9-task-group mq9-attempt")
+                    .split(" "));
+
+    /** A message of a window: its header block, and then its payload. */
+    static Message pushed(byte[] data) {
+        int end = 0;
+        while (data[end] != '\r' || data[end + 1] != '\n' || data[end + 2] != '\r' || data[end + 3] != '\n') {
+            end++;
+        }
+        Map<String, String> headers = new HashMap<>();
+        new String(data, 0, end, StandardCharsets.UTF_8).lines().skip(1).forEach(line -> {
+            int colon = line.indexOf(':');
+            if (colon >= 0) {
+                headers.put(line.substring(0, colon), line.substring(colon + 1).trim());
+            }
+        });
+        List<String> tags = Arrays.stream(Wire.header(headers, "mq9-tags", "").split(","))
+                .map(String::trim)
+                .filter(tag -> !tag.isEmpty())
+                .toList();
+        WireMessage fields = new WireMessage(
+                number(headers, "mq9-msg-id"),
+                null,
+                null,
+                headers.get("mq9-priority"),
+                0,
+                number(headers, "mq9-create-time"),
+                headers,
+                Wire.header(headers, "mq9-key", null),
+                tags,
+                (int) number(headers, "mq9-deliveries"),
+                number(headers, "mq9-expires-at"),
+                headers.get("mq9-fence"),
+                headers.get("mq9-task"));
+        return fields.message(Arrays.copyOfRange(data, end + "\r\n\r\n".length(), data.length));
+    }
+
+    private static long number(Map<String, String> headers, String name) {
+        return Long.parseLong(headers.getOrDefault(name, "0"));
+    }
 
     Message message() {
+        return message(data());
+    }
+
+    private Message message(byte[] data) {
         if (msg_id == null) {
             throw Mq9Exception.invalidRequest("the reply contains a message without an id");
         }
         Map<String, String> own = headers == null ? new HashMap<>() : new HashMap<>(headers);
         String attempt = own.get("mq9-attempt");
-        own.keySet().removeIf(name -> MQ9_HEADER.matcher(name).matches());
+        own.keySet().removeIf(name -> MQ9_HEADERS.contains(name.toLowerCase(Locale.ROOT)));
         return new Message(
                 msg_id,
-                data(),
+                data,
                 Priority.from(priority),
                 Instant.ofEpochMilli(create_time_ms == 0 ? (long) create_time * 1000 : create_time_ms),
                 own,
