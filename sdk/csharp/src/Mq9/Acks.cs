@@ -2,15 +2,22 @@ namespace Mq9;
 
 /// <summary>Acknowledges the handled messages of one consumer, in batches, and wakes the callers that wait for this.</summary>
 /// <remarks>
-/// The messages that are handled within a few milliseconds share a request and an fsync. While the broker is not available, the
-/// acknowledgements wait, and the consumer stops fetching when too many of them wait.
+/// <para>The messages that are handled within a few milliseconds share a request and an fsync. While the broker is not available,
+/// the acknowledgements wait, and the consumer stops fetching when too many of them wait.</para>
+/// <para>A message of a window has a subject of its own for this, so its acknowledgement is sent at once, and has no reply. The
+/// sender <i>confirms</i> such acknowledgements together: after half a second, or when there are many. If the connection breaks
+/// before, it sends them again as ordinary ones.</para>
 /// </remarks>
-internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Signal hasRoom)
+internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Action onRoom)
 {
+    private const int ReportedMax = 200; // acknowledgements that are not confirmed
+
+    private static readonly TimeSpan ConfirmAfter = TimeSpan.FromMilliseconds(500);
     private static readonly TimeSpan Delay = TimeSpan.FromMilliseconds(10);
     private static readonly TimeSpan LastTimeout = TimeSpan.FromSeconds(2); // for the last acknowledgements of a consumer
 
     private readonly Signal _hasWork = new();
+    private readonly Signal _isUrgent = new(); // the work is not only a confirmation
     private readonly Signal _isFinishing = new();
     private readonly Dictionary<long, TaskCompletionSource<bool>> _waiters = []; // the lock of the keeper protects it
     private Task _running = Task.CompletedTask;
@@ -20,7 +27,30 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Sig
 
     public void Start() => _running = Task.Run(RunAsync);
 
-    public void OnHandled() => _hasWork.Set();
+    /// <summary>There is a handled message.</summary>
+    public void Wake()
+    {
+        _isUrgent.Set();
+        _hasWork.Set();
+    }
+
+    /// <summary>The program has handled a message, and does not wait for the broker. The caller holds the lock.</summary>
+    public void OnHandled(Message message)
+    {
+        if (inflight.Report(message, client.Connection.Generation, Clock.Now) is { } outcome)
+        {
+            client.Connection.Publish(outcome); // if this is lost, the confirmation acknowledges the message
+            _hasWork.Set();
+        }
+        else
+        {
+            inflight.OnHandled(message, Clock.Now);
+        }
+        if (inflight.HasPendingAcks || inflight.ReportedCount >= ReportedMax)
+        {
+            Wake();
+        }
+    }
 
     /// <summary>Whether the acknowledgement of a handled message becomes durable. The caller holds the lock.</summary>
     public Task<bool> WaitAsync(long msgId)
@@ -33,7 +63,7 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Sig
     public async Task FinishAsync()
     {
         _isFinishing.Set();
-        _hasWork.Set();
+        Wake();
         // Two acknowledgements of one message would look like a lost message, so the running one must end first.
         if (await _running.EndsWithinAsync(LastTimeout).ConfigureAwait(false))
         {
@@ -55,8 +85,10 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Sig
         for (var pauses = new Backoff(); !_isFinishing.IsSet;)
         {
             await _hasWork.Task.ConfigureAwait(false);
+            await _isUrgent.WaitAsync(ConfirmAfter).ConfigureAwait(false);
             await _isFinishing.WaitAsync(Delay).ConfigureAwait(false);
             _hasWork.Clear();
+            _isUrgent.Clear();
             while (!_isFinishing.IsSet && !await SendAllAsync(client).ConfigureAwait(false))
             {
                 await _isFinishing.WaitAsync(pauses.Next()).ConfigureAwait(false);
@@ -68,10 +100,15 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Sig
     /// <summary>Acknowledges everything that is handled. Returns false if a retry may help.</summary>
     private async Task<bool> SendAllAsync(Mq9Client sender)
     {
-        while (Pending() is { Count: > 0 } batches)
+        while (true)
         {
             try
             {
+                await ConfirmAsync(sender).ConfigureAwait(false);
+                if (Pending() is not { Count: > 0 } batches)
+                {
+                    return true;
+                }
                 await Task.WhenAll(batches.Select(batch => AcknowledgeAsync(sender, batch.Key, [.. batch])))
                     .ConfigureAwait(false);
             }
@@ -82,10 +119,48 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Sig
             }
             finally
             {
-                hasRoom.Set();
+                onRoom();
             }
         }
-        return true;
+    }
+
+    /// <summary>Waits until the acknowledgements without a reply are durable. If in doubt, they are pending again.</summary>
+    private async Task ConfirmAsync(Mq9Client sender)
+    {
+        (Message Message, Lease Lease)[] reported;
+        long[] msgIds;
+        lock (client.Keeper.Gate)
+        {
+            reported = inflight.Confirmable();
+            msgIds = [.. Known().Select(message => message.MsgId).Order()];
+        }
+        var isDurable = false;
+        try
+        {
+            if (msgIds.Length > 0)
+            {
+                await sender.AckAsync(reported[0].Lease.MailAddress, reported[0].Lease.GroupName, msgIds).ConfigureAwait(false);
+                isDurable = true;
+            }
+        }
+        catch (Mq9Exception failure) when (!failure.Retryable)
+        {
+            // The ordinary acknowledgements find the messages that it concerns.
+        }
+        finally
+        {
+            lock (client.Keeper.Gate)
+            {
+                Array.ForEach(isDurable ? Known() : [], message => Settle(message, null));
+                Array.ForEach(reported, each => inflight.Repeat(each.Message.MsgId));
+            }
+        }
+
+        // Those that are still leased to this connection. A broker that was restarted replies too, but knows nothing of others.
+        Message[] Known() => [.. reported
+            .Where(each => each.Lease.Generation == client.Connection.Generation)
+            .Where(each => inflight.LeaseOf(each.Message.MsgId) == each.Lease)
+            .Select(each => each.Message)];
     }
 
     private ILookup<Lease, Message> Pending()
@@ -120,7 +195,11 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Sig
         }
         lock (client.Keeper.Gate)
         {
-            Array.ForEach(messages, message => Settle(message, rejection));
+            // A message that has arrived again meanwhile needs an acknowledgement for its new lease.
+            foreach (var message in messages.Where(each => (inflight.LeaseOf(each.MsgId) ?? lease) == lease))
+            {
+                Settle(message, rejection);
+            }
         }
     }
 

@@ -21,14 +21,15 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
     private readonly InflightMessages _inflight; // the lock of the keeper protects it and the next two fields
     private readonly List<(Outcome Outcome, Returned Message)> _unhandled = [];
     private bool _hasStarted;
-    private readonly Signal _hasMessages = new(); // also set at the end, as is the next one
-    private readonly Signal _hasRoom = new();
+    private readonly SemaphoreSlim _hasMessages = new(0); // a message wakes only one worker; at the end, each wakes the next
+    private readonly Signal _hasRoom = new(); // also set at the end
     private readonly Signal _isStopping = new();
     private readonly Signal _isCanceled = new();
     private readonly Signal _hasEnded = new();
     private readonly Signal _hasFetched = new(); // the last FETCH has its response
     private readonly CancellationTokenSource _closing = new();
     private readonly Lazy<Task> _closed;
+    private volatile Window? _window; // only the task that fetches changes it
     private volatile ExceptionDispatchInfo? _failure;
 
     internal Consumer(Mq9Client client, string mailAddress, ConsumeOptions options, WorkFunction? function)
@@ -41,7 +42,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
         (Client, MailAddress, Options) = (client, mailAddress, options);
         _inflight = new(Math.Min(options.NumMsgs, FetchMessagesMax), options.Concurrency);
         _closed = new(CloseOnceAsync);
-        _acks = new(client, _inflight, _hasRoom);
+        _acks = new(client, _inflight, OnRoom);
         _workers = function is null ? null : new(this, function);
     }
 
@@ -127,8 +128,8 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
                     : Task.FromResult(message.IsAcknowledged);
             }
         }
-        _acks.OnHandled();
-        _hasRoom.Set();
+        _acks.Wake();
+        OnRoom();
         if (durable is not null)
         {
             return await durable.WaitAsync(cancellation).ConfigureAwait(false);
@@ -145,18 +146,28 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
         }
     }
 
-    Task IMessageSource.GiveBackAsync(Message message, AckOptions options, CancellationToken cancellation)
+    async Task IMessageSource.GiveBackAsync(Message message, AckOptions options, CancellationToken cancellation)
     {
         Lease? lease;
         lock (Gate)
         {
             lease = message.IsOverdue ? null : _inflight.OnReturned(message.MsgId, Clock.Now);
         }
-        _hasRoom.Set();
-        return lease is null
-            ? Task.CompletedTask // another worker has it already
-            : Client.AckAsync(
-                MailAddress, Options.GroupName, [message.MsgId], options with { Fence = lease.Fence }, cancellation);
+        OnRoom();
+        if (lease is null)
+        {
+            return; // another worker has it already
+        }
+        try
+        {
+            options = options with { Fence = lease.Fence };
+            await Client.AckAsync(MailAddress, Options.GroupName, [message.MsgId], options, cancellation).ConfigureAwait(false);
+        }
+        catch
+        {
+            _window?.End(); // see OnReported
+            throw;
+        }
     }
 
     /// <summary>Returns false if the consumer has started or stopped before.</summary>
@@ -197,25 +208,29 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
                 while ((message = _inflight.Next(Clock.Now)) is not null && _inflight.TakeFinished(message))
                 {
                     _inflight.OnHandled(message, Clock.Now);
-                    _acks.OnHandled();
+                    _acks.Wake();
                 }
-                if (message is null)
+                while (message is null && _hasMessages.Wait(0, CancellationToken.None))
                 {
-                    _hasMessages.Clear();
+                    // Other workers have taken these messages.
                 }
             }
-            _hasRoom.Set();
+            OnRoom();
             if (message is not null && Sealer.Refusal(message, Options.SealedOnly) is { } reason)
             {
                 await RefuseAsync(message, reason).ConfigureAwait(false);
                 continue;
             }
-            if (message is not null || _isStopping.IsSet) // the stop may have set the signal before it was cleared
+            if (message is not null)
             {
                 return message;
             }
-            await _hasMessages.WaitAsync(cancellation).ConfigureAwait(false);
+            if (!_isStopping.IsSet) // the stop may have released the semaphore before it was emptied
+            {
+                await _hasMessages.WaitAsync(cancellation).ConfigureAwait(false);
+            }
         }
+        _hasMessages.Release();
         return null;
     }
 
@@ -253,15 +268,14 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
         {
             if (Options.AutoAck)
             {
-                _inflight.OnHandled(message, Clock.Now);
+                _acks.OnHandled(message);
             }
             else
             {
                 _inflight.OnKept(message.MsgId, Clock.Now);
             }
         }
-        _acks.OnHandled();
-        _hasRoom.Set();
+        OnRoom();
     }
 
     /// <summary>The broker knows the outcome of a message. A dropped one has none, and the broker may deliver it again.</summary>
@@ -275,12 +289,39 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
                 _inflight.OnAcknowledged(message.MsgId);
             }
         }
-        _hasRoom.Set();
+        if (isDropped)
+        {
+            _window?.End(); // the broker may still count the message, so it would keep its place in the window
+        }
+        OnRoom();
+    }
+
+    internal void WakeFetching() => _hasRoom.Set();
+
+    /// <summary>Messages of a window have arrived. Those of a broker without windows have no subject for an outcome.</summary>
+    internal void OnPushed(Window window, Message[] messages, string outcome)
+    {
+        lock (Gate)
+        {
+            if (Take(messages, window.Lease, window, outcome) || _inflight.IsUnbuffered
+                || (outcome.Length > 0 && window.OnTaken(messages[0])))
+            {
+                _hasRoom.Set();
+            }
+        }
+        if (window.IsClosed && _isStopping.IsSet) // the task that fetches may have ended
+        {
+            _ = Task.Run(() => ReturnUnhandledAsync(TimeSpan.Zero));
+        }
     }
 
     private async Task CloseOnceAsync()
     {
         await StopAsync().ConfigureAwait(false);
+        if (_window is not null && Client.Connection.IsConnected)
+        {
+            await _hasFetched.WaitAsync(ReturnTimeout).ConfigureAwait(false); // messages can be on their way
+        }
         await _closing.CancelAsync().ConfigureAwait(false);
         await _hasFetched.Task.ConfigureAwait(false);
         await ReturnUnhandledAsync(CloseDelay).ConfigureAwait(false);
@@ -289,7 +330,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
     private void StopFetching()
     {
         _isStopping.Set();
-        _hasMessages.Set();
+        _hasMessages.Release();
         _hasRoom.Set();
         if (!Interlocked.Exchange(ref _hasStarted, true))
         {
@@ -325,10 +366,15 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
         try
         {
             await FetchUntilStoppedAsync().ConfigureAwait(false);
+            if (_window is { IsClosed: false } last)
+            {
+                await last.CloseAsync(_closing.Token).ConfigureAwait(false);
+            }
         }
         catch (Exception failure) // the program gets it, unless it has stopped the consumer
         {
             OnFailure(failure);
+            _window?.Forget();
         }
         for (var round = 0; round < 2 && !_closing.IsCancellationRequested; round++) // before and after the end of the work
         {
@@ -350,16 +396,36 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
             Hold = true,
             Fence = true,
         };
-        while (await WaitForRoomAsync().ConfigureAwait(false) is > 0 and var count)
+        TimeSpan? windowLease = null; // if the last FETCH has found messages, and probably all
+        var refusedBy = 0; // the connection whose broker has no windows
+        while (!_isStopping.IsSet)
         {
             try
             {
+                if (_window is { } window)
+                {
+                    await KeepWindowAsync(window).ConfigureAwait(false);
+                    lock (Gate) // while the workers have messages, a FETCH without `hold` would end their renewed leases
+                    {
+                        options = options with { Hold = !(window.IsBroken && _inflight.IsIdle) };
+                    }
+                    (windowLease, refusedBy) = (null, window.IsRefused ? window.Generation : refusedBy);
+                    continue;
+                }
+                var count = await WaitForRoomAsync().ConfigureAwait(false);
+                if (count == 0 || (windowLease is { } lease && refusedBy != Client.Connection.Generation && OpenWindow(lease)))
+                {
+                    continue;
+                }
                 var fetched = await Client.FetchLeasedAsync(MailAddress, options with { NumMsgs = count }, _closing.Token)
                     .ConfigureAwait(false);
-                if (OnFetched(fetched))
+                if (Take(fetched.Messages, fetched.Lease, null, "") && !_isStopping.IsSet)
                 {
                     await ReturnUnhandledAsync(NextAttemptDelay).ConfigureAwait(false);
                 }
+                var found = fetched.Messages.Count;
+                var isRead = found > 0 && (found < count || count <= Options.Concurrency);
+                windowLease = isRead ? fetched.Lease ?? Lease.DefaultLength : null;
                 options = options with { ForceDeliver = false, Hold = true };
                 pauses.Reset();
             }
@@ -367,6 +433,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
             {
                 Client.Log.Warning($"cannot fetch from {MailAddress}; retrying: {failure.Message}");
                 options = options with { Hold = false }; // the lost reply may have leased messages to this connection
+                windowLease = null;
                 await _isStopping.WaitAsync(pauses.Next()).ConfigureAwait(false);
             }
         }
@@ -397,26 +464,92 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
         return 0;
     }
 
-    /// <summary>Returns whether messages go back to the group because their previous attempts still run here.</summary>
-    /// <remarks>Otherwise the end of those attempts would drop the new ones.</remarks>
-    private bool OnFetched(Fetched fetched)
+    /// <summary>Returns false if this consumer needs ordinary FETCHes.</summary>
+    private bool OpenWindow(TimeSpan lease)
+    {
+        lock (Gate)
+        {
+            var isPossible = Options is { AutoAck: true, Tags: null, Concurrency: <= FetchMessagesMax };
+            _window = isPossible && !_inflight.IsUnbuffered && !_isStopping.IsSet ? new(this, _inflight, lease) : null;
+            return _window is not null;
+        }
+    }
+
+    /// <summary>Changes the size of the window until it is over, and then closes it.</summary>
+    private async Task KeepWindowAsync(Window window)
+    {
+        while (!window.IsOver && !_isStopping.IsSet)
+        {
+            int size;
+            lock (Gate)
+            {
+                _hasRoom.Clear();
+                GiveUp(Outcome.Release, _inflight.StopWaiting(Clock.Now));
+                _inflight.OnFetchSent(); // no reply to an earlier FETCH is on its way
+                if (_inflight.IsUnbuffered || _unhandled.Count > 0) // an open window would get returned messages again
+                {
+                    window.End();
+                }
+                size = window.Fit();
+            }
+            if (size > 0)
+            {
+                window.Send(size);
+            }
+            if (!window.IsOver && !_isStopping.IsSet)
+            {
+                await _hasRoom.WaitAsync(InflightMessages.Stalled).ConfigureAwait(false);
+            }
+        }
+        await window.CloseAsync(_closing.Token).ConfigureAwait(false);
+        _window = _isStopping.IsSet ? window : null; // see CloseOnceAsync
+    }
+
+    /// <summary>Buffers messages of one lease. Returns whether some go back to the group.</summary>
+    /// <remarks>So do those whose previous attempts still run here, because their end would drop the new ones.</remarks>
+    private bool Take(IReadOnlyList<Message> messages, TimeSpan? length, Window? window, string outcome)
     {
         lock (Gate)
         {
             var now = Clock.Now;
-            var unwanted = fetched.Messages.Where(each => _isStopping.IsSet || _inflight.IsNextAttempt(each, now)).ToHashSet();
+            var unwanted = messages.Where(each => _isStopping.IsSet || _inflight.IsNextAttempt(each, now)).ToHashSet();
             GiveUp(Outcome.Release, unwanted.Select(message => new Returned(message.Fence, message.MsgId)));
-            if (unwanted.Count < fetched.Messages.Count)
+            if (unwanted.Count < messages.Count)
             {
-                var lease = new Lease(MailAddress, Options.GroupName, fetched.Messages[0].Fence, fetched.Lease, OnLost);
-                lease.Begin(now, Client.Connection.Generation);
-                var wanted = fetched.Messages.Where(each => !unwanted.Contains(each));
-                _inflight.Add(wanted, lease, now).ForEach(message => message.Source = this);
+                var lease = new Lease(MailAddress, Options.GroupName, messages[0].Fence, length, OnLost)
+                {
+                    Window = window,
+                    Outcome = outcome,
+                };
+                lease.Begin(now, window?.Generation ?? Client.Connection.Generation);
+                var added = _inflight.Add(messages.Where(each => !unwanted.Contains(each)), lease, now);
+                added.ForEach(message => message.Source = this);
                 GiveUp(Outcome.Release, _inflight.ClearSurplus());
                 Client.Keeper.Keep(lease);
-                _hasMessages.Set();
+                WakeWorkers(added.Count);
+                if (_inflight.HasPendingAcks)
+                {
+                    _acks.Wake();
+                }
             }
-            return unwanted.Count > 0 && !_isStopping.IsSet;
+            return unwanted.Count > 0;
+        }
+    }
+
+    private void WakeWorkers(int count)
+    {
+        if (Math.Min(count, Options.Concurrency - _hasMessages.CurrentCount) is > 0 and var missing)
+        {
+            _hasMessages.Release(missing);
+        }
+    }
+
+    /// <summary>A message was taken or handled.</summary>
+    private void OnRoom()
+    {
+        if (_window is not { IsSteady: true })
+        {
+            _hasRoom.Set();
         }
     }
 

@@ -7,7 +7,8 @@ internal readonly record struct Returned(string Fence, long MsgId);
 /// <remarks>
 /// <para>A message is <i>in flight</i> from the FETCH that delivered it until its acknowledgement is durable or the consumer
 /// returned it to the group. It passes three states: buffered, in progress, handled. Without automatic acknowledgements, it is
-/// <i>kept</i> instead of handled, until the program acknowledges it.</para>
+/// <i>kept</i> instead of handled, until the program acknowledges it. A message of a <see cref="Mq9.Window"/> is <i>reported</i>
+/// instead: its acknowledgement is sent, and has no reply.</para>
 /// <para>The consumer holds only messages that its workers can start soon, because other members of the group could start them
 /// now. The <i>window</i> is the number of messages that the workers handle in that time, calculated from the slowest of the
 /// latest messages. So slow work is fetched one by one, and fast work in batches. From the first message with a time limit or a
@@ -27,6 +28,7 @@ internal sealed class InflightMessages(int limit, int workers)
     private readonly Dictionary<long, Lease> _leases = []; // of every message in flight
     private readonly Dictionary<long, TimeSpan> _started = []; // the messages in progress
     private readonly Dictionary<long, Message> _handled = []; // not acknowledged yet
+    private readonly Dictionary<long, Message> _reported = []; // acknowledged, but the broker has not confirmed it
     private readonly HashSet<long> _kept = []; // the program will acknowledge these messages itself
     private readonly Dictionary<long, DateTimeOffset> _finished = []; // the create times of messages; see OnAckRejected
     private readonly HashSet<long> _acknowledged = []; // since the last FETCH was sent, whose reply may still contain them
@@ -42,6 +44,19 @@ internal sealed class InflightMessages(int limit, int workers)
     public bool IsUnbuffered { get; private set; }
 
     public bool IsBuffering => _buffer.Count > 0;
+
+    /// <summary>The messages in flight that the broker counts too.</summary>
+    public int Count => _leases.Count - _reported.Count;
+
+    public int ReportedCount => _reported.Count;
+
+    public bool IsIdle => !IsBuffering && _started.Count == 0;
+
+    public bool HasPendingAcks => _handled.Count > 0;
+
+    /// <summary>The buffered messages and those in progress that have not arrived in this window.</summary>
+    public int CountOutside(Window window) => _buffer.Select(message => message.MsgId).Concat(_started.Keys)
+        .Count(msgId => LeaseOf(msgId) is { } lease && lease.Window != window);
 
     /// <summary>How many messages to fetch: if the consumer fetches ahead, none until half of the window is free.</summary>
     public int FetchSize()
@@ -67,8 +82,10 @@ internal sealed class InflightMessages(int limit, int workers)
     public List<Message> Add(IEnumerable<Message> messages, Lease lease, TimeSpan now)
     {
         List<Message> added = [];
-        foreach (var message in messages.Where(each => !_acknowledged.Contains(each.MsgId)))
+        // A window gets a message again only if its acknowledgement was lost.
+        foreach (var message in messages.Where(each => lease.Outcome.Length > 0 || !_acknowledged.Contains(each.MsgId)))
         {
+            Repeat(message.MsgId);
             IsUnbuffered |= TimeLimits.MustNotWait(message);
             var old = LeaseOf(message.MsgId);
             old?.Unfinished.Remove(message.MsgId);
@@ -123,8 +140,39 @@ internal sealed class InflightMessages(int limit, int workers)
         }
         lease.Unfinished.Remove(message.MsgId);
         _kept.Remove(message.MsgId);
-        _handled[message.MsgId] = message;
+        if (!_reported.ContainsKey(message.MsgId))
+        {
+            _handled[message.MsgId] = message;
+        }
         return true;
+    }
+
+    /// <summary>
+    /// Like <see cref="OnHandled"/> for a message that can be acknowledged without a reply: it is in progress, and has arrived in
+    /// a window of this connection. Returns the subject for this. For other messages, changes nothing and returns null.
+    /// </summary>
+    public string? Report(Message message, int generation, TimeSpan now)
+    {
+        if (!IsInProgress(message.MsgId) || LeaseOf(message.MsgId) is not { Outcome.Length: > 0 } lease
+            || lease.Generation != generation || _reported.Count >= PendingAcksMax)
+        {
+            return null;
+        }
+        _reported[message.MsgId] = message;
+        OnHandled(message, now);
+        return lease.Outcome;
+    }
+
+    /// <summary>The reported messages with their leases.</summary>
+    public (Message Message, Lease Lease)[] Confirmable() => [.. _reported.Values.Select(each => (each, _leases[each.MsgId]))];
+
+    /// <summary>If the message is reported, it needs an ordinary acknowledgement.</summary>
+    public void Repeat(long msgId)
+    {
+        if (_reported.Remove(msgId, out var message))
+        {
+            _handled[msgId] = message;
+        }
     }
 
     /// <summary>The program has finished with a message, and will acknowledge it itself.</summary>
@@ -141,7 +189,7 @@ internal sealed class InflightMessages(int limit, int workers)
     public Lease? OnReturned(long msgId, TimeSpan now)
     {
         Measure(msgId, now);
-        return Remove(msgId);
+        return _reported.ContainsKey(msgId) ? null : Remove(msgId);
     }
 
     /// <summary>The messages that are handled and not acknowledged, by their leases.</summary>
@@ -221,6 +269,7 @@ internal sealed class InflightMessages(int limit, int workers)
         lease?.Unfinished.Remove(msgId);
         _started.Remove(msgId);
         _handled.Remove(msgId);
+        _reported.Remove(msgId);
         _kept.Remove(msgId);
         return lease;
     }

@@ -11,13 +11,21 @@ namespace Mq9;
 internal sealed class Lease(
     string mailAddress, string groupName, string fence, TimeSpan? length, Action<long, Mq9Exception> onLost)
 {
+    public static readonly TimeSpan DefaultLength = TimeSpan.FromSeconds(30); // that of the broker
+
     public string MailAddress => mailAddress;
 
     public string GroupName => groupName;
 
     public string Fence => fence;
 
-    public TimeSpan Length => length ?? TimeSpan.FromSeconds(30); // the default of the broker
+    public TimeSpan Length => length ?? DefaultLength;
+
+    /// <summary>The window in which the messages have arrived.</summary>
+    public Window? Window { get; init; }
+
+    /// <summary>The subject that acknowledges the only message, if it has arrived in a window.</summary>
+    public string Outcome { get; init; } = "";
 
     /// <summary>When the client has got the messages.</summary>
     public TimeSpan Arrived { get; private set; }
@@ -96,7 +104,8 @@ internal sealed class LeaseKeeper(Mq9Client client)
         var (now, generation) = (Clock.Now, client.Connection.Generation);
         lock (Gate)
         {
-            return [.. _leases.Where(lease => lease.Generation != generation || lease.End - now < lease.Length * 2 / 3)];
+            return [.. _leases.Where(lease =>
+                lease.Unfinished.Count > 0 && (lease.Generation != generation || lease.End - now < lease.Length * 2 / 3))];
         }
     }
 

@@ -312,10 +312,13 @@ public sealed partial class Mq9Client
         // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
         var command = new Command("MSG.FETCH", body, mailAddress) { Wait = wait, OnResponseLost = () => config.Remove("hold") };
         var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellation).ConfigureAwait(false);
-        var messages = MessagesOf(
-            reply, mailAddress, $"{Wire.PublicAddress(mailAddress)}/", !string.IsNullOrEmpty(options.GroupName));
+        var messages = FetchedMessages(reply, mailAddress, !string.IsNullOrEmpty(options.GroupName));
         return new(messages, options.AckWait ?? Reply.Duration(reply.AckWaitMs / 1000.0), reply.Size);
     }
+
+    /// <summary>The messages of a FETCH, with the complete ids of their tasks.</summary>
+    internal Message[] FetchedMessages(MessagesReply reply, string mailAddress, bool hasGroup) =>
+        MessagesOf(reply, mailAddress, $"{Wire.PublicAddress(mailAddress)}/", hasGroup);
 
     internal async Task AckAsync(Acknowledgement ack, CancellationToken cancellation)
     {

@@ -44,6 +44,8 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         Keeper = new(this);
     }
 
+    internal TimeSpan Timeout => _timeout;
+
     internal Log Log { get; }
 
     internal Values Values { get; }

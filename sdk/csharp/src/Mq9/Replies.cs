@@ -158,6 +158,26 @@ internal sealed record WireMessage(
         "mq9-ttl", "mq9-count", "mq9-reply", "mq9-fence", "mq9-task", "mq9-attempt", "mq9-task-group",
     };
 
+    /// <summary>The payload if it has arrived without an encoding.</summary>
+    private ReadOnlyMemory<byte>? Content { get; init; }
+
+    /// <summary>A message of a window, whose fields are headers.</summary>
+    public static WireMessage Pushed(Frame frame)
+    {
+        var headers = frame.Headers();
+        var tags = Text("mq9-tags")?.Split(',', StringSplitOptions.TrimEntries | StringSplitOptions.RemoveEmptyEntries);
+        return new(
+            Number("mq9-msg-id"), null, null, Text("mq9-priority"), null, Number("mq9-create-time"), headers, Text("mq9-key"),
+            tags, (int?)Number("mq9-deliveries"), Number("mq9-expires-at"), Text("mq9-fence"), Text("mq9-task"))
+        {
+            Content = frame.Payload,
+        };
+
+        string? Text(string name) => headers.GetValueOrDefault(name);
+
+        long? Number(string name) => long.TryParse(Text(name), CultureInfo.InvariantCulture, out var number) ? number : null;
+    }
+
     /// <summary>The inverse of <see cref="ToMessage"/>.</summary>
     public static JsonObject From(Message message) => new()
     {
@@ -198,7 +218,7 @@ internal sealed record WireMessage(
     public Message ToMessage(Mq9Client client, string taskPrefix = "") => new()
     {
         MsgId = MsgId ?? throw Errors.InvalidRequest("the reply contains a message without an id"),
-        Payload = DecodePayload(),
+        Payload = Content ?? DecodePayload(),
         Priority = Words.ToPriority(Priority),
         CreateTime = Reply.Time(CreateTimeMs ?? (CreateTime * 1000) ?? 0),
         Headers = SenderHeaders(),

@@ -49,7 +49,7 @@ internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
     /// <summary>
     /// The end of the reply subject. All attempts have the same one, so the broker recognizes a repeated FETCH.
     /// </summary>
-    public string Token { get; } = RandomNumberGenerator.GetHexString(32, lowercase: true);
+    public string Token { get; init; } = RandomNumberGenerator.GetHexString(32, lowercase: true);
 
     /// <summary>Why the current attempt cannot be sent yet.</summary>
     public string? BlockedBy { get; set; }

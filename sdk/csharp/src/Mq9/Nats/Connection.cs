@@ -39,6 +39,8 @@ internal sealed class Connection : ILinkEvents
     /// <summary>Whether the program has closed the connection, or the last attempt to reconnect has failed.</summary>
     public bool IsClosed => _closing.IsCancellationRequested;
 
+    public bool IsConnected => _link is not null;
+
     /// <summary>Whether the server checks who its clients are.</summary>
     public bool NeedsCredentials => _link?.Info.AuthRequired ?? false;
 
@@ -77,6 +79,15 @@ internal sealed class Connection : ILinkEvents
             ? throw Errors.Unavailable($"{Names} has no mq9 broker that answers on {Log.HideTokens(request.Subject)}")
             : reply.Payload;
     }
+
+    /// <summary>Sends a request whose replies go to the listener. Returns false if the client is not connected.</summary>
+    public bool Open(string token, Request request, IListener listener) =>
+        _link is { } link && _exchange.Open(link, token, request, listener);
+
+    public void StopListening(string token) => _ = _exchange.StopListeningAsync(token);
+
+    /// <summary>Publishes an empty message without a reply, if the client is connected.</summary>
+    public void Publish(string subject) => _link?.Write(Frames.Publish(subject, "", [], []));
 
     void ILinkEvents.OnMessage(Frame message) => _exchange.OnMessage(message);
 

@@ -1,3 +1,4 @@
+using System.Collections.Concurrent;
 using System.Security.Cryptography;
 using System.Text;
 
@@ -5,6 +6,15 @@ namespace Mq9.Nats;
 
 /// <summary>What one call publishes.</summary>
 internal sealed record Request(string Subject, ReadOnlyMemory<byte> Payload, IReadOnlyDictionary<string, string>? Headers = null);
+
+/// <summary>Gets all replies to a request that stays open, on the task that reads the socket.</summary>
+internal interface IListener
+{
+    void OnReply(Frame reply);
+
+    /// <summary>The link has broken.</summary>
+    void OnLost();
+}
 
 /// <summary>Requests and their replies: which requests wait, and what happens to them when the link breaks.</summary>
 /// <remarks>
@@ -21,13 +31,16 @@ internal sealed class Exchange(string inboxPrefix)
     private const int SubjectBytesMax = 1024; // four times the longest address
     private const int HeadersBytesMax = 16 * 1024; // the broker rejects a command with more
 
+    private static readonly TimeSpan Late = TimeSpan.FromSeconds(10); // in a cluster, a message can follow the last reply
+
     private readonly string _inbox = $"{inboxPrefix}.{RandomNumberGenerator.GetHexString(22, lowercase: true)}.";
     private readonly Dictionary<string, Waiting> _waiting = []; // by reply subject
+    private readonly ConcurrentDictionary<string, IListener> _listeners = []; // the same
     private readonly SemaphoreSlim _checking = new(1); // one suspect at a time
 
     public byte[] Subscription => Frames.Subscribe($"{_inbox}*");
 
-    public bool IsWaiting => AllWaiting().Length > 0;
+    public bool IsWaiting => !_listeners.IsEmpty || AllWaiting().Length > 0;
 
     /// <summary>Sends a request on the link that the function returns, and waits for the reply.</summary>
     public async Task<Frame> RequestAsync(Attempts attempts, Request request, Func<Attempts, ValueTask<Link>> connected)
@@ -56,6 +69,21 @@ internal sealed class Exchange(string inboxPrefix)
         }
     }
 
+    /// <summary>Sends a request that stays open. Returns false if the link is lost.</summary>
+    public bool Open(Link link, string token, Request request, IListener listener)
+    {
+        _listeners[_inbox + token] = listener;
+        link.Write(Frames.Publish(request.Subject, _inbox + token, [], request.Payload.Span));
+        return !link.Lost.IsCompleted; // FailAll may have run already
+    }
+
+    /// <summary>The listener still gets late replies.</summary>
+    public async Task StopListeningAsync(string token)
+    {
+        await Task.Delay(Late).ConfigureAwait(false);
+        _listeners.TryRemove(_inbox + token, out _);
+    }
+
     public async Task WaitIdleAsync()
     {
         while (AllWaiting() is { Length: > 0 } requests)
@@ -66,6 +94,14 @@ internal sealed class Exchange(string inboxPrefix)
 
     public void OnMessage(Frame message)
     {
+        if (_listeners.TryGetValue(message.Argument, out var listener))
+        {
+            listener.OnReply(message);
+            if (message.ReplySubject.Length > 0)
+            {
+                return; // not the last reply, for which a request may wait
+            }
+        }
         lock (_waiting)
         {
             _waiting.GetValueOrDefault(message.Argument)?.TrySetResult(message);
@@ -91,6 +127,10 @@ internal sealed class Exchange(string inboxPrefix)
         foreach (var request in AllWaiting())
         {
             request.TrySetException(failure());
+        }
+        foreach (var listener in _listeners.Values)
+        {
+            listener.OnLost();
         }
     }
 

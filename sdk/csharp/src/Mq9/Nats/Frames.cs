@@ -10,10 +10,26 @@ internal sealed record ServerInfo(
 /// <summary>A frame of the server. The argument of MSG and HMSG is the subject; that of others is the rest of the line.</summary>
 internal sealed record Frame(string Verb, string Argument, byte[] Content, int HeaderBytes)
 {
+    /// <summary>That of a message, or empty.</summary>
+    public string ReplySubject { get; init; } = "";
+
     public ReadOnlyMemory<byte> Payload => Content.AsMemory(HeaderBytes);
 
     /// <summary>Whether the server says that nobody has subscribed to the subject of the request.</summary>
     public bool HasNoResponders => Payload.IsEmpty && Content.AsSpan().StartsWith("NATS/1.0 503"u8);
+
+    public Dictionary<string, string> Headers()
+    {
+        var headers = new Dictionary<string, string>(StringComparer.OrdinalIgnoreCase);
+        foreach (var line in Encoding.UTF8.GetString(Content, 0, HeaderBytes).Split("\r\n"))
+        {
+            if (line.IndexOf(':') is >= 0 and var colon)
+            {
+                headers[line[..colon]] = line[(colon + 1)..].Trim(' ', '\t');
+            }
+        }
+        return headers;
+    }
 }
 
 /// <summary>The frames that the client sends.</summary>
@@ -34,7 +50,7 @@ internal static class Frames
     public static byte[] Publish(string subject, string reply, ReadOnlySpan<byte> header, ReadOnlySpan<byte> payload)
     {
         var line = header.IsEmpty
-            ? $"PUB {subject} {reply} {payload.Length}\r\n"
+            ? $"PUB {subject} {reply}{(reply.Length > 0 ? " " : "")}{payload.Length}\r\n"
             : $"HPUB {subject} {reply} {header.Length} {header.Length + payload.Length}\r\n";
         return [.. Encoding.UTF8.GetBytes(line), .. header, .. payload, .. "\r\n"u8];
     }
@@ -77,7 +93,9 @@ internal sealed class FrameReader(Stream stream)
             count += await ReceiveAsync(content.AsMemory(count), cancellation).ConfigureAwait(false);
         }
         var rest = await ReadLineAsync(cancellation).ConfigureAwait(false);
-        return rest.Length == 0 ? new(verb, words[0], content, headerBytes) : throw new IOException("a message has a wrong size");
+        return rest.Length == 0
+            ? new(verb, words[0], content, headerBytes) { ReplySubject = words.Length > (verb == "HMSG" ? 4 : 3) ? words[2] : "" }
+            : throw new IOException("a message has a wrong size");
     }
 
     private static int Size(string word, int limit) =>

@@ -1,0 +1,184 @@
+using System.Security.Cryptography;
+using System.Text.Json.Nodes;
+using Mq9.Nats;
+
+namespace Mq9;
+
+/// <summary>A FETCH that stays open, so that each message arrives at once and needs no request of its own.</summary>
+/// <remarks>
+/// <para>A window saves requests while messages arrive one by one. For many messages at once, ordinary FETCHes are cheaper. So a
+/// consumer opens a window after a FETCH that has found all messages. It grows while it is full and the workers are fast, and
+/// shrinks when they become slow. If it is full and cannot grow, it ends, and the consumer fetches batches. A broker of an
+/// earlier release replies once, as to an ordinary FETCH, or with an error.</para>
+/// <para>Each object opens once. Only the task that fetches sends its requests. The lock of the keeper protects its size.</para>
+/// </remarks>
+/// <param name="consumer">Gets the messages.</param>
+/// <param name="inflight">Its messages in flight.</param>
+/// <param name="lease">The length of the leases, from the last FETCH. The messages of a window do not say it.</param>
+internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeSpan lease) : IListener
+{
+    private const int BeyondWorkers = 16; // messages that it holds while all workers are busy, so that they never wait for them
+
+    private readonly string _token = RandomNumberGenerator.GetHexString(32, lowercase: true);
+    private readonly int _workers = consumer.Options.Concurrency;
+
+    // Then an ordinary FETCH shows that the broker still serves the consumer, and which lease the mailbox defines now.
+    private readonly TimeSpan _end = Clock.Now + Clock.Max(Consumer.DefaultWait, Clock.Bounded(consumer.Options.MaxWait));
+    private volatile bool _isOver;
+    private volatile bool _isSteady;
+    private volatile bool _isClosed;
+    private int _size;
+    private bool _isFull; // since the last call of Fit
+    private string _fence = ""; // of the latest message
+    private bool _isFenceShared;
+    private int _batched; // messages that have arrived in batches since the last single one
+
+    public TimeSpan Lease => lease;
+
+    /// <summary>That of the connection.</summary>
+    public int Generation { get; } = consumer.Client.Connection.Generation;
+
+    /// <summary>Whether it must be closed.</summary>
+    public bool IsOver => _isOver;
+
+    /// <summary>Whether it is open, and has a place for each worker. Then the end of a message changes nothing.</summary>
+    public bool IsSteady => _isSteady;
+
+    public bool IsClosed => _isClosed;
+
+    /// <summary>Whether the broker has no windows.</summary>
+    public bool IsRefused { get; private set; }
+
+    /// <summary>Whether it has ended with the connection, so that messages may have been lost on their way.</summary>
+    public bool IsBroken { get; private set; }
+
+    private Mq9Client Client => consumer.Client;
+
+    /// <summary>The size that the broker must get, or 0 if it stays or the window is over. The caller holds the lock.</summary>
+    public int Fit()
+    {
+        var sizeMax = Math.Min(_workers + BeyondWorkers, Consumer.FetchMessagesMax);
+        var (soon, others) = (inflight.Window, inflight.CountOutside(this));
+        var (total, wanted) = (_size + others, Math.Max(_workers, Math.Min(soon, sizeMax)));
+        var mustGrow = total < _workers || (_isFull && total < wanted && (2 * total <= wanted || wanted == sizeMax));
+        var mustShrink = total > Math.Max(_workers, 2 * soon);
+        var isResized = _size == 0 || mustGrow || mustShrink;
+        var needsBatches = _isFull && total >= sizeMax && soon > sizeMax;
+        if (needsBatches || (isResized && wanted <= others) || Clock.Now > _end)
+        {
+            _isOver = true;
+        }
+        isResized &= !_isOver;
+        (_isFull, _size) = (false, isResized ? wanted - others : _size);
+        _isSteady = !_isOver && _size >= _workers;
+        return isResized ? _size : 0;
+    }
+
+    /// <summary>A message has arrived. Returns whether the size may have to change. The caller holds the lock.</summary>
+    public bool OnTaken(Message message)
+    {
+        // Fast workers empty the window although many messages wait. The broker then sends several with one token.
+        var isShared = message.Fence == _fence;
+        _batched = isShared ? _batched + 1 : _isFenceShared ? _batched : 0;
+        (_isFenceShared, _fence) = (isShared, message.Fence);
+        _isFull |= _batched >= _size || inflight.Count >= _size;
+        return _isFull && inflight.Window > _size;
+    }
+
+    /// <summary>Opens the window, or changes its size.</summary>
+    public void Send(int size)
+    {
+        if (!Client.Connection.Open(_token, NewRequest(size), this))
+        {
+            OnLost();
+        }
+    }
+
+    /// <summary>Lets the task that fetches close the window.</summary>
+    public void End()
+    {
+        _isOver = true;
+        consumer.WakeFetching();
+    }
+
+    /// <summary>Gets no more messages: those on their way have arrived at the end. Throws an error if a retry may help.</summary>
+    public async Task CloseAsync(CancellationToken cancellation)
+    {
+        var attempts = new Attempts(Client.Timeout, cancellation) { Token = _token };
+        try
+        {
+            await (IsRefused ? Task.CompletedTask : attempts.RunAsync(EndAsync)).ConfigureAwait(false);
+        }
+        catch (Mq9Exception failure) when (!failure.Retryable)
+        {
+            // The next FETCH gets the same error.
+        }
+        Forget();
+
+        async Task<Reply?> EndAsync()
+        {
+            var reply = await Client.Connection.RequestAsync(attempts, NewRequest(0)).ConfigureAwait(false);
+            return reply.IsEmpty ? null : Reply.Decode(reply.Span, WireJson.Default.Reply);
+        }
+    }
+
+    /// <summary>Messages that arrive after this are late.</summary>
+    public void Forget()
+    {
+        _isClosed = true;
+        Client.Connection.StopListening(_token);
+    }
+
+    /// <summary>A message, or the last reply: empty, an error, or the messages of a broker that knows no windows.</summary>
+    public void OnReply(Frame reply)
+    {
+        if (reply.ReplySubject.Length > 0)
+        {
+            Take(new([WireMessage.Pushed(reply)], null), reply.ReplySubject);
+            return;
+        }
+        try
+        {
+            if (!reply.Payload.IsEmpty)
+            {
+                Take(Reply.Decode(reply.Payload.Span, WireJson.Default.MessagesReply), "");
+                IsRefused = true;
+            }
+        }
+        catch (Mq9Exception failure)
+        {
+            IsRefused = failure.Code == "INVALID_REQUEST";
+        }
+        End();
+    }
+
+    public void OnLost()
+    {
+        IsBroken = true;
+        End();
+    }
+
+    private void Take(MessagesReply reply, string outcome) =>
+        consumer.OnPushed(this, Client.FetchedMessages(reply, consumer.MailAddress, hasGroup: true), outcome);
+
+    private Request NewRequest(int size)
+    {
+        var config = new JsonObject
+        {
+            ["window"] = size,
+            ["num_msgs"] = Math.Max(1, size),
+            ["max_wait_ms"] = 0, // so a broker without windows replies at once
+            ["ack_wait_ms"] = Wire.Milliseconds(lease),
+            ["fence"] = true,
+            ["hold"] = true,
+        };
+        var body = new JsonObject
+        {
+            ["group_name"] = consumer.Options.GroupName,
+            ["deliver"] = "earliest",
+            ["encoding"] = "base64",
+            ["config"] = config,
+        };
+        return new(Wire.Subject("MSG.FETCH", Client.OwnAgents.Complete(consumer.MailAddress)), Wire.Body(body));
+    }
+}
