@@ -21,6 +21,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 
 WITH_WINDOWS = {
     "python",
+    "java",
+    "csharp",
     "js",
     "go",
     "rust",
