@@ -295,7 +295,7 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	defer c.lock().Unlock()
 	c.take(messages, newLease(c.mailAddress, c.options.GroupName, messages[0].Fence, result.lease, generation, c.onLost))
 	c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
-	if !isRead || c.options.ManualAck || len(c.options.Tags) > 0 || c.inflight.isUnbuffered || c.refusedBy == generation {
+	if !isRead || c.options.ManualAck || len(c.options.Tags) > 0 || c.inflight.needsFetch(time.Now()) || c.refusedBy == generation {
 		return 0, nil
 	}
 	return result.lease, nil

@@ -9,7 +9,10 @@ import (
 const (
 	soon           = 250 * time.Millisecond // a person does not notice this delay, and a fetch takes about 1 % of it
 	stalled        = time.Second
-	decay          = 0.8  // after a slow message, the window grows again by a quarter with each fast one
+	decay          = 0.8 // after a slow message, the window grows again by a quarter with each fast one
+	burstMessages  = 16  // within burstTime: for so many, the reply to a FETCH is cheaper than a window
+	burstTime      = 5 * time.Millisecond
+	afterBurst     = time.Second
 	pendingAcksMax = 2000 // of messages, except those of the current window
 )
 
@@ -32,19 +35,22 @@ type returned struct {
 // latest messages. So slow work is fetched one by one, and fast work in batches. From the first message with a time limit
 // or a rate limit on, the window is one message for each worker. mq9/client/inflight.py explains all rules.
 type inflightMessages struct {
-	limit        int
-	workers      int
-	leases       map[int64]*lease // of every message in flight
-	buffer       []*Message
-	started      map[int64]time.Time // the messages in progress
-	handled      map[int64]*Message  // not acknowledged yet
-	reported     map[int64]*Message  // acknowledged, but the broker has not confirmed it
-	kept         map[int64]bool      // the program will acknowledge these messages itself
-	finished     map[int64]time.Time // the create times of messages; see onAckRejected
-	acknowledged map[int64]bool      // since the last FETCH was sent, whose reply may still contain them
-	slowest      float64             // seconds for one message; until the first one is handled, assume slow work
-	waitingSince time.Time           // when the workers last took a message, or when the buffer was last empty
-	isUnbuffered bool                // since a message that must not wait
+	limit         int
+	workers       int
+	leases        map[int64]*lease // of every message in flight
+	buffer        []*Message
+	started       map[int64]time.Time // the messages in progress
+	handled       map[int64]*Message  // not acknowledged yet
+	reported      map[int64]*Message  // acknowledged, but the broker has not confirmed it
+	kept          map[int64]bool      // the program will acknowledge these messages itself
+	finished      map[int64]time.Time // the create times of messages; see onAckRejected
+	acknowledged  map[int64]bool      // since the last FETCH was sent, whose reply may still contain them
+	slowest       float64             // seconds for one message; until the first one is handled, assume slow work
+	waitingSince  time.Time           // when the workers last took a message, or when the buffer was last empty
+	isUnbuffered  bool                // since a message that must not wait
+	arrivals      int                 // since arrivalsSince
+	arrivalsSince time.Time
+	batchesUntil  time.Time
 }
 
 // newInflightMessages: limit is the largest window, and workers handle messages at the same time.
@@ -85,6 +91,11 @@ func (f *inflightMessages) outside(w *window) int {
 	return count
 }
 
+// needsFetch reports whether messages must not wait, or have recently arrived in a burst. Then the consumer has no window.
+func (f *inflightMessages) needsFetch(now time.Time) bool {
+	return f.isUnbuffered || now.Before(f.batchesUntil)
+}
+
 // fetchSize returns how many messages to fetch: if the consumer fetches ahead, none until half of the window is free.
 func (f *inflightMessages) fetchSize() int {
 	if len(f.handled)+len(f.kept) >= pendingAcksMax {
@@ -103,6 +114,12 @@ func (f *inflightMessages) onFetchSent() { clear(f.acknowledged) }
 
 // add buffers the new messages of a FETCH reply and returns them. The others continue under the new lease.
 func (f *inflightMessages) add(messages []*Message, lease *lease, now time.Time) []*Message {
+	if now.Sub(f.arrivalsSince) > burstTime {
+		f.arrivals, f.arrivalsSince = 0, now
+	}
+	if f.arrivals += len(messages); f.arrivals >= burstMessages {
+		f.batchesUntil = now.Add(afterBurst)
+	}
 	var added []*Message
 	lease.arrived = now
 	for _, message := range messages {

@@ -20,6 +20,7 @@ const (
 //	a FETCH has found the last messages    a window opens
 //	it is full, and the workers are fast   it grows, up to beyondWorkers more than there are workers
 //	    and it cannot grow                 it closes, and the consumer fetches the rest in batches
+//	many messages arrive together          it closes too
 //	the workers have become slow           it shrinks: other members of the group can have the messages
 //
 // A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an error.
@@ -78,7 +79,7 @@ func (w *window) fit() bool {
 func (w *window) wantedSize() int {
 	inflight := w.consumer.inflight
 	soon := inflight.window()
-	if w.ended.happened() || w.isBlocked || inflight.isUnbuffered || (w.isFull && w.size == w.sizeMax && soon > w.size) {
+	if w.ended.happened() || w.isBlocked || inflight.needsFetch(time.Now()) || (w.isFull && w.size == w.sizeMax && soon > w.size) {
 		return 0
 	}
 	room := min(soon, w.sizeMax)

@@ -272,7 +272,9 @@ export class Consumer implements AsyncIterable<Message> {
   }
 
   get #mayUseWindow(): boolean {
-    return this.autoAck && !this.#options.tags && !this.#inflight.isUnbuffered && this.#refusedBy !== this.client.generation;
+    return (
+      this.autoAck && !this.#options.tags && !this.#inflight.needsFetch(nowS()) && this.#refusedBy !== this.client.generation
+    );
   }
 
   /**

@@ -18,6 +18,9 @@ import { EARLIER_S, mustNotWait, timeLimitS } from "./time-limits.js";
 const SOON_S = 0.25; // a person does not notice this delay, and a fetch takes about 1 % of it
 export const STALLED_S = 1;
 const DECAY = 0.8; // after a slow message, the window grows again by a quarter with each fast one
+const BURST_MESSAGES = 16; // within BURST_S: for so many, the reply to a FETCH is cheaper than a window
+const BURST_S = 0.005;
+const AFTER_BURST_S = 1;
 const PENDING_ACKS_MAX = 2000; // of messages, except those of the current window
 
 /** A message that goes back to the group. */
@@ -25,9 +28,9 @@ export type Returned = { fence: string; msgId: number };
 
 /** The messages in flight of one consumer. All times are in seconds of one monotonic clock. */
 export class InflightMessages {
-  isUnbuffered = false; // since a message that must not wait
   readonly reported = new Map<number, Message>(); // acknowledged, but the broker has not confirmed it
   #limit: number;
+  #isUnbuffered = false; // since a message that must not wait
   readonly #leases = new Map<number, Lease>(); // of every message in flight
   #buffer: Message[] = [];
   readonly #startedS = new Map<number, number>(); // the messages in progress
@@ -36,6 +39,8 @@ export class InflightMessages {
   readonly #finished = new Map<number, number>(); // msgId -> createTimeMs; see `onAckRejected`
   readonly #acknowledged = new Set<number>(); // since the last FETCH was sent, whose reply may still contain them
   #slowestS = SOON_S; // time for one message; until the first one is handled, assume slow work
+  #arrivals = { sinceS: 0, count: 0 };
+  #batchesUntilS = 0;
   #waitingSinceS = 0; // when the workers last took a message, or when the buffer was last empty
 
   /** `limit` is the largest window. `workers` handle messages at the same time. */
@@ -65,6 +70,11 @@ export class InflightMessages {
     return msgIds.filter((msgId) => this.#leases.get(msgId)?.window !== window).length;
   }
 
+  /** Whether messages must not wait, or have recently arrived in a burst. Then the consumer has no window. */
+  needsFetch(nowS: number): boolean {
+    return this.#isUnbuffered || nowS < this.#batchesUntilS;
+  }
+
   /** How many messages to fetch: if the consumer fetches ahead, none until half of the window is free. */
   fetchSize(): number {
     if (this.#handled.size + this.#kept.size >= PENDING_ACKS_MAX) return 0;
@@ -80,11 +90,14 @@ export class InflightMessages {
 
   /** Buffer the new messages of a FETCH reply and return them. The others continue under the new lease. */
   add(messages: Message[], lease: Lease, nowS: number): Message[] {
+    if (nowS - this.#arrivals.sinceS > BURST_S) this.#arrivals = { sinceS: nowS, count: 0 };
+    this.#arrivals.count += messages.length;
+    if (this.#arrivals.count >= BURST_MESSAGES) this.#batchesUntilS = nowS + AFTER_BURST_S;
     const added: Message[] = [];
     for (const message of messages) {
       const { msgId } = message;
-      if (!this.isUnbuffered && mustNotWait(message)) {
-        this.isUnbuffered = true;
+      if (!this.#isUnbuffered && mustNotWait(message)) {
+        this.#isUnbuffered = true;
         this.#limit = this.workers;
       }
       if (this.#acknowledged.has(msgId) && !lease.outcome) continue; // a window gets no message whose ACK has arrived
@@ -260,7 +273,7 @@ export class InflightMessages {
 
   /** If messages must not wait, forget the buffered ones for which no worker is free. */
   clearSurplus(): Returned[] {
-    if (!this.isUnbuffered) return [];
+    if (!this.#isUnbuffered) return [];
     return this.#forget(this.#buffer.splice(Math.max(0, this.workers - this.#startedS.size)).map((message) => message.msgId));
   }
 

@@ -7,6 +7,7 @@
  *     a FETCH has found the last messages    a window opens
  *     it is full, and the workers are fast   it grows, up to BEYOND_WORKERS more than there are workers
  *         and it cannot grow                 it closes, and the consumer fetches the rest in batches
+ *     many messages arrive together          it closes too
  *     the workers have become slow           it shrinks: other members of the group can have the messages
  *
  * A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an error.
@@ -16,6 +17,7 @@ import type { CommandClient, FetchOptions } from "./commands.js";
 import type { OpenRequest, Reply } from "./connection.js";
 import { isError, Mq9Error } from "./errors.js";
 import type { InflightMessages } from "./inflight.js";
+import { nowS } from "./leases.js";
 import type { Message } from "./message.js";
 import { Event, ResponseLost } from "./retry.js";
 import { fetchBody, jsonMessages, streamedMessage } from "./wire.js";
@@ -70,9 +72,9 @@ export class Window {
   }
 
   #wantedSize(): number {
-    const { window: soon, workers, isUnbuffered } = this.inflight;
+    const { window: soon, workers } = this.inflight;
     const size = this.#size;
-    if (this.#ended.isSet || this.#isBlocked || isUnbuffered) return 0;
+    if (this.#ended.isSet || this.#isBlocked || this.inflight.needsFetch(nowS())) return 0;
     if (this.#isFull && size === this.#sizeMax && soon > size) return 0;
     const room = Math.min(soon, this.#sizeMax);
     if (!size || 2 * soon < size) return room - this.inflight.outside(this);
