@@ -19,21 +19,7 @@ from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
-WITH_WINDOWS = {
-    "python",
-    "java",
-    "csharp",
-    "js",
-    "go",
-    "rust",
-}
 GROUP = {"group_name": "g", "max_wait_s": 20, "ack_wait_s": 600}  # no FETCH and no lease ends by itself
-
-
-@pytest.fixture(autouse=True)
-def _has_windows(driver_process: Driver) -> None:
-    if driver_process.language not in WITH_WINDOWS:
-        pytest.skip("this client has no windows")
 
 
 class Tap(Proxy):
