@@ -69,6 +69,11 @@ class Window:
     def _size_for(self, soon: int, others: int) -> int:
         return max(self._workers, min(soon, self._size_max)) - others
 
+    @property
+    def _next_size(self) -> int:
+        """The smallest larger size that is worth a request."""
+        return 2 * self._size if self._workers <= self._size and 2 * self._size <= self._size_max else self._size + 1
+
     def _send(self, size: int) -> None:
         set_window = self._client._set_window  # noqa: SLF001  # for this package
         self._token = set_window(self._token, self._mail_address, self._group_name, size, self._lease_s, self)
@@ -99,7 +104,7 @@ class Window:
 
     def on_taken(self, count: int, soon: int) -> None:
         """`count` messages are in flight. If the workers could start more, end `wait`."""
-        if count >= self._size and (max(soon, self._workers) >= 2 * self._size or self._size == self._size_max):
+        if count >= self._size and (max(soon, self._workers) >= self._next_size or self._size == self._size_max):
             self._changed.set()
 
     def fit(self, count: int, soon: int, others: int) -> None:
@@ -107,10 +112,9 @@ class Window:
         if not self.is_open:
             return
         is_full = count >= self._size
-        least = self._size + 1 if self._size < self._workers else 2 * self._size  # a smaller step is not worth a request
         if (is_full and self._size == self._size_max and soon > self._size) or time.monotonic() < self._blocked_until_s:
             self._end()
-        elif (is_full and self._size_for(soon, others) >= least) or max(2 * soon, self._workers) < self._size:
+        elif (is_full and self._size_for(soon, others) >= self._next_size) or max(2 * soon, self._workers) < self._size:
             self.open(soon, others)
 
     def _end(self) -> asyncio.Future[None]:

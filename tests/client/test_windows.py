@@ -6,11 +6,12 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 import mq9
+from mq9.client.window import BEYOND_WORKERS, Window
 from mq9.nats import encoder
 from mq9.nats.frames import Publish
 from tests.client.proxy import Proxy
@@ -145,3 +146,22 @@ async def test_slow_work_leaves_messages_for_others(client: mq9.Client, box: mq9
         async with client.work(box, other, group_name="g"):
             await send_one_by_one(client, box, other, range(1, 6))
         may_end.set()
+
+
+class Sizes(list[int]):
+    """The sizes that a window has requested from its client."""
+
+    generation = 1
+
+    def _set_window(self, token: bytes, _address: str, _group: str, size: int, *_: object) -> bytes:
+        self.append(size)
+        return token
+
+
+async def test_a_full_window_grows_until_it_closes_for_batches() -> None:
+    sizes = Sizes()
+    window = Window(cast("Any", sizes), "box", "g", 30, 1, print)
+    window.open(1, 0)
+    for soon in (2, 4, 8, 16, 100, 100):
+        window.fit(sizes[-1], soon, 0)
+    assert sizes == [1, 2, 4, 8, 16, 1 + BEYOND_WORKERS, 0]
