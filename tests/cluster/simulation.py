@@ -341,12 +341,9 @@ class World:
         self.view = MetaView()
         self.rev = 0
         self.changed_rev = 0  # the last command that changed something
-        self.command(
-            rules.bootstrap,
-            raft.Found(
-                cluster_id=b"sim", slots=SLOTS, replication_factor=self.replicas, min_in_sync=min(MIN_IN_SYNC, self.replicas)
-            ),
-        )
+        self.min_in_sync = min(MIN_IN_SYNC, self.replicas)
+        found = raft.Found(cluster_id=b"sim", slots=SLOTS, replication_factor=self.replicas, min_in_sync=self.min_in_sync)
+        self.command(rules.bootstrap, found)
         for name in NODES:
             self.start(name)
         order = [[NODES[(slot + place) % len(NODES)] for place in range(self.replicas)] for slot in range(SLOTS)]
@@ -660,7 +657,7 @@ class World:
             if (self.stores[name].get(Table.MESSAGE, key) is not None) is not is_written:
                 raise InvariantError(f"a change of {key.hex()} in slot {slot} was acknowledged and is not on {name} of {isr}")
         having = [name for name, store in self.stores.items() if store.get(Table.MESSAGE, key) is not None]
-        if is_written and len(having) + len(self.wiped) < min(MIN_IN_SYNC, self.replicas):
+        if is_written and len(having) + len(self.wiped) < self.min_in_sync:
             raise InvariantError(f"{key.hex()} of slot {slot} was acknowledged and is on {having} only")
 
     def settle(self) -> None:
@@ -682,9 +679,8 @@ class World:
         for number in range(SLOTS):
             self._check_slot(number)
         for name, broker in self.brokers.items():
-            if broker.replicator.uncommitted_bytes or broker.replicator.uncommitted_entries:
-                raise InvariantError(f"{name} counts uncommitted changes at the end")
-            if any(self.unanswered[each] for each in broker.partitions.values()):
+            uncommitted = broker.replicator.uncommitted_bytes or broker.replicator.uncommitted_entries
+            if uncommitted or any(self.unanswered[each] for each in broker.partitions.values()):
                 raise InvariantError(f"{name} has changes without a result at the end")
 
     def _is_quiet(self) -> bool:
