@@ -135,7 +135,7 @@ def test_windows_need_the_new_release_on_all_brokers(cluster: InProcessCluster) 
 
 
 def test_tasks_during_a_slow_commit_have_one_attempt(cluster: InProcessCluster) -> None:
-    """The request of the other broker ends with its first messages, so it must not lease more while they wait for their commit."""
+    """The request of the other broker ends with its first messages, so it must lease no more while they wait for their commit."""
     box = cluster.address_at("b")
     client, sender = cluster["a"].client(), cluster["b"].client()
     sender.command("MAILBOX.CREATE", {"name": box})
