@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
@@ -114,7 +115,8 @@ async def check_redirect(cluster: Cluster, network: Network, name: str, unreacha
     assert sent == set(range(1, 21))
     infos = [json.loads(frame.payload) for frame in raw_client.expect_closed() if frame.verb == b"INFO"]
     other_urls = sorted(other.url.removeprefix("nats://") for other in others)
-    assert [(info["ldm"], info["connect_urls"]) for info in infos] == [(True, other_urls)]
+    redirects = dropwhile(lambda info: "ldm" not in info, infos)  # the list also changes if the broker registers again before
+    assert [(info["ldm"], info["connect_urls"]) for info in redirects] == [(True, other_urls)]
     assert info_of_rejection(brokers[name])["connect_urls"] == other_urls
     for other in unreachable:
         network.unblock(name, other)
