@@ -8,12 +8,13 @@ import json
 import re
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import nats
 from nats.aio.client import Client
 from nats.aio.msg import Msg
+from nats.errors import ConnectionClosedError
 
 from tests.support.nats_py import wait_until_processed
 from tests.support.nats_server import NatsServer
@@ -71,11 +72,15 @@ class ScriptedBroker:
     def _reply_later(self, msg: Msg, reply: dict[str, Any]) -> None:
         """A FETCH waits before its empty reply, while the broker answers other requests. Otherwise a worker would never pause."""
 
-        def respond() -> None:
-            if msg._client.is_connected:
-                self._responding = asyncio.ensure_future(msg.respond(json.dumps(reply).encode()))
+        async def respond() -> None:
+            with suppress(ConnectionClosedError):  # the test has ended meanwhile
+                await msg.respond(json.dumps(reply).encode())
 
-        asyncio.get_running_loop().call_later(EMPTY_FETCH_S, respond)
+        def begin() -> None:
+            if msg._client.is_connected:
+                self._responding = asyncio.ensure_future(respond())
+
+        asyncio.get_running_loop().call_later(EMPTY_FETCH_S, begin)
 
     async def _stream(self, msg: Msg, messages: list[dict[str, Any]], count: int) -> None:
         for message in messages:
