@@ -154,8 +154,7 @@ class Leases:
 
     def is_overdue(self, group: Group, msg_id: int) -> bool:
         """Whether the time limit of the latest attempt has passed."""
-        stored = group.stored.get(msg_id)
-        return stored is not None and 0 < stored.ends_ms <= self.mailboxes.clock.wall_ms()
+        return 0 < end_of_attempt_ms(group, msg_id) <= self.mailboxes.clock.wall_ms()
 
     def _store_new(self) -> None:
         """Store the leases that have existed for STORE_AFTER_S."""

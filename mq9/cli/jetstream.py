@@ -38,7 +38,7 @@ async def _call(client: Client, call: str, name: str = "", offset: int = 0) -> d
 
     subject = f"$JS.API.{call}.{name}" if name else f"$JS.API.{call}"
     body = json.dumps({"offset": offset}).encode() if offset else b""
-    return await client._request(client._attempts(None), subject, body, decode)  # noqa: SLF001  # its methods are for mailboxes
+    return await client._connection.call(client._attempts(None), subject, body, decode)  # noqa: SLF001  # no mailbox
 
 
 def _error(failure: dict[str, Any], name: str) -> Mq9Error:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
 
@@ -161,20 +161,8 @@ class CommandClient:
         mailbox = fields.get("mailbox") or self.own_agents.get(str(fields.get("name")))
         return {**fields, "mailbox": self._complete(mailbox) if isinstance(mailbox, str) else mailbox}
 
-    def _request(
-        self,
-        attempts: Attempts,
-        subject_: str,
-        payload: bytes,
-        decode: Callable[[bytes], Result],
-        headers: dict[str, str] | None = None,
-    ) -> Coroutine[Any, Any, Result]:
-        """Send a request and return the decoded reply.
-        `decode` raises the error that an error reply contains."""
-        return self._connection.call(attempts, subject_, payload, decode, headers)
-
     async def _command(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> dict[str, Any]:
-        return await self._request(self._attempts(timeout_s), subject_, json_body(fields), reply_fields)
+        return await self._connection.call(self._attempts(timeout_s), subject_, json_body(fields), reply_fields)
 
     def next_id(self) -> str:
         """An idempotency id for one request and its retries."""
@@ -210,7 +198,7 @@ class CommandClient:
         If an earlier attempt lost its response, "not found" means success."""
         attempts = self._attempts(timeout_s)
         try:
-            await self._request(attempts, subject_, json_body(fields), reply_fields)
+            await self._connection.call(attempts, subject_, json_body(fields), reply_fields)
         except NotFound:
             if not attempts.responses_lost:
                 raise
@@ -233,7 +221,7 @@ class CommandClient:
         ttl = math.ceil(seconds("ttl_s", options.pop("ttl_s", 0)))
         body = json_body({"name": name, "ttl": ttl, **mailbox_fields(options)})
         try:
-            reply = await self._request(attempts, subject("MAILBOX.CREATE"), body, reply_fields)
+            reply = await self._connection.call(attempts, subject("MAILBOX.CREATE"), body, reply_fields)
         except AlreadyExists as failure:
             if name and options.get("exist_ok") and (name in self.own_mailboxes or await open_with_key(self, name)):
                 return Mailbox(name)  # of an agent
@@ -253,7 +241,7 @@ class CommandClient:
         """Mailboxes whose address begins with `prefix`, sorted:
         the public ones, or all if the server allows it."""
         body = json_body({"prefix": prefix, "limit": limit, "after": after})
-        return await self._request(self._attempts(timeout_s), subject("MAILBOX.LS"), body, _mailbox_page)
+        return await self._connection.call(self._attempts(timeout_s), subject("MAILBOX.LS"), body, _mailbox_page)
 
     @finds_agent
     async def mailbox_info(self, mail_address: str, *, timeout_s: float | None = None) -> MailboxInfo:
@@ -262,7 +250,9 @@ class CommandClient:
 
     async def _mailbox_info(self, mail_address: str, timeout_s: float | None = None) -> MailboxInfo:
         """As `mailbox_info`, but without a search for an agent."""
-        return await self._request(self._attempts(timeout_s), self._subject("MAILBOX.INFO", mail_address), b"", _mailbox_info)
+        return await self._connection.call(
+            self._attempts(timeout_s), self._subject("MAILBOX.INFO", mail_address), b"", _mailbox_info
+        )
 
     async def mailbox_update(
         self, mail_address: str, *, timeout_s: float | None = None, **settings: Unpack[MailboxSettings]
@@ -345,7 +335,8 @@ class CommandClient:
         results = await self._connection.request_all(target, messages, _receipt, self.timeout_s)
         failed = [index for index, result in enumerate(results) if isinstance(result, UnavailableError)]
         again = [
-            self._request(self._attempts(None), target, messages[index][0], _receipt, messages[index][1]) for index in failed
+            self._connection.call(self._attempts(None), target, messages[index][0], _receipt, messages[index][1])
+            for index in failed
         ]
         for index, result in zip(failed, await asyncio.gather(*again, return_exceptions=True), strict=True):
             if isinstance(result, BaseException) and not isinstance(result, Mq9Error):
@@ -508,7 +499,7 @@ class CommandClient:
             attempts = self._attempts(timeout_s)
             body = json_body({**fields, **selection})
             try:
-                await self._request(attempts, self._subject("MSG.ACK", mail_address), body, reply_fields, headers)
+                await self._connection.call(attempts, self._subject("MSG.ACK", mail_address), body, reply_fields, headers)
             except DeliveryLost as failure:
                 # The lease survives a lost connection for RECONNECT_S. So if it has ended earlier, then because the broker
                 # has executed an attempt whose response was lost.
@@ -532,7 +523,9 @@ class CommandClient:
         """The stored messages that match all of `key`, `tags` and `since`, in order of their ids. `since` is
         in seconds or milliseconds since 1970. A query leases nothing and changes no group."""
         body = json_body({"key": key, "limit": limit, "since": since, "tags": list(tags) if tags else None, "encoding": "base64"})
-        messages = await self._request(self._attempts(timeout_s), self._subject("MSG.QUERY", mail_address), body, json_messages)
+        messages = await self._connection.call(
+            self._attempts(timeout_s), self._subject("MSG.QUERY", mail_address), body, json_messages
+        )
         return [self._opened(mail_address, message) for message in messages]
 
     @finds_agent
@@ -592,7 +585,7 @@ class CommandClient:
         attempts = self._attempts(timeout_s)
         attempts.final = UnavailableError  # the same request would fail again
         body = json_body({"document": document, "previous": previous})
-        await self._request(attempts, subject("ACCESS.SET"), body, reply_fields)
+        await self._connection.call(attempts, subject("ACCESS.SET"), body, reply_fields)
 
 
 def _receipt(data: bytes) -> Receipt:

@@ -155,7 +155,7 @@ class ObjectStore:
     async def _get_part(self, reference: Reference, number: int) -> bytes:
         client, body = self._client, json_body({"id": reference.id, "part": number})
         attempts = client._attempts(self._timeout_s)  # noqa: SLF001  # for this package
-        reply = await client._request(attempts, subject("OBJECT.GET", reference.mailbox), body, reply_fields)  # noqa: SLF001
+        reply = await client._connection.call(attempts, subject("OBJECT.GET", reference.mailbox), body, reply_fields)  # noqa: SLF001
         try:
             return base64.b64decode(reply["data"], validate=True)
         except (TypeError, ValueError):
@@ -169,7 +169,7 @@ class ObjectStore:
 @finds_agent
 async def _put(client: CommandClient, mail_address: str, part: bytes, headers: dict[str, str], timeout_s: float) -> None:
     target = subject("OBJECT.PUT", client._destination(mail_address))  # noqa: SLF001  # for this package
-    await client._request(client._attempts(timeout_s), target, part, reply_fields, headers)  # noqa: SLF001
+    await client._connection.call(client._attempts(timeout_s), target, part, reply_fields, headers)  # noqa: SLF001
 
 
 def _check_size(size: int) -> None:

@@ -175,7 +175,7 @@ class GroupSender:
         headers = {**headers, "mq9-msg-id": client.next_id(), "mq9-task": "new", "mq9-task-group": f"{group}.{index}"}
         target = subject("MSG.SEND", self._destination)
         with _naming(index):
-            await client._request(client._attempts(timeout_s), target, raw, reply_fields, headers)  # noqa: SLF001  # as above
+            await client._connection.call(client._attempts(timeout_s), target, raw, reply_fields, headers)  # noqa: SLF001  # as above
 
 
 def payload_list(payloads: object) -> list[Payload]:

@@ -202,7 +202,7 @@ impl InflightMessages {
         true
     }
 
-    /// The same, if nobody waits for the acknowledgement. Returns false, and does nothing, if it must be an ordinary one.
+    /// The same for an acknowledgement without a reply. Returns false, and does nothing, if the message needs an ordinary ACK.
     pub fn report(&mut self, (id, create_time): Handled, now: Instant) -> bool {
         let Some(report) = self.reportable.remove(&id).filter(|_| !self.is_handled(id)) else { return false };
         let Some(lease) = self.on_returned(id, now) else { return false };
