@@ -136,8 +136,7 @@ class Store(Protocol):
     """One data directory, or the memory of one process.
 
     Threads: one thread at a time may call `commit`. Any thread may call `get` and `scan`, also during a
-    commit. Readers see only committed batches, and each batch completely. No method keeps a transaction open
-    after it returns.
+    commit. Readers see only committed batches, and each batch completely.
     """
 
     sync_s: float  # how long the last commit waited for the disk, in seconds

@@ -90,6 +90,7 @@ class LmdbStore:
         self._map_bytes = map_bytes
         self._journal: Journal | None = None
         self._map_lock = threading.Lock()  # no read may run while the map is replaced
+        self._reader: lmdb.Transaction[bytes] | None = None  # of the newest state of LMDB; it needs `_map_lock`
         self._failure: Mq9Error | None = None
         self._closed = False
         self._room_bytes = 0  # of changes for which there is room
@@ -195,35 +196,50 @@ class LmdbStore:
 
     # --- Reading ------------------------------------------------------------------------------------------------
 
+    def _begin_reading(self) -> lmdb.Transaction[bytes]:
+        """All reads share one transaction until LMDB changes, because a new one takes longer than most reads."""
+        self._reader = self._env.begin()
+        return self._reader
+
+    def _end_reading(self) -> None:
+        if self._reader is not None:
+            self._reader.abort()
+            self._reader = None
+
+    def _read_failure(self, failure: lmdb.Error, table: Table) -> Mq9Error:
+        with self._map_lock:
+            self._end_reading()  # after a damaged page, a transaction can read nothing else
+        return read_failure(failure, table)
+
     def get(self, table: Table, key: bytes) -> bytes | None:
         try:
             with self._map_lock:
                 changes = self._recent.tables.get(table)
                 if changes is not None and key in changes:
                     return changes[key]
-                with self._env.begin(self._tables[table]) as txn:
-                    return txn.get(key)
+                return (self._reader or self._begin_reading()).get(key, None, self._tables[table])
         except lmdb.Error as failure:
-            raise read_failure(failure, table) from failure
+            raise self._read_failure(failure, table) from failure
 
     def get_many(self, keys: Iterable[tuple[Table, bytes]]) -> list[bytes | None]:
         table = Table.META
         try:
-            with self._map_lock, self._env.begin() as txn:
+            with self._map_lock:
+                txn = self._reader or self._begin_reading()
                 values: list[bytes | None] = []
                 for table, key in keys:
                     changes = self._recent.tables.get(table, {})
-                    values.append(changes[key] if key in changes else txn.get(key, db=self._tables[table]))
+                    values.append(changes[key] if key in changes else txn.get(key, None, self._tables[table]))
                 return values
         except lmdb.Error as failure:
-            raise read_failure(failure, table) from failure
+            raise self._read_failure(failure, table) from failure
 
     def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
         rows: list[Row] = []
         if limit <= 0:
             return rows
         try:
-            with self._map_lock, self._env.begin(self._tables[table]) as txn, txn.cursor() as cursor:
+            with self._map_lock, (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor:
                 stored = cursor.iternext(keys=True, values=True) if cursor.set_range(start) else iter(())
                 size = 0
                 for row in islice(self._recent.merge(table, stored, start, stop), limit):
@@ -234,29 +250,29 @@ class LmdbStore:
                     if size >= bytes_max:
                         break
         except lmdb.Error as failure:
-            raise read_failure(failure, table) from failure
+            raise self._read_failure(failure, table) from failure
         return rows
 
     def keys(self, table: Table, start: bytes, stop: bytes, limit: int) -> list[bytes]:
         if limit <= 0:
             return []
         try:
-            with self._map_lock, self._env.begin(self._tables[table]) as txn, txn.cursor() as cursor:
+            with self._map_lock, (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor:
                 stored = cursor.iternext(keys=True, values=False) if cursor.set_range(start) else iter(())
                 rows = self._recent.merge(table, zip(stored, repeat(b"")), start, stop)
                 return list(takewhile(stop.__gt__, islice(map(itemgetter(0), rows), limit)))
         except lmdb.Error as failure:
-            raise read_failure(failure, table) from failure
+            raise self._read_failure(failure, table) from failure
 
     def last(self, table: Table, start: bytes, stop: bytes) -> Row | None:
         try:
-            with self._map_lock, self._env.begin(self._tables[table]) as txn, txn.cursor() as cursor:
+            with self._map_lock, (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor:
                 exists = cursor.prev() if cursor.set_range(stop) else cursor.last()
                 stored = cursor.iterprev(keys=True, values=True) if exists else iter(())
                 row = self._recent.last(table, stored, start, stop)
                 return row if row is not None and row[0] >= start else None
         except lmdb.Error as failure:
-            raise read_failure(failure, table) from failure
+            raise self._read_failure(failure, table) from failure
 
     # --- Writing ------------------------------------------------------------------------------------------------
 
@@ -353,6 +369,8 @@ class LmdbStore:
         except BaseException:  # an open write transaction would block every later one
             txn.abort()  # no effect after a failed commit, which has aborted the transaction
             raise
+        with self._map_lock:
+            self._end_reading()
         self._txn = number
 
     def commit_together(self, batches: Iterable[Batch]) -> None:
@@ -397,6 +415,7 @@ class LmdbStore:
             return False
         self._checkpoint()
         with self._map_lock:
+            self._end_reading()
             self._env.set_mapsize(size)
             if self._journal is not None:
                 self._journal.restart_transaction()
@@ -490,6 +509,8 @@ class LmdbStore:
                 log.warning(
                     "%s: the next start repeats the last commits, because this one cannot end: %s", self.directory, failure
                 )
+        with self._map_lock:
+            self._end_reading()
         self._env.close()
 
 

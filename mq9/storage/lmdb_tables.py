@@ -98,7 +98,7 @@ def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[by
     """Apply the changes of one table."""
     cursor = txn.cursor(table)
     keys = sorted(changes)  # and no list of rows: it would take longer to sort, and cause garbage collections
-    if None in changes.values():
+    if not all(changes.values()):  # takes a third of the time of a search for None
         for key in keys:
             if changes[key] is None and cursor.set_key(key):
                 cursor.delete()

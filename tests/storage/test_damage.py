@@ -174,6 +174,18 @@ def test_zeroed_page_is_reported_with_range_and_count(data: Path, pages: Path, o
     assert all(finding.address.startswith("box") for finding in mailbox_findings)
 
 
+def test_other_rows_are_read_after_a_damaged_page(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
+    store = open_lmdb(data)
+    rows = [row for row in store.scan(Table.MESSAGE, b"", workload.END, 1 << 30) if len(row[1]) < 1000]
+    store.close()
+    damaged = rows[len(rows) // 2][0]
+    overwrite(pages, leaf_of(pages, Table.MESSAGE, damaged) * PAGE, bytes(PAGE))
+    store = open_lmdb(data)
+    with pytest.raises(StorageError, match="cannot be read"):
+        store.get(Table.MESSAGE, damaged)
+    assert store.get(Table.STATE, damaged[:8]) is not None
+
+
 def test_missing_message_is_detected_by_mailbox_count(data: Path, open_lmdb: OpenLmdb) -> None:
     store = open_lmdb(data)
     keys = [key for key, _ in store.scan(Table.MESSAGE, *layout.mailbox_range(2), 2)]
