@@ -13,7 +13,7 @@ import hashlib
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -39,12 +39,13 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.access")
 
 _DECISIONS_MAX: Final = 1024  # of one client; more are rare, and the first ones are then forgotten
+_SHAPES_MAX: Final = 64  # of one client: see `Grants.shape`
 
 
 class ClientAccess:
     """What one client may do. It keeps the decisions, so that a line is evaluated once and not for each message."""
 
-    __slots__ = ("_clock", "_decisions", "_policy", "author", "identity", "names", "routes")
+    __slots__ = ("_by_shape", "_clock", "_decisions", "_grantees", "_policy", "author", "identity", "names", "routes")
 
     def __init__(self, policy: Policy, clock: Clock, identity: Identity, address: str, names: ClusterNames | None = None) -> None:
         self.identity = identity
@@ -53,6 +54,8 @@ class ClientAccess:
         self._policy = policy
         self._clock = clock
         self._decisions: dict[tuple[str, bytes, bool], Decision] = {}
+        self._grantees = tuple(identity.principal.grantees)
+        self._by_shape: dict[Hashable, Decision] = {}  # those that never end
         self.routes: dict[bytes, Any] = {}  # by subject: the commands that the client may always use, see `authorize`
 
     def decide(self, operation: str, where: bytes, *, is_owner: bool = False) -> Decision:
@@ -62,23 +65,32 @@ class ClientAccess:
         if decision is None or (decision.valid_until_ms < inf and decision.valid_until_ms <= self._clock.real_ms()):
             if len(self._decisions) >= _DECISIONS_MAX:
                 self._decisions.clear()
-            if self.names is not None and (peer := self.names.peer_of(where)):  # a peer needs no grant for its own mailboxes
-                where, is_owner = self.names.in_grants(where), peer.decode() == self.author.name
-            decision = self._decisions[key] = self._policy.grants.decide(
-                self.identity.principal,
-                operation,
-                where,
-                address=self.author.address,
-                now_ms=self._clock.real_ms(),
-                is_owner=is_owner,
-            )
+            decision = self._decisions[key] = self._decide(operation, where, is_owner=is_owner)
+        return decision
+
+    def _decide(self, operation: str, where: bytes, *, is_owner: bool) -> Decision:
+        """A client can have thousands of mailboxes, but their addresses have few shapes."""
+        if self.names is not None and (peer := self.names.peer_of(where)):  # a peer needs no grant for its own mailboxes
+            where, is_owner = self.names.in_grants(where), peer.decode() == self.author.name
+        grants, principal = self._policy.grants, self.identity.principal
+        key = (operation, grants.shape(self._grantees, where), is_owner)
+        decision = self._by_shape.get(key)
+        if decision is None:
+            now_ms = self._clock.real_ms()
+            decision = grants.decide(principal, operation, where, address=self.author.address, now_ms=now_ms, is_owner=is_owner)
+            if decision.valid_until_ms == inf and len(self._by_shape) < _SHAPES_MAX:
+                self._by_shape[key] = decision
         return decision
 
     def remember(self, subject: bytes, route: Any) -> None:
         """The client may use this command as long as this object is in use."""
-        if len(self.routes) >= _DECISIONS_MAX:
-            self.routes.clear()
+        self.make_room(1)
         self.routes[subject] = route
+
+    def make_room(self, count: int) -> None:
+        """`routes` will keep the next so many subjects."""
+        if len(self.routes) + count > _DECISIONS_MAX:
+            self.routes.clear()
 
     def is_message_permitted(self, decision: Decision, size_bytes: int, priority: str = "normal") -> bool:
         """Check a message with the conditions of a grant. A permitted message counts for the rate limits."""

@@ -10,7 +10,7 @@ a `may` line permits what is within all its limits, and a `never` line forbids w
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
@@ -25,6 +25,7 @@ from mq9.nats.subjects import has_wildcard, is_valid_subscription
 
 OPERATIONS: Final = ("send", "receive", "manage", "publish", "subscribe")
 PRIORITIES: Final = frozenset(("critical", "urgent", "normal", "low"))
+_WILDCARDS: Final = {b"*": b"*", b">": b">"}
 
 _invalid: Final = partial(error, "INVALID_REQUEST")
 
@@ -241,11 +242,23 @@ class Grants:
     def __init__(self, lines: Iterable[Grant]) -> None:
         self._rates = _Rates()
         self._trees: defaultdict[tuple[str, bool, bool], _Node] = defaultdict(_Node)
+        self._tokens: dict[str, dict[bytes, bytes]] = {}  # of the patterns of each grantee; keys and values are the same
         for number, line in enumerate(lines):
             if number == GRANTS_MAX:
                 raise error("LIMIT_EXCEEDED", reason=f"at most {GRANTS_MAX} grants")
             # Subjects that begin with `$` have their own trees, so that no wildcard matches their first token.
             self._trees[line.who, line.is_never, line.where.startswith(b"$")].add(number, line)
+            self._tokens.setdefault(line.who, dict(_WILDCARDS)).update((token, token) for token in line.where.split(b"."))
+
+    def shape(self, grantees: Iterable[str], where: bytes) -> Hashable:
+        """Addresses have the same shape if they differ only in tokens that no line of these grantees contains, such as
+        `orders.17` and `orders.18`. `decide` has the same result for all of them."""
+        tokens = where.split(b".")
+        shape: list[object] = [where[:1] if where.startswith((b"$", b"*", b">")) else None]
+        for name in grantees:
+            if known := self._tokens.get(name):
+                shape += (name, *map(known.get, tokens))
+        return tuple(shape) if len(shape) > 1 else where
 
     def decide(
         self, principal: Principal, operation: str, where: bytes, *, address: str, now_ms: int, is_owner: bool = False

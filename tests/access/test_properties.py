@@ -80,6 +80,23 @@ def test_messages_are_decided_like_the_model(lines: list[Line], messages: list[t
 
 
 @pytest.mark.fuzz
+@given(st.lists(SUBSCRIBE, max_size=5), st.sampled_from(CLIENTS))
+def test_addresses_with_one_shape_have_one_decision(lines: list[Line], client: Client) -> None:
+    grants, grantees = read(lines), client.principal.grantees
+    by_shape: dict[object, object] = {}
+    for where in (*PATTERNS, *SUBJECTS[:65], b"y", b"*y", b">y", b"a.y", b"y.*", b"a.y.>", b"a.*y", b"$y.a"):
+        found = grants.decide(client.principal, "subscribe", where, address=client.address, now_ms=0)
+        decision = found.is_permitted, found.line, found.valid_until_ms, found.is_conditional, found.exceptions
+        assert by_shape.setdefault(grants.shape(grantees, where), decision) == decision
+
+
+def test_mailboxes_under_one_pattern_have_one_shape() -> None:
+    grants = Grants(map(parse_grant, ("anyone may send orders.>", "anna never send orders.7", "bert never send orders.8")))
+    shapes = [grants.shape(("anyone", "anna"), b"orders.%d" % number) for number in (6, 7, 8, 9)]
+    assert shapes[0] == shapes[2] == shapes[3] != shapes[1]
+
+
+@pytest.mark.fuzz
 @given(st.tuples(st.sampled_from(["a may send ", "a never subscribe ", ""]), st.text(max_size=30)).map("".join))
 def test_any_text_is_a_grant_or_an_invalid_request(text: str) -> None:
     try:
