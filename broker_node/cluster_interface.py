@@ -7,9 +7,10 @@ from typing import Protocol
 
 from broker_node.client import Client
 from broker_node.commands.handlers import msg_send
-from broker_node.commands.request import Agents, Request, Route
+from broker_node.commands.request import Agents, Request
 from broker_node.mailbox.listing import Listed, Page
 from broker_node.mailbox.mailboxes import Done
+from broker_node.mailbox.mixed_sends import MixedSends
 from broker_node.partition import Partition
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error
@@ -22,6 +23,10 @@ class Cluster(Protocol):
     @property
     def only_partition(self) -> Partition | None:
         """The partition of all slots; None in a cluster."""
+
+    @property
+    def mixed_sends(self) -> MixedSends:
+        """Stores runs in the mailboxes of all partitions."""
 
     @property
     def agents(self) -> Agents:
@@ -44,8 +49,11 @@ class Cluster(Protocol):
     def forward_sends(self, sends: msg_send.SendRun, run: list[Publish]) -> int:
         """Send a run to the broker that serves its mailbox. Returns how many messages; the others need `locate`."""
 
-    def send_plain(self, client: Client, route: Route, run: list[Publish], started_s: float) -> bool:
-        """Store or forward a run of one SEND without options, which needs no check of the gate. False: it needs `on_command`."""
+    def send_mixed(self, sends: msg_send.MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish]]:
+        """Store or forward the first SENDs of a run to many mailboxes, as far as the gate knows their subjects.
+
+        Returns how many, and those of them that belong to this broker and are not stored yet.
+        """
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error | None:
         """The error to reply with. None: the slot has moved to another broker, and the request follows it."""

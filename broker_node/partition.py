@@ -32,7 +32,6 @@ from broker_node.mailbox.hand_over import stage_deliveries
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.listing import Page
 from broker_node.mailbox.mailboxes import Mailboxes
-from broker_node.mailbox.mixed_sends import MixedSends
 from broker_node.mailbox.model import ConnectionId, Mailbox, StorageBackend, Transfer
 from broker_node.mailbox.reader import MessageReader
 from broker_node.mailbox.reclaimer import Reclaimer
@@ -102,7 +101,7 @@ class Partition:
         self.deleter = MessageDeleter(self.mailboxes, self.archiver)
         self.retention = Retention(self.mailboxes, self.groups, self.deleter, host.archive_pace)
         self.writer = MessageWriter(self.mailboxes, self.fetcher, self.deleter, self.retention)
-        self.mixed_sends = MixedSends(self.writer, self.durable)
+        self.durable.writer = self.memory.writer = self.writer
         self.delay_queue = DelayQueue(self.mailboxes, self.writer)
         self.ack_processor = AckProcessor(self.mailboxes, self.fetcher)
         self.transfers = Transfers(self.writer, self.delay_queue, self._owner, self.on_task_received)
@@ -436,6 +435,7 @@ class Partition:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
+        self.mailboxes.close()
         self.directory.close()
         self.streams.close()
         self.mqtt_sessions.close()

@@ -7,12 +7,13 @@ from typing import Any, Protocol
 
 from broker_node.access import AccessControl
 from broker_node.client import Client
-from broker_node.commands.handlers.msg_send import SendRun
-from broker_node.commands.request import Request, Route
+from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
+from broker_node.commands.request import Request
 from broker_node.mailbox.description import summarize
 from broker_node.mailbox.host import PartitionHost, PartitionOwner
 from broker_node.mailbox.listing import Listed, Page
 from broker_node.mailbox.mailboxes import Done
+from broker_node.mailbox.mixed_sends import MixedSends
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.scans import Scan, ScanQueue
 from broker_node.mailbox.search import find_mailboxes
@@ -50,7 +51,9 @@ class Standalone:
     def __init__(self, broker: SingleBroker) -> None:
         self._broker = broker
         self.agents = broker.registry
-        self.only_partition = Partition(broker.partition_host(self), broker.store, broker.commit)
+        host = broker.partition_host(self)
+        self.only_partition = Partition(host, broker.store, broker.commit)
+        self.mixed_sends = MixedSends(host, broker.commit)
 
     # --- For the broker -------------------------------------------------------------------------------------------
 
@@ -67,8 +70,8 @@ class Standalone:
     def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
         return 0  # there is no other broker
 
-    def send_plain(self, client: Client, route: Route, run: list[Publish], started_s: float) -> bool:
-        return False  # `MixedSends` stores the whole run
+    def send_mixed(self, sends: MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish]]:
+        return len(run), run
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error:
         return failure

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from broker_node.mailbox.description import summarize
+from broker_node.mailbox.mixed_sends import MixedSends
 from broker_node.mailbox.model import Mailbox
 from broker_node.partition import Partition
 from mq9.errors import Mq9Error, StorageError
@@ -69,6 +70,7 @@ class ServedPartitions:
         self._view = view
         self._events = events
         self._host = broker.partition_host(self)
+        self.mixed_sends = MixedSends(self._host, broker.commit)
         self._leaders: dict[int, SlotLeader] = {}
         self._partitions: dict[int, Partition] = {}
         self.slots = self._partitions.keys()  # those that are served

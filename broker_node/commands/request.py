@@ -24,6 +24,7 @@ from broker_node.injection_scores import InjectionScores
 from broker_node.jetstream.directory import Directory
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.listing import Listed, Page
+from broker_node.mailbox.mixed_sends import MixedSends
 from broker_node.mailbox.model import Mailbox
 from broker_node.partition import Partition
 from broker_node.permissions import DONE_PREFIX, QUEUE_COMMAND_PREFIX
@@ -173,6 +174,7 @@ class Broker(Protocol):
     clock: Clock
     counters: Counters
     injection_scores: InjectionScores
+    mixed_sends: MixedSends
     settings: Settings
     stream_directory: Directory
     is_writable: bool
@@ -189,6 +191,9 @@ class Broker(Protocol):
 
     def known_routes(self, client: Client) -> Mapping[bytes, Route]:
         """The subjects that the client may use without another check."""
+
+    def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
+        """The slot of a mailbox (-1 outside a cluster), and its partition if it is on this broker."""
 
     def process(self, request: Request) -> None:
         """Run a request that is permitted, here or at another broker."""
@@ -490,11 +495,11 @@ class RequestRun(ABC):
     def requests(self, run: list[Publish]) -> Iterator[Request]:
         """A request for each message, which can be rejected."""
         for message in run:
-            route = self._route_of(message)
+            route, slot = self._target_of(message)
             request = Request(self.broker, self.client, route, message.reply, message.header, message.payload)
-            request.slot = self.slot
-            request.author, request.is_admitted = self.author, True
+            request.slot, request.author, request.is_admitted = slot, self.author, True
             yield request
 
-    def _route_of(self, message: Publish) -> Route:
-        return self.route
+    def _target_of(self, message: Publish) -> tuple[Route, int]:
+        """The route and the slot of a message."""
+        return self.route, self.slot

@@ -28,7 +28,7 @@ from mq9.clock import shown_ms, stored_ms
 from mq9.errors import Mq9Error, StorageError
 from mq9.features import AUDIT
 from mq9.limits import AUDIT_EVENTS_PER_ROW, AUDIT_WAIT_MS, GENERATED_ADDRESS_CHARS
-from mq9.nats.frames import Publish
+from mq9.nats.frames import Sent
 from mq9.protocol.message import Fetched
 from mq9.storage.interface import Row, Table
 from mq9.storage.layout import audit_key, unpack_audit_key
@@ -239,7 +239,7 @@ class AuditLog:
         if done is not None:
             self._backend.commit.then(done)
 
-    def add_sends(self, actor: Actor, mailboxes: list[Mailbox], msg_ids: list[int], run: list[Publish]) -> None:
+    def add_sends(self, actor: Actor, mailboxes: list[Mailbox], msg_ids: list[int], run: Sequence[Sent]) -> None:
         """`add_change` for each message of a run to several mailboxes."""
         self._last_ms = time_ms = max(self._last_ms, self._clock.wall_ms())
         for mailbox, msg_id, message in zip(mailboxes, msg_ids, run, strict=True):

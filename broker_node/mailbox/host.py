@@ -65,6 +65,7 @@ class PartitionHost(NamedTuple):
     clock: Clock
     hooks: LoopHooks
     counters: Counters
+    active: dict[bytes, Mailbox]  # by address: the mailboxes that the open partitions have in memory
     scans: ScanQueue
     waits: Waits
     memory: MemoryBudget  # of mailboxes in memory

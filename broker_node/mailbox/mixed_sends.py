@@ -1,35 +1,39 @@
-"""Consecutive SENDs of one client to different mailboxes, which are stored in one step.
+"""Consecutive SENDs to different mailboxes of this broker, which are stored in one step.
 
 It only processes messages without options, except an idempotency id, for mailboxes that are in use and have room. Anything else
-ends the run, and `MessageWriter` decides. In a cluster, each mailbox has its own partition, so each message is a run of one.
+ends the run, and `MessageWriter` decides. In a cluster, the mailboxes belong to many partitions, which commit separately. So a
+run has *parts*: consecutive messages for the same partition.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from broker_node.mailbox.idempotency import NewIds
-from broker_node.mailbox.model import Mailbox, StorageBackend
-from broker_node.mailbox.writer import ROWS_MAX, MessageWriter, stage_plain
+from broker_node.mailbox.host import PartitionHost
+from broker_node.mailbox.idempotency import IdempotencyIds, NewIds
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writer import ROWS_MAX, stage_plain
 from mq9.access.principal import Actor
 from mq9.errors import Mq9Error, error
 from mq9.loops import PLAIN_RECORD_BYTES, stage_sends
-from mq9.nats.frames import Publish
+from mq9.nats.frames import Sent
 from mq9.protocol.headers import plain_idempotency_id
 from mq9.protocol.message import StoredMessage
+from mq9.storage.commit import Commit
 from mq9.storage.interface import Table
 
 log = logging.getLogger("mq9.broker")
 
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 
-# The result: (error or None, ids of the messages, messages).
-Done = Callable[[Mq9Error | None, list[int], list[Publish]], None]
+Message = TypeVar("Message", bound=Sent)
+# The result of one part: (error or None, ids of the messages, messages).
+Done = Callable[[Mq9Error | None, list[int], list[Message]], None]
 
 
 class Target(Protocol):
@@ -58,69 +62,91 @@ class Sender(msgspec.Struct, gc=False):
 
 
 class MixedSends:
-    """Stores messages in the durable mailboxes of a partition."""
+    """Stores messages in the durable mailboxes of all partitions of a broker."""
 
-    def __init__(self, writer: MessageWriter, backend: StorageBackend) -> None:
-        self._writer = writer
-        self._backend = backend
+    def __init__(self, host: PartitionHost, commit: Commit) -> None:
+        """The atomic blocks of `commit` apply to all partitions."""
+        self._commit = commit
+        self._active: Mapping[bytes, Mailbox] = host.active
+        self._clock = host.clock
+        self._counters = host.counters
+        self._full_accounts = host.accounts.full
+        self._ids = IdempotencyIds(host.clock, host.owner)
+        self._has_audit = bool(host.settings.audit_retention_s)
+        self._window_ms = 1000 * host.settings.dedup_window_s
+        self._room = host.settings.max_mailbox_messages, host.settings.max_mailbox_bytes
 
-    def send(self, run: list[Publish], sender: Sender, done: Done) -> int:
-        """Store the first messages of `run`, and call `done` if there are any. Returns how many; `MessageWriter.send` must
-        process the next one. Never raises."""
+    def send(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
+        """Store the first messages of `run`, and call `done` for each part of them. Returns how many; `MessageWriter.send` must
+        process the next one. In a cluster, the lease of the broker must be valid. Never raises."""
         try:
-            with self._backend.commit.atomic():
-                return self._send(run, sender, done) if self._backend.is_writable else 0
+            with self._commit.atomic():
+                return self._send(run, sender, done)
         except Exception:  # not with the handler, which would take a staged message for a stored one
             log.exception("a bug in a SEND")
-            self._writer.counters.errors += 1
+            self._counters.errors += 1
             done(error("INTERNAL"), [], run)
             return len(run)
 
-    def _send(self, run: list[Publish], sender: Sender, done: Done) -> int:
-        writer, backend, mailboxes = self._writer, self._backend, self._writer.mailboxes
-        commit, now_ms = backend.commit, mailboxes.clock.wall_ms()
-        rows, until_ms = commit.batch.tables[_MESSAGE], now_ms + writer.dedup_window_ms
-        has_shares = writer.full_accounts or backend.in_memory is not None
-        targets, msg_ids, size_bytes = stage_sends(
+    def _send(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
+        now_ms = self._clock.wall_ms()
+        until_ms = now_ms + self._window_ms
+        mailboxes, msg_ids, stops = stage_sends(
             run,
             (sender.find, sender.command),
-            (partial(writer.ids.plain_entries, sender.id_owner, until_ms), until_ms),
-            (mailboxes.active, backend, rows, backend.dirty_mailboxes),
-            (0 if has_shares else writer.max_messages, min(writer.max_bytes, backend.crowded_bytes)),
+            (partial(self._ids.plain_entries, sender.id_owner, until_ms), until_ms),
+            self._active,
+            (0, 0) if self._full_accounts else self._room,
             now_ms,
         )
-        commit.batch.bytes_staged += size_bytes
-        if len(targets) < len(run):
-            new_ids = NewIds(writer.ids, sender.id_owner, until_ms)
-            for message in run[len(targets) :]:
-                mailbox = self._find(sender, message.subject, now_ms)
-                if mailbox is None or not self._stage(mailbox, message, new_ids, now_ms):
-                    break
-                targets.append(mailbox)
-                msg_ids.append(mailbox.last_id)
-            if not targets:
-                return 0
-            run = run[: len(targets)]
-        if mailboxes.audit is not None:
-            mailboxes.audit.add_sends(sender.actor, targets, msg_ids, run)
-        commit.then(self._on_stored, targets, msg_ids, now_ms, run, done)
-        if len(rows) > ROWS_MAX:
-            commit.seal()
-        return len(run)
+        if len(mailboxes) < len(run):
+            self._stage_others(run[len(mailboxes) :], sender, now_ms, (mailboxes, msg_ids, stops))
+        start = 0
+        for stop in stops:
+            backend = mailboxes[start].backend
+            targets, ids, part = mailboxes[start:stop], msg_ids[start:stop], run[start:stop]
+            if self._has_audit and (audit := backend.writer.mailboxes.audit) is not None:
+                audit.add_sends(sender.actor, targets, ids, part)
+            backend.commit.then(self._on_stored, targets, ids, now_ms, part, done)
+            if stop - start > 1 and len(backend.commit.batch.tables[_MESSAGE]) > ROWS_MAX:  # `then` counts single messages
+                backend.commit.seal()
+            start = stop
+        return start
+
+    def _stage_others(
+        self, rest: list[Message], sender: Sender, now_ms: int, staged: tuple[list[Mailbox], list[int], list[int]]
+    ) -> None:
+        """Continue where `stage_sends` has stopped, and add to its result."""
+        mailboxes, msg_ids, stops = staged
+        new_ids = None
+        for message in rest:
+            mailbox = self._find(sender, message.subject, now_ms)
+            if mailbox is None:
+                return
+            is_same_part = bool(mailboxes) and mailboxes[-1].backend is mailbox.backend
+            if new_ids is None or not is_same_part:
+                new_ids = NewIds(self._ids, sender.id_owner, now_ms + self._window_ms)
+            if not self._stage(mailbox, message, new_ids, now_ms):
+                return
+            mailboxes.append(mailbox)
+            msg_ids.append(mailbox.last_id)
+            if is_same_part:
+                stops.pop()
+            stops.append(len(mailboxes))
 
     def _find(self, sender: Sender, subject: bytes, now_ms: int) -> Mailbox | None:
         """The mailbox of a message, if it is in use, and the client may send messages to it."""
         target = sender.find(subject)
         if target is None or target.command is not sender.command:
             return None
-        mailbox = self._writer.mailboxes.active.get(target.argument)
-        if mailbox is None or mailbox.backend is not self._backend or mailbox.definition.stream:
+        mailbox = self._active.get(target.argument)
+        if mailbox is None or mailbox.backend.is_memory or not mailbox.backend.is_writable or mailbox.definition.stream:
             return None
         if mailbox.expires_ms <= now_ms or mailbox.last_ms > now_ms:
             return None
         return mailbox if target.owner_hash is None or mailbox.is_owner(target.owner_hash) else None
 
-    def _stage(self, mailbox: Mailbox, message: Publish, new_ids: NewIds, now_ms: int) -> bool:
+    def _stage(self, mailbox: Mailbox, message: Sent, new_ids: NewIds, now_ms: int) -> bool:
         """Stage a message. False: it has no room, has other options, or is not new."""
         header = message.header
         size_bytes = mailbox.size_bytes + PLAIN_RECORD_BYTES + len(message.reply) + len(header) + len(message.payload)
@@ -135,15 +161,13 @@ class MixedSends:
 
     def _has_room(self, mailbox: Mailbox, size_bytes: int, payload_bytes: int) -> bool:
         """Whether the mailbox may have one more message and this size, and its account the payload."""
-        writer, backend = self._writer, mailbox.backend
-        if mailbox.limited_messages >= writer.max_messages or size_bytes > writer.max_bytes:
+        backend, (messages_max, bytes_max) = mailbox.backend, self._room
+        if mailbox.limited_messages >= messages_max or size_bytes > bytes_max:
             return False
         if mailbox.size_bytes > backend.crowded_bytes:
             return False  # messages that are not needed any more can make room
         account = mailbox.definition.account
-        if writer.full_accounts and account in writer.full_accounts:
-            return False
-        return backend.has_room(account, payload_bytes)
+        return account not in self._full_accounts and backend.has_room(account, payload_bytes)
 
     def _on_stored(
         self,
@@ -151,19 +175,19 @@ class MixedSends:
         targets: list[Mailbox],
         msg_ids: list[int],
         create_ms: int,
-        run: list[Publish],
-        done: Done,
+        part: list[Message],
+        done: Done[Message],
     ) -> None:
         for position, mailbox in enumerate(targets):
             mailbox.staged_ops -= 1
             if failure is None:
                 mailbox.visible_id = msg_id = msg_ids[position]
                 if mailbox.windows:
-                    message = run[position]
+                    message = part[position]
                     plain = StoredMessage(create_ms, 0, message.header, b"", b"", message.reply, message.payload)
-                    self._writer.fetcher.on_stored(mailbox, msg_id, plain)
+                    mailbox.backend.writer.fetcher.on_stored(mailbox, msg_id, plain)
                 elif mailbox.long_polls or mailbox.has_subscribers:
-                    self._writer.fetcher.wake(mailbox)
+                    mailbox.backend.writer.fetcher.wake(mailbox)
         if failure is None:
-            self._writer.counters.sends += len(run)
-        done(failure, msg_ids, run)
+            self._counters.sends += len(part)
+        done(failure, msg_ids, part)

@@ -52,10 +52,6 @@ class OlderIds:
             backend.ownerless_ids_ms = now_ms + _SEARCH_STEP_MS if has_rows else 0
         return backend.ownerless_ids_ms > 0
 
-    def on_ownerless(self, backend: StorageBackend) -> None:
-        """An id without an owner is in the open batch."""
-        backend.ownerless_ids_ms = self._clock.wall_ms() + _SEARCH_STEP_MS
-
     def find(self, mailbox: Mailbox, idempotency_id: bytes) -> tuple[int, bool] | None:
         """See `IdempotencyIds.find`."""
         if not self.exist(mailbox.backend):

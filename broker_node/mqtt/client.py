@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from broker_node.cluster.routing.requests import NullClient
-from mq9.loops import run_replies
+from mq9.loops import RunReplies, run_replies
 from mq9.nats.frames import Publish
 from mq9.registry.clients import Presence
 
@@ -44,6 +44,6 @@ class MqttClient(NullClient):
         if done is not None:
             done(header, payload)
 
-    def reply_to_sends(self, sends: list[Publish], ids: int | list[int] | bytes) -> None:
+    def reply_to_sends(self, sends: list[Publish], ids: RunReplies) -> None:
         for send, payload in zip(sends, run_replies(ids, len(sends)), strict=False):
             self.reply(send.reply, b"", payload)

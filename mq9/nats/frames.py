@@ -7,6 +7,8 @@ millions of frames pass through per minute.
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import msgspec
 
 
@@ -34,6 +36,22 @@ class Publish(msgspec.Struct, frozen=True, gc=False):
     reply: bytes
     header: bytes
     payload: bytes
+
+
+class Sent(Protocol):
+    """A `Publish`, or the row in which another broker has forwarded it."""
+
+    @property
+    def subject(self) -> bytes: ...
+
+    @property
+    def reply(self) -> bytes: ...
+
+    @property
+    def header(self) -> bytes: ...
+
+    @property
+    def payload(self) -> bytes: ...
 
 
 class Subscribe(msgspec.Struct, frozen=True, gc=False):

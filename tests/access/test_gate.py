@@ -142,7 +142,7 @@ PLACES: Final = {
 }
 _OPENS: Final = re.compile(
     r"mailboxes\.(?:find|lookup|by_mailbox_id|create|redefine|remove)\(|(?:writer|delay_queue)\.(?:send|accept|send_run)\b"
-    r"|transfers\.(?:stage|stage_later|check)\(|\bactive\.get\("
+    r"|transfers\.(?:stage|stage_later|check)\(|active\.get\("
 )
 
 

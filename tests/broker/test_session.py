@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import takewhile
 
 import pytest
 
@@ -28,6 +29,24 @@ def test_changed_info_waits_for_the_first_pong(hosted: Hosted) -> None:
     hosted.on_loop(hosted.server.clients.broadcast_info)
     client.send(b"PING\r\n")
     assert [client.frame().verb for _ in range(3)] == [b"MSG", b"PONG", b"INFO"]
+
+
+def test_replies_to_runs_follow_changes_of_the_subscriptions(hosted: Hosted) -> None:
+    client = hosted.raw()
+    for name in ("a", "b"):
+        client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": name})
+    run = b"".join(publication(b"$mq9.AI.MSG.SEND.%b" % name, b"x", reply=b"in.%b" % name) for name in (b"a", b"b"))
+
+    def receivers(change: bytes) -> list[bytes]:
+        client.send(change + run + b"PING\r\n" + publication(b"$mq9.AI.MSG.SEND.a", b"x", reply=b"end"))
+        frames = (frame for frame in iter(client.frame, None) if frame.verb != b"PONG")
+        return sorted(frame.sid for frame in takewhile(lambda frame: frame.sid != b"end", frames))
+
+    assert receivers(b"SUB end end\r\nSUB in.* all\r\n") == [b"all", b"all"]
+    assert receivers(b"SUB in.b one\r\n") == [b"all", b"all", b"one"]
+    assert receivers(b"UNSUB one\r\n") == [b"all", b"all"]
+    assert receivers(b"UNSUB all 7\r\n") == [b"all"]
+    assert receivers(b"") == []
 
 
 # --- Before CONNECT ---------------------------------------------------------------------------------------------------

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from broker_node.broker import Broker
 from broker_node.cluster.pubsub.deliveries import RemoteDeliveries
@@ -162,10 +163,11 @@ class InProcessCluster:
 
     has_interest = False  # whether the brokers know the subscriptions of each other
 
-    def __init__(self, names: str = "ab", **settings: object) -> None:
+    def __init__(self, names: str = "ab", store: Any = None, **settings: object) -> None:
+        """`store` replaces the one in memory."""
         self.clock = ManualClock()
         self.loop = ManualLoop(self.clock)
-        self.store = MemoryStore()
+        self.store = store or MemoryStore()
         self.network = MemoryNetwork(self.loop.call_soon)
         self.leaders = {slot: (names[slot % len(names)], 1) for slot in range(SLOTS)}
         self.brokers = {name: ClusterBroker(self, name, **settings) for name in names}

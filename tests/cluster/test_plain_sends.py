@@ -184,6 +184,65 @@ def test_message_follows_a_slot_that_moves_before_the_commit(cluster: InProcessC
     assert payloads(alice, boxes[place]) == ["first", "x", "x"]
 
 
+def test_mailbox_that_has_moved_and_returned_continues_its_ids(cluster: InProcessCluster) -> None:
+    alice = cluster["a"].client()
+    boxes = open_boxes(cluster, alice)
+    for msg_id, leaders in enumerate(("bca", "abc", "cab", "abc"), 2):
+        for box, name in zip(boxes, leaders, strict=True):
+            cluster.move(cluster.slot(box), name)
+        assert [reply["msg_id"] for reply in alice.send_mixed([(box, b"", b"x") for box in boxes])] == [msg_id] * 3
+
+
+@pytest.mark.parametrize("place", [0, 1], ids=["stored here", "forwarded"])
+def test_broker_without_a_lease_stores_nothing(cluster: InProcessCluster, place: int) -> None:
+    alice = cluster["a"].client()
+    boxes = open_boxes(cluster, alice)
+    cluster["abc"[place]].lease = False
+    publish(cluster, alice, [(box, b"", b"%d" % number) for number in range(2) for box in boxes])
+    cluster.run()
+    assert len(alice.received) == 4
+    cluster["abc"[place]].lease = True
+    cluster.advance(1)
+    assert results(alice, 6) == [2, 2, 2, 3, 3, 3]
+
+
+def test_long_and_short_runs_to_one_mailbox_keep_their_order(cluster: InProcessCluster) -> None:
+    alice = cluster["a"].client()
+    boxes = open_boxes(cluster, alice)
+    run: list[Publish] = []
+    for box, count in zip(boxes * 3, (1, 20, 2, 8, 1, 7, 3, 9, 30), strict=True):
+        subject = f"$mq9.AI.MSG.SEND.{box}".encode()  # one object, as the parser returns it
+        run += [Publish(subject, b"%d" % number, b"", b"%d" % number) for number in range(len(run), len(run) + count)]
+    cluster["a"].broker.on_run(alice, run)
+    cluster.run()
+    ids = results(alice, len(run))
+    for box in boxes:
+        sent = [message.payload.decode() for message in run if message.subject.endswith(box.encode())]
+        assert payloads(alice, box) == ["first", *sent]
+        assert [ids[int(number)] for number in sent] == list(range(2, 2 + len(sent)))
+
+
+def test_replies_for_one_mailbox_arrive_in_order(cluster: InProcessCluster) -> None:
+    """A client with one reply subject for all its requests needs this."""
+    alice = cluster["a"].client()
+    boxes = open_boxes(cluster, alice)
+    headers = (b"", b"", header_block(priority="low"), b"", header_block(ttl=9), b"")
+    run = [Publish(f"$mq9.AI.MSG.SEND.{box}".encode(), box.encode(), header, b"x") for header in headers for box in boxes]
+    cluster["a"].broker.on_run(alice, run)
+    cluster.run()
+    for box in boxes:
+        assert [msgspec.json.decode(payload)["msg_id"] for _, payload in alice.replies(box.encode())] == [2, 3, 4, 5, 6, 7]
+
+
+def test_ids_of_several_users_in_one_batch_keep_their_owners(cluster: InProcessCluster) -> None:
+    alice, eve = user(cluster, "alice"), user(cluster, "eve")
+    boxes = open_boxes(cluster, alice)
+    for client in (alice, eve, alice):
+        publish(cluster, client, [(box, header_block(msg_id="1"), client.name.encode()) for box in boxes[1:]])
+    cluster.run()
+    assert [payloads(alice, box) for box in boxes[1:]] == [["first", "alice", "eve"]] * 2
+
+
 def test_client_that_has_disconnected_is_forgotten(cluster: InProcessCluster) -> None:
     alice = cluster["a"].client()
     boxes = open_boxes(cluster, alice)

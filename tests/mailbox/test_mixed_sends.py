@@ -14,6 +14,7 @@ from mq9.storage.interface import Store, Table
 from mq9.storage.lmdb_store import LmdbStore
 from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, header_block
+from tests.cluster.in_process_cluster import InProcessCluster
 
 TOKEN = "~secret-token-of-the-owner"
 GRANTS = "anyone may manage, send >\nanyone never send closed\nanyone never send small max-bytes=1KiB"
@@ -23,6 +24,7 @@ BOXES: dict[str, dict[str, Any]] = {
 }  # fmt: skip
 OTHERS = ("unknown", "own", "own~wrong-token-of-a-stranger", "box0" + TOKEN, "$js.stream", "$mqtt.queue")
 TRACE = b"traceparent: 00-%032x-%016x-00\r\n" % (1, 1)
+LIMITS: dict[str, Any] = {"max_mailbox_messages": 70, "max_mailbox_bytes": 40_000, "dedup_window_s": 15}
 TABLES = (Table.MESSAGE, Table.STATE, Table.IDS)
 
 
@@ -39,16 +41,18 @@ def random_run(rng: random.Random, sent: int) -> list[tuple[str, bytes, bytes]]:
     return run
 
 
-def results(seed: int, store: Store, *, is_together: bool = True) -> list[object]:
-    """The replies and the rows. Odd seeds have access control."""
+def results(seed: int, store: Store, brokers: str, *, is_together: bool = True) -> list[object]:
+    """The replies and the rows. Odd seeds have access control. `brokers`: the names in a cluster; empty: a single one."""
     rng = random.Random(seed)
-    broker = InProcessBroker(store=store, max_mailbox_messages=70, max_mailbox_bytes=40_000, dedup_window_s=15)
+    cluster = InProcessCluster(brokers, store, **LIMITS) if brokers else None
+    broker = cluster["a"] if cluster is not None else InProcessBroker(store=store, **LIMITS)
     client = broker.client()
     for name, options in BOXES.items():
         assert not client.command("MAILBOX.CREATE", {"name": name, **options})["error"]
     broker.broker.on_stream_message(client, Publish(b"$JS.API.STREAM.CREATE.stream", b"created", b"", b'{"name": "stream"}'))
     if seed % 2:
-        broker.broker.access.load(GRANTS)
+        for each in cluster.brokers.values() if cluster is not None else (broker,):
+            each.broker.access.load(GRANTS)
         client.access = broker.broker.access.access_of(Identity(Principal("anna"), "key", ""), "192.0.2.1")
     found: list[object] = []
     for step in range(80):
@@ -57,21 +61,22 @@ def results(seed: int, store: Store, *, is_together: bool = True) -> list[object
         found += [reply | {"error": ""} for reply in replies]  # a full mailbox can name either of its limits
         broker.advance(rng.choice((0, 0.001, 1)))
     found += [store.scan(table, b"", b"\xff" * 9, 1 << 30) for table in TABLES]
-    broker.close()
+    (cluster or broker).close()
     return found
 
 
+@pytest.mark.parametrize("brokers", ["", "a", "abc"], ids=["single", "many partitions", "many brokers"])
 @pytest.mark.parametrize("seed", [1, 2])
-def test_all_ways_have_the_same_results(seed: int, tmp_path: Path) -> None:
+def test_all_ways_have_the_same_results(seed: int, brokers: str, tmp_path: Path) -> None:
     """C stages no messages for a store in memory, whose ids also have other rows."""
-    in_c = results(seed, LmdbStore(tmp_path / "runs", sync=False))
+    in_c = results(seed, LmdbStore(tmp_path / "runs", sync=False), brokers)
     replies = [reply for reply in in_c if isinstance(reply, dict)]
     assert {"MAILBOX_FULL", "MAILBOX_NOT_FOUND", "FORBIDDEN" if seed % 2 else "INVALID_REQUEST"} <= {
         reply.get("code") for reply in replies
     }
     assert any("duplicate" in reply for reply in replies)
-    assert results(seed, LmdbStore(tmp_path / "single", sync=False), is_together=False) == in_c
-    assert results(seed, MemoryStore())[:-1] == in_c[:-1]
+    assert results(seed, LmdbStore(tmp_path / "single", sync=False), brokers, is_together=False) == in_c
+    assert results(seed, MemoryStore(), brokers)[:-1] == in_c[:-1]
 
 
 def test_mailbox_that_has_just_expired_gets_no_message(tmp_path: Path) -> None:

@@ -144,7 +144,8 @@ def test_c_counts_the_same_plain_messages(run: list[Publish], position: int, roo
 @example([Publish(b"a", b"_INBOX.x.1", b"", b"")] * 3, 8)
 @example([Publish(b"a", b"_INBOX.x.1", b"", b"")] * 3, 0)
 def test_c_writes_the_same_replies(run: list[Publish], first_id: int) -> None:
-    for ids in (first_id, [1 + first_id // (1 + number) for number in range(len(run))]):
+    others = [1 + first_id // (1 + number) for number in range(len(run))], [message.payload * 50 for message in run]
+    for ids in (first_id, *others):
         arguments = b"_INBOX.x.", b"17", ids, run
         assert c_loops.write_replies(*arguments) == python_loops.write_replies(*arguments)
 
@@ -166,10 +167,10 @@ def test_reply_is_that_of_a_single_send() -> None:
     ("pack_messages", {}, 1, 1, 1, 1, [Publish(b"", b"", bytes(70_000), b"")]), ("write_replies", b"a.", b"1", 1, [None]),
     ("write_replies", b"a.", b"1", [1], []), ("write_replies", b"a.", b"1", [None], [Publish(b"", b"a.b", b"", b"")]),
     ("seal", b"key"), ("seal", "key", b""), ("seal", b"key", "text"), ("pack_plain_message", b"", 1, b"", b"", "text"),
-    ("stage_sends", [None], (id, 1), (id, 1), ({}, 1, {}, []), (1, 1), 1),
-    ("stage_sends", [], (id, 1), (id, 1), ({}, 1, {}, []), (1, 1), -1),
-    ("stage_sends", [Publish(b"", b"", b"", b"")], (id, 1), (id, 1), ({}, 1, {}, []), (1, 1), 1),
-    ("stage_sends", [Publish(b"", b"", b"", b"")], ({b"": ROUTE}.get, 1), (id, 1), ({b"": 1}, 1, {}, []), (1, 1), 1),
+    ("stage_sends", [None], (id, 1), (id, 1), {}, (1, 1), 1),
+    ("stage_sends", [], (id, 1), (id, 1), {}, (1, 1), -1),
+    ("stage_sends", [Publish(b"", b"", b"", b"")], (id, 1), (id, 1), {}, (1, 1), 1),
+    ("stage_sends", [Publish(b"", b"", b"", b"")], ({b"": ROUTE}.get, 1), (id, 1), {b"": 1}, (1, 1), 1),
     ("pack_states", {}, [Mailbox.__new__(Mailbox)]),
     ("pack_states", {}, [None]), ("pack_states", {}, [MailboxState(1, (1, 1, 1, 1), 1, 1, 1)]),
     ("count_plain", [None], 0, 9), ("count_plain", [], 1, 9), ("count_plain", [], -1, 9),

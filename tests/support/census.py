@@ -20,7 +20,7 @@ from typing import Any, Final
 
 OWN: Final = ("mq9", "broker_node", "meta_service", "pysyncobj")  # packages whose objects are examined
 # They have a limit, which a small number of things does not reach.
-CACHES: Final = {"Broker._routes", "Route", "mq9.registry.analysis:compound_words", "AgentTable._by_slot", "TaskStore._recent"}
+CACHES: Final = {"Broker.routes", "Route", "mq9.registry.analysis:compound_words", "AgentTable._by_slot", "TaskStore._recent"}
 HIDDEN: Final = "cycle:"
 _CODE: Final = (type, types.FunctionType, types.ModuleType, types.MethodType, types.BuiltinFunctionType)
 

@@ -31,6 +31,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
+import msgspec
+
 from broker_node.cluster.replication.host import Changes, Host
 from broker_node.cluster.replication.slot_commit import SlotCommit, ignore, outcome_unknown
 from broker_node.cluster.replication.slot_log import SlotLog, common_point, decode_keys, encode, pack_history, unpack_history
@@ -86,13 +88,13 @@ class Replica:
             self.snapshot = None
 
 
-@dataclass(slots=True)
-class Entry:
+class Entry(msgspec.Struct):
     """An entry that is not committed."""
 
     offset: int
     waiting: list[Completion]
-    rows: bytes
+    rows: bytes  # empty if the log lacks the entry, because then no replica can get it
+    size_bytes: int
     sealed_s: float
     floors: Changes | None  # what it changes of consumer groups, and which mailboxes it removes; None: nothing
 
@@ -162,19 +164,21 @@ class Leader:
     def seal(self, batch: Batch) -> int:
         """Make one entry of everything that is staged, and send it. Returns its offset."""
         staged, waiting = self.commit.take()
-        rows = {table: changes for table, changes in staged.tables.items() if changes}
-        previous = self.log.last
+        host, slot_log = self.host, self.log
+        rows = staged.tables if all(staged.tables.values()) else {table: each for table, each in staged.tables.items() if each}
+        previous = slot_log.last
         offset = previous + 1
-        data = encode(rows)
         if self.replicas:
-            self.log.append(batch, offset, rows, len(data))
+            slot_log.append(batch, offset, rows, staged.bytes_staged)
         else:
-            self.log.append_unlogged(batch, staged)
-        floors = (staged.tables[_GROUP], staged.tables[_TRASH]) if _GROUP in rows or _TRASH in rows else None
-        now_s = self.host.now_s()
-        self.pending.append(Entry(offset, waiting, data, now_s, floors))
+            slot_log.append_unlogged(batch, staged)
+        data = encode(rows) if self.replicas or slot_log.log_start <= offset else b""
+        size_bytes = len(data) or staged.bytes_staged
+        floors = (rows.get(_GROUP, {}), rows.get(_TRASH, {})) if _GROUP in rows or _TRASH in rows else None
+        now_s = host.now_s()
+        self.pending.append(Entry(offset, waiting, data, size_bytes, now_s, floors))
         self._timed = self._timed or (offset, now_s)
-        self._count(1, len(data))
+        self._count(1, size_bytes)
         if self.replicas:
             message = self._append(previous, offset, data)
             for replica in self.replicas.values():
@@ -229,7 +233,7 @@ class Leader:
         pending = self.pending
         while pending and pending[0].offset <= stored:
             entry = pending.popleft()
-            self._count(-1, -len(entry.rows))
+            self._count(-1, -entry.size_bytes)
             if entry.floors is not None:
                 self.host.session.on_floors_changed(self.epoch, entry.floors)
             complete(entry.waiting, None)

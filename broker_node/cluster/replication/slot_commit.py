@@ -53,25 +53,21 @@ class SlotCommit:
 
     def then(self, done: Callable[..., None], *args: Any) -> None:
         """Call `done(error_or_None, *args)` when everything staged so far is committed, or has failed."""
-        waiting = self._waiting
+        waiting, size_bytes, leader = self._waiting, self.batch.bytes_staged, self._leader
         waiting.append((done, args))
-        self._count(self.batch.bytes_staged)
-        if not self._is_scheduled:
-            if self.is_ended:
-                self.end()
-            elif not self._may_wait():
-                self.schedule()
-        elif self.batch.bytes_staged > limits.COMMIT_BYTES_MAX or len(waiting) > _WAITING_MAX:
-            self._leader.host.commit.seal()
-
-    def _count(self, size_bytes: int) -> None:
-        self._leader.host.uncommitted_bytes += size_bytes - self._counted_bytes
+        leader.host.uncommitted_bytes += size_bytes - self._counted_bytes
         self._counted_bytes = size_bytes
+        if self._is_scheduled:
+            if size_bytes > limits.COMMIT_BYTES_MAX or len(waiting) > _WAITING_MAX:
+                leader.host.commit.seal()
+        elif self.is_ended:
+            self.end()
+        elif not (leader.pending and self._may_wait()):
+            self.schedule()
 
     def _may_wait(self) -> bool:
         """Whether the staged changes wait for the earlier entries. The leader calls `schedule` when it has committed these."""
-        leader = self._leader
-        if not leader.pending or leader.host.uncommitted_entries <= limits.BUSY_ENTRIES:
+        if self._leader.host.uncommitted_entries <= limits.BUSY_ENTRIES:
             return False
         return self.batch.bytes_staged <= limits.HELD_BYTES_MAX and len(self._waiting) <= limits.HELD_CHANGES_MAX
 
@@ -93,19 +89,18 @@ class SlotCommit:
     def take(self) -> tuple[Batch, list[Completion]]:
         """Return everything that is staged, and start a new batch."""
         self._before_seal()
-        self._count(0)
+        return self._take()
+
+    def _take(self) -> tuple[Batch, list[Completion]]:
         staged = self.batch, self._waiting
-        self.batch, self._waiting, self._is_scheduled = Batch(), [], False
+        self._leader.host.uncommitted_bytes -= self._counted_bytes
+        self.batch, self._waiting, self._counted_bytes, self._is_scheduled = Batch(), [], 0, False
         return staged
 
     def end(self) -> None:
         """The broker does not lead the slot any more: fail everything that is staged, now and later."""
         self.is_ended = True
-        self._is_scheduled = False  # so that later calls of `then` fail at once
-        waiting, self._waiting = self._waiting, []
-        self.batch = Batch()
-        self._count(0)
-        complete(waiting, outcome_unknown())
+        complete(self._take()[1], outcome_unknown())
 
 
 def outcome_unknown() -> Mq9Error:

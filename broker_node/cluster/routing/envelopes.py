@@ -10,7 +10,6 @@ with a default.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -31,14 +30,14 @@ class Forward(msgspec.Struct, array_like=True, gc=False):
     client: int  # its id on the broker that it is connected to
     dialect: int
     subject: bytes
-    reply_to: bytes
+    reply: bytes
     header: bytes
     payload: bytes
     client_name: str
     is_permitted: bool = False  # the client needs no owner token, because a grant permits the request
     account: Principal = NO_ACCOUNT  # of a request that may create a mailbox
     actor: Actor | None = None  # the client for the audit log; None: the sender has none
-    following: tuple[tuple[bytes, bytes, bytes], ...] = ()  # reply_to, header and payload of more SENDs, with the next numbers
+    following: tuple[tuple[bytes, bytes, bytes], ...] = ()  # reply, header and payload of more SENDs, with the next numbers
     author: Author | None = None  # the client, if there is access control
 
 
@@ -69,19 +68,19 @@ class Reply(msgspec.Struct, array_like=True, gc=False):
         return ROW_BYTES + len(self.subject) + len(self.header) + len(self.payload)
 
 
-def split_run(forward: Forward) -> Iterable[Forward]:
+def split_run(forward: Forward) -> list[Forward]:
     """The requests in a row."""
     if not forward.following:
-        return (forward,)
+        return [forward]
     shared = forward.slot, forward.epoch, forward.client, forward.dialect, forward.subject
     last = forward.client_name, forward.is_permitted, forward.account, forward.actor
-    return (
+    return [
         forward,
         *[
-            Forward(number, *shared, reply_to, header, payload, *last, author=forward.author)
-            for number, (reply_to, header, payload) in enumerate(forward.following, forward.request + 1)
+            Forward(number, *shared, reply, header, payload, *last, author=forward.author)
+            for number, (reply, header, payload) in enumerate(forward.following, forward.request + 1)
         ],
-    )
+    ]
 
 
 read_forwards = msgspec.msgpack.Decoder(list[Forward]).decode

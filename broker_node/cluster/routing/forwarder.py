@@ -22,28 +22,35 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
 
 from broker_node.client import Client
 from broker_node.cluster.routing.envelopes import ANSWER, DONE, MOVED, NOT_LEADER, ROW_BYTES, RUN_BYTES_MAX, Forward, Reply
 from broker_node.cluster.routing.pending import PendingRequests
-from broker_node.cluster.routing.plain_sends import PlainSend
+from broker_node.cluster.routing.placement import slot_of_mailbox
 from broker_node.cluster.routing.requests import NO_SLOT, Forwardable, NullClient
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.feeds import FEED_FETCH
-from broker_node.commands.handlers.msg_send import SendRun
+from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.request import Request
 from broker_node.loop_hooks import Cancellable, LoopHooks
 from broker_node.v1.dialect import Dialect
+from mq9.access.principal import NO_ACCOUNT
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.features import FORWARDED_RUNS
 from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, FORWARDS_MAX
 from mq9.loops import SEND_REPLY
 from mq9.nats.frames import Publish
+from mq9.protocol.headers import plain_idempotency_id
 from mq9.shares import Shares
 from mq9.v1 import peer_pb2 as peer
+
+_SAME_MIN: Final = 8  # so many consecutive SENDs to one mailbox cost less in one row than as a part of a run to many mailboxes
 
 
 @dataclass(slots=True)
@@ -70,21 +77,25 @@ class _SendsInFlight:
         return request
 
 
-_InFlight = Forwardable | PlainSend | _SendsInFlight
+class _PlainSend(msgspec.Struct):
+    """A SEND of a run to many mailboxes. It becomes a request only if something else than its reply must happen."""
+
+    sends: MixedSendRun
+    message: Publish
+
+
+_InFlight = Forwardable | _PlainSend | _SendsInFlight
+_PlainReplies = dict[Client, tuple[list[Publish], list[bytes]]]  # SENDs, and the payloads of their replies
 
 
 def _as_request(number: int, found: _InFlight) -> Forwardable:
-    if isinstance(found, PlainSend):
-        return found.request()
+    if isinstance(found, _PlainSend):
+        return next(found.sends.requests([found.message]))
     return found.request(number) if isinstance(found, _SendsInFlight) else found
 
 
 def _size_of(run: list[Publish]) -> int:
     return sum([len(each.subject) + len(each.reply) + len(each.header) + len(each.payload) for each in run])
-
-
-def _message_bytes(message: Publish) -> int:
-    return len(message.subject) + len(message.reply) + len(message.header) + len(message.payload)
 
 
 def _is_of_feed(request: Forwardable) -> bool:
@@ -182,36 +193,58 @@ class Forwarder:
         link = self._link_to_leader(request.slot)
         return self._send_over(link, request) if link is not None else 0
 
-    def _link_for_sends(self, slot: int, count: int, size: int) -> PeerLink | None:
-        """The link on which SENDs can leave at once. None: they need `forward`."""
-        if self._is_closed or slot in self.pending or self.in_flight + count > FORWARDS_MAX or size > RUN_BYTES_MAX:
-            return None
-        return self._link_to_leader(slot)
+    def forward_mixed(self, sends: MixedSendRun, run: list[Publish], served: Container[int]) -> tuple[int, list[Publish], int]:
+        """Send the first SENDs of a run to the leaders of their slots, except those for the `served` slots. The next one needs
+        the gate, or must wait, or begins a run to one mailbox.
 
-    def forward_plain(self, send: PlainSend) -> bool:
-        """Send a message to the leader of its slot. False: it needs `forward`."""
-        slot, client, message = send.slot, send.client, send.message
-        size = _message_bytes(message)
-        link = self._link_for_sends(slot, 1, size)
-        if link is None:
-            return False
-        number = next(self._numbers)
-        row = Forward(
-            number, slot, self._view.epoch(slot), client.id, client.dialect, message.subject, message.reply, message.header,
-            message.payload, client.name, send.route.owner_hash is None, author=send.author,
-        )  # fmt: skip
-        if send.broker.audit is not None:
-            row.actor = client.actor
-        link.send_row("forwards", row, size + 4 * len(client.name) + ROW_BYTES)
-        self._requests[link][number] = send
-        self._on_sent(link, client, 1, size)
-        return True
+        Returns how many messages are before that one, those of them that stay here, and one of their slots.
+        """
+        client, view, command = sends.client, self._view, sends.route.command
+        find, slots, leaders = sends.broker.known_routes(client).get, view.slots, view.leaders()
+        room = 0 if self._is_closed else FORWARDS_MAX - self.in_flight
+        actor, dialect = client.actor if sends.broker.audit is not None else None, int(client.dialect)
+        row_bytes = 4 * len(client.name) + ROW_BYTES
+        links: dict[str | None, PeerLink] = {}  # by leader
+        here: list[Publish] = []
+        slot_here, count, sent_bytes = NO_SLOT, 0, 0
+        for message, later in itertools.zip_longest(run, run[_SAME_MIN - 1 :]):
+            subject, header = message.subject, message.header
+            route = find(subject)
+            if route is None or route.command is not command or (later is not None and later.subject is subject):
+                break
+            slot = slot_of_mailbox(route.argument, slots)
+            if slot in served:
+                here.append(message)
+                slot_here = slot
+                count += 1
+                continue
+            link = links.get(leaders.get(slot)) or self._link_to_leader(slot)
+            size = len(subject) + len(message.reply) + len(header) + len(message.payload)
+            if link is None or count >= room or size > RUN_BYTES_MAX or (self.pending.bytes and slot in self.pending):
+                break
+            if header and plain_idempotency_id(header) is None:
+                break
+            links[link.node] = link
+            number = next(self._numbers)
+            row = Forward(
+                number, slot, view.epoch(slot), client.id, dialect, subject, message.reply, header, message.payload, client.name,
+                route.owner_hash is None, NO_ACCOUNT, actor, (), sends.author,
+            )  # fmt: skip
+            link.send_row("forwards", row, size + row_bytes)
+            self._requests[link][number] = _PlainSend(sends, message)
+            sent_bytes += size
+            count += 1
+        if links:
+            self._on_sent(links.values(), client, count - len(here), sent_bytes)
+        return count, here, slot_here
 
     def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
         """Send consecutive SENDs to one mailbox in one row. Returns how many: all, or 0 if they need `forward`."""
         slot, client, count = sends.slot, sends.client, len(run)
         size = _size_of(run)
-        link = self._link_for_sends(slot, count, size)
+        if self._is_closed or slot in self.pending or self.in_flight + count > FORWARDS_MAX or size > RUN_BYTES_MAX:
+            return 0
+        link = self._link_to_leader(slot)
         if link is None or self._view.feature_level < FORWARDED_RUNS:
             return 0
         number = next(self._numbers)
@@ -224,7 +257,7 @@ class Forwarder:
             client=client.id,
             dialect=client.dialect,
             subject=first.subject,
-            reply_to=first.reply,
+            reply=first.reply,
             header=first.header,
             payload=first.payload,
             client_name=client.name,
@@ -235,11 +268,11 @@ class Forwarder:
         )
         link.send_row("forwards", row, size + 4 * len(client.name) + ROW_BYTES * count)
         self._requests[link].update(dict.fromkeys(range(number, number + count), _SendsInFlight(sends, run, number)))
-        self._on_sent(link, client, count, size)
+        self._on_sent((link,), client, count, size)
         return count
 
-    def _on_sent(self, link: PeerLink, client: Client, count: int, size: int) -> None:
-        """Count requests that are in flight, and remember that the other broker knows their client."""
+    def _on_sent(self, links: Iterable[PeerLink], client: Client, count: int, size: int) -> None:
+        """Count requests that are in flight, and remember that the other brokers know their client."""
         self.forwarded += count
         self.in_flight += count
         self._bytes += size
@@ -247,7 +280,7 @@ class Forwarder:
             forwards = self._clients.get(client.id)
             if forwards is None:
                 forwards = self._clients[client.id] = _ClientForwards(client.account.name)
-            forwards.links.add(link)
+            forwards.links.update(links)
 
     def _send_over(self, link: PeerLink, request: Forwardable) -> int:
         is_of_feed = _is_of_feed(request)
@@ -263,7 +296,7 @@ class Forwarder:
             client=client.id,
             dialect=client.dialect,
             subject=request.subject,
-            reply_to=request.reply_to,
+            reply=request.reply_to,
             header=request.header,
             payload=request.payload,
             client_name=client.name,
@@ -274,7 +307,7 @@ class Forwarder:
         )
         link.send_row("forwards", row, size + 4 * len(client.name) + ROW_BYTES)
         self._requests[link][number] = request
-        self._on_sent(link, client, int(not is_of_feed), 0 if is_of_feed else size)
+        self._on_sent((link,), client, int(not is_of_feed), 0 if is_of_feed else size)
         if is_of_feed and client.id:
             self._clients[client.id].feeds[number] = link
         elif is_waiting:
@@ -324,16 +357,45 @@ class Forwarder:
 
     # --- Replies --------------------------------------------------------------------------------------------------
 
-    def on_reply(self, link: PeerLink, reply: Reply) -> None:
-        """Pass a reply on to the client of its request, and to no other."""
+    def on_replies(self, link: PeerLink, replies: list[Reply], on_notice: Callable[[PeerLink, Reply], None]) -> None:
+        """Pass each reply on to the client of its request, and to no other. Consecutive ones for `forward_mixed` go together."""
+        plain: _PlainReplies = {}
+        requests = self._requests.get(link, {})
+        now_s = self._clock.monotonic_s()
+        for reply in replies:
+            found = requests.get(reply.request)
+            if (
+                type(found) is _PlainSend
+                and reply.outcome in (ANSWER, DONE)
+                and not (reply.dialect or reply.stored or self.pending.bytes)
+            ):
+                del requests[reply.request]
+                sends = found.sends
+                sends.broker.counters.send_seconds.add(now_s - sends.started_s)
+                messages, payloads = plain.get(sends.client) or plain.setdefault(sends.client, ([], []))
+                messages.append(found.message)
+                payloads.append(reply.payload)
+                continue
+            if plain:
+                self._send_plain_replies(plain)
+            (self._on_reply if reply.request else on_notice)(link, reply)
+            requests = self._requests.get(link, {})
+        self._send_plain_replies(plain)
+
+    def _send_plain_replies(self, plain: _PlainReplies) -> None:
+        for client, (messages, payloads) in plain.items():
+            self.in_flight -= len(messages)
+            self._bytes -= _size_of(messages)
+            if client.id in self._clients:
+                client.reply_to_sends(messages, payloads)
+        plain.clear()
+
+    def _on_reply(self, link: PeerLink, reply: Reply) -> None:
         number = reply.request
         if reply.stored:
             self._on_stored(link, reply)
             return
         found = self._pop(link, number)
-        if isinstance(found, PlainSend) and reply.outcome in (ANSWER, DONE) and not reply.dialect:
-            self._on_plain_reply(found, reply)
-            return
         if found is None:
             answered = self._answered.get(link)
             if answered is not None and answered[0] == number:
@@ -358,15 +420,6 @@ class Forwarder:
             if slot in self.pending:
                 self.retry_slot(slot)
 
-    def _on_plain_reply(self, send: PlainSend, reply: Reply) -> None:
-        """The other broker has stored or rejected the message."""
-        self.in_flight -= 1
-        self._bytes -= _message_bytes(send.message)
-        if send.client.id in self._clients:
-            send.respond(reply.payload)
-        if send.slot in self.pending:
-            self.retry_slot(send.slot)
-
     def _pop(self, link: PeerLink, number: int) -> _InFlight | None:
         return self._requests[link].pop(number, None) if link in self._requests else None
 
@@ -380,7 +433,7 @@ class Forwarder:
         while number < end:
             found = requests.get(number)
             if not isinstance(found, _SendsInFlight):
-                self.on_reply(link, Reply(number, payload=SEND_REPLY % (first_id + number)))
+                self._on_reply(link, Reply(number, payload=SEND_REPLY % (first_id + number)))
                 number += 1
                 continue
             stored = found.run[number - found.number : end - found.number]

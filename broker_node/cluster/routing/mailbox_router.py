@@ -22,7 +22,6 @@ from broker_node.cluster.push.routed_subscriptions import RoutedSubscriptions
 from broker_node.cluster.routing.envelopes import Reply, read_replies
 from broker_node.cluster.routing.forwarder import Forwarder
 from broker_node.cluster.routing.placement import slot_for, slot_of_mailbox
-from broker_node.cluster.routing.plain_sends import PlainSend, needs_no_check
 from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUBLIC, PublicMailboxLists
 from broker_node.cluster.routing.relayed_windows import RelayedWindows
 from broker_node.cluster.routing.remote_requests import InternalHandler, RemoteRequest, RemoteRequestHandler, client_error
@@ -30,19 +29,17 @@ from broker_node.cluster.routing.requests import Forwardable, InternalRequest
 from broker_node.cluster.routing.session_directory import SessionBrokers
 from broker_node.cluster.routing.stream_directory import DirectoryCopies
 from broker_node.cluster.view import ClusterView, PeerLink
-from broker_node.commands.handlers.msg_send import SendRun
-from broker_node.commands.request import Agents, Request, Route, id_owner
+from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
+from broker_node.commands.request import Agents, Request
 from broker_node.jetstream import copy_reads
 from broker_node.loop_hooks import Cancellable
 from broker_node.mailbox import context, transfers
-from broker_node.mailbox.mixed_sends import Sender
 from broker_node.partition import Partition
 from broker_node.permissions import PUBLIC_LIST
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.limits import RECLAIM_TICK_S
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import plain_idempotency_id
 from mq9.v1 import meta_pb2 as meta
 
 if TYPE_CHECKING:
@@ -69,6 +66,7 @@ class MailboxRouter:
         """The router calls `on_closed` when it has rejected its requests, before the store is closed."""
         self.agents = agents
         self.partitions_here = ServedPartitions(broker, view, self)
+        self.mixed_sends = self.partitions_here.mixed_sends
         self._broker = broker
         self._view = view
         self._tick_timer: Cancellable | None = None
@@ -134,15 +132,11 @@ class MailboxRouter:
     def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
         return self.forwarder.forward_sends(sends, run)
 
-    def send_plain(self, client: Client, route: Route, run: list[Publish], started_s: float) -> bool:
-        broker, author, message = self._broker, None if client.access is None else client.access.author, run[0]
-        slot = slot_of_mailbox(route.argument, self._view.slots)
-        send = PlainSend(broker, client, author, route, message, slot, started_s)
-        if (partition := self.partitions_here.get(slot)) is not None:
-            sender = Sender(broker.known_routes(client).get, route.command, id_owner(author), client.actor)
-            return needs_no_check(broker.access, route) and partition.mixed_sends.send(run, sender, send.on_stored) > 0
-        is_plain = not message.header or plain_idempotency_id(message.header) is not None
-        return is_plain and self.forwarder.forward_plain(send)
+    def send_mixed(self, sends: MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish]]:
+        count, here, slot = self.forwarder.forward_mixed(sends, run, self.partitions_here.slots)
+        self._broker.counters.commands += count - len(here)
+        partition = self.partitions_here.get(slot)
+        return count, here if partition is None else here[self._broker.process_run(sends, partition, here) :]
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error | None:
         if request.slot < 0:  # no slot concerns it
@@ -294,17 +288,13 @@ class MailboxRouter:
 
     def _on_replies(self, link: PeerLink, batches: Iterable[bytes]) -> None:
         for batch in batches:
-            for reply in read_replies(batch):
-                if reply.request:
-                    self.forwarder.on_reply(link, reply)
-                elif reply.subject in self.notices:
-                    self.notices[reply.subject](link, reply.payload)
-                else:
-                    self._on_notice(reply)
+            self.forwarder.on_replies(link, read_replies(batch), self._on_notice)
 
-    def _on_notice(self, reply: Reply) -> None:
-        """Another broker reports a change of its public mailboxes, or that this broker may have missed one."""
-        if reply.subject == PUBLIC_LIST:
+    def _on_notice(self, link: PeerLink, reply: Reply) -> None:
+        """Another broker reports a change of its public mailboxes, or that this broker may have missed one; or see `notices`."""
+        if reply.subject in self.notices:
+            self.notices[reply.subject](link, reply.payload)
+        elif reply.subject == PUBLIC_LIST:
             mailbox, event = msgspec.msgpack.decode(reply.payload)
             self._broker.directory.on_change(mailbox, event)
         elif reply.subject == MISSED_PUBLIC:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, count, groupby
-from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.routing.envelopes import (
+    ANSWER,
     DONE,
     MOVED,
     NOT_LEADER,
@@ -20,16 +20,16 @@ from broker_node.cluster.routing.envelopes import (
     read_forwards,
     split_run,
 )
-from broker_node.cluster.routing.plain_sends import needs_no_check
 from broker_node.cluster.routing.requests import NO_SLOT, InternalRequest, NullClient
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.handlers.msg_send import SendRun
-from broker_node.commands.request import Request, Route, id_owner
+from broker_node.commands.request import Request, id_owner
+from broker_node.commands.table import COMMANDS
 from broker_node.mailbox.mixed_sends import Sender
 from broker_node.partition import Partition
 from broker_node.permissions import SEND_PREFIX
 from broker_node.v1.dialect import Dialect
-from mq9.access.principal import NO_ACTOR, Principal
+from mq9.access.principal import NO_ACTOR, Actor, Author, Principal
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.loops import SEND_REPLY
 from mq9.nats.frames import Publish
@@ -41,7 +41,8 @@ from mq9.v1 import peer_pb2 as peer
 if TYPE_CHECKING:
     from broker_node.broker import Broker
 
-_RUN_KEY: Final = attrgetter("client", "subject", "slot", "epoch", "is_permitted", "author")  # equal for all SENDs of a run
+_SEND: Final = COMMANDS[b"MSG", b"SEND"]
+_STORED_BYTES: Final = Reply(0, payload=SEND_REPLY % (1 << 64)).size
 FIRST_REMOTE_ID: Final = 1 << 48  # of clients of other brokers; clients of this broker are numbered from 1
 remote_ids = count(FIRST_REMOTE_ID)
 
@@ -68,7 +69,7 @@ class RemoteRequest(Request):
     is_remote = True
 
     def __init__(self, broker: Broker, link: PeerLink, client: RemoteClient, forward: Forward) -> None:
-        super().__init__(broker, client, broker.route(forward.subject), forward.reply_to, forward.header, forward.payload)
+        super().__init__(broker, client, broker.route(forward.subject), forward.reply, forward.header, forward.payload)
         self.slot = forward.slot
         self.author = forward.author
         if forward.is_permitted:
@@ -156,13 +157,7 @@ class RemoteSends(SendRun):
         self._forwards = forwards
 
     def reply(self, run: list[Publish], first_id: int) -> None:
-        forwards = self._forwards[: len(run)]
-        first = forwards[0]
-        if first.following and forwards[-1].request == first.request + len(run) - 1:  # no other request was between them
-            self._link.send_row("replies", Reply(first.request, payload=b"%d" % first_id, stored=len(run)), ROW_BYTES)
-            return
-        for msg_id, forward in enumerate(forwards, first_id):
-            _reply_stored(self._link, forward, msg_id)
+        self._link.send_row("replies", Reply(self._forwards[0].request, payload=b"%d" % first_id, stored=len(run)), ROW_BYTES)
 
     def requests(self, run: list[Publish]) -> Iterator[Request]:
         assert isinstance(self.client, RemoteClient)
@@ -171,8 +166,8 @@ class RemoteSends(SendRun):
 
 
 def _reply_stored(link: PeerLink, forward: Forward, msg_id: int) -> None:
-    reply = Reply(forward.request, payload=SEND_REPLY % msg_id) if forward.reply_to else Reply(forward.request, DONE)
-    link.send_row("replies", reply, reply.size)
+    reply = Reply(forward.request, ANSWER, b"", b"", SEND_REPLY % msg_id) if forward.reply else Reply(forward.request, DONE)
+    link.send_row("replies", reply, _STORED_BYTES)
 
 
 def client_error(partition: Partition | None, failure: Mq9Error) -> Mq9Error:
@@ -202,12 +197,43 @@ class RemoteRequestHandler:
 
     def on_forwards(self, link: PeerLink, forwards: Iterable[bytes]) -> None:
         """Another broker forwarded requests."""
-        for _, group in groupby(chain.from_iterable(map(split_run, chain.from_iterable(map(read_forwards, forwards)))), _RUN_KEY):
-            run = list(group)
-            if run[0].subject.startswith(SEND_PREFIX):
-                run = run[self._process_sends(link, run) :]
-            for forward in run:
-                self._process(link, forward)
+        for sender, rows in groupby(chain.from_iterable(map(read_forwards, forwards)), self._plain_sender):
+            if sender is not None:
+                self._store_plain(link, list(rows), *sender)
+                continue
+            for row in rows:
+                run = split_run(row)
+                for forward in run[self._process_sends(link, run) :] if row.following else run:
+                    self._process(link, forward)
+
+    def _plain_sender(self, row: Forward) -> tuple[Author | None, Actor | None] | None:
+        """Who has sent a single SEND that this broker may store as it is. None for other rows."""
+        if row.following or not row.subject.startswith(SEND_PREFIX) or row.epoch > self._view.epoch(row.slot):
+            return None
+        checks = self._broker.access.checks
+        if checks is not None and checks.line_for(self._broker.route(row.subject).argument) is not None:
+            return None
+        return row.author, row.actor
+
+    def _store_plain(self, link: PeerLink, rows: list[Forward], author: Author | None, actor: Actor | None) -> None:
+        """Store SENDs to any mailboxes, also of different clients. Only those with options or problems become requests."""
+        sender = Sender(self._broker.routes.get, _SEND, id_owner(author), actor or NO_ACTOR)
+        done = partial(self._on_plain_stored, link)
+        while rows:
+            count = self._partitions.mixed_sends.send(rows, sender, done) if self._view.may_serve() else 0
+            self._processed += count
+            if count < len(rows):
+                self._process(link, rows[count])
+            rows = rows[count + 1 :]
+
+    def _on_plain_stored(self, link: PeerLink, failure: Mq9Error | None, msg_ids: list[int], rows: list[Forward]) -> None:
+        for position, forward in enumerate(rows):
+            if failure is None:
+                _reply_stored(link, forward, msg_ids[position])
+                continue
+            client = RemoteClient(forward.client_name, forward.dialect)  # the real one may have disconnected
+            client.actor = forward.actor or NO_ACTOR
+            RemoteRequest(self._broker, link, client, forward).fail(failure)
 
     def _process_sends(self, link: PeerLink, run: list[Forward]) -> int:
         """Process the first SENDs of a client to one mailbox together. Returns how many."""
@@ -215,35 +241,13 @@ class RemoteRequestHandler:
         partition = self._partitions.get(first.slot)
         if partition is None or first.epoch > self._view.epoch(first.slot):
             return 0
-        if len(run) == 1:
-            count = int(self._store_plain(link, first, partition))
-        else:
-            client = self._client(link, first)
-            client.actor = first.actor or NO_ACTOR
-            client.partitions.add(partition)
-            messages = [Publish(each.subject, each.reply_to, each.header, each.payload) for each in run]
-            count = self._broker.process_run(RemoteSends(self._broker, link, client, run), partition, messages)
+        client = self._client(link, first)
+        client.actor = first.actor or NO_ACTOR
+        client.partitions.add(partition)
+        messages = [Publish(each.subject, each.reply, each.header, each.payload) for each in run]
+        count = self._broker.process_run(RemoteSends(self._broker, link, client, run), partition, messages)
         self._processed += count
         return count
-
-    def _store_plain(self, link: PeerLink, forward: Forward, partition: Partition) -> bool:
-        """Store a message without options, which needs no `RemoteRequest`. False: it is another one, or is rejected."""
-        route = self._broker.route(forward.subject)
-        if route.command.run is not SendRun or not needs_no_check(self._broker.access, route):
-            return False
-        if forward.is_permitted and route.owner_hash is not None:
-            route = Route(route.subject, route.command, route.argument)
-        run = [Publish(forward.subject, forward.reply_to, forward.header, forward.payload)]
-        sender = Sender({forward.subject: route}.get, route.command, id_owner(forward.author), forward.actor or NO_ACTOR)
-        return partition.mixed_sends.send(run, sender, partial(self._on_plain_stored, link, forward)) > 0
-
-    def _on_plain_stored(self, link: PeerLink, forward: Forward, failure: Mq9Error | None, msg_ids: list[int], _: object) -> None:
-        if failure is None:
-            _reply_stored(link, forward, msg_ids[0])
-            return
-        client = RemoteClient(forward.client_name, forward.dialect)  # the real one may have disconnected
-        client.actor = forward.actor or NO_ACTOR
-        RemoteRequest(self._broker, link, client, forward).fail(failure)
 
     def _process(self, link: PeerLink, forward: Forward) -> None:
         internal = self._internal.get(forward.subject)

@@ -7,7 +7,7 @@ the next batches. When the stream ends, the link drops everything that is queued
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -60,7 +60,7 @@ class Link:
     """One end of a stream. `node` and `incarnation` are those of the broker at the other end."""
 
     __slots__ = ("_bounds", "_count", "_is_flush_due", "_loop", "_open_bytes", "_parts", "_rows", "_sealed", "_stream",
-                 "_writing_bytes", "ended", "incarnation", "is_dialed", "node", "queued_bytes", "reason")  # fmt: skip
+                 "_writing_bytes", "ended", "incarnation", "is_dialed", "is_up", "node", "queued_bytes", "reason")  # fmt: skip
 
     def __init__(self, node: str, incarnation: int, bounds: Bounds, stream: Stream, *, is_dialed: bool) -> None:
         self._bounds = bounds
@@ -68,6 +68,7 @@ class Link:
         self.incarnation = incarnation
         self.is_dialed = is_dialed  # this broker opened the stream
         self.queued_bytes = 0  # not accepted by the stream yet
+        self.is_up = True
         self.ended = asyncio.Event()
         self.reason = ""  # why it ended
         self._stream = stream
@@ -75,14 +76,10 @@ class Link:
         self._is_flush_due = False
         self._writing_bytes = 0  # of the batch that the stream has not written completely
         self._parts: list[bytes] = []  # the open batch: serialized messages
-        self._rows: dict[str, list[msgspec.Struct]] = {}  # the open batch: rows, by field
+        self._rows: defaultdict[str, list[msgspec.Struct]] = defaultdict(list)  # the open batch: rows, by field
         self._count = 0  # of messages and rows in the open batch
         self._open_bytes = 0
         self._sealed: deque[bytes] = deque()  # complete batches
-
-    @property
-    def is_up(self) -> bool:
-        return not self.ended.is_set()
 
     @property
     def is_congested(self) -> bool:
@@ -99,42 +96,31 @@ class Link:
 
         On a closed link this does nothing. Raises PAYLOAD_TOO_LARGE if the message does not fit into a batch.
         """
-        if self.ended.is_set():
-            return
-        body = message.SerializeToString()
-        head = _TAGS[kind] + _varint(len(body))
-        size = len(head) + len(body)
-        self._make_room(size)
-        self._parts += (head, body)
-        self._add(size)
+        if self.is_up:
+            body = message.SerializeToString()
+            head = _TAGS[kind] + _varint(len(body))
+            self._add(len(head) + len(body))
+            self._parts += (head, body)
 
     def send_row(self, kind: str, row: msgspec.Struct, size: int) -> None:
         """The same for a row (routing/envelopes.py). This costs less, because rows are encoded together.
 
         `size` must not be smaller than the encoded row.
         """
-        if self.ended.is_set():
-            return
-        self._make_room(size)
-        rows = self._rows.get(kind)
-        if rows is None:
-            self._rows[kind] = [row]
-        else:
-            rows.append(row)
-        self._add(size)
-
-    def _make_room(self, size: int) -> None:
-        if size > self._bounds.envelope_bytes:
-            raise error("PAYLOAD_TOO_LARGE", size=size, limit=self._bounds.envelope_bytes)
-        if self._count and self._open_bytes + size > limits.PEER_BATCH_BYTES_MAX:
-            self._seal()
+        if self.is_up:
+            self._add(size)
+            self._rows[kind].append(row)
 
     def _add(self, size: int) -> None:
+        """Make room for the next message or row in the open batch, and count it."""
+        if size > self._bounds.envelope_bytes:
+            raise error("PAYLOAD_TOO_LARGE", size=size, limit=self._bounds.envelope_bytes)
+        count = self._count
+        if count >= limits.PEER_BATCH_ENVELOPES_MAX or (count and self._open_bytes + size > limits.PEER_BATCH_BYTES_MAX):
+            self._seal()
         self._count += 1
         self._open_bytes += size
         self.queued_bytes += size
-        if self._count >= limits.PEER_BATCH_ENVELOPES_MAX:
-            self._seal()
         if not self._is_flush_due:
             self._is_flush_due = True
             self._loop.call_soon(self.flush)
@@ -152,7 +138,7 @@ class Link:
 
     def _clear_open_batch(self) -> None:
         self._parts = []
-        self._rows = {}
+        self._rows.clear()
         self._count = self._open_bytes = 0
 
     def flush(self) -> None:
@@ -171,9 +157,9 @@ class Link:
 
     def close(self, reason: str) -> None:
         """End the stream, and drop everything that is queued."""
-        if self.ended.is_set():
+        if not self.is_up:
             return
-        self.reason = reason
+        self.is_up, self.reason = False, reason
         self.ended.set()
         self._clear_open_batch()
         self._sealed.clear()

@@ -146,7 +146,7 @@ class MixedSendRun(RequestRun):
     def _stage(self, partition: Partition, run: list[Publish]) -> int:
         find = self.broker.known_routes(self.client).get
         sender = Sender(find, self.route.command, self.id_owner, self.client.actor)
-        count = partition.mixed_sends.send(run, sender, self._on_all_stored)
+        count = self.broker.mixed_sends.send(run, sender, self._on_all_stored)
         self.broker.counters.commands += count
         return count
 
@@ -158,8 +158,9 @@ class MixedSendRun(RequestRun):
         for request in self.requests(run):
             request.fail(failure)
 
-    def _route_of(self, message: Publish) -> Route:
-        return self.broker.known_routes(self.client).get(message.subject) or self.broker.route(message.subject)
+    def _target_of(self, message: Publish) -> tuple[Route, int]:
+        route = self.broker.known_routes(self.client).get(message.subject) or self.broker.route(message.subject)
+        return route, self.broker.find_partition(route.argument)[0]
 
 
 def _on_sent(request: Request, failure: Mq9Error | None, fields: dict[str, Any]) -> None:
