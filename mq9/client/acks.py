@@ -16,10 +16,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import Final
 
-from mq9.client.background import Signal
+from mq9.client.background import Signal, wake_on
 from mq9.client.commands import CommandClient
 from mq9.client.inflight import InflightMessages
 from mq9.client.leases import Lease
@@ -63,8 +62,7 @@ class AckSender:
         """There is a handled message. `loop` is that of the background thread."""
         if not self._is_woken:
             self._is_woken = True
-            with suppress(RuntimeError):  # the loop has ended
-                loop.call_soon_threadsafe(self._on_woken)
+            wake_on(loop, self._on_woken)
 
     def _on_woken(self) -> None:
         """Messages of windows need no request, and so not the task of `run`."""

@@ -16,7 +16,9 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 Result = TypeVar("Result")
 
@@ -136,6 +138,36 @@ def call_on(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *a
     return True
 
 
+class _WakeUps(deque[Callable[[], object]]):
+    """The calls for which an event loop is being woken."""
+
+    is_waiting = True
+
+    def run(self) -> None:
+        self.is_waiting = False
+        while self:
+            self.popleft()()
+
+
+# Only the loop refers to its calls, so they disappear when it has run them, or is closed.
+_wake_ups: Final[WeakValueDictionary[asyncio.AbstractEventLoop, _WakeUps]] = WeakValueDictionary()
+
+
+def wake_on(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+    """Call a function on the thread of another event loop, once or twice. It must not raise.
+
+    Waking a loop is a system call, and lets the threads alternate. So the consumers of many mailboxes share one.
+    """
+    waiting = _wake_ups.get(loop)
+    if waiting is not None:
+        waiting.append(function)
+        if waiting.is_waiting:
+            return
+    waiting = _wake_ups[loop] = _WakeUps((function,))
+    with contextlib.suppress(RuntimeError):  # the loop has ended
+        loop.call_soon_threadsafe(waiting.run)
+
+
 def settle(futures: list[tuple[asyncio.Future[Any], Any]]) -> None:
     """Give each of these futures of the current loop its result, or its exception."""
     for future, result in futures:
@@ -177,7 +209,10 @@ class Signal:
             by_loop.setdefault(waiter.get_loop(), []).append((waiter, None))
             count = None if count is None else count - 1
         for loop, waiters in by_loop.items():
-            call_on(loop, settle, waiters)
+            if running_loop() is loop:
+                settle(waiters)
+            else:
+                wake_on(loop, partial(settle, waiters))
 
     async def wait(self) -> None:
         """Wait until the signal is set."""

@@ -448,7 +448,7 @@ class CommandClient:
         The broker stores this within a moment, and does not reply.
         """
         exchange = self._connection.exchange
-        exchange.flush(*[publish(outcome, b"", b"", b"") for outcome in outcomes])
+        exchange.send(b"".join([publish(outcome, b"", b"", b"") for outcome in outcomes]))
         return exchange.link is not None
 
     def _received(self, mail_address: str, message: Message, *, has_group: bool) -> Message:

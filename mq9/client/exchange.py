@@ -76,11 +76,11 @@ class Exchange:
             self._loop.call_soon(self.flush)
         self._outbox.append(frame)
 
-    def flush(self, *more: bytes) -> None:
-        """Send the collected frames now, and these."""
+    def flush(self) -> None:
+        """Send the collected frames now."""
         frames, self._outbox = self._outbox, []
-        if self.link is not None and (frames or more):
-            self.link.write(*frames, *more)
+        if self.link is not None and frames:
+            self.link.write(*frames)
 
     async def request(
         self,

@@ -1,0 +1,50 @@
+"""The threads of a client wake the event loops of each other: many consumers share one system call, and no call is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import weakref
+from functools import partial
+
+from mq9.client.background import BackgroundThread, wake_on
+
+
+class CountingLoop(asyncio.SelectorEventLoop):
+    wake_ups = 0
+
+    def call_soon_threadsafe(self, *arguments, **options):  # type: ignore[no-untyped-def]
+        self.wake_ups += 1
+        return super().call_soon_threadsafe(*arguments, **options)
+
+
+def test_calls_for_a_busy_loop_share_one_wake_up() -> None:
+    loop, called = CountingLoop(), list[int]()
+    for first in (0, 50):
+        for number in range(first, first + 50):
+            wake_on(loop, partial(called.append, number))
+        loop.run_until_complete(asyncio.sleep(0))
+    loop.close()
+    assert (called, loop.wake_ups) == (list(range(100)), 2)
+
+
+def test_no_call_is_lost_while_the_loop_runs() -> None:
+    thread = BackgroundThread()
+    try:
+        for _ in range(200):
+            events = [threading.Event() for _ in range(20)]
+            for event in events:
+                wake_on(thread.loop, event.set)
+            assert all(event.wait(30) for event in events)
+    finally:
+        thread.stop()
+
+
+def test_closed_loop_keeps_no_calls() -> None:
+    loop, events = asyncio.SelectorEventLoop(), [threading.Event(), threading.Event()]
+    wake_on(loop, events[0].set)
+    loop.close()
+    wake_on(loop, events[1].set)
+    references = list(map(weakref.ref, events))
+    events.clear()
+    assert [reference() for reference in references] == [None, None]
