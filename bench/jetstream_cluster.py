@@ -48,10 +48,21 @@ class JetStreamCluster:
         for number in range(count):
             self._made += 1
             name, leader = f"box{self._made}", NODES[(self._made if count == 1 else number) % len(NODES)]
-            self._make(name)
+            self._make(name, f"load.{name}")
             self._lead(f"STREAM.INFO.{name}", f"STREAM.LEADER.STEPDOWN.{name}", leader)
             made.append(Box(name, self._ports(leader)))
         return made
+
+    @property
+    def ports(self) -> list[int]:
+        """Where clients connect to the servers."""
+        return [server.port for server in self._servers.values()]
+
+    def many(self, count: int, *, is_one_stream: bool) -> str:
+        """Store the subjects load.NAME.0, load.NAME.1, ... in one stream, or each in its own. Returns the name."""
+        for token in "*" if is_one_stream else map(str, range(count)):
+            self._make(f"many{token.strip('*')}", f"load.many.{token}")
+        return "many"
 
     def add_readers(self, boxes: list[Box]) -> list[Box]:
         for box in boxes:
@@ -78,8 +89,8 @@ class JetStreamCluster:
         other = NODES[(NODES.index(leader) + 1) % len(NODES)]
         return dict(zip(PLACES, (self._servers[leader].port, self._servers[other].port), strict=True))
 
-    def _make(self, name: str) -> None:
-        stream = {"name": name, "subjects": [f"load.{name}"], "storage": "file", "retention": "limits", "num_replicas": 3}
+    def _make(self, name: str, subject: str) -> None:
+        stream = {"name": name, "subjects": [subject], "storage": "file", "retention": "limits", "num_replicas": 3}
         for _ in attempts(f"the stream {name}"):
             if self._ask(f"STREAM.CREATE.{name}", stream) is not None:
                 return
