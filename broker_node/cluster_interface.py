@@ -49,10 +49,10 @@ class Cluster(Protocol):
     def forward_sends(self, sends: msg_send.SendRun, run: list[Publish]) -> int:
         """Send a run to the broker that serves its mailbox. Returns how many messages; the others need `locate`."""
 
-    def send_mixed(self, sends: msg_send.MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish]]:
-        """Store or forward the first SENDs of a run to many mailboxes, as far as the gate knows their subjects.
+    def forward_mixed(self, sends: msg_send.MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish], Partition | None]:
+        """Divide the first SENDs of a run to many mailboxes, and forward those for other brokers.
 
-        Returns how many, and those of them that belong to this broker and are not stored yet.
+        Returns how many it has divided, those that stay here, and one of their partitions if this broker may serve now.
         """
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error | None:

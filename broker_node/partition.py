@@ -124,6 +124,7 @@ class Partition:
         self.mqtt_sessions = SlotSessions(self, host.mqtt)
         if host.on_partition is not None:
             host.on_partition(self)
+        self.mailboxes.open(host.active)  # last, because a partition that has raised an error is never closed
 
     # --- For handlers ---------------------------------------------------------------------------------------------
 

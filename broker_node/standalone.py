@@ -70,8 +70,8 @@ class Standalone:
     def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
         return 0  # there is no other broker
 
-    def send_mixed(self, sends: MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish]]:
-        return len(run), run
+    def forward_mixed(self, sends: MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish], Partition]:
+        return len(run), run, self.only_partition
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error:
         return failure

@@ -145,8 +145,12 @@ class _WakeUps(deque[Callable[[], object]]):
 
     def run(self) -> None:
         self.is_waiting = False
-        while self:
-            self.popleft()()
+        try:
+            while self:
+                self.popleft()()
+        finally:
+            if self:  # after an exception
+                asyncio.get_running_loop().call_soon(self.run)
 
 
 # Only the loop refers to its calls, so they disappear when it has run them, or is closed.
@@ -154,7 +158,7 @@ _wake_ups: Final[WeakValueDictionary[asyncio.AbstractEventLoop, _WakeUps]] = Wea
 
 
 def wake_on(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
-    """Call a function on the thread of another event loop, once or twice. It must not raise.
+    """Call a function on the thread of another event loop, once or twice.
 
     Waking a loop is a system call, and lets the threads alternate. So the consumers of many mailboxes share one.
     """

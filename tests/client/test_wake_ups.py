@@ -13,7 +13,7 @@ from mq9.client.background import BackgroundThread, wake_on
 class CountingLoop(asyncio.SelectorEventLoop):
     wake_ups = 0
 
-    def call_soon_threadsafe(self, *arguments, **options):  # type: ignore[no-untyped-def]
+    def call_soon_threadsafe(self, *arguments, **options):  # type: ignore[no-untyped-def,override]
         self.wake_ups += 1
         return super().call_soon_threadsafe(*arguments, **options)
 
@@ -26,6 +26,15 @@ def test_calls_for_a_busy_loop_share_one_wake_up() -> None:
         loop.run_until_complete(asyncio.sleep(0))
     loop.close()
     assert (called, loop.wake_ups) == (list(range(100)), 2)
+
+
+def test_exception_does_not_end_the_other_calls() -> None:
+    loop, event = asyncio.SelectorEventLoop(), asyncio.Event()
+    loop.set_exception_handler(lambda *_: None)
+    wake_on(loop, list[int]().pop)
+    wake_on(loop, event.set)
+    assert loop.run_until_complete(asyncio.wait_for(event.wait(), 30))
+    loop.close()
 
 
 def test_no_call_is_lost_while_the_loop_runs() -> None:

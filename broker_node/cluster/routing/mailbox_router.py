@@ -132,11 +132,9 @@ class MailboxRouter:
     def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
         return self.forwarder.forward_sends(sends, run)
 
-    def send_mixed(self, sends: MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish]]:
+    def forward_mixed(self, sends: MixedSendRun, run: list[Publish]) -> tuple[int, list[Publish], Partition | None]:
         count, here, slot = self.forwarder.forward_mixed(sends, run, self.partitions_here.slots)
-        self._broker.counters.commands += count - len(here)
-        partition = self.partitions_here.get(slot)
-        return count, here if partition is None else here[self._broker.process_run(sends, partition, here) :]
+        return count, here, self.partitions_here.get(slot)
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error | None:
         if request.slot < 0:  # no slot concerns it

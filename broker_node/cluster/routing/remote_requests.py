@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from broker_node.broker import Broker
 
 _SEND: Final = COMMANDS[b"MSG", b"SEND"]
+_RUN_MAX: Final = 64  # messages; each one that becomes a request causes a copy of so many
 _STORED_BYTES: Final = Reply(0, payload=SEND_REPLY % (1 << 64)).size
 FIRST_REMOTE_ID: Final = 1 << 48  # of clients of other brokers; clients of this broker are numbered from 1
 remote_ids = count(FIRST_REMOTE_ID)
@@ -219,12 +220,14 @@ class RemoteRequestHandler:
         """Store SENDs to any mailboxes, also of different clients. Only those with options or problems become requests."""
         sender = Sender(self._broker.routes.get, _SEND, id_owner(author), actor or NO_ACTOR)
         done = partial(self._on_plain_stored, link)
-        while rows:
-            count = self._partitions.mixed_sends.send(rows, sender, done) if self._view.may_serve() else 0
+        position = 0
+        while run := rows[position : position + _RUN_MAX]:
+            count = self._partitions.mixed_sends.send(run, sender, done) if self._view.may_serve() else 0
             self._processed += count
-            if count < len(rows):
-                self._process(link, rows[count])
-            rows = rows[count + 1 :]
+            position += count
+            if count < len(run):
+                self._process(link, run[count])
+                position += 1
 
     def _on_plain_stored(self, link: PeerLink, failure: Mq9Error | None, msg_ids: list[int], rows: list[Forward]) -> None:
         for position, forward in enumerate(rows):
