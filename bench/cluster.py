@@ -43,14 +43,12 @@ from bench.broker import BATCH, PULL_MESSAGES, Load, LoadFailed
 from bench.catch_up import catch_up
 from bench.jetstream_cluster import JetStreamCluster
 from bench.mq9_cluster import Mq9Cluster
-from bench.systems import PLACES, Box, System, used_s
+from bench.systems import PLACES, Box, System, used_s, wait_for_rest
 
 SENDS: Final = ((1, 1, 1), (1, 256, 1), (64, 16, 1), (8, 1, 8), (64, 16, 8))  # connections, outstanding, mailboxes
 PULLS: Final = ((1, 1), (8, 1), (8, 8))  # consumers, mailboxes
 FILLED_READ: Final = 0.8  # mailboxes do not fill evenly, and a reader of the last mailbox alone would be slower
 TRIES: Final = 3  # a failed request makes a measurement invalid: it is repeated
-REST_S: Final = 0.25  # one look at how busy a system is
-RESTS_MAX: Final = 40
 
 Result = dict[str, Any]
 Results = dict[str, dict[str, list[Result]]]  # case -> column -> the results of all rounds
@@ -149,12 +147,7 @@ class Bench:
         return round((used_s(system.pids()) - before_s) / seconds, 3)
 
     def _rest(self, system: System) -> None:
-        """Wait until a system does little more than it does at rest."""
-        for _ in range(RESTS_MAX):
-            before_s = used_s(system.pids())
-            time.sleep(REST_S)
-            if used_s(system.pids()) - before_s <= REST_S * (1.5 * self.idle[system.name] + 0.1):
-                return
+        wait_for_rest(system.pids(), self.idle[system.name])
 
 
 def _ports(boxes: list[Box], place: str) -> str:

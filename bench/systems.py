@@ -13,6 +13,8 @@ from tests.support.raw import Closed, RawClient
 
 HOST: Final = "127.0.0.1"
 PLACES: Final = ("leader", "other")  # where the load connects: the node that leads what it uses, or another one
+REST_S: Final = 0.25  # one look at how busy a system is
+RESTS_MAX: Final = 40
 READY_S: Final = 60.0  # a cluster, or what is made in it, that is not ready by then will not be
 POLL_S: Final = 0.1
 ANSWER_S: Final = 5.0  # of one request; then it is made again
@@ -82,3 +84,12 @@ def attempts(what: str, deadline_s: float = READY_S) -> Iterator[None]:
         yield
         time.sleep(POLL_S)
     raise LoadFailed(f"waited {deadline_s:.0f} s for {what}")
+
+
+def wait_for_rest(pids: list[int], idle: float) -> None:
+    """Wait until processes use little more than `idle` processor seconds in each second: they have deleted what was removed."""
+    for _ in range(RESTS_MAX):
+        before_s = used_s(pids)
+        time.sleep(REST_S)
+        if used_s(pids) - before_s <= REST_S * (1.5 * idle + 0.1):
+            return

@@ -22,7 +22,7 @@ from typing import Final
 from bench.broker import BATCH, Load, Target
 from bench.cluster import end
 from bench.mq9_cluster import Mq9Cluster
-from bench.systems import used_s
+from bench.systems import used_s, wait_for_rest
 from tests.support.server import ServerProcess
 
 SENDS: Final = ((4, 16), (64, 16))  # connections x outstanding requests
@@ -55,6 +55,7 @@ class Place:
             yield f"FETCH+ACK {consumers}", self._run(load, 4 * seconds, *arguments)[1]
 
     def _run(self, load: Load, seconds: float, *arguments: object) -> tuple[int, float]:
+        wait_for_rest(self._pids, self._rest)
         started_s, before_s = time.monotonic(), used_s(self._pids)
         messages: int = load.run(*arguments, seconds=seconds)["messages"]
         rest_s = self._rest * (time.monotonic() - started_s)

@@ -23,7 +23,8 @@ def test_calls_for_a_busy_loop_share_one_wake_up() -> None:
     for first in (0, 50):
         for number in range(first, first + 50):
             wake_on(loop, partial(called.append, number))
-        loop.run_until_complete(asyncio.sleep(0))
+        loop.call_soon(loop.stop)
+        loop.run_forever()
     loop.close()
     assert (called, loop.wake_ups) == (list(range(100)), 2)
 
