@@ -112,7 +112,7 @@ class Bench:
         return None
 
     def _send(self, case: Case, system: System, place: str, boxes: list[Box]) -> Result:
-        self._rest(system)
+        wait_for_rest(system.pids(), self.idle[system.name])
         return self._timed(system, *self._sending(case.connections, case.outstanding, system, place, boxes))
 
     def _pull(self, case: Case, system: System, place: str, boxes: list[Box]) -> Result:
@@ -122,7 +122,7 @@ class Bench:
         count = min(PULL_MESSAGES, int(filled["messages"] * (FILLED_READ if len(boxes) > 1 else 1)))
         boxes = system.add_readers(boxes)
         mode, source = system.pull_arguments(boxes)
-        self._rest(system)
+        wait_for_rest(system.pids(), self.idle[system.name])
         limit_s = 4 * seconds
         return self._timed(system, mode, _ports(boxes, place), source, case.connections, case.outstanding, count, limit_s)
 
@@ -145,9 +145,6 @@ class Bench:
         before_s = used_s(system.pids())
         time.sleep(seconds)
         return round((used_s(system.pids()) - before_s) / seconds, 3)
-
-    def _rest(self, system: System) -> None:
-        wait_for_rest(system.pids(), self.idle[system.name])
 
 
 def _ports(boxes: list[Box], place: str) -> str:

@@ -90,6 +90,6 @@ def wait_for_rest(pids: list[int], idle: float) -> None:
     """Wait until processes use little more than `idle` processor seconds in each second: they have deleted what was removed."""
     for _ in range(RESTS_MAX):
         before_s = used_s(pids)
-        time.sleep(REST_S)
+        time.sleep(REST_S)  # the length of the measurement
         if used_s(pids) - before_s <= REST_S * (1.5 * idle + 0.1):
             return

@@ -55,7 +55,7 @@ class ClientAccess:
         self._clock = clock
         self._decisions: dict[tuple[str, bytes, bool], Decision] = {}
         self._grantees = tuple(identity.principal.grantees)
-        self._by_shape: dict[Hashable, Decision] = {}  # those that never end
+        self._by_shape: dict[Hashable, Decision] = {}  # decisions without an end time
         self.routes: dict[bytes, Any] = {}  # by subject: the commands that the client may always use, see `authorize`
 
     def decide(self, operation: str, where: bytes, *, is_owner: bool = False) -> Decision:
@@ -88,7 +88,7 @@ class ClientAccess:
         self.routes[subject] = route
 
     def make_room(self, count: int) -> None:
-        """`routes` will keep the next so many subjects."""
+        """Clear `routes` if it has no room for `count` more subjects."""
         if len(self.routes) + count > _DECISIONS_MAX:
             self.routes.clear()
 

@@ -139,7 +139,7 @@ def call_on(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *a
 
 
 class _WakeUps(deque[Callable[[], object]]):
-    """The calls for which an event loop is being woken."""
+    """The calls that an event loop runs after its next wake-up."""
 
     is_waiting = True
 

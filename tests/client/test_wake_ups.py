@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import threading
 import weakref
+from collections.abc import Callable
 from functools import partial
+from typing import Any, TypeVarTuple
 
 from mq9.client.background import BackgroundThread, wake_on
+
+Ts = TypeVarTuple("Ts")
 
 
 class CountingLoop(asyncio.SelectorEventLoop):
     wake_ups = 0
 
-    def call_soon_threadsafe(self, *arguments, **options):  # type: ignore[no-untyped-def,override]
+    def call_soon_threadsafe(self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None) -> asyncio.Handle:
         self.wake_ups += 1
-        return super().call_soon_threadsafe(*arguments, **options)
+        return super().call_soon_threadsafe(callback, *args, context=context)
 
 
 def test_calls_for_a_busy_loop_share_one_wake_up() -> None:

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from broker_node.broker import Broker
 
 _SEND: Final = COMMANDS[b"MSG", b"SEND"]
-_RUN_MAX: Final = 64  # messages; each one that becomes a request causes a copy of so many
+_RUN_MAX: Final = 64  # rows in one call of `MixedSends.send`; the list is copied again after each row that it rejects
 _STORED_BYTES: Final = Reply(0, payload=SEND_REPLY % (1 << 64)).size
 FIRST_REMOTE_ID: Final = 1 << 48  # of clients of other brokers; clients of this broker are numbered from 1
 remote_ids = count(FIRST_REMOTE_ID)
@@ -166,11 +166,6 @@ class RemoteSends(SendRun):
             yield RemoteRequest(self._broker, self._link, self.client, forward)
 
 
-def _reply_stored(link: PeerLink, forward: Forward, msg_id: int) -> None:
-    reply = Reply(forward.request, ANSWER, b"", b"", SEND_REPLY % msg_id) if forward.reply else Reply(forward.request, DONE)
-    link.send_row("replies", reply, _STORED_BYTES)
-
-
 def client_error(partition: Partition | None, failure: Mq9Error) -> Mq9Error:
     """The error to reply with for a slot. `partition` is None if the slot is not served here any more."""
     if failure.code != "DATA_DAMAGED":
@@ -208,7 +203,7 @@ class RemoteRequestHandler:
                     self._process(link, forward)
 
     def _plain_sender(self, row: Forward) -> tuple[Author | None, Actor | None] | None:
-        """Who has sent a single SEND that this broker may store as it is. None for other rows."""
+        """The author and the actor of a row with one SEND that needs no check here. None for all other rows."""
         if row.following or not row.subject.startswith(SEND_PREFIX) or row.epoch > self._view.epoch(row.slot):
             return None
         checks = self._broker.access.checks
@@ -232,7 +227,8 @@ class RemoteRequestHandler:
     def _on_plain_stored(self, link: PeerLink, failure: Mq9Error | None, msg_ids: list[int], rows: list[Forward]) -> None:
         for position, forward in enumerate(rows):
             if failure is None:
-                _reply_stored(link, forward, msg_ids[position])
+                outcome, payload = (ANSWER, SEND_REPLY % msg_ids[position]) if forward.reply else (DONE, b"")
+                link.send_row("replies", Reply(forward.request, outcome, b"", b"", payload), _STORED_BYTES)
                 continue
             client = RemoteClient(forward.client_name, forward.dialect)  # the real one may have disconnected
             client.actor = forward.actor or NO_ACTOR
