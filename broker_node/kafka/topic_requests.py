@@ -162,6 +162,8 @@ class TopicRequests:
                 waiting.append((topic, offset))
             elif bytes_left > 0:
                 records, read_offset = await topic.read(offset, QUERY_MESSAGES_MAX, min(bytes_left, wanted.bytes_max))
+                if not (records and records[0].offset == offset) and topic.is_removed(offset):  # while the read waited
+                    return FetchedPartition(number, ErrorCode.OFFSET_OUT_OF_RANGE, end, end)
                 if records:
                     content = encode_batch(records)
                     topic.on_delivered(records)

@@ -69,6 +69,7 @@ class Inbox:
         self._receiver = Receiver(None, None)  # who works on the message
         self._waiter: asyncio.Future[Message] | None = None  # of the running `receive`
         self._fetching: asyncio.Task[None] | None = None
+        self._returning: asyncio.Task[None] | None = None  # a message that the program has not got
         self._is_reply_missing = False  # of the last FETCH: it may have leased a message to this connection
         self._sealed_only = False  # of the running `receive`
 
@@ -128,6 +129,9 @@ class Inbox:
 
     async def _fetch(self, wait_s: float) -> None:
         """Give the next message to the program if it still waits. Otherwise return it to the group."""
+        if self._returning is not None:  # otherwise this FETCH could get a later message first
+            returning, self._returning = self._returning, None
+            await returning
         hold, self._is_reply_missing = not self._is_reply_missing, True
         messages = await self._client.fetch(
             self._mail_address, group_name=self._group_name, num_msgs=1, max_wait_s=wait_s, hold=hold, fence=True

@@ -146,6 +146,11 @@ class Driver:
             self._send(cancel=call_id)
             raise
 
+    def cancel_running(self) -> None:
+        """Cancel the running calls in the driver. Unlike a cancelled task, each one ends only with the answer of the driver."""
+        for call_id in self._answers:
+            self._send(cancel=call_id)
+
     async def connect(self, servers: str | list[str], **options: Any) -> Any:
         """A connected client of the SDK. `close_clients` closes it."""
         client = await self.call("", "connect", servers, **options)

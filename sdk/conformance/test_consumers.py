@@ -247,8 +247,9 @@ async def test_receive(sdk: Driver, shared_server: ServerProcess, client: Any, b
     calls = [asyncio.create_task(client.receive(box)) for _ in range(2)]
     (rejected,), (waiting,) = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
     assert "receives from" in str(rejected.exception())
-    waiting.cancel()
-    await asyncio.wait([waiting])
+    sdk.cancel_running()
+    with pytest.raises(DriverError):
+        await waiting
     await fill(client, box, 3)
     assert (await client.receive(box)).msg_id == 1
     assert (await client.receive(box)).msg_id == 2

@@ -9,9 +9,11 @@ import pytest
 from anyio.lowlevel import checkpoint
 
 import mq9
-from sdk.conformance.driver import Driver, DriverError
+from sdk.conformance.broker import scripted_broker
+from sdk.conformance.driver import DEADLINE_S, Driver, DriverError
 from tests.client.server import MESSAGE, TOO_MANY_WAIT, ScriptedServer
 from tests.conftest import MakeServer
+from tests.support.nats_server import NatsServer
 from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(90, func_only=True)]
@@ -23,18 +25,52 @@ async def test_cancelled_receive(sdk: Driver, client: Any, box: str, shared_serv
         for step in range(10):
             receiving = asyncio.create_task(client.receive(box))
             await checkpoint()
-            call_id = max(sdk._answers, key=int)
             while not (await client.mailbox_info(box)).groups:
                 pass
             await other.send(box, str(step))
             await asyncio.wait([receiving], timeout=step / 1000)
-            sdk._send(cancel=call_id)  # unlike a cancellation of the task, this shows which of both was faster
+            sdk.cancel_running()
             try:
                 message = await receiving
             except DriverError:
                 message = await other.receive(box, timeout_s=20)
             assert message.payload == str(step).encode()
             assert await message.ack()
+
+
+async def test_order_after_cancelled_receive(sdk: Driver, nats_server: NatsServer) -> None:
+    """P10: the next `receive` fetches only when such a message is back in the group. Otherwise it would get a later one."""
+    delivery = {"error": "", "messages": [{"msg_id": 1, "payload": "YQ==", "fence": "f"}]}
+    async with scripted_broker(nats_server) as broker:
+        unanswered: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
+
+        def answer(request: dict[str, Any]) -> Any:
+            command = request["subject"].split(".")[3]
+            if command == "SEND":
+                return {"error": "", "msg_id": 1}
+            return unanswered.put_nowait((command, broker.reply_subjects[-1]))
+
+        broker.answer = answer
+        client = await sdk.connect(nats_server.url, timeout_s=DEADLINE_S)
+        receiving = asyncio.create_task(client.receive("box"))
+        _, fetch = await unanswered.get()
+        sdk.cancel_running()
+        with pytest.raises(DriverError):
+            await receiving
+        await broker.respond(fetch, delivery)
+        _, release = await unanswered.get()
+        assert broker.requests[-1]["body"]["outcome"] == "release"
+        receiving = asyncio.create_task(client.receive("box"))
+        for _ in range(20):  # time for a FETCH that comes too early
+            await client.send("other", "x")
+        assert unanswered.empty()
+        await broker.respond(release, {"error": ""})
+        command, fetch = await unanswered.get()
+        assert command == "FETCH"
+        broker.answer = None
+        await broker.respond(fetch, delivery)
+        assert (await receiving).msg_id == 1
+        await client.drain()
 
 
 async def test_lease_of_receive(client: Any, shared_server: ServerProcess) -> None:

@@ -64,6 +64,10 @@ func (i *inbox) wait(ctx context.Context, previous *Message) error {
 		}
 		if err == nil {
 			i.mu.Lock()
+			if len(i.waiter) > 0 { // from the FETCH of an earlier call
+				i.mu.Unlock()
+				return nil
+			}
 			if i.fetching == nil {
 				i.fetching = newEvent()
 				go i.fetch(ctx, i.fetching)

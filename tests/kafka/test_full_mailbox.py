@@ -33,6 +33,7 @@ def test_offset_before_the_oldest_message_is_an_error(tmp_path: Path) -> None:
         call("MSG.SEND.box", b"work")
         (message,) = call("MSG.FETCH.box", {"group_name": "g"})["messages"]
         call("MSG.ACK.box", {"group_name": "g", "msg_id": message["msg_id"]})
+    call("MAILBOX.UPDATE.box", {"retention": "forever"})  # no further removal; the reply follows the commit of the last one
     removed_id = call("MAILBOX.INFO.box", {})["removed_msg_id"]
     assert removed_id >= 2 * LIMIT
     with RawKafka(server.kafka_address) as kafka:

@@ -32,6 +32,7 @@ type Leased = (Message, Arc<Lease>);
 struct Parcel {
     content: Option<Leased>,
     client: Client,
+    inbox: Arc<Inbox>,
 }
 
 impl Parcel {
@@ -45,7 +46,8 @@ impl Drop for Parcel {
         let (client, Some((message, lease))) = (self.client.clone(), self.content.take()) else { return };
         lease.finish(message.msg_id);
         let runtime = client.core.connection.runtime().clone();
-        runtime.spawn(async move { client.release(&lease.mail_address, &lease.group_name, &[message]).await });
+        let returning = runtime.spawn(async move { client.release(&lease.mail_address, &lease.group_name, &[message]).await });
+        *self.inbox.returning.lock().unwrap() = Some(returning);
     }
 }
 
@@ -56,6 +58,8 @@ struct Inbox {
     is_closing: Event,
     /// Gets the message for the running call of `receive`.
     waiter: Mutex<Option<oneshot::Sender<Parcel>>>,
+    /// Returns a message that the program has not got.
+    returning: Mutex<Option<JoinHandle<()>>>,
     reading: tokio::sync::Mutex<Reading>,
 }
 
@@ -99,6 +103,7 @@ impl Inboxes {
                 group_name,
                 is_closing: Event::new(),
                 waiter: Mutex::default(),
+                returning: Mutex::default(),
                 reading: Default::default(),
             })
         });
@@ -137,6 +142,10 @@ impl Inbox {
 
     /// Give the next message to the program if it still waits.
     async fn fetch(self: Arc<Self>, client: Client, wait: Duration, has_failed: bool) -> Result<(), Error> {
+        let returning = self.returning.lock().unwrap().take();
+        if let Some(returning) = returning {
+            let _ = returning.await; // otherwise this FETCH could get a later message first
+        }
         let options = FetchOptions {
             group_name: Some(self.group_name.clone()),
             num_msgs: Some(1),
@@ -153,7 +162,7 @@ impl Inbox {
         let lease = Lease::new(address, &self.group_name, length, &message.fence, now, generation, on_lost);
         lease.begin(message.msg_id);
         keep(&client, lease.clone());
-        let parcel = Parcel { content: Some((message, lease)), client };
+        let parcel = Parcel { content: Some((message, lease)), client, inbox: self.clone() };
         if let Some(waiter) = self.waiter.lock().unwrap().take() {
             let _ = waiter.send(parcel);
         }

@@ -72,7 +72,7 @@ final class Inbox extends Message.Source {
                     ack(message);
                 }
                 Duration remaining = Duration.ofNanos(Math.max(0, endNs - System.nanoTime()));
-                if (fetching.isDone()) {
+                if (fetching.isDone() && !own.isDone()) { // the FETCH of an earlier call may have just ended
                     Duration wait = remaining.compareTo(Consumer.WAIT) < 0 ? remaining : Consumer.WAIT;
                     fetching = CompletableFuture.runAsync(() -> fetch(wait), client.connection.executor);
                     remaining = NO_LIMIT; // the broker replies in time
@@ -111,6 +111,7 @@ final class Inbox extends Message.Source {
 
     /** Gives the next message to the program if it still waits. Otherwise returns it to the group. */
     private void fetch(Duration wait) {
+        returning.join(); // otherwise this FETCH could get a later message first
         FetchOptions options = new FetchOptions()
                 .groupName(groupName)
                 .numMsgs(1)
