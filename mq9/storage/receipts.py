@@ -76,7 +76,7 @@ class PushReceipts:
             except FileNotFoundError:
                 return False
             except OSError as failure:
-                log.warning("%s cannot be on_staged: %s", self._path, failure)
+                log.warning("%s cannot be opened: %s", self._path, failure)
                 self._path = None
         return self._fd >= 0
 

@@ -33,7 +33,9 @@ def test_offset_before_the_oldest_message_is_an_error(tmp_path: Path) -> None:
         call("MSG.SEND.box", b"work")
         (message,) = call("MSG.FETCH.box", {"group_name": "g"})["messages"]
         call("MSG.ACK.box", {"group_name": "g", "msg_id": message["msg_id"]})
-    call("MAILBOX.UPDATE.box", {"retention": "forever"})  # no further removal; the reply follows the commit of the last one
+    # The broker also removes messages in the background. This group stops that, and the next commit contains the last removal.
+    assert call("MSG.FETCH.box", {"group_name": "idle", "deliver": "earliest"})["messages"]
+    call("MAILBOX.CREATE", {"name": "other"})
     removed_id = call("MAILBOX.INFO.box", {})["removed_msg_id"]
     assert removed_id >= 2 * LIMIT
     with RawKafka(server.kafka_address) as kafka:
