@@ -173,12 +173,18 @@ class ClusterNode:
             partition.push_dispatcher.stop_delivering()
         await asyncio.sleep(NOTICE_S)
         await self._peer_statuses.wait_for_peers(Standing.CLOSED)  # then it is known what their clients received from here
+        await self._wait_until_settled()
+        for leader in list(self.replicator.leaders.values()):
+            self.replicator.close_for_hand_over(leader)  # a partition that closes stages its newest leases and audit events
+        await self._wait_until_settled()
+        self._peer_statuses.set_stage(Standing.SETTLED)
+        await self._peer_statuses.wait_for_peers(Standing.SETTLED)
+
+    async def _wait_until_settled(self) -> None:
         now_s = self._broker.clock.monotonic_s
         until_s = now_s() + SETTLE_S
         while self._is_unsettled() and now_s() < until_s:  # noqa: ASYNC110  # several components would have to report it
             await asyncio.sleep(SETTLE_S / 100)
-        self._peer_statuses.set_stage(Standing.SETTLED)
-        await self._peer_statuses.wait_for_peers(Standing.SETTLED)
 
     def _is_unsettled(self) -> bool:
         partitions = self.router.partitions()

@@ -315,6 +315,9 @@ class Request:
         """The request has succeeded, and has no reply."""
         if self.event is not None:
             self.add_event(self.event)
+        if self.span is not None:
+            self.span.on_reply(b"", b"")
+            self.span = None
 
     def respond_messages(self, messages: list[Fetched], fence: str) -> None:
         """Send each message of a streamed FETCH as a reply."""

@@ -25,6 +25,8 @@ SELECTION = (
     "tests/interop/test_both_dialects.py",
     # Brokers that stop together deliver no message again.
     "tests/push/test_killed_server.py::test_stopped_server_delivers_everything_once[quiet]",
+    "tests/client/test_leases.py::test_worker_keeps_its_message_across_a_restart[stop]",
+    "tests/broker/test_tracing.py::test_sampled_message_in_a_run_has_a_span",
 )
 OWN_SERVER = "auth or limits or max-payload or encoding-pinned or agents-listing or public or extended"
 

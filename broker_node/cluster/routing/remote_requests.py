@@ -93,7 +93,7 @@ class RemoteRequest(Request):
             if self._has_replied:  # brokers of feature level 1 publish the later parts of a stream to this subject
                 reply.subject = self.reply_to
         else:
-            reply.outcome = DONE
+            reply.outcome, reply.payload = DONE, payload if self.command is _SEND else b""  # for the span of the request
         self._has_replied = True
         try:
             self._link.send_row("replies", reply, reply.size)
@@ -227,7 +227,7 @@ class RemoteRequestHandler:
     def _on_plain_stored(self, link: PeerLink, failure: Mq9Error | None, msg_ids: list[int], rows: list[Forward]) -> None:
         for position, forward in enumerate(rows):
             if failure is None:
-                outcome, payload = (ANSWER, SEND_REPLY % msg_ids[position]) if forward.reply else (DONE, b"")
+                outcome, payload = ANSWER if forward.reply else DONE, SEND_REPLY % msg_ids[position]
                 link.send_row("replies", Reply(forward.request, outcome, b"", b"", payload), _STORED_BYTES)
                 continue
             client = RemoteClient(forward.client_name, forward.dialect)  # the real one may have disconnected
