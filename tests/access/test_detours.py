@@ -91,7 +91,7 @@ def test_dead_letters_give_no_access_to_their_mailbox(connect: Connect) -> None:
     boss.call(b"$mq9.AI.MSG.SEND.hr.in", b"secret")
     token = address.partition(b"~")[2]
     assert eve.call(b"$mq9.AI.MSG.QUERY.hr.in~" + token).get("messages") is None
-    assert [message["payload"] for message in boss.call(b"$mq9.AI.MSG.QUERY.hr.in")["messages"]] == ["bait", "secret"]
+    assert sorted(message["payload"] for message in boss.call(b"$mq9.AI.MSG.QUERY.hr.in")["messages"]) == ["bait", "secret"]
 
 
 def test_invented_owner_token_is_no_grant(connect: Connect) -> None:

@@ -11,12 +11,15 @@ import asyncio
 import contextlib
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatch
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
+from mq9.cli.cluster_session import change_cluster
+from mq9.text_files import read_text
 from tests.cluster.processes import Cluster
 from tests.support.process import START_TIMEOUT_S, Process, StartError
 from tests.support.raw import TIMEOUT_S, Frame, RawClient
@@ -24,7 +27,8 @@ from tests.support.server import Ready, ServerProcess
 
 SERVER_FIXTURES: Final = frozenset(("server", "shared_server", "session_server", "start_server", "make_server"))
 TIMES: Final = {"heartbeat_s": 0.5, "lease_s": 2.5, "session_s": 4.0}  # the defaults: these tests are not about leases
-OWN_SETTINGS: Final = frozenset(("port", "monitor_port", "data_dir", "storage"))  # every broker has its own
+# Every broker has its own value of these settings, or none.
+OWN_SETTINGS: Final = frozenset(("port", "monitor_port", "data_dir", "storage", "access_file"))
 
 SINGLE_ONLY: Final[dict[str, str]] = {  # pattern of test names -> reason
     "*test_transcript?mq9/info?": "INFO of a broker in a cluster names the others",
@@ -44,17 +48,38 @@ SINGLE_ONLY: Final[dict[str, str]] = {  # pattern of test names -> reason
     "tests/access/test_control.py::*": "the meta service stores the access document; see tests/cluster/test_access.py",
     "tests/access/test_audit.py::*": "the same; see tests/cluster/test_audit.py",
     "tests/docs/test_quickstart.py::*about_access*": "the same",
+    "tests/cli/test_access.py::test_change*": "the same",
+    "tests/cli/test_access.py::test_new_credentials_*": "the same",
     "tests/interop/test_clients.py::*new_token*": "the same",
     "tests/broker/test_memory.py::*": "about the memory of one process",
     "tests/access/test_quotas.py::*of_a_user*": "each broker counts the mailboxes and connections it serves",
     "tests/kafka/*": "about one broker; see tests/kafka/test_cluster.py",
     "tests/broker/test_process.py::*": "about one process: its port, its directory, its log",
+    "tests/cli/test_backup.py::*": "about one data directory; see tests/cli/test_cluster.py",
+    "tests/mailbox/test_archive_processes.py::*killed_server*": "the same; see tests/cluster/test_archive.py",
+    "tests/access/test_owner_tokens.py::*in_stored_messages*": "the test writes the data directory of a single server",
+    "tests/broker/test_console.py::test_operator_*": "the key of the console is in the data directory of a single server",
+    "tests/broker/test_console.py::test_overview_*": "the same",
+    "tests/cli/test_tasks.py::test_operator_*": "the same",
+    "tests/docs/test_mqtt_page.py::*emergency_stop*": "the same",
+    "tests/mqtt/test_connection.py::test_stop_of_the_broker*": "a signal to one process",
+    "tests/access/test_mailbox_search.py::test_only_operators_*": "the position of a page has another form",
+    "tests/registry/test_hub.py::*": "brokers of these tests download no model",
+    "tests/deploy/test_monitoring.py::*": "about the metrics port of one process",
+    "tests/jetstream/test_views.py::test_keda_*": "each broker has the metrics of the streams that it serves",
+    "tests/jetstream/test_consumer_processes.py::*a_stop_ends_pulls": "a pull through another broker ends with another status",
+    "tests/integrations/test_mcp_processes.py::*may_start_later": "the error names the address of one server",
 }
 
 
 def skip_reason(node_id: str) -> str:
     """The reason why a test cannot run on a cluster; empty if it can."""
     return next((reason for pattern, reason in SINGLE_ONLY.items() if fnmatch(node_id, pattern)), "")
+
+
+def _run(steps: Coroutine[None, None, None]) -> None:
+    with ThreadPoolExecutor(1) as pool:  # the test may already run in an event loop
+        pool.submit(asyncio.run, steps).result()
 
 
 class PatientClient(RawClient):
@@ -85,30 +110,43 @@ class ClusterServer(ServerProcess):
         own = {name: value for name, value in values.items() if name not in OWN_SETTINGS}
         if "ws_port" in own:
             own["ws_port"] = 0
-        self.cluster = Cluster(directory, meta_settings=TIMES, **own)
+        self.cluster = Cluster(directory, metas=1, meta_settings=TIMES, **own)
         self._rng = random.Random(str(directory))
         self._has_started = False
         self._probes = 0
 
     def start(self, timeout_s: float = START_TIMEOUT_S) -> ServerProcess:
         """Start the brokers, and the first time the meta service; wait until all slots are served in sync."""
+        if "access_file" in self.values:
+            self._start_meta_service()
+            _run(self._store_access(Path(str(self.values["access_file"]))))
         self.cluster.start(*(self.cluster.names if self._has_started else ()))
         self._has_started = True
-        with ThreadPoolExecutor(1) as pool:  # the test may already run in an event loop
-            pool.submit(asyncio.run, self.cluster.settled()).result()
+        _run(self.cluster.settled())
         return self
 
-    def start_error(self) -> StartError:
-        """Start the meta service, and return the error with which a broker fails to start."""
+    def _start_meta_service(self) -> None:
         if not self._has_started:
             self.cluster.start(*self.cluster.metas.names)
             self._has_started = True
+
+    async def _store_access(self, path: Path) -> None:
+        """A cluster has no access file: the meta service gets its lines before the first broker starts."""
+        async with self.cluster.client(START_TIMEOUT_S) as client:
+            if not (await client.view()).config.access:
+                document = read_text(path) if path.exists() else "# empty\n"
+                await change_cluster(client, configure={"access": {"document": document, "previous": sha256(b"").digest()}})
+
+    def start_error(self) -> StartError:
+        """Start the meta service, and return the error with which a broker fails to start."""
+        self._start_meta_service()
         return next(iter(self.cluster.brokers.values())).start_error()
 
     @property
     def any(self) -> ServerProcess:
-        """A random broker."""
-        return self._rng.choice(self.cluster.running or list(self.cluster.brokers.values()))
+        """A random broker. With access control always the same one, because `_wait_for_interest` has no credentials."""
+        brokers = self.cluster.running or list(self.cluster.brokers.values())
+        return brokers[0] if "access_file" in self.values else self._rng.choice(brokers)
 
     @property
     def ready(self) -> Ready:
@@ -170,6 +208,8 @@ class ClusterServer(ServerProcess):
 
     def dial(self, *, read_info: bool = True) -> RawClient:
         broker = self.any
+        if "access_file" in self.values:
+            return broker.dial(read_info=read_info)
 
         def wait_until_known() -> None:
             with contextlib.suppress(ConnectionError):  # brokers can stop in the meantime

@@ -93,9 +93,9 @@ def test_messages_of_a_disconnected_member_go_to_others(server: ServerProcess) -
 def test_messages_of_a_stalled_member_survive_a_stop(server: ServerProcess) -> None:
     """Messages in the server's queue for the connection counted as delivered, and were lost."""
     make(server, "slow.stop")
-    stalled, _, received = share_with_a_stalled_member(server, "slow.stop")
+    stalled, busy, received = share_with_a_stalled_member(server, "slow.stop")
     server.stop()
-    received += read_to_end(stalled)
+    received += read_to_end(stalled) + read_to_end(busy)  # the second one may have been connected for longer
     server.close_clients()
     server.start()
     fill(server, "slow.stop", [COUNT + 1], SIZE_BYTES)
