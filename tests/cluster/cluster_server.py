@@ -119,7 +119,8 @@ class ClusterServer(ServerProcess):
         """Start the brokers, and the first time the meta service; wait until all slots are served in sync."""
         if "access_file" in self.values:
             self._start_meta_service()
-            _run(self._store_access(Path(str(self.values["access_file"]))))
+            path = Path(str(self.values["access_file"]))
+            _run(self._store_access(read_text(path) if path.exists() else "# no lines\n"))
         self.cluster.start(*(self.cluster.names if self._has_started else ()))
         self._has_started = True
         _run(self.cluster.settled())
@@ -130,11 +131,10 @@ class ClusterServer(ServerProcess):
             self.cluster.start(*self.cluster.metas.names)
             self._has_started = True
 
-    async def _store_access(self, path: Path) -> None:
+    async def _store_access(self, document: str) -> None:
         """A cluster has no access file: the meta service gets its lines before the first broker starts."""
         async with self.cluster.client(START_TIMEOUT_S) as client:
             if not (await client.view()).config.access:
-                document = read_text(path) if path.exists() else "# empty\n"
                 await change_cluster(client, configure={"access": {"document": document, "previous": sha256(b"").digest()}})
 
     def start_error(self) -> StartError:
