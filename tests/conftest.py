@@ -30,10 +30,11 @@ import pytest
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.cluster_server import SERVER_FIXTURES, ClusterServer, skip_reason
 from tests.support import nats_server as reference
+from tests.support.forked import Templates
 from tests.support.leftovers import pytest_runtest_makereport, pytest_runtest_protocol  # noqa: F401  # hooks of every test
 from tests.support.nats_server import NatsServer
-from tests.support.process import end_processes, running_processes
-from tests.support.server import AGENT_KEY, ServerProcess
+from tests.support.process import Process, end_processes, running_processes
+from tests.support.server import AGENT_KEY, ServerProcess, environment
 
 MakeServer = Callable[..., ServerProcess]
 Ts = TypeVarTuple("Ts")
@@ -55,6 +56,7 @@ hypothesis.settings.load_profile("mq9")
 
 
 os.environ["MQ9_AGENT_KEY"] = AGENT_KEY
+Process.templates = Templates(environment({}))
 
 # If a shell starts the tests in the background, they ignore SIGINT. Child processes would inherit that, and some tests
 # interrupt them.

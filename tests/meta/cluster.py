@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import random
 import signal
 import sys
@@ -32,7 +31,7 @@ from mq9.settings import flag
 from mq9.v1 import meta_pb2 as meta
 from tests.support.ports import free_ports
 from tests.support.process import Process
-from tests.support.server import ROOT
+from tests.support.server import environment
 
 READY = b" meta ready "
 DEADLINE_S = 30.0
@@ -120,7 +119,7 @@ class MetaCluster:
     def environment(self) -> dict[str, str]:
         """Contains the secrets, because the programs accept no secrets as options."""
         secrets = {ENV_PREFIX + key.upper(): str(self._settings[key]) for key in SECRETS & self._settings.keys()}
-        return {**os.environ, "PYTHONPATH": str(ROOT), **secrets}
+        return environment({}) | secrets
 
     def spawn(self, name: str) -> Process:
         """Start the process of a node without waiting for it."""

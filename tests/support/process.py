@@ -13,7 +13,10 @@ import subprocess
 import threading
 import time
 from pathlib import Path
+from typing import ClassVar
 from weakref import WeakSet
+
+from tests.support.forked import Forked, Templates
 
 START_TIMEOUT_S = 30.0  # on a busy machine, a Python process needs seconds to start
 STOP_TIMEOUT_S = 30.0
@@ -49,13 +52,15 @@ atexit.register(lambda: end_processes(running_processes()))
 class Process:
     """One child process whose log goes to a file. Used through `ServerProcess` and `NatsServer`."""
 
+    templates: ClassVar[Templates | None] = None  # tests set it; benchmarks measure processes that have started by themselves
+
     def __init__(self, command: list[str], log_path: Path, env: dict[str, str], *, log_to_output: bool = False) -> None:
         """`log_to_output`: `read_line` also returns the lines of standard error, and the log stays empty."""
         self.command = command
         self.log_path = log_path
         self._env = env
         self._log_to_output = log_to_output
-        self._popen: subprocess.Popen[bytes] | None = None
+        self._popen: subprocess.Popen[bytes] | Forked | None = None
 
     @property
     def pid(self) -> int:
@@ -76,9 +81,10 @@ class Process:
         assert not self.running, "already running"
         self.log_path.parent.mkdir(parents=True, exist_ok=True)
         with self.log_path.open("ab") as log:
+            forked = self.templates.start(self.command, self._env, log) if self.templates and not self._log_to_output else None
             # In a separate session, the server does not get a Ctrl-C in the terminal. Only pytest gets it,
             # and stops the server.
-            self._popen = subprocess.Popen(
+            self._popen = forked or subprocess.Popen(
                 self.command,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
@@ -148,7 +154,7 @@ class Process:
         return self.wait()
 
 
-def _discard(popen: subprocess.Popen[bytes]) -> None:
+def _discard(popen: subprocess.Popen[bytes] | Forked) -> None:
     assert popen.stdout is not None
     try:
         while popen.stdout.read1(65536):  # type: ignore[attr-defined]  # a pipe of Popen is a BufferedReader
