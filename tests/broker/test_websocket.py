@@ -84,6 +84,7 @@ async def test_nats_py_works_over_websocket(start_server: MakeServer) -> None:
             await client.flush()
     message = await sub.next_msg(TIMEOUT_S)
     assert len(message.data) == 900_000
+    await sub.unsubscribe()  # otherwise `drain` waits until further copies are read
     await client.drain()
     await plain.close()
 
