@@ -56,7 +56,6 @@ hypothesis.settings.load_profile("mq9")
 
 
 os.environ["MQ9_AGENT_KEY"] = AGENT_KEY
-Process.templates = Templates(environment({}))
 
 # If a shell starts the tests in the background, they ignore SIGINT. Child processes would inherit that, and some tests
 # interrupt them.
@@ -123,6 +122,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         reason = skip_reason(item.nodeid)
         if reason:
             item.add_marker(pytest.mark.skip(reason=f"not for a cluster: {reason}"))
+
+
+def pytest_collection_finish() -> None:
+    Process.templates = Templates(environment({}))  # not before, because pytest and some imports set variables
 
 
 def _server(config: pytest.Config, directory: Path, **values: Any) -> ServerProcess:

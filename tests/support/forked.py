@@ -25,6 +25,7 @@ from typing import BinaryIO, Final
 # The modules of a template. A single broker must work without those of a cluster, so it has its own template.
 _SINGLE: Final = ("broker_node.server", "broker_node.ready", "mq9.program")
 _CLUSTER: Final = (*_SINGLE, "broker_node.cluster.node", "broker_node.monitor.http", "meta_service.server")
+_READ_LATER: Final = ("MQ9_", "OTEL_", "OPENBLAS_", "PYTEST_CURRENT_TEST")  # no module of a template reads these variables
 _NUMBER_BYTES: Final = 4
 
 
@@ -71,14 +72,14 @@ class Templates:
 
     def __init__(self, env: dict[str, str]) -> None:
         """`env`: the environment of a server without settings."""
-        self._env = _without_settings(env)
+        self._env = _read_early(env)
         self._sockets: dict[tuple[str, ...], socket.socket] = {}
         self._lock = threading.Lock()
 
     def start(self, command: list[str], env: dict[str, str], log: BinaryIO) -> Forked | None:
         """Start a server with its standard output on a pipe. None: no template is like the process of this command."""
         is_server = command[:3] in ([sys.executable, "-m", "broker_node"], [sys.executable, "-m", "meta_service"])
-        if not is_server or _without_settings(env) != self._env:
+        if not is_server or _read_early(env) != self._env:
             return None
         request = json.dumps([command[2:], env, os.getcwd()]).encode()  # noqa: PTH109  # JSON needs text
         (reports, reporting), (output, stdout) = os.pipe(), os.pipe()
@@ -103,9 +104,9 @@ class Templates:
         return self._sockets[modules]
 
 
-def _without_settings(env: dict[str, str]) -> dict[str, str]:
+def _read_early(env: dict[str, str]) -> dict[str, str]:
     """The variables that Python or a module may read before a server begins."""
-    return {name: value for name, value in env.items() if not name.startswith(("MQ9_", "PYTEST_CURRENT_TEST"))}
+    return {name: value for name, value in env.items() if not name.startswith(_READ_LATER)}
 
 
 def _receive_number(reports: int) -> int:
