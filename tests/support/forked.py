@@ -25,7 +25,7 @@ from typing import BinaryIO, Final
 # The modules of a template. A single broker must work without those of a cluster, so it has its own template.
 _SINGLE: Final = ("broker_node.server", "broker_node.ready", "mq9.program")
 _CLUSTER: Final = (*_SINGLE, "broker_node.cluster.node", "broker_node.monitor.http", "meta_service.server")
-_READ_LATER: Final = ("MQ9_", "OTEL_", "OPENBLAS_", "PYTEST_CURRENT_TEST")  # no module of a template reads these variables
+_READ_LATER: Final = ("MQ9_", "OTEL_", "OPENBLAS_", "ORT_", "PYTEST_CURRENT_TEST")  # no module of a template reads these
 _NUMBER_BYTES: Final = 4
 
 
