@@ -17,6 +17,7 @@ servers must exit with 0, without a traceback in their logs.
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 from collections.abc import Callable, Generator, Iterator
@@ -126,6 +127,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def pytest_collection_finish() -> None:
     Process.templates = Templates(environment({}))  # not before, because pytest and some imports set variables
+    gc.freeze()  # otherwise each full collection examines all modules and tests
 
 
 def _server(config: pytest.Config, directory: Path, **values: Any) -> ServerProcess:
