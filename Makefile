@@ -84,7 +84,7 @@ interop: $(VENV)/.installed-dev ## test all real clients that this machine can b
 sdk: $(VENV)/.installed-dev ## build and test the clients of all languages whose tools are installed; ARGS="-k js" selects one
 	$(PYTEST) $(PARALLEL) sdk/conformance -m "not long" $(ARGS)
 
-cluster: $(VENV)/.installed-dev ## run the tests for a single broker on a cluster of three brokers; 20 minutes
+cluster: $(VENV)/.installed-dev ## run the tests for a single broker on a cluster of three brokers
 	$(PYTEST) $(PARALLEL) --cluster -m "not bench and not heavy and not long" $(ARGS)
 
 coverage: $(VENV)/.installed-dev ## run the tests and measure the coverage

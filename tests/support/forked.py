@@ -97,10 +97,10 @@ class Templates:
             with theirs:
                 command = [sys.executable, "-m", __name__, *modules]
                 process = subprocess.Popen(
-                    command, stdin=theirs, stdout=subprocess.DEVNULL, env=self._env, start_new_session=True
+                    command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, env=self._env, start_new_session=True
                 )
-            atexit.register(process.wait)
-            atexit.register(self._sockets[modules].close)  # runs first
+            for last_step in (self._sockets[modules].close, process.wait, process.kill):  # they run in the other order
+                atexit.register(last_step)
         return self._sockets[modules]
 
 
