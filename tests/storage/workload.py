@@ -89,24 +89,26 @@ def number_of(store: Store) -> int:
 
 def compare(store: Store) -> tuple[int, int, int]:
     """Compare a damaged store with the workload after COMMITS commits. Returns the numbers of (wrong,
-    damaged, missing) rows; `wrong` rows have a valid checksum, but another value than the original."""
+    damaged, missing) rows; `wrong` rows have a valid checksum, but another value than the original. A damaged
+    page can point to one row twice: then another row is missing."""
     workload = Workload()
     for _ in range(COMMITS):
         workload.next_batch()
-    expected = workload.rows
+    missing = set(workload.rows)
     wrong = damaged = 0
     for table in Table:
         for key, value in store.scan(table, b"", END, 1 << 30):
             if table == Table.META and key != NUMBER_KEY:
                 continue
-            original = expected.pop((table, key), None)
+            original = workload.rows.get((table, key))
+            missing.discard((table, key))
             try:
                 payload = records.unseal(key, value)
             except StorageError:
                 damaged += 1
             else:
                 wrong += original is None or records.unseal(key, original) != payload
-    return wrong, damaged, len(expected)
+    return wrong, damaged, len(missing)
 
 
 def check(store: Store) -> int:
