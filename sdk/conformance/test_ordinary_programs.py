@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any
 
 import pytest
@@ -57,13 +58,14 @@ async def test_order_after_cancelled_receive(sdk: Driver, nats_server: NatsServe
         sdk.cancel_running()
         with pytest.raises(DriverError):
             await receiving
+        patient_until_s = time.monotonic() + 2  # a client may stop to wait for the reply to its release after this time
         await broker.respond(fetch, delivery)
         _, release = await unanswered.get()
         assert broker.requests[-1]["body"]["outcome"] == "release"
         receiving = asyncio.create_task(client.receive("box"))
         for _ in range(20):  # time for a FETCH that comes too early
             await client.send("other", "x")
-        assert unanswered.empty()
+        assert unanswered.empty() or time.monotonic() > patient_until_s
         await broker.respond(release, {"error": ""})
         command, fetch = await unanswered.get()
         assert command == "FETCH"
