@@ -6,6 +6,8 @@ double and are random, so that a thousand clients of a restarted broker do not a
 All other errors go to the caller at once: a wrong request stays wrong, and only the caller knows whether to
 wait until a full mailbox has room.
 
+No retry begins just before the deadline: its reply would be late, and TIMEOUT would hide why the earlier attempts have failed.
+
 Retries are safe: SEND has an `mq9-msg-id`, and repeating another command changes nothing.
 `Attempts.responses_lost` marks the cases in which the caller cannot know the effect of an earlier attempt.
 """
@@ -21,6 +23,7 @@ from mq9.errors import Mq9Error, UnavailableError, error
 
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 2.0
+REPLY_TIME_S_MAX = 1.0  # a retry needs a tenth of the time of the call for its reply, or this much
 
 Result = TypeVar("Result")
 
@@ -87,7 +90,7 @@ class Attempts:
             async with asyncio.timeout_at(self.deadline_s):
                 while True:
                     if self._last_failure is not None:
-                        await asyncio.sleep(next(pauses_s))
+                        await self._pause(next(pauses_s))
                         self._last_failure = None
                     try:
                         return await attempt()
@@ -95,6 +98,13 @@ class Attempts:
                         self.on_failure(failure)
         except TimeoutError as failure:
             raise self.deadline_error() from failure
+
+    async def _pause(self, pause_s: float) -> None:
+        """Wait before a retry. If too little time remains after it, wait for the deadline."""
+        await asyncio.sleep(pause_s)
+        is_late = self.timeout_s - self.age_s < min(self.timeout_s / 10, REPLY_TIME_S_MAX)
+        if is_late and not isinstance(self._last_failure, ResponseLost):
+            await asyncio.Event().wait()
 
     def on_failure(self, failure: UnavailableError) -> None:
         """An attempt has failed. Raises the failure if a retry cannot help."""

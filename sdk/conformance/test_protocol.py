@@ -129,6 +129,16 @@ async def test_error_codes(client: Any, broker: ScriptedBroker) -> None:
         assert (failure.kind, failure.code, failure.text, failure.retryable) == expected
 
 
+@pytest.mark.long
+async def test_late_retry_does_not_hide_the_reason(client: Any, broker: ScriptedBroker) -> None:
+    """T3: a request in the last 0.4 seconds would get no reply. Without the rule, a third of the calls would send one."""
+    now_s = asyncio.get_running_loop().time
+    silent_s = now_s() + 9.6
+    broker.answer = lambda _: {"error": "no leader", "code": "UNAVAILABLE"} if now_s() < silent_s else None
+    failures = await asyncio.gather(*(client.mailbox_info("box~a", timeout_s=10) for _ in range(40)), return_exceptions=True)
+    assert {(failure.kind, failure.text) for failure in failures} == {("UnavailableError", "no leader")}
+
+
 async def test_retries_have_the_same_id(client: Any, broker: ScriptedBroker) -> None:
     """T4: one idempotency id for all attempts of a call, and ascending ids for different calls."""
     for _ in range(3):

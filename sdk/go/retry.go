@@ -12,6 +12,8 @@ import (
 const (
 	pauseFirst = 50 * time.Millisecond
 	pauseMax   = 2 * time.Second
+	// replyTimeMax: a retry needs a tenth of the time of the call for its reply, or this much.
+	replyTimeMax = time.Second
 )
 
 // backoff returns the pauses between attempts: random, between a tenth of a step and the whole step. The steps double.
@@ -137,6 +139,10 @@ func run[T any](a *attempts, attempt func() (T, error)) (T, error) {
 		select {
 		case <-time.After(pauses.next()):
 		case <-a.ctx.Done():
+			return nothing, a.interruption()
+		}
+		if a.timeout-time.Since(a.start) < min(a.timeout/10, replyTimeMax) && !errors.Is(err, errResponseLost) {
+			<-a.ctx.Done() // the reply would be late, and ErrTimeout would hide why the attempts have failed
 			return nothing, a.interruption()
 		}
 	}

@@ -12,6 +12,7 @@ import { newToken } from "./wire.js";
 
 const PAUSE_FIRST_MS = 50;
 const PAUSE_MAX_MS = 2000;
+const REPLY_TIME_MS_MAX = 1000; // a retry needs a tenth of the time of the call for its reply, or this much
 export const TIMER_MAX_MS = 2 ** 31 - 1; // a longer timer fires at once
 
 /** The connection ended before the response arrived. The broker may have executed the request. */
@@ -133,6 +134,9 @@ export class Attempts {
             pause = setTimeout(resolve, backoff.next());
           }),
         );
+        // The reply would be late, and TIMEOUT would hide why the attempts have failed.
+        const isLate = this.timeoutMs - this.ageMs < Math.min(this.timeoutMs / 10, REPLY_TIME_MS_MAX);
+        if (isLate && !(this.#lastFailure instanceof ResponseLost)) await this.#interrupted;
       }
     } finally {
       clearTimeout(deadline);

@@ -3,6 +3,7 @@
 //! Every call has a deadline. Until then, the client repeats a request that the broker cannot serve at the moment. This
 //! is safe: SEND has an mq9-msg-id, and repeating another command changes nothing.
 
+use std::future::pending;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde::Serialize;
@@ -22,7 +23,7 @@ use crate::options::{
     Ack, AckOptions, CreateMailbox, Discover, Fetch, FetchOptions, Headers, ListMailboxes, MailboxOptions, Nack, Query, Reply,
     SendMessage, SendOptions, Unregister, UpdateMailbox,
 };
-use crate::retry::{Backoff, either};
+use crate::retry::{Backoff, either, is_late};
 use crate::sealing::MessageSeal;
 use crate::times::{duration_s, seconds, seconds_list, unix_s};
 use crate::wire::{
@@ -86,6 +87,7 @@ impl Client {
         let attempts = async {
             let mut pauses = Backoff::new();
             let token = random_hex() + &random_hex();
+            let start = Instant::now();
             loop {
                 at_deadline = not_connected.clone();
                 connection.connected().await?;
@@ -99,10 +101,14 @@ impl Client {
                 if !matches!(failure, Error::Unavailable(_)) || request.is_final {
                     return Err(failure);
                 }
-                if !failure.is_response_lost() {
+                let has_reason = !failure.is_response_lost();
+                if has_reason {
                     at_deadline = failure;
                 }
                 pauses.pause().await;
+                if has_reason && is_late(start.elapsed(), limit) {
+                    pending::<()>().await;
+                }
             }
         };
         let result = timeout(limit, attempts).await;

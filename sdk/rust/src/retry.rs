@@ -12,6 +12,12 @@ use tokio::time::{sleep, timeout};
 
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Whether a call has too little time left for a retry. TIMEOUT would then hide why the attempts have failed.
+pub(crate) fn is_late(age: Duration, limit: Duration) -> bool {
+    limit.saturating_sub(age) < (limit / 10).min(REPLY_TIME_MAX)
+}
 
 /// The pauses between attempts: random, between a tenth of a step and the whole step. The steps double.
 pub(crate) struct Backoff {

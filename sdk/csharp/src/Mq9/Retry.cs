@@ -43,6 +43,8 @@ internal sealed class Backoff(Func<double>? random = null)
 /// </remarks>
 internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
 {
+    private static readonly TimeSpan ReplyTimeMax = TimeSpan.FromSeconds(1);
+
     /// <summary>Canceled by the caller, or at the deadline.</summary>
     public CancellationToken Cancellation { get; private set; }
 
@@ -68,7 +70,9 @@ internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
     public async Task<T> RunAsync<T>(Func<Task<T>> attempt)
     {
         using var deadline = CancellationTokenSource.CreateLinkedTokenSource(caller);
-        deadline.CancelAfter(Clock.Bounded(timeout));
+        var limit = Clock.Bounded(timeout);
+        var latestRetry = Clock.Now + limit - Clock.Min(limit / 10, ReplyTimeMax);
+        deadline.CancelAfter(limit);
         Cancellation = deadline.Token;
         UnavailableException? last = null;
         try
@@ -76,6 +80,11 @@ internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
             for (var pauses = new Backoff(); ; await Task.Delay(pauses.Next(), Cancellation).ConfigureAwait(false))
             {
                 caller.ThrowIfCancellationRequested();
+                if (last is not null && Clock.Now > latestRetry)
+                {
+                    // The reply would be late, and TIMEOUT would hide why the attempts have failed.
+                    await Task.Delay(Timeout.InfiniteTimeSpan, Cancellation).ConfigureAwait(false);
+                }
                 try
                 {
                     last = null;

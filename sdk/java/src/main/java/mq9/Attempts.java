@@ -24,6 +24,9 @@ final class Attempts {
         }
     }
 
+    /** A retry needs a tenth of the time of the call for its reply, or this much. */
+    private static final long REPLY_NANOS_MAX = TimeUnit.SECONDS.toNanos(1);
+
     private final Duration timeout;
     private final long end;
     /** Attempts that were sent and got no response: the caller cannot know their effect. */
@@ -75,8 +78,13 @@ final class Attempts {
             responsesLost += isLost ? 1 : 0;
             Duration pause = pauses.next();
             boolean isLast = pause.compareTo(remaining()) >= 0;
-            Event.sleep(isLast ? remaining() : pause);
+            if (!isLast) {
+                Event.sleep(pause);
+                // The reply would be late, and RequestTimeout would hide why the attempts have failed.
+                isLast = !isLost && remaining().toNanos() < Math.min(timeout.toNanos() / 10, REPLY_NANOS_MAX);
+            }
             if (isLast) {
+                Event.sleep(remaining());
                 throw isLost ? timedOut() : failure;
             }
         }
