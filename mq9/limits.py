@@ -431,6 +431,7 @@ KAFKA_TRANSFER_S: Final = 60.0  # for one request or reply on the network; a ful
 KAFKA_MEMORY_SHARE: Final = 0.05  # of the memory: requests and replies of all connections; above it, the largest one is closed
 KAFKA_WAIT_MS_MAX: Final = 5000  # of a Fetch without new messages; during it, the broker does not notice that the client has gone
 KAFKA_TOPICS_LISTED_MAX: Final = 10_000  # public mailboxes in one list of topics, about 1 MB
+KAFKA_FIRST_JOIN_S: Final = 0.5  # the first member of a group waits for others; kafka-python asks for its topics after 0.1 s
 KAFKA_SESSION_S_MIN: Final = 1.0  # with a shorter one, a pause of the client ends its membership in the group
 KAFKA_SESSION_S_MAX: Final = 1800.0  # same as Kafka
 KAFKA_MEMBERS_MAX: Final = 4096  # of all groups that a broker coordinates

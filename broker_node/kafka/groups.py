@@ -8,6 +8,9 @@ The members find out that others join from the reply to their next heartbeat, an
 the group, distributes the partitions; the broker only passes the result on. All of this is in memory: after a restart of
 the broker, or a change of the slot's leader, the members join again. `offsets.py` stores what must last.
 
+The first member of a group waits a moment, as with Kafka. Members that start together then need one generation, and the leader
+knows its topics before it distributes them. Otherwise kafka-python distributes nothing, joins again, and may never continue.
+
 A client with a `group.instance.id` can start again within its session: it gets its partitions back, and the others do not notice.
 """
 
@@ -29,6 +32,7 @@ from broker_node.kafka.messages import (
 )
 from broker_node.partition import Partition
 from mq9.limits import (
+    KAFKA_FIRST_JOIN_S,
     KAFKA_MEMBER_BYTES_MAX,
     KAFKA_MEMBERS_MAX,
     KAFKA_MEMBERS_PER_CONNECTION_MAX,
@@ -76,6 +80,7 @@ class Group:
     protocol: str = ""
     generation: int = 0
     is_joining: bool = False
+    is_new: bool = False  # then all members wait until the deadline
     is_assigned: bool = False
     deadline_s: float = 0.0  # for members that must join, or for the assignment of the leader
 
@@ -85,6 +90,9 @@ class Group:
         """The reply comes when all members have joined, or when the others have had enough time."""
         protocols = {protocol.name: protocol.metadata for protocol in request.protocols}
         member, former, leader = self.members.get(request.member), self.find_instance(request.instance), ""
+        if not self.members:
+            self.is_joining = self.is_new = True
+            self.deadline_s = self.now_s() + KAFKA_FIRST_JOIN_S
         if member is None:
             member = Member("mq9-" + secrets.token_hex(16), owner, 0, 0, {}, 0, request.instance or "")
             if former is not None:
@@ -225,12 +233,12 @@ class Group:
             for member in self.members.values():
                 if member.syncing is not None:
                     self._reply_sync(member, SyncGroupResponse(ErrorCode.REBALANCE_IN_PROGRESS))
-        if all(member.joining is not None for member in self.members.values()):
+        if not self.is_new and all(member.joining is not None for member in self.members.values()):
             self._finish_join()
 
     def _finish_join(self) -> None:
         """All members are there: begin a new generation."""
-        self.is_joining = self.is_assigned = False
+        self.is_joining = self.is_new = self.is_assigned = False
         if not self.members:
             return
         self.generation += 1

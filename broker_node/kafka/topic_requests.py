@@ -64,7 +64,8 @@ class TopicRequests:
     async def metadata(self, client: KafkaClient, request: MetadataRequest) -> MetadataResponse:
         """Which topics exist, and which broker leads them."""
         names = await self._list(client) if request.topics is None else request.topics
-        topics = [await self._describe(client, name, is_listed=request.topics is None) for name in names]
+        silent: set[int] = set()  # leaders that have not replied; else each of their topics would wait for seconds
+        topics = [await self._describe(client, name, silent, is_listed=request.topics is None) for name in names]
         return MetadataResponse(self._brokers.addresses(), self._brokers.cluster_id, self._brokers.number, topics)
 
     async def _list(self, client: KafkaClient) -> list[str]:
@@ -80,20 +81,35 @@ class TopicRequests:
         names = [name for name in names if name != AUDIT and client.may_read(name)]
         return [AUDIT, *names] if self._topics.has_audit(client) else names
 
-    async def _describe(self, client: KafkaClient, name: str, *, is_listed: bool) -> TopicMetadata:
+    async def _describe(self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool) -> TopicMetadata:
         await asyncio.sleep(0)  # other clients have their turn
         if name == AUDIT:
             leaders = [self._brokers.leader(slot) for slot in range(self._topics.audit_partitions)]
             is_known = is_listed or self._topics.has_audit(client)
-            return _topic_metadata(name, leaders) if is_known else _missing(name, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+            return _topic_metadata(name, leaders) if is_known else _missing(name)
+        leader = self._leader(client, name)
+        if leader in silent:
+            return _topic_metadata(name, [NO_BROKER])
         try:
             if not is_listed:
                 await client.find(name)
+        except UnavailableError:  # the partition remains, as with Kafka; otherwise the members of a group would give it up
+            silent.add(NO_BROKER if leader is None else leader)
+            return _topic_metadata(name, [NO_BROKER])
+        except Mq9Error:
+            return _missing(name)
+        leader = self._leader(client, name)  # `find` may have waited for a new one
+        return _missing(name) if leader is None else _topic_metadata(name, [leader])
+
+    def _leader(self, client: KafkaClient, name: str) -> int | None:
+        """The broker of a mailbox. None if the client may not read it."""
+        try:
             slot, _ = self._broker.cluster.find_partition(client.query(name).argument)
-        except Mq9Error as failure:
-            is_moving = isinstance(failure, UnavailableError)
-            return _missing(name, ErrorCode.LEADER_NOT_AVAILABLE if is_moving else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
-        return _topic_metadata(name, [self._brokers.leader(slot)])
+        except UnavailableError:
+            return NO_BROKER
+        except Mq9Error:
+            return None
+        return self._brokers.leader(slot)
 
     # --- Offsets --------------------------------------------------------------------------------------------------
 
@@ -208,5 +224,5 @@ def _topic_metadata(name: str, leaders: list[int]) -> TopicMetadata:
     return TopicMetadata(ErrorCode.NONE, name, is_internal=False, partitions=partitions)
 
 
-def _missing(name: str, reason: ErrorCode) -> TopicMetadata:
-    return TopicMetadata(reason, name, is_internal=False, partitions=[])
+def _missing(name: str) -> TopicMetadata:
+    return TopicMetadata(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, name, is_internal=False, partitions=[])

@@ -211,7 +211,9 @@ class Cluster:
 
     async def settled(self, *, replicas: int | None = None) -> None:
         """Wait until every slot is served and has this many in-sync replicas (default: all)."""
-        isr_size = min(3, len(self.running)) if replicas is None else replicas
+        isr_size = (
+            min(int(self.metas._settings.get("replication_factor", 3)), len(self.running)) if replicas is None else replicas
+        )
 
         async def ready() -> bool:
             try:

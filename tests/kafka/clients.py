@@ -56,6 +56,13 @@ class ConfluentReader:
         consumer.close()
         return set(found)
 
+    def leaders(self, topic: str) -> list[int]:
+        """The broker of each partition."""
+        consumer = self._consumer()
+        found = consumer.list_topics(topic, timeout=3 * TIMEOUT_S).topics[topic]
+        consumer.close()
+        return [partition.leader for partition in found.partitions.values()]
+
     def read(self, topic: str, offset: int, count: int) -> list[tuple[int, bytes | None, bytes]]:
         consumer = self._consumer()
         consumer.assign([confluent_kafka.TopicPartition(topic, 0, offset)])
@@ -179,6 +186,8 @@ class KafkaPythonReader:
     def follow(self, topics: list[str], on_message: Callable[[bytes], None], is_done: Event) -> None:
         consumer = self._consumer(group_id="kafka-python")
         consumer.subscribe(topics)
+        # If kafka-python 3.0 gets its topics only after it has joined, and `poll` ends while it joins again, it never continues.
+        consumer.beginning_offsets([kafka.TopicPartition(topic, 0) for topic in topics])
         while not is_done.is_set():
             for messages in consumer.poll(timeout_ms=100).values():
                 for message in messages:

@@ -11,6 +11,7 @@ from threading import Event
 import pytest
 
 import mq9
+from broker_node.kafka.brokers import NO_BROKER
 from mq9.storage.layout import slot_of
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.processes import Cluster
@@ -101,6 +102,18 @@ async def test_connected_clients_follow_when_brokers_are_killed(cluster: Cluster
     finally:
         is_done.set()
         await asyncio.gather(*following)
+
+
+async def test_topic_without_a_leader_keeps_its_partition(tmp_path: Path) -> None:
+    """Otherwise the members of a group would distribute their partitions again, without this one."""
+    one_copy = {"replication_factor": 1, "min_in_sync": 1}
+    async with Cluster(tmp_path, metas=1, brokers=2, meta_settings=one_copy, kafka_port=0) as cluster:
+        await send(cluster, "first")
+        leader = await cluster.owner(BOXES[0])
+        await asyncio.to_thread(cluster.kill, leader)
+        reader = ConfluentReader(cluster.running[0].kafka_address)
+        assert await asyncio.to_thread(reader.leaders, BOXES[0]) == [NO_BROKER]
+        cluster.start(leader)
 
 
 async def test_group_continues_when_its_coordinator_is_killed(cluster: Cluster) -> None:

@@ -51,6 +51,12 @@ class Rig:
         request = JoinGroupRequest("g", SESSION_S * 1000, REBALANCE_S * 1000, member, instance, "consumer", offered)
         return self.groups.join(("", "g"), self.group, request, Owner(connection or self.connections, account))
 
+    def begin(self, *protocols: str, instance: str | None = None) -> JoinGroupResponse:
+        """The first member joins."""
+        joining = self.join("", *protocols, instance=instance)
+        self.after(1)
+        return joining.result()
+
     def sync(self, joined: JoinGroupResponse, **assignments: bytes) -> asyncio.Future[SyncGroupResponse]:
         content = [Assignment(member.replace("_", "-"), value) for member, value in assignments.items()]
         return self.group.sync(SyncGroupRequest("g", joined.generation, joined.member, None, content))
@@ -65,7 +71,7 @@ class Rig:
 
     def two_members(self) -> tuple[JoinGroupResponse, JoinGroupResponse]:
         """The leader and another member, with their partitions."""
-        first = self.join().result()
+        first = self.begin()
         second = self.join()
         leader = self.join(first.member).result()
         follower = second.result()
@@ -87,6 +93,18 @@ async def test_members_share_the_assignment_of_the_leader(rig: Rig) -> None:
     assert [member.member for member in leader.members] == [leader.member, follower.member]
     assert follower.members == []
     assert rig.group.check(follower.member, 2) is ErrorCode.NONE
+
+
+async def test_members_that_start_together_need_one_generation(rig: Rig) -> None:
+    for _ in range(2):  # also when the group was empty for only a moment
+        joining = rig.join(), rig.join()
+        assert not any(each.done() for each in joining)
+        rig.after(1)
+        leader, follower = (each.result() for each in joining)
+        assert leader.generation == follower.generation
+        assert [member.member for member in leader.members] == [leader.member, follower.member]
+        rig.group.leave(leader.member)
+        rig.group.leave(follower.member)
 
 
 async def test_member_learns_of_a_new_one_with_its_heartbeat(rig: Rig) -> None:
@@ -121,7 +139,7 @@ async def test_member_that_does_not_join_again_is_removed(rig: Rig) -> None:
 
 
 async def test_leader_that_sends_no_assignment_is_removed(rig: Rig) -> None:
-    leader = rig.join().result()
+    leader = rig.begin()
     rig.join(leader.member)
     second = rig.join()
     leader, follower = rig.join(leader.member).result(), second.result()
@@ -132,7 +150,7 @@ async def test_leader_that_sends_no_assignment_is_removed(rig: Rig) -> None:
 
 
 async def test_group_ends_with_its_last_member(rig: Rig) -> None:
-    member = rig.join().result()
+    member = rig.begin()
     assert rig.group.check_commit("", -1) is ErrorCode.UNKNOWN_MEMBER_ID, "only members commit while there are some"
     assert rig.group.leave(member.member) is ErrorCode.NONE
     rig.after(1)
@@ -149,7 +167,7 @@ async def test_members_learn_that_another_broker_coordinates_the_group(rig: Rig)
 
 async def test_client_that_keeps_its_name_continues_after_a_restart(rig: Rig) -> None:
     """The others do not notice, also if it leads the group. Its former process must stop."""
-    first = rig.join(instance="a").result()
+    first = rig.begin(instance="a")
     second = rig.join(instance="b")
     leader = rig.join(first.member, instance="a").result()
     other = second.result()
@@ -167,7 +185,7 @@ async def test_client_that_keeps_its_name_continues_after_a_restart(rig: Rig) ->
 
 
 async def test_wrong_requests_to_join_are_rejected(rig: Rig) -> None:
-    member = rig.join("", "range", "roundrobin").result()
+    member = rig.begin("range", "roundrobin")
     assert rig.join("", "sticky").result().error is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
     assert rig.join("unknown").result().error is ErrorCode.UNKNOWN_MEMBER_ID
     assert rig.join("", metadata=bytes(KAFKA_MEMBER_BYTES_MAX)).result().error is ErrorCode.GROUP_MAX_SIZE_REACHED
