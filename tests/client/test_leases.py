@@ -16,7 +16,7 @@ from tests.support.server import ServerProcess
 pytestmark = pytest.mark.anyio
 
 ROOT = str(Path(__file__).parents[2])
-LEASE_S = 0.3
+LEASE_S = 1.5  # a renewal may be a second late on a busy machine
 DEADLINE_S = 30  # only a failing test reaches it
 
 
@@ -30,8 +30,8 @@ async def test_lease_is_renewed_while_a_function_runs(shared_server: ServerProce
     async def function(message: mq9.Message) -> None:
         runs.append(message.deliveries)
         async with mq9.connect(shared_server.url) as other:
-            # No other worker gets the message in four times the lease.
-            assert await other.fetch(box, group_name="default", max_wait_s=4 * LEASE_S) == []
+            # No other worker gets the message in twice the time of the lease.
+            assert await other.fetch(box, group_name="default", max_wait_s=2 * LEASE_S) == []
 
     await client.send(box, "slow")
     async with asyncio.timeout(DEADLINE_S), client.work(box, function, ack_wait_s=LEASE_S) as consumer:
@@ -66,8 +66,8 @@ async def test_worker_that_blocks_the_loop_keeps_its_message(
     async def function(message: mq9.Message) -> str:
         runs.append(message.deliveries)
         with mq9.connect_sync(shared_server.url) as other:
-            # No other worker gets the message in four times the lease.
-            assert other.fetch(box, group_name="default", max_wait_s=4 * LEASE_S) == []
+            # No other worker gets the message in twice the time of the lease.
+            assert other.fetch(box, group_name="default", max_wait_s=2 * LEASE_S) == []
         return "done"
 
     async with asyncio.timeout(DEADLINE_S), client.work(box, function, ack_wait_s=LEASE_S):

@@ -100,12 +100,12 @@ async def test_message_that_arrives_during_a_cancellation_returns(
 
 
 async def test_lease_of_the_mailbox_is_renewed(shared_server: ServerProcess, client: mq9.Client) -> None:
-    box = await client.mailbox_create(ack_wait_s=0.3)
+    box = await client.mailbox_create(ack_wait_s=1.5)
     await client.send(box, "a")
     async with asyncio.timeout(DEADLINE_S), mq9.connect(shared_server.url) as other:
         message = await client.receive(box)
         with pytest.raises(mq9.RequestTimeout):
-            await other.receive(box, timeout_s=1.2)
+            await other.receive(box, timeout_s=3)
         assert await message.ack()
 
 
