@@ -22,7 +22,7 @@ Body = TypeVar("Body", bound=msgspec.Struct)
 
 
 class DeliveryOptions(msgspec.Struct):
-    """MAILBOX.UPDATE, and a part of MAILBOX.CREATE. An absent option stays as it is; 0 or an empty value removes it."""
+    """A part of MAILBOX.CREATE and MAILBOX.UPDATE. An absent option stays as it is; 0 or an empty value removes it."""
 
     max_deliver: int | None = None
     dead_letter: str | None = None
@@ -48,6 +48,18 @@ class CreateRequest(DeliveryOptions):
     retention: str | None = None
     group_keep: int | None = None  # seconds
     agent: str | None = None  # the name of the agent that the mailbox belongs to
+
+
+class UpdateRequest(DeliveryOptions):
+    """MAILBOX.UPDATE. The further fields cannot change: a client may only repeat their values."""
+
+    ttl: Any = None
+    desc: Any = None
+    public: Any = None
+    storage: Any = None
+    task_keep: Any = None
+    retention: Any = None
+    group_keep: Any = None
 
 
 class GroupRequest(msgspec.Struct):
@@ -196,7 +208,7 @@ class AccessRequest(msgspec.Struct):
 
 
 create_decoder: Final = msgspec.json.Decoder(CreateRequest)
-update_decoder: Final = msgspec.json.Decoder(DeliveryOptions)
+update_decoder: Final = msgspec.json.Decoder(UpdateRequest)
 group_decoder: Final = msgspec.json.Decoder(GroupRequest)
 fetch_decoder: Final = msgspec.json.Decoder(FetchRequest)
 ack_decoder: Final = msgspec.json.Decoder(AckRequest)

@@ -154,6 +154,20 @@ def test_retention_decides_when_acknowledged_messages_disappear(broker: InProces
     assert client.command("MAILBOX.CREATE", {"name": "no", "retention": "sometimes"})["code"] == "INVALID_REQUEST"
 
 
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("retention", "forever"), ("storage", "archive"), ("ttl", 60), ("task_keep", 60), ("group_keep", 60), ("public", True)],
+)
+def test_update_rejects_what_it_cannot_change(client: InProcessClient, name: str, value: Any) -> None:
+    before = client.command("MAILBOX.INFO.box")
+    reply = client.command("MAILBOX.UPDATE.box", {name: value, "max_deliver": 3})
+    assert (reply["code"], f"{name} of a mailbox cannot change" in reply["error"]) == ("INVALID_REQUEST", True)
+    assert client.command("MAILBOX.INFO.box") == before
+    assert client.command("MAILBOX.UPDATE.box", {**before, "max_deliver": 3})["max_deliver"] == 3, (
+        "a client may repeat the values"
+    )
+
+
 def test_newest_message_of_a_key_stays(client: InProcessClient) -> None:
     assert not send(client, "box", key="summary")
     for _ in range(20):

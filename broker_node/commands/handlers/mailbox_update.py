@@ -5,14 +5,17 @@ from __future__ import annotations
 from broker_node.commands.delivery_options import with_options
 from broker_node.commands.handlers import mailbox_info
 from broker_node.commands.request import Request
-from mq9.errors import Mq9Error
-from mq9.protocol.requests import decode, update_decoder
+from broker_node.mailbox.model import FOREVER, Mailbox
+from mq9.errors import Mq9Error, error
+from mq9.protocol.requests import UpdateRequest, decode, update_decoder
 
 
 def handle(request: Request) -> None:
     """Reply: that of MAILBOX.INFO, once the change is durable."""
     partition, mailbox = request.partition, request.mailbox()
-    definition = with_options(mailbox.definition, request, decode(update_decoder, request.payload))
+    body = decode(update_decoder, request.payload)
+    _check_unchanged(mailbox, body)
+    definition = with_options(mailbox.definition, request, body)
 
     def on_durable(failure: Mq9Error | None) -> None:
         if failure is not None:
@@ -22,3 +25,19 @@ def handle(request: Request) -> None:
         mailbox_info.reply(request, mailbox)
 
     partition.mailboxes.update(mailbox, definition, on_durable)
+
+
+def _check_unchanged(mailbox: Mailbox, body: UpdateRequest) -> None:
+    """Without an error, the client would rely on the new value, for example that the mailbox keeps all messages."""
+    definition = mailbox.definition
+    for name, wanted, present in (
+        ("ttl", body.ttl, definition.ttl_s),
+        ("desc", body.desc, definition.desc),
+        ("public", body.public, definition.public),
+        ("storage", "disk" if body.storage == "lmdb" else body.storage, definition.storage),
+        ("task_keep", body.task_keep, definition.task_keep_s),
+        ("retention", body.retention, FOREVER if mailbox.keeps_all else definition.retention),
+        ("group_keep", body.group_keep, definition.group_keep_s),
+    ):
+        if wanted and wanted != present:  # an empty value is what many clients send for an absent field
+            raise error("INVALID_REQUEST", reason=f"{name} of a mailbox cannot change: only MAILBOX.CREATE sets it")
