@@ -125,9 +125,10 @@ def _slots(directory: Path) -> tuple[list[dict[str, Any]], str]:
     import asyncio  # noqa: PLC0415  # --help does not need it, nor the next imports
 
     from mq9.cli.cluster_session import ClusterSession  # noqa: PLC0415
-    from mq9.cli.cluster_status import ClusterStatus, slot_fields  # noqa: PLC0415
+    from mq9.cli.cluster_status import ClusterStatus, meta_leader, slot_fields  # noqa: PLC0415
 
-    status = asyncio.run(ClusterStatus.read(ClusterSession(data_dir=str(directory))))
-    return [slot_fields(slot) for slot in status.view.slots], next(
-        node["node"] for node in status.meta_nodes if node["role"] == "leader"
-    )
+    for _attempt in range(ATTEMPTS):  # during an election, no node reports itself as the leader; `read` waits for its end
+        status = asyncio.run(ClusterStatus.read(ClusterSession(data_dir=str(directory))))
+        if leader := meta_leader(status.meta_nodes):
+            return [slot_fields(slot) for slot in status.view.slots], leader
+    raise error("UNAVAILABLE", reason="the leader of the meta service changes again and again: repeat the backup later")

@@ -173,6 +173,12 @@ async def _meta_node(
     return {"node": status.node, "address": address, "role": status.role, "leader": status.leader, **numbers}
 
 
+def meta_leader(nodes: list[dict[str, Any]]) -> str:
+    """The meta node that leads; empty during an election. A former leader may not know yet that it has been replaced."""
+    term = max((node.get("term", 0) for node in nodes), default=0)
+    return next((str(node["node"]) for node in nodes if node["role"] == "leader" and node["term"] == term), "")
+
+
 def share_fields(share: Share) -> dict[str, int]:
     """The numbers of slots of one broker."""
     return {"leads": share.leads, "follows": share.follows, "not_in_sync": share.lags}

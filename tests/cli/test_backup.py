@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from mq9.backup import MANIFEST
+from mq9.cli.cluster_status import meta_leader
 from tests.cli.conftest import COMMAND, TIMEOUT_S, Cli, environment
 from tests.conftest import MakeServer
 from tests.support.awkward_s3 import AwkwardStore, awkward_store
@@ -79,6 +80,20 @@ def test_backup_while_clients_send(start_server: MakeServer, tmp_path: Path) -> 
     payloads = [line["payload"] for line in restored.ok("mailbox", "export", "box").json_lines]
     assert len(payloads) >= acknowledged
     assert payloads == [str(number) for number in range(1, len(payloads) + 1)]
+
+
+@pytest.mark.parametrize(
+    ("states", "leader"),
+    [
+        ([("follower", 1), ("leader", 1)], "n1"),
+        ([("follower", 2), ("candidate", 2)], ""),
+        ([("leader", 1), ("leader", 2)], "n1"),
+        ([("leader", 1), ("follower", 2)], ""),
+    ],
+)
+def test_backup_copies_the_newest_meta_leader(states: list[tuple[str, int]], leader: str) -> None:
+    nodes = [{"node": f"n{number}", "role": role, "term": term} for number, (role, term) in enumerate(states)]
+    assert meta_leader([{"node": "", "role": "unreachable"}, *nodes]) == leader
 
 
 def test_interrupted_backup_is_not_restored(server: ServerProcess, offline: Cli, tmp_path: Path) -> None:

@@ -366,8 +366,10 @@ def test_restored_cluster_continues_from_the_backup(tmp_path: Path) -> None:
     lines.write_bytes(b"x\n" * 1_000_000)
     command = [*COMMAND, "send", "one", "--lines"]
     with lines.open("rb") as stdin, subprocess.Popen(command, stdin=stdin, stdout=subprocess.DEVNULL, env=up.cli.env) as sender:
-        up.cli.ok("backup", str(directory), str(tmp_path / "backup"))
-        sender.kill()
+        try:
+            up.cli.ok("backup", str(directory), str(tmp_path / "backup"))
+        finally:
+            sender.kill()
     end(up)
     up.cli.ok("restore", str(tmp_path / "backup"), str(tmp_path / "restored"))
     up = start(tmp_path / "restored", nodes=3, metas=3, **settings)
