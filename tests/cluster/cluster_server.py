@@ -20,13 +20,12 @@ from typing import Any, Final
 
 from mq9.cli.cluster_session import change_cluster
 from mq9.text_files import read_text
-from tests.cluster.processes import Cluster
+from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.support.process import START_TIMEOUT_S, Process, StartError
 from tests.support.raw import TIMEOUT_S, Frame, RawClient
 from tests.support.server import Ready, ServerProcess
 
 SERVER_FIXTURES: Final = frozenset(("server", "shared_server", "session_server", "start_server", "make_server"))
-TIMES: Final = {"heartbeat_s": 0.5, "lease_s": 2.5, "session_s": 4.0}  # the defaults: these tests are not about leases
 # Every broker has its own value of these settings, or none.
 OWN_SETTINGS: Final = frozenset(("port", "monitor_port", "data_dir", "storage", "access_file"))
 
@@ -110,7 +109,7 @@ class ClusterServer(ServerProcess):
         own = {name: value for name, value in values.items() if name not in OWN_SETTINGS}
         if "ws_port" in own:
             own["ws_port"] = 0
-        self.cluster = Cluster(directory, metas=1, meta_settings=TIMES, **own)
+        self.cluster = Cluster(directory, metas=1, meta_settings=DEFAULT_TIMES, **own)
         self._rng = random.Random(str(directory))
         self._has_started = False
         self._probes = 0

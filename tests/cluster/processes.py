@@ -40,6 +40,8 @@ SETTLE_S: Final = 60.0
 SLOTS: Final = 32  # enough for three brokers, and faster than the default of 256
 # Shorter than the defaults, as an operator can choose them: there are more changes of leaders in less time.
 TUNED: Final[dict[str, Any]] = {"heartbeat_s": 0.25, "lease_s": 1.0, "session_s": 1.8}
+# The defaults, for tests in which no lease may end: with TUNED, a pause of half a second can end one.
+DEFAULT_TIMES: Final = {"heartbeat_s": 0.5, "lease_s": 2.5, "session_s": 4.0}
 CLIENT_PORT, PEER_PORT, MONITOR_PORT = 4222, 9324, 8222  # if each process has its own host
 
 

@@ -11,7 +11,7 @@ import pytest
 
 import mq9
 from mq9.access import operator_key
-from tests.cluster.processes import SLOTS, Cluster
+from tests.cluster.processes import DEFAULT_TIMES, SLOTS, Cluster
 
 BOXES: Final = [f"box{number}" for number in range(12)]
 SENDS_PER_KILL: Final = 600
@@ -71,6 +71,25 @@ async def test_next_leader_has_the_same_log(tmp_path: Path) -> None:
                 events += found
             for box in BOXES:
                 assert sent_ids(events, box) == Counter(await stored_ids(client, box))
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_cluster_that_stops_keeps_its_last_events(tmp_path: Path) -> None:
+    """A QUERY changes nothing, so its event still waits for a commit when the brokers stop."""
+    async with Cluster(tmp_path, metas=1, meta_settings=DEFAULT_TIMES, audit_retention_s=86_400) as cluster:
+        broker = cluster.brokers["b0"]
+        async with mq9.connect(broker.url) as client:
+            for box in BOXES:
+                await client.mailbox_create(box)
+                await client.send(box, "x")
+            await asyncio.gather(*(client.query(box) for box in BOXES))
+        await asyncio.to_thread(cluster.stop_brokers)
+        await asyncio.to_thread(cluster.start, *cluster.names)
+        await cluster.settled()
+        async with mq9.connect(broker.url, token=operator_key.read_or_create(broker.data_dir), timeout_s=30) as client:
+            events = [event for partition in range(SLOTS) for event in await read_log(client, partition)]
+    assert sorted(event["mailbox"] for event in events if event["command"] == "MSG.QUERY") == sorted(BOXES)
 
 
 def sent_ids(events: list[dict[str, Any]], box: str) -> Counter[int]:
