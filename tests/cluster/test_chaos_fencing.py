@@ -24,7 +24,7 @@ BOX = "the.box"
 FETCH = b"$mq9.AI.MSG.FETCH." + BOX.encode()
 FETCH_ALL = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 100, "max_wait_ms": 0}}
 COUNT = 20
-LONG_SESSIONS = {"session_s": 16.0}  # longer than a busy machine takes to start all brokers
+LONG_SESSIONS = {"session_s": 16.0}  # longer than a busy machine takes to start all brokers; an election would restart them
 
 
 class ClusterWithoutLeases(Cluster):
@@ -104,7 +104,7 @@ async def test_paused_owner_delivers_nothing_again(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_paused_owner_without_a_lease_is_detected(tmp_path: Path) -> None:
     # If such a broker loses its session while it starts, it does not notice it, and never joins the cluster.
-    async with ClusterWithoutLeases(tmp_path, meta_settings=LONG_SESSIONS) as cluster:
+    async with ClusterWithoutLeases(tmp_path, metas=1, meta_settings=LONG_SESSIONS) as cluster:
         assert await delivered_by_paused_owner(cluster, 1.5 * LONG_SESSIONS["session_s"])
 
 
@@ -144,14 +144,14 @@ async def lost_with_the_owner(cluster: Cluster) -> tuple[int, list[str]]:
 
 @pytest.mark.slow
 async def test_acknowledged_messages_survive_their_owner(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, meta_settings=LONG_SESSIONS) as cluster:
+    async with Cluster(tmp_path, metas=1, meta_settings=LONG_SESSIONS) as cluster:
         count, lost = await lost_with_the_owner(cluster)
         assert (count, lost) == (COUNT, [])
 
 
 @pytest.mark.slow
 async def test_ack_before_replication_is_detected(tmp_path: Path) -> None:
-    async with ClusterWithoutReplication(tmp_path, meta_settings=LONG_SESSIONS) as cluster:
+    async with ClusterWithoutReplication(tmp_path, metas=1, meta_settings=LONG_SESSIONS) as cluster:
         count, lost = await lost_with_the_owner(cluster)
         assert count == 2 * COUNT
         assert lost

@@ -234,7 +234,7 @@ async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -
         slots = {table: slot_of(box.encode(), cluster.slots) for table, box in boxes.items()}
         client = await nats.connect(cluster.brokers["b0"].url)
         for box in boxes.values():
-            await retried(client, "MAILBOX.CREATE", {"name": box})
+            await retried(client, "MAILBOX.CREATE", {"name": box, "exist_ok": True})
             for number, text in enumerate(SENT):
                 await retried(client, f"MSG.SEND.{box}", text.encode(), **{"mq9-msg-id": str(number)})
             first = {**FETCH, "config": {**NOW, "num_msgs": ACKED}}

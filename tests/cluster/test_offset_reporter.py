@@ -12,7 +12,7 @@ from broker_node.mailbox.model import GroupRow
 from mq9.meta.client import MetaClient
 from mq9.storage.layout import group_key, slot_of
 from mq9.storage.records import seal
-from tests.cluster.processes import Cluster
+from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.meta.cluster import STORE, MetaCluster, bootstrapped, until
 from tests.support.raw import RawClient
 
@@ -42,7 +42,7 @@ async def wait_for_floor(meta: MetaClient, slot: int, floor: int) -> None:
 
 @pytest.mark.slow
 async def test_acknowledged_offsets_reach_the_meta_service(tmp_path: Path) -> None:
-    async with Cluster(tmp_path) as cluster:
+    async with Cluster(tmp_path, meta_settings=DEFAULT_TIMES) as cluster:
         with cluster.brokers[cluster.names[0]].dial() as client:
             client.connect()
             assert not client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": BOX.decode()})["error"]
