@@ -52,6 +52,7 @@ SINGLE_ONLY: Final[dict[str, str]] = {  # pattern of test names -> reason
     "tests/interop/test_clients.py::*new_token*": "the same",
     "tests/broker/test_memory.py::*": "about the memory of one process",
     "tests/access/test_quotas.py::*of_a_user*": "each broker counts the mailboxes and connections it serves",
+    "tests/cli/test_top.py::*largest_mailboxes": "the monitor of each broker shows the mailboxes it serves",
     "tests/kafka/*": "about one broker; see tests/kafka/test_cluster.py",
     "tests/broker/test_process.py::*": "about one process: its port, its directory, its log",
     "tests/cli/test_backup.py::*": "about one data directory; see tests/cli/test_cluster.py",
