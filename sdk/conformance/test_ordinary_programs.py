@@ -112,7 +112,11 @@ async def test_unknown_server_errors(sdk: Driver) -> None:
     """P5: after an error that the client does not know, it connects again, and only the request fails that caused it."""
     async with ScriptedServer(rejected="bad", version="2.10.0") as server:
         client = await sdk.connect(server.address, reconnect_delay_s=0.01, timeout_s=30)
-        good = [asyncio.create_task(client.send("good", "x")) for _ in range(5)]
+        server.is_silent = True  # so the other requests still wait when the connection ends
+        good = [asyncio.create_task(client.send("good", "x")) for _ in range(30)]
+        while len(server.subjects) < len(good):
+            server.received.clear()
+            await server.received.wait()
         with pytest.raises(DriverError, match="Strange Violation"):
             await client.send("bad", "x")
         await asyncio.gather(*good)

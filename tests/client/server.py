@@ -26,6 +26,8 @@ class ScriptedServer:
         self.connects: list[dict[str, Any]] = []
         self.subjects: list[str] = []
         self.replies: list[bytes] = []
+        self.received = asyncio.Event()  # set by each request
+        self.is_silent = False  # no request gets a reply until one is rejected
         self._writers: set[asyncio.StreamWriter] = set()
         self._server: asyncio.Server | None = None
 
@@ -76,8 +78,10 @@ class ScriptedServer:
                 writer.write(encoder.PONG)
             case Publish():
                 self.subjects.append(frame.subject.decode())
+                self.received.set()
                 if self.rejected and frame.subject.endswith(self.rejected):
                     writer.write(encoder.error("Strange Violation"))
                     writer.close()
-                else:
+                    self.is_silent = False
+                elif not self.is_silent:
                     writer.write(encoder.msg(frame.reply, b"1", b"", self.replies.pop(0) if self.replies else REPLY))

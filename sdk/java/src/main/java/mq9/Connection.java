@@ -439,6 +439,9 @@ final class Connection implements ConnectionListener, ErrorListener {
     private void publishAlone(Pending request, String replyTo, Utf8Headers headers, byte[] payload) {
         suspects.lock();
         try {
+            if (request.reply.isDone()) {
+                return; // the suspect before it has ended the connection
+            }
             nats.publish(request.subject, replyTo, headers, payload);
             request.reply.get(SUSPECT_TIME.toMillis(), TimeUnit.MILLISECONDS);
         } catch (ExecutionException failure) {
