@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import sys
 
 from mq9 import __version__, process_one
@@ -24,6 +25,8 @@ def main() -> None:
     # Imported late, because the lines above need neither click nor the table of commands.
     from mq9.cli.root import app  # noqa: PLC0415
 
+    if isinstance(getattr(sys.stdout, "buffer", None), io.FileIO):  # PYTHONUNBUFFERED: after Ctrl+Z, a write would be incomplete
+        sys.stdout = os.fdopen(sys.stdout.fileno(), "w", buffering=1, encoding=sys.stdout.encoding, closefd=False)
     if isinstance(sys.stdout, io.TextIOWrapper):  # otherwise there is no standard output
         sys.stdout.reconfigure(errors="backslashreplace")  # as standard error: not every terminal can show every character
     try:

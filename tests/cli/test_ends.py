@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import socket
+import subprocess
 
 import pytest
 
 from mq9.cli.exits import exit_code
 from mq9.errors import CODES, error
-from tests.cli.conftest import Cli
+from tests.cli.conftest import COMMAND, Cli
 from tests.conftest import MakeServer
 from tests.support.nats_server import NatsServer
 
@@ -99,3 +102,17 @@ def test_exit_code_of_every_error() -> None:
     special |= {"FORBIDDEN": 4, "POLICY_VIOLATION": 4, "UNAVAILABLE": 3, "TIMEOUT": 6}
     assert {code: number for code, number in codes.items() if code in special} == special
     assert {number for code, number in codes.items() if code not in special} == {1}
+
+
+def test_output_is_complete_after_a_pause(cli: Cli, box: str) -> None:
+    """As after Ctrl+Z and `fg`, with the environment of the container image. The message is larger than a pipe."""
+    payload = b"x" * 500_000
+    cli.ok("send", box, stdin=payload)
+    env = {**cli.env, "PYTHONUNBUFFERED": "1"}
+    with subprocess.Popen([*COMMAND, "query", box, "--raw"], stdout=subprocess.PIPE, env=env) as process:
+        assert process.stdout is not None
+        first = process.stdout.read(1)
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+        process.send_signal(signal.SIGCONT)
+        assert len(first + process.stdout.read()) == len(payload) + 1
