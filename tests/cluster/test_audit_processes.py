@@ -73,7 +73,7 @@ async def test_next_leader_has_the_same_log(tmp_path: Path) -> None:
                 assert sent_ids(events, box) == Counter(await stored_ids(client, box))
 
 
-@pytest.mark.slow
+@pytest.mark.long  # needs an idle machine: a broker that stops waits only a second for the others
 @pytest.mark.anyio
 async def test_cluster_that_stops_keeps_its_last_events(tmp_path: Path) -> None:
     """A QUERY changes nothing, so its event still waits for a commit when the brokers stop."""

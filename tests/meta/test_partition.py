@@ -35,8 +35,7 @@ def cluster_on(network: Network, directory: Path) -> MetaCluster:
 
 
 async def term(cluster: MetaCluster, name: str) -> int:
-    status = await cluster.status(name)
-    assert status is not None
+    status = await until(f"the status of {name}", lambda: cluster.status(name))
     return status.term
 
 
