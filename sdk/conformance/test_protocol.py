@@ -135,7 +135,8 @@ async def test_late_retry_does_not_hide_the_reason(client: Any, broker: Scripted
     now_s = asyncio.get_running_loop().time
     silent_s = now_s() + 9.6
     broker.answer = lambda _: {"error": "no leader", "code": "UNAVAILABLE"} if now_s() < silent_s else None
-    failures = await asyncio.gather(*(client.mailbox_info("box~a", timeout_s=10) for _ in range(40)), return_exceptions=True)
+    calls = [client.mailbox_info("box~a", timeout_s=10) for _ in range(40)]
+    failures: list[Any] = await asyncio.gather(*calls, return_exceptions=True)
     assert {(failure.kind, failure.text) for failure in failures} == {("UnavailableError", "no leader")}
 
 
