@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.broker import Target
-from sdk.conformance.sdks import LANGUAGES, PROGRAMS
+from sdk.conformance.sdks import PROGRAMS
 from tests.interop.programs import Program, directory, prepare
 from tests.support.raw import publication
 
@@ -16,7 +16,7 @@ HERE: Final = Path(__file__).parent
 SIZE: Final = 256  # bytes of a message
 TOGETHER: Final = 500  # messages that are sent before their replies are read
 TIMEOUT_S: Final = 300
-__all__ = ["LANGUAGES", "command", "fill", "run"]
+LANGUAGES: Final = ("python", "js", "go", "java", "rust")  # those that have a program here
 
 
 def command(language: str) -> list[str]:
