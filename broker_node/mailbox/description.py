@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from broker_node.mailbox.group_store import GroupStore
-from broker_node.mailbox.model import FOREVER, Mailbox
+from broker_node.mailbox.model import Mailbox
 from mq9.clock import Clock, shown_ms
 from mq9.limits import GROUP_LAG_COUNT_MAX
 from mq9.protocol.address import HIDDEN
@@ -36,7 +36,7 @@ def describe(mailbox: Mailbox, groups: GroupStore, clock: Clock, *, for_owner: b
         "key_limit": definition.key_limit,
         "rate_limit": definition.rate_limit,
         "overtake_limit": definition.overtake_limit,
-        "retention": FOREVER if mailbox.keeps_all else definition.retention,
+        "retention": mailbox.shown_retention,
         "group_keep": definition.group_keep_s,
         "dead_letter": definition.dead_letter if for_owner else definition.dead_letter and HIDDEN,
         "messages": mailbox.messages,

@@ -24,7 +24,8 @@ BOX = "the.box"
 FETCH = b"$mq9.AI.MSG.FETCH." + BOX.encode()
 FETCH_ALL = {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 100, "max_wait_ms": 0}}
 COUNT = 20
-LONG_SESSIONS = {"session_s": 16.0}  # longer than a busy machine takes to start all brokers; an election would restart them
+# Longer than a busy machine takes to start all brokers. A new meta leader waits this long again, so tests use one node.
+LONG_SESSIONS = {"session_s": 16.0}
 
 
 class ClusterWithoutLeases(Cluster):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker_node.commands.delivery_options import with_options
 from broker_node.commands.handlers import mailbox_info
 from broker_node.commands.request import Request
-from broker_node.mailbox.model import FOREVER, Mailbox
+from broker_node.mailbox.model import Mailbox
 from mq9.errors import Mq9Error, error
 from mq9.protocol.requests import UpdateRequest, decode, update_decoder
 
@@ -36,7 +36,7 @@ def _check_unchanged(mailbox: Mailbox, body: UpdateRequest) -> None:
         ("public", body.public, definition.public),
         ("storage", "disk" if body.storage == "lmdb" else body.storage, definition.storage),
         ("task_keep", body.task_keep, definition.task_keep_s),
-        ("retention", body.retention, FOREVER if mailbox.keeps_all else definition.retention),
+        ("retention", body.retention, mailbox.shown_retention),
         ("group_keep", body.group_keep, definition.group_keep_s),
     ):
         if wanted and wanted != present:  # an empty value is what many clients send for an absent field
