@@ -12,6 +12,9 @@ from typing import Any, Final
 
 from bench.broker import LoadFailed
 from bench.systems import PLACES, READY_S, Box, ask, attempts
+from meta_service import controller
+from meta_service.change import View
+from meta_service.placement import Targets
 from mq9 import settings
 from mq9.cli import cluster_files, local_cluster
 from mq9.meta.client import Access, MetaClient
@@ -19,6 +22,7 @@ from mq9.storage.layout import slot_of
 from mq9.v1 import meta_pb2 as meta
 from tests.support.process import Process
 
+PLACED_S: Final = 300.0
 # No embedding model, which would load during the first measurements. Short delays when a broker stops.
 VALUES: Final = {"embedding": "none", "lame_duck_grace_s": "0.05", "lame_duck_close_s": "0.05"}
 
@@ -40,6 +44,7 @@ class Mq9Cluster:
         for processes in (self._metas, self._brokers):
             start_all(processes)
         self.wait_in_sync()
+        self._wait_until_placed()
 
     # --- System ---------------------------------------------------------------------------------------------------------
 
@@ -124,6 +129,14 @@ class Mq9Cluster:
         """Wait until every slot is led and has all replicas in sync."""
         for _ in attempts("every slot to be led and in sync", deadline_s):
             if not self.lacking():
+                return
+
+    def _wait_until_placed(self) -> None:
+        """Without replicas, the first broker that registers can get all slots, and then some of them move for a minute."""
+        for _ in attempts("all slots to be in their places", PLACED_S):
+            state = self.view()
+            view = View(state.config, {each.id: each for each in state.brokers}, {each.slot: each for each in state.slots})
+            if not any(slot.adding or slot.removing for slot in state.slots) and not controller.plan(view, Targets()):
                 return
 
     def leaders(self) -> dict[int, str]:

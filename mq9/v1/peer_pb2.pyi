@@ -100,7 +100,7 @@ class EpochStart(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., start: _Optional[int] = ...) -> None: ...
 
 class Append(_message.Message):
-    __slots__ = ("slot", "epoch", "previous", "offset", "rows", "committed", "history", "repair", "probe", "incarnation", "ver")
+    __slots__ = ("slot", "epoch", "previous", "offset", "rows", "committed", "history", "repair", "probe", "incarnation", "ver", "entries")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +112,7 @@ class Append(_message.Message):
     PROBE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     VER_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     previous: int
@@ -123,10 +124,11 @@ class Append(_message.Message):
     probe: int
     incarnation: int
     ver: int
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., previous: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[bytes] = ..., committed: _Optional[int] = ..., history: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., repair: _Optional[bool] = ..., probe: _Optional[int] = ..., incarnation: _Optional[int] = ..., ver: _Optional[int] = ...) -> None: ...
+    entries: bytes
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., previous: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[bytes] = ..., committed: _Optional[int] = ..., history: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., repair: _Optional[bool] = ..., probe: _Optional[int] = ..., incarnation: _Optional[int] = ..., ver: _Optional[int] = ..., entries: _Optional[bytes] = ...) -> None: ...
 
 class AppendAck(_message.Message):
-    __slots__ = ("slot", "epoch", "offset", "result", "position", "probe", "keys", "incarnation")
+    __slots__ = ("slot", "epoch", "offset", "result", "position", "probe", "keys", "incarnation", "stored", "reads_entries")
     class Result(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACCEPTED: _ClassVar[AppendAck.Result]
@@ -149,6 +151,8 @@ class AppendAck(_message.Message):
     PROBE_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    STORED_FIELD_NUMBER: _ClassVar[int]
+    READS_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     offset: int
@@ -157,7 +161,9 @@ class AppendAck(_message.Message):
     probe: int
     keys: bytes
     incarnation: int
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., offset: _Optional[int] = ..., result: _Optional[_Union[AppendAck.Result, str]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., probe: _Optional[int] = ..., keys: _Optional[bytes] = ..., incarnation: _Optional[int] = ...) -> None: ...
+    stored: bytes
+    reads_entries: bool
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., offset: _Optional[int] = ..., result: _Optional[_Union[AppendAck.Result, str]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., probe: _Optional[int] = ..., keys: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., stored: _Optional[bytes] = ..., reads_entries: _Optional[bool] = ...) -> None: ...
 
 class CopyRows(_message.Message):
     __slots__ = ("slot", "epoch", "copy", "part", "first", "last", "rows")

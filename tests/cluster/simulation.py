@@ -748,6 +748,7 @@ def small_limits(seed: int) -> Iterator[None]:
             patch.setattr(leader, "REPAIR_BYTES_MAX", 20_000 // (seed % 3))
             patch.setattr(snapshot, "COPY_ROWS", 5)
             patch.setattr(snapshot, "COPY_BYTES", 700)
+            patch.setattr(leader, "SHARED_ENTRY_BYTES_MAX", 200)
         if seed % 2:
             patch.setattr(limits, "BUSY_ENTRIES", 0)
             patch.setattr(limits, "HELD_BYTES_MAX", 1000)

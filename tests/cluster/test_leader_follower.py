@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
@@ -9,6 +10,7 @@ import pytest
 from google.protobuf.message import Message
 from msgspec import Struct
 
+from broker_node.cluster.replication.entries import SharedEntry, Stored
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Changes, Session
 from broker_node.cluster.replication.leader import ISR_RETRY_S, Leader
@@ -78,6 +80,7 @@ class StubHost:
         self.commit = GroupCommit(self.store, self.clock, call_soon=call_soon, call_soon_threadsafe=call_soon, mode="inline")
         self.commit.set_hooks(before_seal=self._before_seal)
         self.slow_brokers = SlowBrokers(name)
+        self.shared_entries: defaultdict[str, list[SharedEntry]] = defaultdict(list)
         self.sent: list[tuple[str, str, Any]] = []
         self.isr_requests: list[list[str]] = []
         self._to_seal: list[Leader] = []
@@ -106,13 +109,20 @@ class StubHost:
         self._to_seal.append(leader)
 
     def _before_seal(self) -> None:
+        """Each entry gets a message of its own. test_shared_entries.py tests the others."""
         for leader in self._to_seal:
-            leader.seal(self.commit.batch)
+            leader.seal(self.commit.batch, self.now_s())
+        for node, entries in self.shared_entries.items():
+            for entry in entries:
+                message = peer.Append(slot=SLOT, epoch=entry.epoch, ver=entry.ver, previous=entry.offset - 1, offset=entry.offset)
+                message.rows = encode(entry.rows)
+                self.send(node, "appends", message)
+        self.shared_entries.clear()
 
     def _on_committed(self, failure: Mq9Error | None) -> None:
         leaders, self._to_seal = self._to_seal, []
         for leader in leaders:
-            leader.on_local_commit(leader.log.last)
+            leader.on_local_commit(leader.log.last, self.now_s())
 
     def request_isr(self, change: meta.IsrChange, on_result: Callable[[meta.IsrChange, meta.SlotResult | None], None]) -> None:
         self.isr_requests.append(list(change.isr))
@@ -266,6 +276,10 @@ def test_ack_of_another_process_or_epoch_is_ignored(field: str, by: int) -> None
     slot.write(KEYS[0])
     slot.deliver("b", change=lambda ack: setattr(ack, field, getattr(ack, field) + by))
     assert slot.committed == []
+    valid = {"incarnation": INCARNATIONS["b"], "epoch": 1}
+    for values, committed in ((valid | {field: valid[field] + by}, []), (valid, [KEYS[0]])):
+        slot.leader.on_stored("b", values["incarnation"], Stored(SLOT, values["epoch"], slot.leader.log.last), 0.0)
+        assert slot.committed == committed
 
 
 @pytest.mark.parametrize(("epoch", "is_replaced"), [(1, False), (2, True)])
@@ -393,7 +407,7 @@ def test_invalid_data_stays_invalid_after_a_restart() -> None:
         (reply,) = link.acks
         assert reply.position.needs_snapshot
         assert reply.offset == 0
-        each.on_append(link, peer.Append(slot=SLOT, epoch=5, previous=1, offset=2))
+        each.on_append(link, peer.Append(slot=SLOT, epoch=5, previous=1, offset=2, rows=encode({})))
         host.loop.run()
         assert link.results()[1:] == [(peer.AppendAck.MISMATCH, 5)]
 

@@ -14,11 +14,10 @@ from typing import Any
 import pytest
 
 from broker_node.cluster.membership.lease import Lease
+from broker_node.cluster.replication.entries import SharedEntry
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.leader import Leader, Replica
 from broker_node.cluster.replication.replicator import Replicator
-from broker_node.cluster.replication.slot_commit import ignore
-from broker_node.cluster.replication.slot_log import Rows
 from broker_node.cluster.replication.snapshot import SnapshotTransfer
 from broker_node.cluster.view import PeerLink
 from meta_service import rules
@@ -311,13 +310,15 @@ Mutant = Callable[[pytest.MonkeyPatch], None]
 
 def ack_before_the_disk(patch: pytest.MonkeyPatch) -> None:
     """Followers acknowledge entries that are not durable."""
+    stage_entry = Follower.stage_entry
 
-    def store(self: Follower, link: PeerLink, offset: int, rows: Rows, size_bytes: int) -> None:
-        self.log.append(self.host.commit.batch, offset, rows, size_bytes)
-        self.host.commit.then(ignore)
-        self._reply(link, peer.AppendAck.ACCEPTED, offset)
+    def stage(self: Follower, link: PeerLink, entry: SharedEntry) -> bool:
+        is_staged = stage_entry(self, link, entry)
+        if is_staged:
+            self.on_durable(None, link, entry.epoch, entry.offset)
+        return is_staged
 
-    patch.setattr(Follower, "_store_entry", store)
+    patch.setattr(Follower, "stage_entry", stage)
 
 
 def shrink_before_meta_agrees(patch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ sys.modules["mq9._loops"] = module = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(module)
 from mq9 import loops
 assert loops.read_publications is module.read_publications
-tests = ["tests/nats/test_loops.py", "tests/nats/test_stream_loops.py", "tests/mailbox/test_mixed_sends.py"]
+tests = [f"tests/nats/test_{name}.py" for name in ("loops", "stream_loops", "slot_loops")] + ["tests/mailbox/test_mixed_sends.py"]
 sys.exit(pytest.main(["-q", "-p", "no:cacheprovider", *tests]))
 """
 

@@ -20,6 +20,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from broker_node.cluster.replication.entries import SharedEntry
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.slot_commit import ignore
 from broker_node.cluster.replication.slot_log import (
@@ -41,6 +42,7 @@ from mq9.v1 import peer_pb2 as peer
 log = logging.getLogger("mq9.cluster")
 
 _DELETED_ROWS_MAX: Final = 5000  # in one commit
+_TABLES: Final = frozenset(range(TABLE_COUNT))
 
 
 class Follower:
@@ -68,55 +70,67 @@ class Follower:
 
     def on_append(self, link: PeerLink, message: peer.Append) -> None:
         """A leader sent an entry, a repair or a probe."""
-        epoch = message.epoch
+        if not (message.repair or message.probe):
+            data = message.rows
+            entry = SharedEntry(self.slot, message.epoch, message.ver, message.offset, decode_rows(data), len(data))
+            if self.stage_entry(link, entry):
+                self.host.commit.then(self.on_durable, link, self.epoch, entry.offset)
+        elif self._accept_leader(link, message.epoch, message.ver):
+            if message.repair:
+                self._apply_repair(link, message)
+            else:
+                self._replied_probe = 0
+                self.host.commit.then(self._reply_to_probe, link, message)
+
+    def _accept_leader(self, link: PeerLink, epoch: int, ver: int) -> bool:
+        """False: the leader is replaced, and gets STALE_EPOCH."""
         if epoch < self.epoch:
             self._reply(link, peer.AppendAck.STALE_EPOCH)
-            return
+            return False
         self.observe_epoch(epoch)
-        self.ver = max(self.ver, message.ver)
-        if message.repair:
-            self._apply_repair(link, message)
-        elif message.probe:
-            self._replied_probe = 0
-            self.host.commit.then(self._reply_to_probe, link, message)
-        elif message.previous != self.log.last or self.log.needs_snapshot or self.is_wiping:
-            self._reply(link, peer.AppendAck.MISMATCH, self.log.last)
-        else:
-            data = message.rows
-            rows = self._read_rows(link, data)
-            if rows is None:
-                return
-            self._replied_probe = 0
-            if self.log.epoch < epoch:
-                self.log.begin_epoch(epoch)
-            self._store_entry(link, message.offset, rows, len(data))
+        self.ver = max(self.ver, ver)
+        return True
+
+    def stage_entry(self, link: PeerLink, entry: SharedEntry) -> bool:
+        """Put an entry into the open commit; the caller must acknowledge it. False: it is rejected with a reply."""
+        slot_log, epoch, rows = self.log, entry.epoch, entry.rows
+        if (epoch != self.epoch or entry.ver > self.ver) and not self._accept_leader(link, epoch, entry.ver):
+            return False
+        if entry.offset != slot_log.last + 1 or slot_log.needs_snapshot or self.is_wiping:
+            self._reply(link, peer.AppendAck.MISMATCH, slot_log.last)
+            return False
+        if not _TABLES.issuperset(rows):
+            self._reject_tables(link)
+            return False
+        self._replied_probe = 0
+        if slot_log.epoch < epoch:
+            slot_log.begin_epoch(epoch)
+        slot_log.append(self.host.commit.batch, entry.offset, rows, entry.size_bytes)
+        return True
 
     def _read_rows(self, link: PeerLink, data: bytes) -> Rows | None:
-        """The rows of a message. None: a newer release sent a table that this one does not know. Then the leader gets
-        FAILED, and continues without this replica."""
+        """The rows of a message. None: they are rejected."""
         rows = decode_rows(data)
-        if not rows or max(rows) < TABLE_COUNT:
+        if _TABLES.issuperset(rows):
             return rows
+        self._reject_tables(link)
+        return None
+
+    def _reject_tables(self, link: PeerLink) -> None:
+        """A newer release sent a table that this one does not know. The leader continues without this replica."""
         if not self._is_outdated:
             self._is_outdated = True
             log.error("slot %d: %s runs a newer release and sends unknown data: upgrade this broker", self.slot, link.node)
         self._reply(link, peer.AppendAck.FAILED)
-        return None
 
-    def _store_entry(self, link: PeerLink, offset: int, rows: Rows, size_bytes: int) -> None:
-        commit = self.host.commit
-        self.log.append(commit.batch, offset, rows, size_bytes)
-        commit.then(self._on_durable, link, self.epoch, offset)
-
-    def _on_durable(self, failure: Mq9Error | None, link: PeerLink, epoch: int, offset: int) -> None:
+    def on_durable(self, failure: Mq9Error | None, link: PeerLink, epoch: int, offset: int) -> None:
+        """The commit with an entry or a repair has ended: reply."""
         if epoch != self.epoch:
             return  # another broker leads by now, and sends a probe
         if failure is not None:
             self._reply(link, peer.AppendAck.FAILED)
-        else:  # ACCEPTED is the default, and each field takes time
-            link.send(
-                "acks", peer.AppendAck(slot=self.slot, epoch=epoch, offset=offset, incarnation=self.host.session.incarnation)
-            )
+        else:
+            self._reply(link, peer.AppendAck.ACCEPTED, offset)
 
     def _reply_to_probe(self, failure: Mq9Error | None, link: PeerLink, probe: peer.Append) -> None:
         """Everything before the probe is durable: reply with the position."""
@@ -150,8 +164,9 @@ class Follower:
         else:
             self.log.truncate(self.host.commit.batch, message.previous)
         self._replied_probe = self._snapshot = 0
-        self.log.history = unpack_history(message.history)
-        self._store_entry(link, message.offset, rows, len(message.rows))
+        self.log.set_history(unpack_history(message.history))
+        self.log.append(self.host.commit.batch, message.offset, rows, len(message.rows))
+        self.host.commit.then(self.on_durable, link, self.epoch, message.offset)
 
     def _reply(
         self,
@@ -165,7 +180,7 @@ class Follower:
         ack = peer.AppendAck(
             slot=self.slot, epoch=self.epoch, offset=offset, result=result, position=position, probe=probe, keys=keys
         )
-        ack.incarnation = self.host.session.incarnation
+        ack.incarnation, ack.reads_entries = self.host.session.incarnation, position is not None
         link.send("acks", ack)
 
     # --- Snapshots ------------------------------------------------------------------------------------------------

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.message import Message
 
+from broker_node.cluster.replication.entries import SharedEntry
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from mq9.storage.commit import GroupCommit
 from mq9.storage.interface import Store
@@ -54,6 +56,7 @@ class Host(Protocol):
     slow_brokers: SlowBrokers  # the leaders add what they measure
     uncommitted_bytes: int  # of all changes that leaders here have not committed; the leaders count them
     uncommitted_entries: int  # that they have sealed and not committed
+    shared_entries: defaultdict[str, list[SharedEntry]]  # by replica: it sends them when all leaders have sealed their entries
 
     def send(self, node: str, kind: str, message: Message) -> bool:
         """Send a message to a replica. False: there is no link, or it is congested, and nothing is sent."""

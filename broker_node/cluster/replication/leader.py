@@ -33,12 +33,21 @@ from typing import Final
 
 import msgspec
 
-from broker_node.cluster.replication.host import Changes, Host
+from broker_node.cluster.replication.entries import SharedEntry, Stored
+from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.slot_commit import SlotCommit, ignore, outcome_unknown
-from broker_node.cluster.replication.slot_log import SlotLog, common_point, decode_keys, encode, pack_history, unpack_history
+from broker_node.cluster.replication.slot_log import (
+    Rows,
+    SlotLog,
+    common_point,
+    decode_keys,
+    encode,
+    pack_history,
+    unpack_history,
+)
 from broker_node.cluster.replication.snapshot import SnapshotTransfer
 from mq9.errors import StorageError
-from mq9.limits import REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, UNCOMMITTED_S_MAX
+from mq9.limits import REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHARED_ENTRY_BYTES_MAX, UNCOMMITTED_S_MAX
 from mq9.storage.commit import Completion, complete
 from mq9.storage.interface import Batch, Table
 from mq9.v1 import meta_pb2 as meta
@@ -51,8 +60,7 @@ SNAPSHOT_RETRY_S: Final = 10.0  # without a reply to a part
 UNREACHABLE_LAG_S_MAX: Final = 0.3  # a member without a link delays commits no longer than this
 ISR_RETRY_S: Final = 0.5  # between two requests to change the in-sync set
 
-_ACCEPTED: Final = peer.AppendAck.ACCEPTED  # each entry needs these constants, and reading a member of an enum is slow
-_GROUP, _TRASH = Table.GROUP, Table.TRASH
+_GROUP, _TRASH = Table.GROUP, Table.TRASH  # each entry needs them, and reading a member of an enum is slow
 
 
 class State(Enum):
@@ -76,6 +84,7 @@ class Replica:
     behind_since_s: float  # since when it has not acknowledged the next entry
     state: State = State.UNREACHABLE
     is_in_sync: bool = False  # in the view of the meta service
+    reads_entries: bool = False  # small entries can share a message; it says so in its reply to a probe
     incarnation: int = 0  # the process that `match_offset` is valid for
     match_offset: int = 0  # stored up to here, with the same entries as the leader; <= log.last
     probe: int = 0  # number of the last probe; replies to earlier ones are ignored
@@ -93,10 +102,9 @@ class Entry(msgspec.Struct):
 
     offset: int
     waiting: list[Completion]
-    rows: bytes  # empty if the log lacks the entry, because then no replica can get it
+    rows: Rows
     size_bytes: int
     sealed_s: float
-    floors: Changes | None  # what it changes of consumer groups, and which mailboxes it removes; None: nothing
 
 
 class Leader:
@@ -124,7 +132,7 @@ class Leader:
         self._probes = 0  # numbers of probes and snapshots
         self._timed: tuple[int, float] | None = None  # as in `Replica`, for the disk of this broker
         self._members: list[Replica] = []  # those that must store an entry before it is committed
-        self._isr_size = 0
+        self._isr_size = self._ver = 0
         self._update_replicas()
 
     def begin(self) -> None:
@@ -161,37 +169,40 @@ class Leader:
 
     # --- Entries --------------------------------------------------------------------------------------------------
 
-    def seal(self, batch: Batch) -> int:
+    def seal(self, batch: Batch, now_s: float) -> int:
         """Make one entry of everything that is staged, and send it. Returns its offset."""
         staged, waiting = self.commit.take()
-        host, slot_log = self.host, self.log
+        host, slot_log, size_bytes = self.host, self.log, staged.bytes_staged
         rows = staged.tables if all(staged.tables.values()) else {table: each for table, each in staged.tables.items() if each}
         previous = slot_log.last
         offset = previous + 1
-        if self.replicas:
-            slot_log.append(batch, offset, rows, staged.bytes_staged)
-        else:
-            slot_log.append_unlogged(batch, staged)
-        data = encode(rows) if self.replicas or slot_log.log_start <= offset else b""
-        size_bytes = len(data) or staged.bytes_staged
-        floors = (rows.get(_GROUP, {}), rows.get(_TRASH, {})) if _GROUP in rows or _TRASH in rows else None
-        now_s = host.now_s()
-        self.pending.append(Entry(offset, waiting, data, size_bytes, now_s, floors))
+        self.pending.append(Entry(offset, waiting, rows, size_bytes, now_s))
         self._timed = self._timed or (offset, now_s)
         self._count(1, size_bytes)
-        if self.replicas:
-            message = self._append(previous, offset, data)
-            for replica in self.replicas.values():
-                if replica.state is _REPLICATE:
-                    self._send_entry(replica, message)
-                    replica.timed = replica.timed or (offset, now_s)
+        if not self.replicas:
+            slot_log.append_unlogged(batch, staged)
+            return offset
+        slot_log.append(batch, offset, rows, size_bytes)
+        shared = SharedEntry(self.slot, self.epoch, self._ver, offset, rows, size_bytes)
+        message = None
+        for replica in self.replicas.values():
+            if replica.state is not _REPLICATE:
+                continue
+            if replica.reads_entries and size_bytes <= SHARED_ENTRY_BYTES_MAX:
+                host.shared_entries[replica.node].append(shared)
+                if replica.match_offset >= previous:
+                    replica.behind_since_s = now_s
+            else:
+                message = message or self._append(previous, offset, encode(rows))
+                self._send_entry(replica, message)
+            replica.timed = replica.timed or (offset, now_s)
         return offset
 
     def _append(self, previous: int, offset: int, rows: bytes) -> peer.Append:
         return peer.Append(
             slot=self.slot,
             epoch=self.epoch,
-            ver=self.view.ver,
+            ver=self._ver,
             previous=previous,
             offset=offset,
             rows=rows,
@@ -209,11 +220,11 @@ class Leader:
         self.host.uncommitted_bytes += size_bytes
         self.host.uncommitted_entries += entries
 
-    def on_local_commit(self, offset: int) -> None:
+    def on_local_commit(self, offset: int, now_s: float) -> None:
         """This broker has stored the entry."""
-        self.local_durable_offset = max(self.local_durable_offset, offset)
+        self.local_durable_offset = offset
         if self._timed is not None and offset >= self._timed[0]:
-            self.host.slow_brokers.add(self.node, self.host.now_s() - self._timed[1])
+            self.host.slow_brokers.add(self.node, now_s - self._timed[1])
             self._timed = None
         self._advance()
 
@@ -234,8 +245,9 @@ class Leader:
         while pending and pending[0].offset <= stored:
             entry = pending.popleft()
             self._count(-1, -entry.size_bytes)
-            if entry.floors is not None:
-                self.host.session.on_floors_changed(self.epoch, entry.floors)
+            rows = entry.rows
+            if _GROUP in rows or _TRASH in rows:
+                self.host.session.on_floors_changed(self.epoch, (rows.get(_GROUP, {}), rows.get(_TRASH, {})))
             complete(entry.waiting, None)
         if not pending:
             self.commit.schedule()  # changes that have waited for these entries
@@ -253,7 +265,7 @@ class Leader:
         isr = set(self.view.isr)
         members = isr.union(self.pending_isr_change.isr if self.pending_isr_change is not None else ())
         self._members = [self.replicas[node] for node in members - {self.node}]
-        self._isr_size = len(isr)
+        self._isr_size, self._ver = len(isr), self.view.ver
         for replica in self.replicas.values():
             replica.is_in_sync = replica.node in isr
 
@@ -263,7 +275,7 @@ class Leader:
             self._probe(self.replicas[node])
 
     def on_link_down(self, node: str) -> None:
-        """The link closed. Messages that were on their way may be lost."""
+        """The link closed, or had no room for an entry. Messages that were on their way may be lost."""
         if node in self.replicas:
             self.replicas[node].enter(State.UNREACHABLE, self.host.now_s())
 
@@ -292,8 +304,8 @@ class Leader:
             return False
         if ack.epoch != self.epoch:
             return ack.result == peer.AppendAck.STALE_EPOCH and ack.epoch > self.epoch
-        if ack.result == _ACCEPTED:
-            self._on_accepted(replica, ack.offset)
+        if ack.result == peer.AppendAck.ACCEPTED:
+            self._on_accepted(replica, ack.offset, self.host.now_s())
         elif ack.result == peer.AppendAck.PROBED:  # or PART_STORED, which is the same number
             try:
                 if replica.snapshot is not None:
@@ -309,11 +321,17 @@ class Leader:
             replica.enter(State.UNREACHABLE, self.host.now_s())
         return False
 
-    def _on_accepted(self, replica: Replica, offset: int) -> None:
+    def on_stored(self, node: str, incarnation: int, stored: Stored, now_s: float) -> None:
+        """A replica has accepted an entry that shared its message."""
+        replica = self.replicas.get(node)
+        if replica is not None and incarnation == replica.incarnation and stored.epoch == self.epoch and not self.is_ended:
+            self._on_accepted(replica, stored.offset, now_s)
+
+    def _on_accepted(self, replica: Replica, offset: int, now_s: float) -> None:
         if replica.state is not _REPLICATE or offset <= replica.match_offset:
             return
         replica.match_offset = offset
-        replica.behind_since_s = now_s = self.host.now_s()
+        replica.behind_since_s = now_s
         if replica.timed is not None and offset >= replica.timed[0]:
             if replica.is_in_sync or replica.node in self.host.slow_brokers.names:  # others still catch up
                 self.host.slow_brokers.add(replica.node, now_s - replica.timed[1])
@@ -325,7 +343,7 @@ class Leader:
     def _on_probed(self, replica: Replica, ack: peer.AppendAck) -> None:
         if replica.state is not State.PROBE or ack.probe != replica.probe:
             return
-        position = ack.position
+        position, replica.reads_entries = ack.position, ack.reads_entries
         common = common_point(self.log.history, self.log.last, unpack_history(position.history), position.offset)
         if position.needs_snapshot or ack.offset != common or common + 1 < self.log.log_start:
             self._send_snapshot(replica)
@@ -363,7 +381,7 @@ class Leader:
         self._send_entry(replica, message)
         for entry in self.pending:
             if entry.offset > offset and replica.state is State.REPLICATE:
-                self._send_entry(replica, self._append(entry.offset - 1, entry.offset, entry.rows))
+                self._send_entry(replica, self._append(entry.offset - 1, entry.offset, encode(entry.rows)))
         replica.behind_since_s = self.host.now_s()
 
     def _send_snapshot(self, replica: Replica) -> None:
@@ -496,9 +514,9 @@ class Leader:
 
     def tick(self) -> bool:
         """Retry what had no result. Returns whether nothing could be committed for UNCOMMITTED_S_MAX."""
-        if self._is_settled():
-            return False
         now_s = self.host.now_s()
+        if self._is_settled(now_s):
+            return False
         if self.pending_isr_change is not None and now_s - self.isr_change_sent_s >= ISR_RETRY_S:
             self._send_isr_change(self.pending_isr_change)
         for replica in self.replicas.values():
@@ -515,12 +533,12 @@ class Leader:
         self._shrink_isr(now_s)
         return now_s - self._oldest_s(now_s) > UNCOMMITTED_S_MAX
 
-    def _is_settled(self) -> bool:
-        """Whether there is nothing to retry, which is usual: all replicas are in sync, and have all entries."""
+    def _is_settled(self, now_s: float) -> bool:
+        """Whether there is nothing to retry, which is usual: all replicas are in sync, and no entry is late."""
         return (
-            not self.pending
+            now_s - self._oldest_s(now_s) <= REPLICA_LAG_S_MAX
             and self.pending_isr_change is None
-            and len(self.view.isr) == 1 + len(self.replicas)
+            and self._isr_size == 1 + len(self.replicas)
             and not self.host.slow_brokers.names
             and all(
                 replica.state is State.REPLICATE and replica.incarnation == self.host.link_incarnation(replica.node)

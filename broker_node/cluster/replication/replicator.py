@@ -12,16 +12,17 @@ the slot are committed, and no former leader can still serve the slot.
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from google.protobuf.message import Message
 
+from broker_node.cluster.replication.entries import SharedEntry, Stored, read_entries, read_stored
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Session
 from broker_node.cluster.replication.leader import Leader
-from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.cluster.replication.slot_log import SlotLog, encode
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.cluster.view import PeerLink
 from mq9.clock import Clock
@@ -59,6 +60,7 @@ class Replicator:
         self.session = session
         self.now_s = clock.monotonic_s
         self.uncommitted_bytes = self.uncommitted_entries = 0
+        self.shared_entries: defaultdict[str, list[SharedEntry]] = defaultdict(list)
         self.slow_brokers = SlowBrokers(session.node)
         self.leaders: dict[int, Leader] = {}
         self.followers: dict[int, Follower] = {}
@@ -67,6 +69,7 @@ class Replicator:
         self._leaving: set[int] = set()  # slots that are being handed over
         self._has_lease = False
         self._links: dict[str, PeerLink] = {}  # those that this broker opened
+        self._memberships: dict[int, meta.Slot] = {}  # the states of slots in which this broker has found itself as a replica
         self._logs: dict[int, SlotLog] = {}
         self._to_seal: list[Leader] = []  # leaders with staged changes
         self._sealed: list[tuple[Leader, int]] = []  # leaders and offsets of their entries in the open commit
@@ -129,18 +132,30 @@ class Replicator:
 
     def _before_seal(self) -> None:
         leaders, self._to_seal = self._to_seal, []
+        if not leaders:
+            return
+        now_s = self.now_s()
         for leader in leaders:
             if not leader.is_ended:
-                self._sealed.append((leader, leader.seal(self.commit.batch)))
-        if leaders:  # the replicas get their entries before the disk may block the loop
-            for link in self._links.values():
-                link.flush()
+                self._sealed.append((leader, leader.seal(self.commit.batch, now_s)))
+        while self.shared_entries:
+            self._send_entries(*self.shared_entries.popitem())
+        for link in self._links.values():  # the replicas get their entries before the disk may block the loop
+            link.flush()
+
+    def _send_entries(self, node: str, entries: list[SharedEntry]) -> None:
+        if not self.send(node, "appends", peer.Append(entries=encode(entries))):
+            for entry in entries:
+                if (leader := self.leaders.get(entry.slot)) is not None:
+                    leader.on_link_down(node)
 
     def _on_commit(self, failure: Mq9Error | None, sealed: list[tuple[Leader, int]]) -> None:
         if failure is None:
+            now_s = self.now_s()
             for leader, offset in sealed:
-                leader.on_local_commit(offset)
-                self._serve_if_possible(leader)
+                leader.on_local_commit(offset, now_s)
+                if leader.slot not in self.serving:
+                    self._serve_if_possible(leader)
 
     def _on_commit_failed(self, failure: Mq9Error) -> None:
         """The disk rejected a commit, and staged entries are lost: give up all slots, and read the logs.
@@ -397,16 +412,37 @@ class Replicator:
     def on_appends(self, link: PeerLink, messages: Iterable[peer.Append]) -> None:
         """Leaders on another broker sent entries, repairs and probes."""
         for message in messages:
-            follower = self._follower_for(message.slot, message.epoch)
-            if follower is not None:
+            if entries := message.entries:
+                self._on_entries(link, read_entries(entries))
+            elif (follower := self._follower_for(message.slot, message.epoch)) is not None:
                 follower.on_append(link, message)
-            elif message.slot in self.leaders:
-                ack = peer.AppendAck(
-                    slot=message.slot, epoch=self.leaders[message.slot].epoch, incarnation=self.session.incarnation
-                )
-                ack.result = peer.AppendAck.STALE_EPOCH
-                link.send("acks", ack)
+            else:
+                self._reject_leader(link, message.slot)
         self.commit.then(_flush, link)  # after the acknowledgements of these messages
+
+    def _on_entries(self, link: PeerLink, entries: list[SharedEntry]) -> None:
+        staged: list[tuple[Follower, Stored]] = []
+        for entry in entries:
+            follower = self._follower_for(entry.slot, entry.epoch)
+            if follower is None:
+                self._reject_leader(link, entry.slot)
+            elif follower.stage_entry(link, entry):
+                staged.append((follower, Stored(entry.slot, entry.epoch, entry.offset)))
+        self.commit.then(self._on_entries_durable, link, staged)
+
+    def _on_entries_durable(self, failure: Mq9Error | None, link: PeerLink, staged: list[tuple[Follower, Stored]]) -> None:
+        if failure is not None:
+            for follower, entry in staged:
+                follower.on_durable(failure, link, entry.epoch, entry.offset)
+        elif stored := [entry for follower, entry in staged if follower.epoch == entry.epoch]:  # as in `on_durable`
+            link.send("acks", peer.AppendAck(incarnation=self.session.incarnation, stored=encode(stored)))
+
+    def _reject_leader(self, link: PeerLink, slot: int) -> None:
+        """Tell the other broker if this one leads the slot by now."""
+        if slot in self.leaders:
+            ack = peer.AppendAck(slot=slot, epoch=self.leaders[slot].epoch, incarnation=self.session.incarnation)
+            ack.result = peer.AppendAck.STALE_EPOCH
+            link.send("acks", ack)
 
     def on_copies(self, link: PeerLink, messages: Iterable[peer.CopyRows]) -> None:
         """Leaders on another broker sent parts of snapshots."""
@@ -418,13 +454,21 @@ class Replicator:
     def on_acks(self, link: PeerLink, messages: Iterable[peer.AppendAck]) -> None:
         """Followers on another broker replied."""
         for message in messages:
-            leader = self.leaders.get(message.slot)
-            if leader is None:
-                continue
-            if leader.on_ack(link.node, message):
-                self._end(leader)
-            else:
-                self._serve_if_possible(leader)
+            if stored := message.stored:
+                self._on_stored(link.node, message.incarnation, read_stored(stored))
+            elif (leader := self.leaders.get(message.slot)) is not None:
+                if leader.on_ack(link.node, message):
+                    self._end(leader)
+                else:
+                    self._serve_if_possible(leader)
+
+    def _on_stored(self, node: str, incarnation: int, entries: list[Stored]) -> None:
+        now_s = self.now_s()
+        for entry in entries:
+            if (leader := self.leaders.get(entry.slot)) is not None:
+                leader.on_stored(node, incarnation, entry, now_s)
+                if entry.slot not in self.serving:
+                    self._serve_if_possible(leader)
 
     def _follower_for(self, slot: int, epoch: int) -> Follower | None:
         """The follower for a message of a leader in `epoch`.
@@ -437,9 +481,12 @@ class Replicator:
                 return None
             self._end(leader)
         known, node = self.session.slots.get(slot), self.session.node
-        if known is not None and known.epoch <= epoch and not (node in known.replicas or node in known.adding):
-            return None  # the slot has moved away, or this broker does not know yet that it comes here: the leader tries again
-        return self._follower(slot, epoch)
+        if known is not None and known is not self._memberships.get(slot):  # reading a state takes long
+            if node in known.replicas or node in known.adding:
+                self._memberships[slot] = known
+            elif known.epoch <= epoch:
+                return None  # the slot has moved away, or this broker does not know of its move yet: the leader tries again
+        return self.followers.get(slot) or self._follower(slot, epoch)
 
     # --- Time -----------------------------------------------------------------------------------------------------
 

@@ -32,9 +32,10 @@ import msgspec
 
 from mq9.errors import StorageError
 from mq9.limits import SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
+from mq9.loops import pack_slot_row, stage_entry
 from mq9.storage.interface import Batch, Store, Table
 from mq9.storage.layout import slot_range
-from mq9.storage.records import seal, unseal
+from mq9.storage.records import unseal
 from mq9.v1 import peer_pb2 as peer
 
 Rows = Mapping[int, Mapping[bytes, bytes | None]]
@@ -45,7 +46,8 @@ _LOG: Final = struct.Struct(">HQ")
 _HISTORY_MAX: Final = 64  # no replica is as far behind as older epochs
 _ALL: Final = 1 << 40
 _DROPS_MAX: Final = 100  # old entries that one new entry removes because they are too many: their number falls in small steps
-_SLOT, _SLOT_LOG = Table.SLOT, Table.SLOT_LOG  # each entry needs them, and reading a member of an enum is slow
+_SLOT: Final = Table.SLOT  # reading a member of an enum is slow
+_OTHER_BYTES: Final = 27  # at most, of an entry: the keys of both rows, and the start of the SLOT row
 
 # Every table whose keys begin with the slot, except the tables of this log.
 SLOT_TABLES: Final = tuple(table for table in Table if table not in (Table.META, Table.SLOT, Table.SLOT_LOG))
@@ -103,6 +105,7 @@ class SlotLog:
 
     last      offset of the newest entry; 0 if there is none
     history   epochs of the entries; the newest starts at an offset <= last + 1
+    epoch     that of the last entry
     needs_snapshot   the data is incomplete, and only a snapshot from the leader repairs it; stored durably
     """
 
@@ -126,13 +129,21 @@ class SlotLog:
                 if first != last + 1:
                     self._forget()  # without the keys between them, the earlier entries are useless
                 last = _LOG.unpack(key)[1]
-                self._add(first, last, len(value))
+                self._sizes.extend((*repeat(0, last - first), len(value)))
+                self._bytes += len(value)
             if last != stored.last:
                 self._forget()
         except (StorageError, msgspec.MsgspecError, struct.error):
             stored = SlotRow(needs_snapshot=True)
             self._forget()
-        self.last, self.history, self.needs_snapshot = stored.last, stored.history, stored.needs_snapshot
+        self.last, self.needs_snapshot = stored.last, stored.needs_snapshot
+        self.set_history(stored.history)
+
+    def set_history(self, history: History) -> None:
+        """Replace the history; the next entry stores it. Call this also when `needs_snapshot` has changed."""
+        self.history = history
+        self.epoch = history[-1][0] if history else 0
+        self._row_end = encode(history[-_HISTORY_MAX:]) + encode(self.needs_snapshot)  # the SLOT row after its `last`
 
     def _forget(self) -> None:
         self._sizes.clear()
@@ -140,12 +151,6 @@ class SlotLog:
 
     def _read_row(self, row: bytes | None) -> SlotRow:
         return _decode_slot(unseal(self._slot_key, row)) if row else SlotRow()
-
-    def _add(self, first: int, last: int, size: int) -> None:
-        if last > first:
-            self._sizes.extend(repeat(0, last - first))
-        self._sizes.append(size)
-        self._bytes += size
 
     @property
     def log_start(self) -> int:
@@ -157,30 +162,24 @@ class SlotLog:
         """Whether this broker has no data of the slot."""
         return not (self.last or self.needs_snapshot)
 
-    @property
-    def epoch(self) -> int:
-        """The epoch of the last entry."""
-        return self.history[-1][0] if self.history else 0
-
     # --- Writing ------------------------------------------------------------------------------------------------
 
     def append(self, batch: Batch, offset: int, rows: Rows, size_bytes: int = 0) -> None:
         """Stage the rows of the entries up to `offset`, which have at most this size, and the log row for them."""
-        tables, keys = batch.tables, {}
-        for table, changes in rows.items():
-            tables[table].update(changes)
-            keys[table] = [*changes]
-        batch.bytes_staged += size_bytes
         first = self.last + 1
-        if offset >= first:
-            key = _LOG.pack(self.slot, offset)
-            tables[_SLOT_LOG][key] = row = seal(key, encode((first, keys)))  # a LogRow
-            batch.bytes_staged += _LOG.size + len(row)
-            self._add(first, offset, len(row))
-            self.last = offset
-            if len(self._sizes) > SLOT_LOG_ENTRIES_MAX or self._bytes > SLOT_LOG_BYTES_MAX:
-                self._limit(batch)
-        self._stage(batch)
+        if offset < first:  # a repair that only undoes entries
+            batch.update(rows)
+            self._stage(batch)
+            return
+        size = stage_entry(batch.tables, rows, self.slot, first, offset, self._row_end)
+        batch.bytes_staged += size_bytes + size + _OTHER_BYTES + len(self._row_end)
+        if offset > first:
+            self._sizes.extend(repeat(0, offset - first))
+        self._sizes.append(size)
+        self._bytes += size
+        self.last = offset
+        if len(self._sizes) > SLOT_LOG_ENTRIES_MAX or self._bytes > SLOT_LOG_BYTES_MAX:
+            self._limit(batch)
 
     def append_unlogged(self, batch: Batch, rows: Batch) -> None:
         """Stage the next entry of a slot without other replicas. It needs no log: a new replica begins with a snapshot."""
@@ -201,12 +200,11 @@ class SlotLog:
             surplus -= 1
 
     def _stage(self, batch: Batch) -> None:
-        key = self._slot_key
-        batch.put(_SLOT, key, seal(key, encode((self.last, self.history[-_HISTORY_MAX:], self.needs_snapshot))))  # a SlotRow
+        batch.put(_SLOT, self._slot_key, pack_slot_row(self.slot, self.last, self._row_end))
 
     def begin_epoch(self, epoch: int) -> None:
         """The next entry is the first one of `epoch`."""
-        self.history = [*self.history[-_HISTORY_MAX:], (epoch, self.last + 1)]
+        self.set_history([*self.history[-_HISTORY_MAX:], (epoch, self.last + 1)])
 
     def _drop(self, batch: Batch, offset: int, size: int) -> None:
         if size:
@@ -231,8 +229,7 @@ class SlotLog:
             batch.delete(Table.SLOT_LOG, key)
         self._drop_newest(batch, self.last)  # also those that are not stored yet
         self.last, self.needs_snapshot = offset, needs_snapshot
-        if needs_snapshot:
-            self.history = []
+        self.set_history([] if needs_snapshot else self.history)
         self._stage(batch)
 
     def erase(self, batch: Batch) -> None:
