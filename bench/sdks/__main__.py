@@ -14,10 +14,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-import pytest
-
 from bench.broker import start_targets
-from bench.sdks.programs import LANGUAGES, command, fill, run
+from bench.sdks.programs import LANGUAGES, command, commands, fill, run
 
 
 def main() -> None:
@@ -27,12 +25,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", nargs="+", choices=LANGUAGES, default=LANGUAGES, metavar="LANGUAGE", help=", ".join(LANGUAGES))
     options = parser.parse_args()
-    programs = {}
-    for language in options.only:
-        try:
-            programs[language] = command(language)
-        except pytest.skip.Exception as reason:
-            print(f"without {language}: {reason}")
+    programs = commands(command, options.only)
     rates: dict[tuple[str, str], list[float]] = {}
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-"))

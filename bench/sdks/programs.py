@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
+
+import pytest
 
 from bench.broker import Target
 from sdk.conformance.sdks import PROGRAMS
@@ -16,7 +19,23 @@ HERE: Final = Path(__file__).parent
 SIZE: Final = 256  # bytes of a message
 TOGETHER: Final = 500  # messages that are sent before their replies are read
 TIMEOUT_S: Final = 300
-LANGUAGES: Final = ("python", "js", "go", "java", "rust")  # those that have a program here
+LANGUAGES: Final = ("python", "js", "go", "java", "rust")  # those that have a consumer here
+AGENTS: Final = ("python",)  # those that have agents
+
+
+def commands(command_of: Callable[[str], list[str]], languages: Iterable[str]) -> dict[str, list[str]]:
+    """The programs of the languages whose tools this machine has."""
+    programs = {}
+    for language in languages:
+        try:
+            programs[language] = command_of(language)
+        except pytest.skip.Exception as reason:
+            print(f"without {language}: {reason}")
+    return programs
+
+
+def agents_command(language: str) -> list[str]:
+    return [sys.executable, "-m", "bench.sdks.agents"]
 
 
 def command(language: str) -> list[str]:
