@@ -10,7 +10,6 @@ import (
 	"maps"
 	"math"
 	"reflect"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -24,15 +23,10 @@ import (
 const (
 	prefix        = "$mq9.AI."
 	contextHeader = "mq9-context"
+	successStart  = `{"error":""` // an mq9 broker begins a successful reply like this
 )
 
-var (
-	// A subject is one line of tokens. These characters would change its meaning, or that of the whole line.
-	unsafe       = regexp.MustCompile(`[\s*>\x00-\x1f\x7f]|^\.|\.$|\.\.`)
-	unsafeHeader = regexp.MustCompile(`[\r\n\x00]`)
-	headerName   = regexp.MustCompile("^[!#$%&'*+.^_`|~0-9A-Za-z-]+$")
-	priorities   = map[Priority]bool{Critical: true, Urgent: true, Normal: true, Low: true}
-)
+var priorities = map[Priority]bool{Critical: true, Urgent: true, Normal: true, Low: true}
 
 // Headers that became fields of Message, or were instructions for the broker. The sender set all other headers.
 var mq9Headers = map[string]bool{
@@ -99,12 +93,36 @@ type fields map[string]any
 // subject returns `$mq9.AI.` + command + arguments, or INVALID_ADDRESS if a subject cannot contain an argument.
 func subject(command string, tokens ...string) (string, error) {
 	for _, token := range tokens {
-		if token == "" || unsafe.MatchString(token) {
+		if !fitsSubject(token) {
 			text := "invalid mail_address: it is empty, or has a character or dot that is not allowed in a subject"
 			return "", &Error{Kind: ErrRequest, Code: "INVALID_ADDRESS", Text: text}
 		}
 	}
 	return strings.Join(append([]string{prefix + command}, tokens...), "."), nil
+}
+
+// fitsSubject reports whether a text can be a part of a subject, which is one line of tokens with dots between them. Spaces,
+// control characters, wildcards and empty tokens would change its meaning, or that of the whole line.
+func fitsSubject(text string) bool {
+	previous := byte('.')
+	for _, char := range []byte(text) {
+		if char <= ' ' || char == 0x7f || char == '*' || char == '>' || char == '.' && previous == '.' {
+			return false
+		}
+		previous = char
+	}
+	return previous != '.'
+}
+
+// fitsHeader reports whether a header can have this name and this value. The name must be a token of RFC 9110.
+func fitsHeader(name, value string) bool {
+	for _, char := range []byte(name) {
+		isAlphanumeric := 'a' <= char && char <= 'z' || 'A' <= char && char <= 'Z' || '0' <= char && char <= '9'
+		if !isAlphanumeric && strings.IndexByte("!#$%&'*+-.^_`|~", char) < 0 {
+			return false
+		}
+	}
+	return name != "" && !strings.ContainsAny(value, "\r\n\x00")
 }
 
 // body returns the fields as JSON, without those that are nil.
@@ -229,13 +247,13 @@ func sendHeaders(options SendOptions, msgID string) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	for name, value := range map[string]string{
-		"mq9-msg-id": msgID, "mq9-priority": string(priority), "mq9-key": options.Key, "mq9-delay": seconds(options.Delay),
-		"mq9-ttl": seconds(options.TTL), "mq9-tags": strings.Join(options.Tags, ","), "mq9-session": options.Session,
-		"mq9-storage": options.Storage, "mq9-fair-key": options.FairKey,
+	for _, option := range []struct{ name, value string }{
+		{"mq9-msg-id", msgID}, {"mq9-priority", string(priority)}, {"mq9-key", options.Key},
+		{"mq9-delay", seconds(options.Delay)}, {"mq9-ttl", seconds(options.TTL)}, {"mq9-tags", strings.Join(options.Tags, ",")},
+		{"mq9-session", options.Session}, {"mq9-storage", options.Storage}, {"mq9-fair-key", options.FairKey},
 	} {
-		if value != "" {
-			headers[name] = value
+		if option.value != "" {
+			headers[option.name] = option.value
 		}
 	}
 	if options.Context != 0 {
@@ -245,7 +263,7 @@ func sendHeaders(options SendOptions, msgID string) (map[string]string, error) {
 		headers[name] = value
 	}
 	for name, value := range headers {
-		if !headerName.MatchString(name) || unsafeHeader.MatchString(value) {
+		if !fitsHeader(name, value) {
 			return nil, invalidHeader(strconv.Quote(name), "a header cannot contain this name or value")
 		}
 	}
@@ -345,6 +363,9 @@ func encodeMessage(payload any, headers map[string]string) ([]byte, error) {
 
 // decode decodes a JSON reply into a struct. It returns the error that an error reply contains.
 func decode(data []byte, into any) error {
+	if bytes.HasPrefix(data, []byte(successStart)) && json.Unmarshal(data, into) == nil {
+		return nil // the search for an error would parse the reply a second time
+	}
 	var reply struct {
 		Error     string `json:"error"`
 		Code      any    `json:"code"`
