@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
-import { once } from "node:events";
+import { EventEmitter, once } from "node:events";
 import { createReadStream } from "node:fs";
 import { createRequire } from "node:module";
 import { createServer } from "node:net";
@@ -65,6 +65,19 @@ await assert.rejects(client.delayedMove(box, receipt, { at: Date.now() / 1000 })
 await assert.rejects(client.schedule(box, Date.now() + 60_000, "cut"), /a Date for one run/);
 await client.delayedCancel(box, receipt);
 assert.doesNotMatch(inspect(webhookFrom({ url: "https://agent.example/", secret: "whsec_x" })), /whsec_x/);
+
+// The limits count bytes, and not characters.
+await assert.rejects(client.send(box, "", { headers: { large: "\u20ac".repeat(6000) } }), /all headers together have 18\d{3} /);
+await assert.rejects(client.send("\u20ac".repeat(400), ""), /the subject has 12\d\d bytes/);
+
+// Each message wakes a worker. A function that reads its signal only after it was stopped finds it aborted.
+const team = await client.mailboxCreate();
+const running = [];
+const arrivals = new EventEmitter();
+const crew = client.work(team, (_, task) => new Promise(() => arrivals.emit(`task ${running.push(task)}`)), { concurrency: 3 });
+await Promise.all([once(arrivals, "task 3"), ...["a", "b", "c"].map((text) => client.send(team, text))]);
+await crew.stop();
+assert.ok(running.every(({ signal }) => signal.aborted && signal.reason.code === "UNAVAILABLE"));
 
 const inbox = await client.mailboxCreate();
 await assert.rejects(client.receive(inbox, { signal: AbortSignal.timeout(10) }), { name: "TimeoutError" });

@@ -183,14 +183,14 @@ export class CommandClient {
     return new Attempts((options.timeoutMs ?? this.#timeoutMs) + waitMs, options.signal);
   }
 
-  async #request<T>(
+  #request<T>(
     attempts: Attempts,
     target: string,
     payload: Uint8Array,
     decode: (data: Uint8Array) => T,
     headers?: Record<string, string>,
   ): Promise<T> {
-    return attempts.run(async () => decode(await this.connection.request(attempts, target, payload, headers)));
+    return attempts.run(() => this.connection.request(attempts, target, payload, headers), decode);
   }
 
   /**
@@ -198,10 +198,10 @@ export class CommandClient {
    * the reply.
    */
   async command(name: string, tokens: string[] = [], fields: object = {}, options: CommandOptions = {}): Promise<Fields> {
-    return this.#withAgentKey(tokens[0] ?? "", () => this.#command(name, tokens, fields, options));
+    return await this.#withAgentKey(tokens[0] ?? "", () => this.#command(name, tokens, fields, options));
   }
 
-  async #command(name: string, tokens: string[], fields: object, options: CommandOptions): Promise<Fields> {
+  #command(name: string, tokens: string[], fields: object, options: CommandOptions): Promise<Fields> {
     const headers = options.msgId ? { ...options.headers, "mq9-msg-id": options.msgId } : undefined;
     const attempts = this.#attempts(options, options.waitMs);
     const [address, ...others] = tokens;
@@ -390,7 +390,7 @@ export class CommandClient {
   ): Promise<Fields> {
     checkSealOptions(options, "sealFor");
     const bytes = payload instanceof Blob ? await payload.arrayBuffer() : payload;
-    const [raw, headers] = encodeMessage(bytes, { ...sendHeaders(options, this.nextId()), ...extra });
+    const [raw, headers] = encodeMessage(bytes, Object.assign(sendHeaders(options, this.nextId()), extra));
     let target: string;
     if (mailAddress instanceof Capability) {
       headers["mq9-capability"] = mailAddress.description.trim().replace(/\s+/g, " ");
@@ -400,7 +400,7 @@ export class CommandClient {
     }
     const attempts = this.#attempts(options);
     if (options.sealFor === undefined || options.sealFor === null)
-      return this.#request(attempts, target, raw, replyFields, headers);
+      return await this.#request(attempts, target, raw, replyFields, headers);
     head ??= newHead("message", String(mailAddress), newId(options.msgId));
     const call = this.sealer
       .inOrder(this.sealer.sealMessage(options.sealFor, head, [raw, headers])) // once for all attempts
@@ -430,12 +430,12 @@ export class CommandClient {
     const address = String(mailAddress);
     const target = this.#target("MSG.FETCH", address);
     const attempts = this.#attempts(options, maxWaitMs);
-    const { messages, leaseMs, sizeBytes } = await attempts.run(async () => {
-      // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
-      const request = fetchBody({ ...options, maxWaitMs, hold: options.hold && !attempts.responsesLost });
-      const reply = await this.connection.request(attempts, target, request);
-      return { ...leasedMessages(reply), sizeBytes: reply.length };
-    });
+    // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
+    const body = () => fetchBody({ ...options, maxWaitMs, hold: options.hold && !attempts.responsesLost });
+    const { messages, leaseMs, sizeBytes } = await attempts.run(
+      () => this.connection.request(attempts, target, body()),
+      (reply) => ({ ...leasedMessages(reply), sizeBytes: reply.length }),
+    );
     await this.received(messages, address, Boolean(options.groupName));
     return { messages, leaseMs: options.ackWaitMs ?? leaseMs, sizeBytes };
   }

@@ -328,15 +328,11 @@ export class Connection {
 
   // --- Requests -------------------------------------------------------------------------------------------------
 
-  /** The connection, once it is established. Throws Closed if the client has stopped reconnecting. */
-  async #waitConnected(attempts: Attempts): Promise<NatsConnection> {
-    if (!this.#connected.isSet && this.#nats) {
-      attempts.setBlocked(`not connected to ${this.where}`);
-      await attempts.wait(this.#connected.wait());
-      attempts.setBlocked("");
-    }
-    if (!this.#nats || this.isClosed) throw this.#closedError();
-    return this.#nats;
+  /** Wait until the connection is established, or the client has stopped reconnecting. */
+  async #waitConnected(attempts: Attempts): Promise<void> {
+    attempts.setBlocked(`not connected to ${this.where}`);
+    await attempts.wait<void>((resolve) => this.#connected.wait().then(resolve));
+    attempts.setBlocked("");
   }
 
   /** Publish a message that gets no reply. Returns false if the client is not connected. */
@@ -374,18 +370,9 @@ export class Connection {
    * Throws ResponseLost if the connection breaks, UNAVAILABLE if no broker serves the subject, FORBIDDEN if the server
    * rejects the subject, and PAYLOAD_TOO_LARGE.
    */
-  async request(
-    attempts: Attempts,
-    subject: string,
-    payload: Uint8Array,
-    headers?: Record<string, string>,
-  ): Promise<Uint8Array> {
-    const end = attempts.isSuspect ? await this.#startCheck(attempts) : undefined;
-    try {
-      return await this.#send(attempts, subject, payload, headers, end);
-    } finally {
-      end?.();
-    }
+  request(attempts: Attempts, subject: string, payload: Uint8Array, headers?: Record<string, string>): Promise<Uint8Array> {
+    if (!attempts.isSuspect) return this.#send(attempts, subject, payload, headers);
+    return this.#startCheck(attempts).then((end) => this.#send(attempts, subject, payload, headers, end).finally(end));
   }
 
   /** Wait until no other suspect is being checked. The caller must call the result. */
@@ -394,7 +381,7 @@ export class Connection {
     const ended = new Event();
     this.#checking = previous.then(() => ended.wait());
     try {
-      await attempts.wait(previous);
+      await attempts.wait<void>((resolve) => previous.then(resolve));
     } catch (failure) {
       ended.set();
       throw failure;
@@ -409,26 +396,29 @@ export class Connection {
     headers?: Record<string, string>,
     endCheck?: () => void,
   ): Promise<Uint8Array> {
-    const nats = await this.#waitConnected(attempts);
+    if (!this.#connected.isSet && this.#nats) await this.#waitConnected(attempts);
+    const nats = this.#nats;
+    if (!nats || this.isClosed) throw this.#closedError();
     checkSizes(subject, payload, headers ?? {}, nats.info?.max_payload ?? Number.POSITIVE_INFINITY);
     const { token } = attempts;
-    const reply = new Promise<Msg>((resolve, reject) => this.#pending.set(token, { subject, resolve, reject }));
+    let isChecked = !endCheck;
+    const onPong = () => {
+      isChecked = true;
+      endCheck?.();
+    };
     try {
-      publish(nats, subject, payload, this.#inbox + token, headers);
-      let isChecked = !endCheck;
-      const onPong = () => {
-        isChecked = true;
-        endCheck?.();
-      };
-      if (endCheck) nats.flush().then(onPong, () => {}); // it fails if the connection breaks
-      const msg = await attempts.wait(reply).catch((failure) => {
-        if (isChecked || !(failure instanceof LinkRejected)) throw failure;
-        throw invalidRequest(`the server has closed the connection because of it: ${failure.text}`);
+      const { headers: status, data } = await attempts.wait<Msg>((resolve, reject) => {
+        this.#pending.set(token, { subject, resolve, reject });
+        publish(nats, subject, payload, this.#inbox + token, headers);
+        if (endCheck) nats.flush().then(onPong, () => {}); // it fails if the connection breaks
       });
-      if (msg.headers?.code === NO_RESPONDERS && !msg.data.length) {
+      if (status?.code === NO_RESPONDERS && !data.length) {
         throw unavailable(`${this.where} has no mq9 broker that answers on ${subject}`);
       }
-      return msg.data;
+      return data;
+    } catch (failure) {
+      if (isChecked || !(failure instanceof LinkRejected)) throw failure;
+      throw invalidRequest(`the server has closed the connection because of it: ${failure.text}`);
     } finally {
       this.#forget(token);
     }
@@ -454,13 +444,14 @@ async function dial(options: ConnectionOptions): Promise<NatsConnection> {
 
 /** A server closes the connection of a client that exceeds its limits, so the client must know them. */
 function checkSizes(subject: string, payload: Uint8Array, fields: Record<string, string>, payloadMax: number): void {
-  const subjectBytes = encoder.encode(subject).length;
+  const subjectBytes = utf8Length(subject);
   if (subjectBytes > SUBJECT_BYTES_MAX) {
     const reason = `the subject has ${subjectBytes} bytes, and the limit is ${SUBJECT_BYTES_MAX}`;
     throw new RequestError("INVALID_ADDRESS", `invalid mail_address: ${reason}`);
   }
-  const lines = Object.entries(fields).map(([name, value]) => `${name}: ${value}\r\n`);
-  const headerBytes = lines.length && encoder.encode(`NATS/1.0\r\n${lines.join("")}\r\n`).length;
+  let lines = "";
+  for (const name of Object.keys(fields)) lines += `${name}: ${fields[name]}\r\n`;
+  const headerBytes = lines ? utf8Length(`NATS/1.0\r\n${lines}\r\n`) : 0;
   if (headerBytes > HEADERS_BYTES_MAX) {
     const [longest] = Object.entries(fields).sort(([, one], [, other]) => other.length - one.length)[0] ?? [];
     const reason = `all headers together have ${headerBytes} bytes, and the limit is ${HEADERS_BYTES_MAX}`;
@@ -472,6 +463,11 @@ function checkSizes(subject: string, payload: Uint8Array, fields: Record<string,
   }
 }
 
+/** The size of a text as UTF-8. `encode` allocates a buffer, which is expensive. */
+function utf8Length(text: string): number {
+  return /[\u0080-\uffff]/.test(text) ? encoder.encode(text).length : text.length;
+}
+
 function publish(
   nats: NatsConnection,
   subject: string,
@@ -480,7 +476,7 @@ function publish(
   fields?: Record<string, string>,
 ): void {
   const list = fields && headers();
-  for (const [name, value] of Object.entries(fields ?? {})) list?.set(name, value);
+  for (const [name, value] of Object.entries(fields ?? {})) list?.append(name, value);
   try {
     nats.publish(subject, payload, { reply, headers: list });
   } catch (failure) {

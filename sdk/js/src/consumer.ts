@@ -326,7 +326,7 @@ export class Consumer implements AsyncIterable<Message> {
     for (const message of this.#inflight.add(messages, lease, nowS())) message.setSource(this);
     if (this.#inflight.hasPendingAcks) this.#acks.wake(); // a message whose acknowledgement was lost
     this.keeper.keep(lease);
-    this.#hasMessages.set();
+    this.#hasMessages.set(messages.length); // one worker for each message
   }
 
   /** A message was taken or handled, so the consumer may be able to fetch, or its window may need another size. */

@@ -9,6 +9,8 @@ import { decodePayload, parseJson } from "./values.js";
 
 export { type Address, Mailbox, publicAddress } from "./mailbox.js";
 
+const decoder = new TextDecoder();
+
 /** The broker delivers the messages of a mailbox in this order. */
 export type Priority = "critical" | "urgent" | "normal" | "low";
 
@@ -102,7 +104,7 @@ export class Message {
 
   /** The payload as UTF-8 text. */
   get text(): string {
-    return new TextDecoder().decode(this.#content());
+    return decoder.decode(this.#content());
   }
 
   /** The payload decoded as JSON. Integers above 2^53 that a number cannot represent are a BigInt. */

@@ -44,9 +44,13 @@ export class Event {
   isSet = false;
   readonly #waiting = new Set<() => void>();
 
-  set(): void {
+  /** With `count`, wakes only so many callers of `wait`: those that have waited longest. */
+  set(count = Number.POSITIVE_INFINITY): void {
     this.isSet = true;
-    for (const wake of this.#waiting) wake();
+    for (const wake of this.#waiting) {
+      if (count-- <= 0) return;
+      wake();
+    }
   }
 
   clear(): void {
@@ -54,9 +58,9 @@ export class Event {
   }
 
   /** Returns when the event is set, or after `timeoutMs`. */
-  async wait(timeoutMs?: number): Promise<void> {
-    if (this.isSet) return;
-    await new Promise<void>((resolve) => {
+  wait(timeoutMs?: number): Promise<void> {
+    if (this.isSet) return Promise.resolve();
+    return new Promise<void>((resolve) => {
       const wake = () => {
         clearTimeout(timer);
         this.#waiting.delete(wake);
@@ -89,17 +93,13 @@ export class Attempts {
   readonly #startMs = performance.now();
   #blockedBy = "";
   #lastFailure?: UnavailableError;
-  #interrupt: (reason: unknown) => void = () => {};
-  readonly #interrupted = new Promise<never>((_, reject) => {
-    this.#interrupt = reject;
-  });
+  #interruption?: { reason: unknown }; // the deadline or the cancellation, whichever was first
+  #endWait?: (reason: unknown) => void;
 
   constructor(
     readonly timeoutMs: number,
     readonly signal?: AbortSignal,
-  ) {
-    this.#interrupted.catch(() => {}); // otherwise a call that nothing waits for could end the process
-  }
+  ) {}
 
   get ageMs(): number {
     return performance.now() - this.#startMs;
@@ -110,16 +110,25 @@ export class Attempts {
     this.#blockedBy = reason;
   }
 
-  /** Wait for a promise, but not after the deadline or a cancellation. */
-  wait<T>(promise: Promise<T>): Promise<T> {
-    return Promise.race([promise, this.#interrupted]);
+  /** A promise that `start` settles, unless the deadline or a cancellation is earlier. A call waits for one thing at a time. */
+  wait<T>(start: (resolve: (value: T) => void, reject: (reason: unknown) => void) => void): Promise<T> {
+    return new Promise((resolve, reject) => {
+      this.#endWait = reject;
+      start(resolve, reject);
+      if (this.#interruption) reject(this.#interruption.reason);
+    });
+  }
+
+  #interrupt(reason: unknown): void {
+    this.#interruption ??= { reason };
+    this.#endWait?.(reason);
   }
 
   /**
-   * The result of the first successful attempt. Throws an error of `attempt` unless a retry may help. At the deadline, throws
-   * TIMEOUT if the client waited for a response, otherwise the error that prevented the request.
+   * The decoded reply of the first successful attempt. Throws an error of `attempt` or `decode` unless a retry may help. At the
+   * deadline, throws TIMEOUT if the client waited for a response, otherwise the error that prevented the request.
    */
-  async run<T>(attempt: () => Promise<T>): Promise<T> {
+  async run<T>(attempt: () => Promise<Uint8Array>, decode: (reply: Uint8Array) => T): Promise<T> {
     this.signal?.throwIfAborted();
     const onAbort = () => this.#interrupt(this.signal?.reason);
     this.signal?.addEventListener("abort", onAbort);
@@ -127,16 +136,18 @@ export class Attempts {
     let pause: ReturnType<typeof setTimeout> | undefined;
     try {
       for (const backoff = new Backoff(); ; ) {
-        const result = await this.#attempt(attempt);
-        if (result) return result.value;
-        await this.wait(
-          new Promise<void>((resolve) => {
-            pause = setTimeout(resolve, backoff.next());
-          }),
-        );
+        this.#lastFailure = undefined;
+        try {
+          return decode(await attempt());
+        } catch (failure) {
+          this.#lastFailure = this.#checkRetry(failure);
+        }
+        await this.wait<void>((resolve) => {
+          pause = setTimeout(resolve, backoff.next());
+        });
         // The reply would be late, and TIMEOUT would hide why the attempts have failed.
         const isLate = this.timeoutMs - this.ageMs < Math.min(this.timeoutMs / 10, REPLY_TIME_MS_MAX);
-        if (isLate && !(this.#lastFailure instanceof ResponseLost)) await this.#interrupted;
+        if (isLate && !(this.#lastFailure instanceof ResponseLost)) await this.wait(() => {});
       }
     } finally {
       clearTimeout(deadline);
@@ -145,19 +156,13 @@ export class Attempts {
     }
   }
 
-  /** Returns nothing if a retry may help. */
-  async #attempt<T>(attempt: () => Promise<T>): Promise<{ value: T } | undefined> {
-    this.#lastFailure = undefined;
-    try {
-      return { value: await attempt() };
-    } catch (failure) {
-      this.isSuspect = failure instanceof LinkRejected;
-      if (failure instanceof ResponseLost) this.responsesLost += 1;
-      const isFinal = !(failure instanceof UnavailableError) || failure instanceof this.final;
-      if (isFinal || failure === this.#deadlineReached) throw failure;
-      this.#lastFailure = failure;
-      return undefined;
-    }
+  /** An attempt has failed. Returns its error if a retry may help, and throws it otherwise. */
+  #checkRetry(failure: unknown): UnavailableError {
+    this.isSuspect = failure instanceof LinkRejected;
+    if (failure instanceof ResponseLost) this.responsesLost += 1;
+    const isFinal = !(failure instanceof UnavailableError) || failure instanceof this.final;
+    if (isFinal || failure === this.#deadlineReached) throw failure;
+    return failure;
   }
 
   #deadlineReached?: Mq9Error;

@@ -80,10 +80,10 @@ export class RunningTask {
   stoppedBy?: Mq9Error;
   /** When the time limit of the attempt ends, by `nowS`. @internal */
   limitEndS = Number.POSITIVE_INFINITY;
-  readonly #stopping = new AbortController();
   readonly #current: Message; // the message that the broker has delivered: the first one, or an answer
   readonly #answered = new Set<number>(); // the questions that this run has asked again
   readonly #calls = new Set<Promise<unknown>>(); // that still run
+  #stopping?: AbortController; // from its first use on, because a signal is expensive
   #asking?: Promise<void>;
   #questions: Question[] = [];
   #sends: Sends = [];
@@ -109,6 +109,7 @@ export class RunningTask {
    * message, or the program ends. Pass it to everything that the function waits for.
    */
   get signal(): AbortSignal {
+    this.#stopping ??= new AbortController();
     return this.#stopping.signal;
   }
 
@@ -221,7 +222,7 @@ export class RunningTask {
   /** The function has ended. Waits for its calls, because the broker accepts nothing after the result. @internal */
   async end(): Promise<void> {
     this.#hasEnded = true;
-    await Promise.allSettled(this.#calls);
+    if (this.#calls.size) await Promise.allSettled(this.#calls);
   }
 
   /**
@@ -229,7 +230,7 @@ export class RunningTask {
    * remaining time is reserved for the result. @internal
    */
   async flushOutput(): Promise<void> {
-    await this.#output?.flush(((this.limitEndS - nowS()) * 1000) / 2);
+    if (this.#output) await this.#output.flush(((this.limitEndS - nowS()) * 1000) / 2);
   }
 
   /** The attempt has ended: send no more parts. @internal */
@@ -246,6 +247,7 @@ export class RunningTask {
   stop(reason: Mq9Error): void {
     this.stoppedBy = reason;
     this.closeOutput();
+    this.#stopping ??= new AbortController();
     this.#stopping.abort(reason);
   }
 
@@ -406,10 +408,10 @@ export class RunningTask {
   }
 
   /** Send a command about the task, with the fencing token of its current message. */
-  async #command(name: string, fields: Fields, options: CommandOptions = {}): Promise<Fields> {
+  #command(name: string, fields: Fields, options: CommandOptions = {}): Promise<Fields> {
     return this.#repeat((lease) => {
       const ackWaitMs = name === "TASK.UPDATE" ? lease.lengthMs : undefined;
-      const body = { ...fields, fence: lease.fence, ack_wait_ms: ackWaitMs };
+      const body = { fence: lease.fence, ack_wait_ms: ackWaitMs, ...fields };
       return this.client.command(name, [lease.mailAddress, this.#name], body, options);
     });
   }

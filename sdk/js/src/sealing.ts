@@ -170,7 +170,7 @@ export class Sealer {
   /** Replace the payload of each sealed message by its content. If that fails, set `sealError` and change nothing else. */
   async openMessages(messages: Message[], address: string, hasGroup: boolean): Promise<void> {
     const sealed = messages.filter(({ headers }) => header(headers, SEALED) !== undefined);
-    await Promise.all(sealed.map((message) => this.#openMessage(message, address, hasGroup)));
+    if (sealed.length) await Promise.all(sealed.map((message) => this.#openMessage(message, address, hasGroup)));
   }
 
   async #openMessage(message: Message, address: string, hasGroup: boolean): Promise<void> {

@@ -309,7 +309,7 @@ export class Task {
     return (await this.client.command("TASK.MOVE", [this.#address, this.#task], dueFields(options), options)).due_ms;
   }
 
-  async #follow(endMs: number, get: () => Promise<Fields>): Promise<Fields> {
+  #follow(endMs: number, get: () => Promise<Fields>): Promise<Fields> {
     return followRequest(this.client, `task ${this.id}`, endMs, get);
   }
 
@@ -321,8 +321,8 @@ export class Task {
     }
   }
 
-  async #getAt(address: string, fields: Fields, options: CallOptions): Promise<Fields> {
-    return this.client.command("TASK.GET", [address, this.#task], fields, { ...options, waitMs: fields.max_wait_ms ?? 0 });
+  #getAt(address: string, fields: Fields, options: CallOptions): Promise<Fields> {
+    return this.client.command("TASK.GET", [address, this.#task], fields, { waitMs: fields.max_wait_ms ?? 0, ...options });
   }
 }
 

@@ -159,12 +159,12 @@ class JsonWriter {
       return this.write(value.toJSON(String(this.#path.at(-1) ?? "")));
     if (["Number", "String", "Boolean", "BigInt"].includes(kind)) return this.write(value.valueOf());
     if (value instanceof Map) return this.#map(value);
-    const hasFields = Object.keys(value).length > 0;
-    if (value instanceof Error || (kind !== "Object" && !hasFields)) {
+    const keys = Object.keys(value);
+    if (value instanceof Error || (kind !== "Object" && !keys.length)) {
       const hints: Record<string, string> = { Set: "use an array", Promise: "an `await` is missing", Error: "use its text" };
       throw this.#invalid(kind, hints[kind]);
     }
-    return this.#fields(Object.entries(value));
+    return this.#fields(keys.map((key) => [key, value[key as keyof object]]));
   }
 
   #array(items: unknown[]): string {

@@ -85,13 +85,15 @@ export interface SendItem {
 
 /** `$mq9.AI.` + command + arguments. Throws INVALID_ADDRESS if a subject cannot contain an argument. */
 export function subject(command: string, ...tokens: string[]): string {
+  let text = PREFIX + command;
   for (const token of tokens) {
     if (!token || UNSAFE.test(token)) {
       const reason = "it is empty, or has a character or dot that is not allowed in a subject";
       throw new RequestError("INVALID_ADDRESS", `invalid mail_address: ${reason}`);
     }
+    text += `.${token}`;
   }
-  return [PREFIX + command, ...tokens].join(".");
+  return text;
 }
 
 /** The address as text. Throws INVALID_REQUEST for a Capability, which only `send` and `submit` accept. */
@@ -103,6 +105,7 @@ export function checkMailbox(mailAddress: Address, call: string): string {
 }
 
 const encoder = new TextEncoder();
+const decoder = new TextDecoder();
 
 /** A JSON value as bytes. JSON omits the fields that are undefined. */
 export function jsonBody(value: object): Uint8Array {
@@ -136,7 +139,9 @@ export type Encoded = [payload: Uint8Array, headers: Record<string, string>];
 
 /** The value of a header, whose name is not case sensitive. `name` is in lower case. */
 export function header(headers: Record<string, string>, name: string): string | undefined {
-  for (const each of Object.keys(headers)) if (each.toLowerCase() === name) return String(headers[each]);
+  for (const each of Object.keys(headers)) {
+    if (each.length === name.length && each.toLowerCase() === name) return String(headers[each]);
+  }
   return undefined;
 }
 
@@ -201,22 +206,20 @@ export function sendHeaders(options: SendOptions, msgId?: string): Record<string
     throw invalidHeader(CONTEXT, "`context` is a number of bytes; the broker selects the messages");
   }
   if (!PRIORITIES.includes(priority)) throw invalidHeader("mq9-priority", `${priority} is not one of ${PRIORITIES.join(", ")}`);
-  const values: Record<string, string | false | undefined> = {
-    "mq9-msg-id": options.msgId || msgId,
-    "mq9-priority": priority !== "normal" && priority,
-    "mq9-key": key,
-    "mq9-delay": seconds("mq9-delay", delayMs),
-    "mq9-ttl": seconds("mq9-ttl", ttlMs),
-    "mq9-tags": typeof tags === "string" ? tags : tags && [...tags].join(","),
-    "mq9-session": session && String(session),
-    [CONTEXT]: context ? String(context) : undefined,
-    "mq9-storage": storage,
-    ...attemptHeaders(options),
-  };
   const headers: Record<string, string> = {};
-  for (const [name, value] of Object.entries(values)) {
+  const add: AddHeader = (name, value) => {
     if (value) headers[name] = value;
-  }
+  };
+  add("mq9-msg-id", options.msgId || msgId);
+  add("mq9-priority", priority !== "normal" && priority);
+  add("mq9-key", key);
+  add("mq9-delay", seconds("mq9-delay", delayMs));
+  add("mq9-ttl", seconds("mq9-ttl", ttlMs));
+  add("mq9-tags", typeof tags === "string" ? tags : tags && [...tags].join(","));
+  add("mq9-session", session && String(session));
+  add(CONTEXT, context ? String(context) : undefined);
+  add("mq9-storage", storage);
+  addAttemptHeaders(options, add);
   Object.assign(headers, options.headers);
   for (const [name, value] of Object.entries(headers)) {
     if (!HEADER_NAME.test(name) || UNSAFE_HEADER.test(value)) {
@@ -226,18 +229,20 @@ export function sendHeaders(options: SendOptions, msgId?: string): Record<string
   return headers;
 }
 
-function attemptHeaders(options: AttemptOptions): Record<string, string | undefined> {
+/** Adds a header, unless its value is empty. */
+type AddHeader = (name: string, value: string | false | undefined) => void;
+
+function addAttemptHeaders(options: AttemptOptions, add: AddHeader): void {
   const { fairKey, attemptTimeoutMs, maxDeliver, retryDelayMs } = options;
   if (maxDeliver && !(Number.isInteger(maxDeliver) && maxDeliver > 0)) {
     throw invalidHeader("mq9-max-deliver", "`maxDeliver` is a number of attempts");
   }
-  const pauses = [retryDelayMs ?? []].flat().map((pauseMs) => seconds("mq9-retry-delay", pauseMs) ?? "0");
-  return {
-    "mq9-fair-key": String(fairKey ?? ""),
-    [ATTEMPT_TIMEOUT]: seconds(ATTEMPT_TIMEOUT, attemptTimeoutMs),
-    "mq9-max-deliver": maxDeliver ? String(maxDeliver) : undefined,
-    "mq9-retry-delay": pauses.join(","),
-  };
+  add("mq9-fair-key", String(fairKey ?? ""));
+  add(ATTEMPT_TIMEOUT, seconds(ATTEMPT_TIMEOUT, attemptTimeoutMs));
+  add("mq9-max-deliver", maxDeliver ? String(maxDeliver) : undefined);
+  if (retryDelayMs === undefined || retryDelayMs === null) return;
+  const pauses = [retryDelayMs].flat().map((pauseMs) => seconds("mq9-retry-delay", pauseMs) ?? "0");
+  add("mq9-retry-delay", pauses.join(","));
 }
 
 function invalidHeader(name: string, reason: string): RequestError {
@@ -274,7 +279,7 @@ export type Fields = Record<string, any>;
 export function replyFields(data: Uint8Array, parse: (text: string) => Fields = parseJson): Fields {
   let fields: Fields;
   try {
-    fields = parse(new TextDecoder().decode(data));
+    fields = parse(decoder.decode(data));
   } catch (cause) {
     throw invalidRequest("the reply is not JSON; is this an mq9 broker?", cause);
   }
@@ -405,6 +410,6 @@ function integer(text: string | undefined): number {
   return text && /^\d+$/.test(text) ? Number(text) : 0;
 }
 
-function senderHeaders(headers: Iterable<[string, string]>): Record<string, string> {
-  return Object.fromEntries([...headers].filter(([name]) => !MQ9_HEADERS.has(name.toLowerCase())));
+function senderHeaders(headers: [string, string][]): Record<string, string> {
+  return Object.fromEntries(headers.filter(([name]) => !MQ9_HEADERS.has(name.toLowerCase())));
 }

@@ -103,8 +103,10 @@ export class Workers {
     const limit = this.#beginLimit(task, msgId, isLate);
     try {
       await task.load();
-      const input = this.loadsInput ? await task.message.loadValue({ signal: task.signal }) : undefined;
-      task.signal.throwIfAborted();
+      const { message } = task;
+      let input: unknown;
+      if (this.loadsInput) input = message.isReference ? await message.loadValue({ signal: task.signal }) : message.value;
+      if (task.stoppedBy) throw task.stoppedBy;
       const result = runFunction(() => this.work(input, task));
       return await (limit === undefined ? result : this.#waitOrLeave(Promise.resolve(result), isLate));
     } catch (failure) {
