@@ -409,6 +409,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         isReplyMissing = false;
         int generation = client.connection.generation.get();
         boolean hasEarly = keeper.locked(() -> take(messages, generation, null, ""));
+        wakeWorkers(messages.size());
         if (hasEarly && !isStopping.isSet()) {
             returnUnhandled(NEXT_ATTEMPT_DELAY);
         }
@@ -420,6 +421,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         boolean isChanged = keeper.locked(() -> take(messages, source.generation, source, outcome)
                 || inflight.isUnbuffered
                 || (!outcome.isEmpty() && source.onTaken(messages.get(0))));
+        wakeWorkers(messages.size());
         if (isChanged) {
             hasRoom.set();
         }
@@ -447,12 +449,18 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             lease.outcome = outcome;
             inflight.add(taken, lease, now).forEach(message -> message.source = this);
             keeper.keep(lease);
-            hasMessages.release(hasMessages.availablePermits() < concurrency ? taken.size() : 0);
             if (inflight.hasPendingAcks()) {
                 acks.wake();
             }
         }
         return taken.size() < messages.size();
+    }
+
+    /** The caller must not hold the lock: each worker needs it first, and would have to sleep again. */
+    private void wakeWorkers(int count) {
+        if (count > 0 && hasMessages.availablePermits() < concurrency) {
+            hasMessages.release(count);
+        }
     }
 
     /** A message was taken or handled. */

@@ -19,6 +19,7 @@ import java.nio.charset.StandardCharsets;
  */
 final class Json {
     private static final int DIGITS_MAX = 1000; // parsing a longer integer takes much time
+    private static final int LONG_DIGITS = 18; // a long can hold every integer of this length
 
     private static final Gson GSON = new GsonBuilder()
             .setStrictness(Strictness.STRICT)
@@ -33,7 +34,10 @@ final class Json {
 
     private static Number number(JsonReader reader) throws IOException {
         String text = reader.nextString();
-        if (text.length() < DIGITS_MAX && text.matches("-?\\d+")) {
+        if (text.length() < DIGITS_MAX && Wire.isDigits(text, text.startsWith("-") ? 1 : 0)) {
+            if (text.length() <= LONG_DIGITS) {
+                return Long.valueOf(text);
+            }
             BigInteger whole = new BigInteger(text);
             return whole.bitLength() < Long.SIZE ? (Number) whole.longValue() : whole;
         }

@@ -11,7 +11,6 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.concurrent.atomic.AtomicInteger;
-import java.util.regex.Pattern;
 
 /** The form of requests, replies and messages. */
 final class Wire {
@@ -20,10 +19,7 @@ final class Wire {
     private static final int REASON_BYTES_MAX = 1024;
     private static final double SECONDS_MAX = 1e12;
     private static final SecureRandom RANDOM = new SecureRandom();
-    // A subject is one line of tokens. These characters would change its meaning, or that of the whole line.
-    private static final Pattern UNSAFE = Pattern.compile("[\\s*>\\x00-\\x1f\\x7f]|^\\.|\\.$|\\.\\.");
-    private static final Pattern UNSAFE_HEADER = Pattern.compile("[\\r\\n\\x00]");
-    private static final Pattern HEADER_NAME = Pattern.compile("[!#$%&'*+.^_`|~0-9A-Za-z-]+");
+    private static final String HEADER_NAME_SIGNS = "-!#$%&'*+.^_`|~"; // besides letters and digits
 
     private record Messages(String error, List<WireMessage> messages, long ack_wait_ms) {
         Messages {
@@ -45,13 +41,26 @@ final class Wire {
     static String subject(String command, String... tokens) {
         StringBuilder subject = new StringBuilder(PREFIX).append(command);
         for (String token : tokens) {
-            if (token.isEmpty() || UNSAFE.matcher(token).find()) {
+            if (!fitsSubject(token)) {
                 String reason = "it is empty, or has a character or dot that is not allowed in a subject";
                 throw new Mq9Exception.RequestError("INVALID_ADDRESS", "invalid mail_address: " + reason);
             }
             subject.append('.').append(token);
         }
         return subject.toString();
+    }
+
+    /** A subject is one line of tokens. Some characters and dots would change its meaning, or that of the whole line. */
+    private static boolean fitsSubject(String text) {
+        char before = '.';
+        for (int index = 0; index < text.length(); index++) {
+            char each = text.charAt(index);
+            if (each <= ' ' || each == 0x7f || each == '*' || each == '>' || (each == '.' && before == '.')) {
+                return false;
+            }
+            before = each;
+        }
+        return before != '.';
     }
 
     /** The part of an address that permits only SEND. */
@@ -166,12 +175,31 @@ final class Wire {
         options.fields.forEach((name, value) -> headers.put(name, (String) value));
         headers.putAll(options.headers);
         headers.forEach((name, value) -> {
-            if (!HEADER_NAME.matcher(name).matches()
-                    || UNSAFE_HEADER.matcher(value).find()) {
+            if (!isHeaderName(name) || value.indexOf('\r') >= 0 || value.indexOf('\n') >= 0 || value.indexOf(0) >= 0) {
                 throw invalidHeader(Json.write(name), "a header cannot contain this name or value");
             }
         });
         return headers;
+    }
+
+    private static boolean isHeaderName(String name) {
+        for (int index = 0; index < name.length(); index++) {
+            char each = name.charAt(index);
+            if (each > 0x7f || !(Character.isLetterOrDigit(each) || HEADER_NAME_SIGNS.indexOf(each) >= 0)) {
+                return false;
+            }
+        }
+        return !name.isEmpty();
+    }
+
+    /** Whether the text has only the digits 0 to 9 from this position on, and at least one. */
+    static boolean isDigits(String text, int start) {
+        for (int index = start; index < text.length(); index++) {
+            if (text.charAt(index) < '0' || text.charAt(index) > '9') {
+                return false;
+            }
+        }
+        return start < text.length();
     }
 
     /** Header names are not case sensitive, and some clients change them. */
@@ -245,7 +273,7 @@ final class Wire {
         private final AtomicInteger count = new AtomicInteger();
 
         String next() {
-            return prefix + String.format("%08x", count.incrementAndGet());
+            return prefix + HexFormat.of().toHexDigits(count.incrementAndGet());
         }
     }
 }

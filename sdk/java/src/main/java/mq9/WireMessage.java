@@ -38,17 +38,7 @@ record WireMessage(
         while (data[end] != '\r' || data[end + 1] != '\n' || data[end + 2] != '\r' || data[end + 3] != '\n') {
             end++;
         }
-        Map<String, String> headers = new HashMap<>();
-        new String(data, 0, end, StandardCharsets.UTF_8).lines().skip(1).forEach(line -> {
-            int colon = line.indexOf(':');
-            if (colon >= 0) {
-                headers.put(line.substring(0, colon), line.substring(colon + 1).trim());
-            }
-        });
-        List<String> tags = Arrays.stream(Wire.header(headers, "mq9-tags", "").split(","))
-                .map(String::trim)
-                .filter(tag -> !tag.isEmpty())
-                .toList();
+        Map<String, String> headers = headersIn(new String(data, 0, end + "\r\n".length(), StandardCharsets.UTF_8));
         WireMessage fields = new WireMessage(
                 number(headers, "mq9-msg-id"),
                 null,
@@ -58,12 +48,39 @@ record WireMessage(
                 number(headers, "mq9-create-time"),
                 headers,
                 Wire.header(headers, "mq9-key", null),
-                tags,
+                tagsIn(Wire.header(headers, "mq9-tags", "")),
                 (int) number(headers, "mq9-deliveries"),
                 number(headers, "mq9-expires-at"),
                 headers.get("mq9-fence"),
                 headers.get("mq9-task"));
         return fields.message(Arrays.copyOfRange(data, end + "\r\n\r\n".length(), data.length));
+    }
+
+    /** Each line of the block ends with CR LF. The first one has the version. */
+    private static Map<String, String> headersIn(String block) {
+        Map<String, String> headers = new HashMap<>();
+        int start = block.indexOf('\n') + 1;
+        while (start < block.length()) {
+            int end = block.indexOf('\n', start);
+            int colon = block.indexOf(':', start);
+            if (colon >= 0 && colon < end) {
+                headers.put(
+                        block.substring(start, colon),
+                        block.substring(colon + 1, end).trim());
+            }
+            start = end + 1;
+        }
+        return headers;
+    }
+
+    private static List<String> tagsIn(String header) {
+        if (header.isEmpty()) {
+            return List.of();
+        }
+        return Arrays.stream(header.split(","))
+                .map(String::trim)
+                .filter(tag -> !tag.isEmpty())
+                .toList();
     }
 
     private static long number(Map<String, String> headers, String name) {
@@ -78,9 +95,14 @@ record WireMessage(
         if (msg_id == null) {
             throw Mq9Exception.invalidRequest("the reply contains a message without an id");
         }
-        Map<String, String> own = headers == null ? new HashMap<>() : new HashMap<>(headers);
-        String attempt = own.get("mq9-attempt");
-        own.keySet().removeIf(name -> MQ9_HEADERS.contains(name.toLowerCase(Locale.ROOT)));
+        Map<String, String> all = headers == null ? Map.of() : headers;
+        Map<String, String> own = new HashMap<>();
+        all.forEach((name, value) -> {
+            if (!MQ9_HEADERS.contains(name) && !MQ9_HEADERS.contains(name.toLowerCase(Locale.ROOT))) {
+                own.put(name, value);
+            }
+        });
+        String attempt = text(all.get("mq9-attempt"));
         return new Message(
                 msg_id,
                 data,
@@ -93,7 +115,7 @@ record WireMessage(
                 expires_at == 0 ? null : Instant.ofEpochSecond(expires_at),
                 text(fence),
                 text(task),
-                attempt != null && attempt.matches("\\d{1,9}") ? Integer.parseInt(attempt) : 0);
+                attempt.length() <= 9 && Wire.isDigits(attempt, 0) ? Integer.parseInt(attempt) : 0);
     }
 
     /** The payload. Without an encoding, it is base64, as in the published SDK. */

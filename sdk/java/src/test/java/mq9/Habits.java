@@ -1,6 +1,7 @@
 package mq9;
 
 import java.io.IOException;
+import java.math.BigInteger;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -62,6 +63,9 @@ final class Habits {
                         .join();
                 return;
             }
+            characters();
+            numbers();
+            headerBlock();
             types(client);
             times(client);
             failures(client);
@@ -73,6 +77,50 @@ final class Habits {
             exited(client);
         }
         System.out.println("done");
+    }
+
+    private static boolean isAccepted(Runnable call) {
+        try {
+            call.run();
+            return true;
+        } catch (Mq9Exception.RequestError rejected) {
+            return false;
+        }
+    }
+
+    /** Which characters a subject and a header can contain. */
+    private static void characters() {
+        for (char each = 0; each < 0x200; each++) {
+            String text = "a" + each + "b";
+            SendOptions name = new SendOptions().header(text, "value");
+            SendOptions value = new SendOptions().header("name", text);
+            check(isAccepted(() -> Wire.subject("X", text)) == text.matches("[^\\x00-\\x20*>\\x7f]+"), text);
+            check(isAccepted(() -> Wire.sendHeaders(name, null)) == text.matches("[!#$%&'*+.^_`|~0-9A-Za-z-]+"), text);
+            check(isAccepted(() -> Wire.sendHeaders(value, null)) == text.matches("[^\\r\\n\\x00]+"), text);
+        }
+        for (String text : List.of("", ".", ".a", "a.", "a..b")) {
+            check(!isAccepted(() -> Wire.subject("X", text)), text);
+        }
+        check(!isAccepted(() -> Wire.sendHeaders(new SendOptions().header("", "value"), null)), "an empty name");
+    }
+
+    /** An integer is a Long if it fits. */
+    private static void numbers() {
+        BigInteger large = BigInteger.ONE.shiftLeft(63);
+        List<Object> values =
+                List.of(0L, -7L, 999_999_999_999_999_999L, Long.MAX_VALUE, Long.MIN_VALUE, large, -1.5, 1e30);
+        checkEqual(values, Json.parse(values.toString()));
+    }
+
+    /** A message of a window has only the headers of its sender. */
+    private static void headerBlock() {
+        String block =
+                "NATS/1.0\r\nmq9-msg-id: 7\r\nno colon\r\nMq9-Tags: a, ,b\r\nmq9-attempt: x\r\nempty:\r\nurl: a:\u00e4\r\n\r\n";
+        Message message = WireMessage.pushed(Bytes.utf8(block + "a: b\r\n\r\n"));
+        checkEqual(Map.of("empty", "", "url", "a:\u00e4"), message.headers());
+        checkEqual(
+                List.of(7L, List.of("a", "b"), 0, "a: b\r\n\r\n"),
+                List.of(message.msgId(), message.tags(), message.attempt(), message.text()));
     }
 
     private static void types(Client client) {
