@@ -41,7 +41,7 @@ pub(crate) struct Core {
     pub ids: IdSource,
     pub closing: Event, // new calls are rejected
     pub leases: Mutex<Leases>,
-    calls: watch::Sender<usize>, // the number of running calls
+    calls: watch::Sender<usize>, // the number of running calls. Only 0 wakes the tasks that wait
     consumers: Mutex<Vec<Weak<Consumer>>>,
     agents: Mutex<Vec<Weak<AgentState>>>,
     pub inboxes: Inboxes,
@@ -81,13 +81,19 @@ pub(crate) struct RunningCall<'a>(&'a watch::Sender<usize>);
 
 impl Drop for RunningCall<'_> {
     fn drop(&mut self) {
-        self.0.send_modify(|calls| *calls -= 1);
+        self.0.send_if_modified(|calls| {
+            *calls -= 1;
+            *calls == 0
+        });
     }
 }
 
 impl Core {
     pub fn running_call(&self) -> RunningCall<'_> {
-        self.calls.send_modify(|calls| *calls += 1);
+        self.calls.send_if_modified(|calls| {
+            *calls += 1;
+            false
+        });
         RunningCall(&self.calls)
     }
 
@@ -138,7 +144,7 @@ impl Client {
                 return client.task(&format!("{}/{}.{}.{}", public_address(&address), text(&reply["task"]), key.id, head.id));
             }
             let address = optional_text(&reply["mail_address"]).unwrap_or(address);
-            client.task(&format!("{}/{}", public_address(&address), text(&reply["task"])))
+            client.task(&[public_address(&address), "/", &text(&reply["task"])].concat())
         })
     }
 

@@ -4,6 +4,7 @@
 //! is safe: SEND has an mq9-msg-id, and repeating another command changes nothing.
 
 use std::future::pending;
+use std::pin::pin;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde::Serialize;
@@ -27,8 +28,8 @@ use crate::retry::{Backoff, either, is_late};
 use crate::sealing::MessageSeal;
 use crate::times::{duration_s, seconds, seconds_list, unix_s};
 use crate::wire::{
-    body, encode_message, integer, leased_from, list, messages_from, milliseconds, not_empty, optional_text, random_hex,
-    reply_fields, send_headers, short_reason, subject, target, text, time_s, unix_ms,
+    body, encode_message, integer, leased_from, list, messages_from, milliseconds, not_empty, optional_text, reply_fields,
+    send_headers, short_reason, subject, target, text, time_s, unix_ms,
 };
 
 const ACK_IDS_MAX: usize = 1000; // in one request
@@ -73,7 +74,7 @@ impl Client {
     /// `body` gets whether the response of an earlier attempt was lost. Then the caller cannot know the effect of that
     /// attempt. The second result says the same.
     pub(crate) async fn exchange<T>(
-        &self, request: Request, body: impl Fn(bool) -> Vec<u8>, decode: impl Fn(&[u8]) -> Result<T, Error>,
+        &self, request: &Request, body: impl Fn(bool) -> Vec<u8>, decode: impl Fn(&[u8]) -> Result<T, Error>,
     ) -> (Result<T, Error>, bool) {
         if self.core.closing.happened() {
             return (Err(Error::invalid_request("the client is closed")), false);
@@ -81,18 +82,16 @@ impl Client {
         let _running = self.core.running_call();
         let connection = &self.core.connection;
         let limit = self.timeout.saturating_add(request.wait);
-        let no_reply = Error::new("TIMEOUT", format!("no reply within {} s", limit.as_millis() as f64 / 1000.0));
-        let not_connected = Error::unavailable(format_args!("not connected to {}", connection.servers()));
-        let (mut at_deadline, mut is_lost) = (no_reply.clone(), false);
+        let (mut at_deadline, mut is_lost) = (None, false); // without a reason, the error at the deadline is TIMEOUT
         let attempts = async {
-            let mut pauses = Backoff::new();
-            let token = random_hex() + &random_hex();
-            let start = Instant::now();
+            let (mut pauses, token, start) = (Backoff::new(), rand::random(), Instant::now());
             loop {
-                at_deadline = not_connected.clone();
-                connection.connected().await?;
-                at_deadline = no_reply.clone();
-                let response = connection.request(&request.subject, &request.headers, body(is_lost), &token).await;
+                if !connection.is_connected() {
+                    at_deadline = Some(Error::unavailable(format_args!("not connected to {}", connection.servers())));
+                    connection.connected().await?;
+                }
+                at_deadline = None;
+                let response = connection.request(&request.subject, &request.headers, body(is_lost), token).await;
                 let failure = match response.and_then(|reply| decode(&reply.payload)) {
                     Ok(result) => return Ok(result),
                     Err(failure) => failure,
@@ -103,7 +102,7 @@ impl Client {
                 }
                 let has_reason = !failure.is_response_lost();
                 if has_reason {
-                    at_deadline = failure;
+                    at_deadline = Some(failure);
                 }
                 pauses.pause().await;
                 if has_reason && is_late(start.elapsed(), limit) {
@@ -111,15 +110,16 @@ impl Client {
                 }
             }
         };
-        let result = timeout(limit, attempts).await;
-        (result.unwrap_or(Err(at_deadline)), is_lost)
+        let result = timeout(limit, pin!(attempts)).await;
+        let no_reply = || Error::new("TIMEOUT", format!("no reply within {} s", limit.as_millis() as f64 / 1000.0));
+        (result.unwrap_or_else(|_| Err(at_deadline.unwrap_or_else(no_reply))), is_lost)
     }
 
     /// Send a command and return the fields of its reply.
     pub(crate) async fn call(&self, command: &str, tokens: &[&str], fields: Value) -> Result<Value, Error> {
-        match self.call_once(command, tokens, fields.clone()).await {
+        match self.call_once(command, tokens, &fields).await {
             Err(failure) if !tokens.is_empty() && self.opens_with_key(&failure, tokens[0]).await => {
-                self.call_once(command, tokens, fields).await
+                self.call_once(command, tokens, &fields).await
             }
             result => result,
         }
@@ -141,7 +141,7 @@ impl Client {
         is_own
     }
 
-    async fn call_once(&self, command: &str, tokens: &[&str], fields: Value) -> Result<Value, Error> {
+    async fn call_once(&self, command: &str, tokens: &[&str], fields: &Value) -> Result<Value, Error> {
         let target = match tokens {
             [address, others @ ..] => self.target(command, address, others)?,
             [] => subject(command, &[])?,
@@ -155,13 +155,12 @@ impl Client {
         subject(command, &[&[address.as_str()], tokens].concat())
     }
 
-    pub(crate) async fn send_command(&self, request: Request, fields: Value) -> Result<Value, Error> {
-        let data = body(fields);
-        let is_removal = REMOVALS.iter().any(|name| request.subject.contains(name));
-        let (result, is_lost) = self.exchange(request, |_| data.clone(), reply_fields).await;
+    pub(crate) async fn send_command(&self, request: Request, fields: &Value) -> Result<Value, Error> {
+        let (result, is_lost) = self.exchange(&request, |_| body(fields), reply_fields).await;
+        let is_removal = || REMOVALS.iter().any(|name| request.subject.contains(name));
         match result {
             // An earlier attempt has removed the object.
-            Err(Error::NotFound(_)) if is_lost && is_removal => Ok(Value::Null),
+            Err(Error::NotFound(_)) if is_lost && is_removal() => Ok(Value::Null),
             Err(failure @ Error::AlreadyExists(_)) if is_lost => Err(failure
                 .with_note("; the response of an earlier attempt was lost, and that attempt may have created the mailbox")),
             result => result,
@@ -228,7 +227,7 @@ impl Client {
 
     /// The same, without the agent key.
     pub(crate) async fn exact_mailbox_info(&self, mail_address: &str) -> Result<MailboxInfo, Error> {
-        self.call_once("MAILBOX.INFO", &[mail_address], json!({})).await.map(|reply| mailbox_info(&reply))
+        self.call_once("MAILBOX.INFO", &[mail_address], &json!({})).await.map(|reply| mailbox_info(&reply))
     }
 
     /// Change the settings that the options name, and keep the others. Returns what [`mailbox_info`](Self::mailbox_info) returns.
@@ -288,7 +287,7 @@ impl Client {
         let data = encode_message(payload, &mut headers, seal, &self.core.sealer)?; // once for all attempts
         let request = Request { headers, ..Request::new(subject) };
         let is_answer = request.headers.contains_key("mq9-if-generation"); // it cannot be a file
-        match self.exchange(request, |_| data.clone(), reply_fields).await.0 {
+        match self.exchange(&request, |_| data.clone(), reply_fields).await.0 {
             Err(failure) if failure.code() == "PAYLOAD_TOO_LARGE" && !is_answer => {
                 Err(failure.with_note("; send it as a file, with `send_file` or `submit_file`"))
             }
@@ -348,9 +347,9 @@ impl Client {
     async fn fetch_once(&self, mail_address: &str, options: &FetchOptions) -> Result<Batch, Error> {
         let wait = options.max_wait.unwrap_or(FETCH_WAIT);
         let request = Request { wait, ..Request::new(self.target("MSG.FETCH", mail_address, &[])?) };
-        let data = |is_lost| body(fetch_fields(options, is_lost));
+        let data = |is_lost| body(&fetch_fields(options, is_lost));
         let decode = |reply: &[u8]| Ok((leased_from(reply)?, reply.len()));
-        let ((mut messages, lease), size_bytes) = self.exchange(request, data, decode).await.0?;
+        let ((mut messages, lease), size_bytes) = self.exchange(&request, data, decode).await.0?;
         self.on_fetched(&mut messages, mail_address, options.group_name.as_ref().is_some_and(|name| !name.is_empty())).await;
         Ok(Batch { messages, lease: options.ack_wait.or(lease).unwrap_or(LEASE), size_bytes })
     }
@@ -359,7 +358,7 @@ impl Client {
     pub(crate) async fn on_fetched(&self, messages: &mut [Message], mail_address: &str, has_group: bool) {
         self.open(messages, mail_address, has_group).await;
         for message in messages.iter_mut().filter(|message| !message.task.is_empty()) {
-            message.task = format!("{}/{}", public_address(mail_address), message.task);
+            message.task = [public_address(mail_address), "/", &message.task].concat();
         }
     }
 
@@ -401,7 +400,7 @@ impl Client {
         let fence = options.fence.filter(|fence| !fence.is_empty());
         let mut lost = Ok(());
         for ids in msg_ids.chunks(ACK_IDS_MAX) {
-            let data = body(json!({
+            let data = body(&json!({
                 "group_name": group_name, "mail_address": mail_address, "outcome": outcome,
                 "nack": outcome.filter(|outcome| *outcome != "working").map(|_| true), // for brokers without `outcome`
                 "reason": reason, "delay": options.delay.map(seconds), "at": options.at.map(unix_s), "fence": fence,
@@ -411,7 +410,7 @@ impl Client {
             let headers = msg_id.iter().map(|msg_id| ("mq9-msg-id".into(), msg_id.clone())).collect();
             let request = Request { headers, ..Request::new(self.target("MSG.ACK", mail_address, &[])?) };
             let start = Instant::now();
-            match self.exchange(request, |_| data.clone(), reply_fields).await {
+            match self.exchange(&request, |_| data.clone(), reply_fields).await {
                 // The lease survives a lost connection for some seconds. So if it has ended earlier, then because the
                 // broker has executed an attempt whose response was lost.
                 (Err(Error::DeliveryLost(_)), true) if fence.is_some() && start.elapsed() < RECONNECT => {}
@@ -437,13 +436,13 @@ impl Client {
     pub fn query(&self, mail_address: &str) -> Query<Reply<Vec<Message>>> {
         let (client, address) = (self.clone(), mail_address.to_owned());
         Query::call(move |options| async move {
-            let data = body(json!({
+            let data = body(&json!({
                 "key": options.key, "limit": options.limit, "since": since(options.since), "tags": not_empty(options.tags),
                 "encoding": "base64",
             }));
             let send = async || {
                 let request = Request::new(client.target("MSG.QUERY", &address, &[])?);
-                client.exchange(request, |_| data.clone(), messages_from).await.0
+                client.exchange(&request, |_| data.clone(), messages_from).await.0
             };
             let mut messages = match send().await {
                 Err(failure) if client.opens_with_key(&failure, &address).await => send().await,
@@ -507,7 +506,7 @@ impl Client {
     /// The error is `Unavailable` if somebody else has changed the document meanwhile. Then read it and repeat the change.
     pub async fn access_set(&self, document: &str, previous: &str) -> Result<(), Error> {
         let request = Request { is_final: true, ..Request::new(subject("ACCESS.SET", &[])?) };
-        self.send_command(request, json!({"document": document, "previous": previous})).await.map(drop)
+        self.send_command(request, &json!({"document": document, "previous": previous})).await.map(drop)
     }
 }
 

@@ -4,6 +4,7 @@
 //! breaks, every waiting request fails at once, and async-nats reconnects.
 
 use std::collections::HashMap;
+use std::fmt::Write;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
@@ -28,9 +29,12 @@ const SUBJECT_BYTES_MAX: usize = 1024; // four times the longest address
 const HEADERS_BYTES_MAX: usize = 16 * 1024;
 const DEFAULT_URL: &str = "nats://127.0.0.1:4222";
 
+/// The random end of a reply subject. It has 32 hexadecimal digits there.
+pub(crate) type Token = u128;
+
 /// A request that waits for its reply.
 struct Pending {
-    subject: String,
+    subject: Subject,
     reply: oneshot::Sender<Result<async_nats::Message, Error>>,
 }
 
@@ -46,8 +50,8 @@ struct Shared {
     inbox: String,
     servers: String,                      // without credentials
     status: watch::Sender<(Status, u64)>, // with the number of connections so far
-    pending: Mutex<HashMap<String, Pending>>,
-    open: Mutex<HashMap<String, mpsc::UnboundedSender<Option<async_nats::Message>>>>, // by token; see `OpenRequest`
+    pending: Mutex<HashMap<Token, Pending>>,
+    open: Mutex<HashMap<Token, mpsc::UnboundedSender<Option<async_nats::Message>>>>, // see `OpenRequest`
 }
 
 pub(crate) struct Connection {
@@ -165,7 +169,7 @@ impl Connection {
     /// Publish a request and wait for the reply. The reply subject ends with `token`, which is random, and the same for all
     /// attempts of a call: so the broker recognizes a repeated FETCH.
     pub async fn request(
-        &self, subject: &str, headers: &Headers, payload: Vec<u8>, token: &str,
+        &self, subject: &str, headers: &Headers, payload: Vec<u8>, token: Token,
     ) -> Result<async_nats::Message, Error> {
         self.check_sizes(subject, headers, payload.len())?;
         let mut map = HeaderMap::new();
@@ -175,16 +179,15 @@ impl Connection {
             map.insert(name.parse::<HeaderName>().map_err(|_| invalid(()))?, value);
         }
         let (reply, response) = oneshot::channel();
-        let pending = Pending { subject: subject.into(), reply };
-        self.shared.pending().insert(token.into(), pending);
+        let subject = Subject::from(subject);
+        self.shared.pending().insert(token, Pending { subject: subject.clone(), reply });
         let _forget = Forget { shared: &self.shared, token };
         if !self.is_connected() {
             // The connection broke before this request was pending, so its end has not failed the request.
             return Err(Error::unavailable(format_args!("not connected to {}", self.shared.servers)));
         }
-        let inbox = format!("{}{token}", self.shared.inbox);
-        let publishing = self.nats.publish_with_reply_and_headers(subject.to_owned(), inbox, map, payload.into());
-        if let Err(failure) = publishing.await {
+        let inbox = self.shared.reply_subject(token);
+        if let Err(failure) = self.nats.publish_with_reply_and_headers(subject, inbox, map, payload.into()).await {
             return Err(match failure.kind() {
                 PublishErrorKind::MaxPayloadExceeded => {
                     Error::new("PAYLOAD_TOO_LARGE", format!("payload too large: {failure}"))
@@ -202,8 +205,8 @@ impl Connection {
     }
 
     pub fn open_request(&self, subject: String) -> OpenRequest {
-        let (token, (sender, receiver)) = (random_hex() + &random_hex(), mpsc::unbounded_channel());
-        self.shared.open.lock().unwrap().insert(token.clone(), sender);
+        let (token, (sender, receiver)) = (rand::random(), mpsc::unbounded_channel());
+        self.shared.open.lock().unwrap().insert(token, sender);
         OpenRequest { nats: self.nats.clone(), shared: self.shared.clone(), subject, token, receiver }
     }
 }
@@ -213,14 +216,14 @@ pub(crate) struct OpenRequest {
     nats: async_nats::Client,
     shared: Arc<Shared>,
     subject: String,
-    token: String,
+    token: Token,
     receiver: mpsc::UnboundedReceiver<Option<async_nats::Message>>,
 }
 
 impl OpenRequest {
     /// Send the request, or replace it. Without a connection, async-nats sends it on the next one.
     pub async fn send(&self, payload: Vec<u8>) {
-        let inbox = format!("{}{}", self.shared.inbox, self.token);
+        let inbox = self.shared.reply_subject(self.token);
         let _ = self.nats.publish_with_reply(self.subject.clone(), inbox, payload.into()).await;
     }
 
@@ -241,18 +244,24 @@ impl Drop for OpenRequest {
 /// Removes a request that has its reply, or whose call was canceled.
 struct Forget<'a> {
     shared: &'a Shared,
-    token: &'a str,
+    token: Token,
 }
 
 impl Drop for Forget<'_> {
     fn drop(&mut self) {
-        self.shared.pending().remove(self.token);
+        self.shared.pending().remove(&self.token);
     }
 }
 
 impl Shared {
-    fn pending(&self) -> MutexGuard<'_, HashMap<String, Pending>> {
+    fn pending(&self) -> MutexGuard<'_, HashMap<Token, Pending>> {
         self.pending.lock().unwrap()
+    }
+
+    fn reply_subject(&self, token: Token) -> String {
+        let mut subject = String::with_capacity(self.inbox.len() + 32);
+        let _ = write!(subject, "{}{token:032x}", self.inbox);
+        subject
     }
 
     fn closed(&self) -> Error {
@@ -319,9 +328,10 @@ impl Shared {
     }
 
     fn on_reply(&self, message: async_nats::Message) {
-        let Some(token) = message.subject.strip_prefix(&self.inbox) else { return };
-        let Some(pending) = self.pending().remove(token) else {
-            if let Some(replies) = self.open.lock().unwrap().get(token) {
+        let digits = message.subject.strip_prefix(&self.inbox).unwrap_or_default();
+        let Ok(token) = Token::from_str_radix(digits, 16) else { return };
+        let Some(pending) = self.pending().remove(&token) else {
+            if let Some(replies) = self.open.lock().unwrap().get(&token) {
                 let _ = replies.send(Some(message));
             }
             return;

@@ -3,13 +3,14 @@
 
 use std::collections::HashMap;
 use std::mem::take;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use async_nats::Subject;
+use tokio::sync::Notify;
 use tokio::task::{Id, try_id};
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -52,9 +53,9 @@ pub(crate) struct Consumer {
     pub acks: AckSender,
     pub workers: Option<Workers>,
     reader: Mutex<Option<Id>>, // the task that has requested the latest message in a loop
-    has_messages: Event,       // also set at the end, as is the next one
-    pub has_room: Event,
-    pub has_returned: Event, // a message, since the window was opened
+    arrivals: Notify,          // wakes one worker for each message, and all of them at the end
+    pub has_room: Event,       // also set at the end
+    pub has_returned: Event,   // a message, since the window was opened
     pub is_stopping: Event,
     is_canceled: Event,
     pub ended: Event,
@@ -84,7 +85,7 @@ impl Consumer {
             acks: AckSender::new(),
             workers,
             reader: Mutex::new(try_id()),
-            has_messages: Event::new(),
+            arrivals: Notify::new(),
             has_room: Event::new(),
             has_returned: Event::new(),
             is_stopping: Event::new(),
@@ -141,7 +142,7 @@ impl Consumer {
 
     fn stop_fetching(&self) {
         self.is_stopping.set();
-        self.has_messages.set();
+        self.arrivals.notify_waiters();
         self.has_room.set();
     }
 
@@ -284,9 +285,9 @@ impl Consumer {
             }
         };
         let lease = Lease::new(&self.mail_address, &self.group_name, self.ack_wait, &first.fence, now, generation, on_lost);
-        {
+        let count = {
             let mut state = self.state();
-            state.inflight.add(messages, &lease, now);
+            let added = state.inflight.add(messages, &lease, now);
             if let Some(report) = report {
                 state.inflight.on_reportable(report);
             }
@@ -295,9 +296,10 @@ impl Consumer {
             }
             let surplus = state.inflight.clear_surplus();
             state.unhandled.entry("release").or_default().extend(surplus);
-        }
+            added.len().min(state.inflight.workers)
+        };
         keep(&self.client, lease);
-        self.has_messages.set();
+        (0..count).for_each(|_| self.arrivals.notify_one());
         if self.is_stopping.happened() {
             self.return_buffered();
         }
@@ -312,7 +314,7 @@ impl Consumer {
         };
         if !early.is_empty() {
             self.state().unhandled.entry("release").or_default().extend(early);
-            self.return_unhandled(NEXT_ATTEMPT_DELAY).await;
+            Box::pin(self.return_unhandled(NEXT_ATTEMPT_DELAY)).await;
         }
         messages
     }
@@ -357,14 +359,17 @@ impl Consumer {
     // --- Handling ---------------------------------------------------------------------------------------------------
 
     /// The next message, or `None` at the end.
+    ///
+    /// A loop allocates this future for each message. So the large futures of rare cases are in boxes of their own.
     pub async fn next(self: &Arc<Self>) -> Option<Message> {
         *self.reader.lock().unwrap() = try_id();
         while !self.is_stopping.happened() {
+            let mut arrival = pin!(self.arrivals.notified());
             let taken = {
                 let mut state = self.state();
                 let message = state.inflight.next(Instant::now());
                 if message.is_none() {
-                    self.has_messages.clear();
+                    arrival.as_mut().enable(); // under the lock, so that each later message finds this worker
                 }
                 message.map(|message| (state.inflight.is_finished(&message), message))
             };
@@ -374,10 +379,10 @@ impl Consumer {
                 Some((false, mut message)) => {
                     message.source = Source::Consumer(self.clone());
                     let Some(reason) = refusal(&message, self.options.sealed_only == Some(true)) else { return Some(message) };
-                    message.refuse(&self.mail_address, &reason).await;
+                    Box::pin(message.refuse(&self.mail_address, &reason)).await;
                 }
-                None if self.is_stopping.happened() => {} // it may have happened before `has_messages` was cleared
-                None => self.has_messages.wait().await,
+                None if self.is_stopping.happened() => {} // it may have happened before `arrival` existed
+                None => arrival.await,
             }
         }
         None

@@ -106,7 +106,11 @@ impl AsyncRead for Content {
 /// The content of the next few parts.
 async fn next_parts(client: Client, mut checker: PartChecker) -> Result<(PartChecker, Vec<u8>), Error> {
     let target = subject("OBJECT.GET", &[&checker.reference.mailbox])?;
-    let get = |part| client.send_command(Request::new(target.clone()), json!({"id": checker.reference.id, "part": part}));
+    let get = |part| {
+        let (client, request, fields) =
+            (&client, Request::new(target.clone()), json!({"id": checker.reference.id, "part": part}));
+        async move { client.send_command(request, &fields).await }
+    };
     let replies = in_order((checker.count..checker.reference.parts).take(PARTS_IN_FLIGHT).map(get).collect()).await;
     let mut content = Vec::new();
     for reply in replies {

@@ -204,7 +204,7 @@ impl Client {
     /// Returns once the part is durable.
     pub(crate) async fn put_part(&self, address: &str, part: &[u8], headers: Headers) -> Result<(), Error> {
         let request = Request { headers, ..Request::new(subject("OBJECT.PUT", &[address])?) };
-        match self.for_parts().exchange(request, |_| part.to_vec(), reply_fields).await.0 {
+        match self.for_parts().exchange(&request, |_| part.to_vec(), reply_fields).await.0 {
             Err(failure) if failure.code() == "UNKNOWN_COMMAND" => Err(too_large("this broker stores no files; upgrade it")),
             result => result.map(drop),
         }

@@ -1,12 +1,12 @@
 //! When the client repeats a request, and events that tasks wait for.
 
 use std::future::poll_fn;
-use std::mem::replace;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -42,32 +42,39 @@ impl Backoff {
 }
 
 /// Something that happens, and that others can wait for.
-pub(crate) struct Event(watch::Sender<bool>);
+pub(crate) struct Event {
+    happened: AtomicBool,
+    waiters: Notify,
+}
 
 impl Event {
     pub fn new() -> Self {
-        Self(watch::Sender::new(false))
-    }
-
-    pub fn set(&self) {
-        self.change(true);
-    }
-
-    pub fn clear(&self) {
-        self.change(false);
+        Self { happened: AtomicBool::new(false), waiters: Notify::new() }
     }
 
     /// Wakes no task if nothing changes, because consumers do this for each message.
-    fn change(&self, value: bool) {
-        self.0.send_if_modified(|happened| replace(happened, value) != value);
+    pub fn set(&self) {
+        if !self.happened.swap(true, Ordering::SeqCst) {
+            self.waiters.notify_waiters();
+        }
+    }
+
+    pub fn clear(&self) {
+        self.happened.swap(false, Ordering::SeqCst); // unlike `store`, this sees all that has happened before the last `set`
     }
 
     pub fn happened(&self) -> bool {
-        *self.0.borrow()
+        self.happened.load(Ordering::SeqCst)
     }
 
     pub async fn wait(&self) {
-        let _ = self.0.subscribe().wait_for(|happened| *happened).await;
+        loop {
+            let notified = self.waiters.notified(); // each `set` from now on ends it
+            if self.happened() {
+                return;
+            }
+            notified.await;
+        }
     }
 
     /// Wait until the event happens, or the time passes.

@@ -5,7 +5,7 @@
 use std::future::pending;
 use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -13,7 +13,6 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -26,7 +25,7 @@ use crate::message::{Json, Message, Payload};
 use crate::objects::{File, Returned};
 use crate::options::{AckOptions, Headers, Reply, SendMessage};
 use crate::reference::{BYTES, OBJECT};
-use crate::retry::Backoff;
+use crate::retry::{Backoff, Event};
 use crate::sealing::{Head, Sealer, TaskSeal, is_sealed_value, new_id, without_content};
 use crate::task::{GENERATION_MAX, TASK_WAIT};
 use crate::time_limits::TimeLimit;
@@ -81,7 +80,7 @@ impl RunningTask {
     /// error; so a thread of the function learns that it must stop.
     pub fn emit<T: Serialize + ?Sized>(&self, value: &T) -> Result<(), Error> {
         let run = &self.run;
-        if let Some(Stopped::Canceled(reason)) = &*run.stopped.borrow() {
+        if let Some(Stopped::Canceled(reason)) = run.stopped.get() {
             return Err(reason.clone());
         }
         if let Some(limit) = run.limit.filter(TimeLimit::has_ended) {
@@ -148,7 +147,6 @@ impl RunningTask {
 }
 
 /// Why a function does not run any more, although it has returned nothing.
-#[derive(Clone)]
 pub(crate) enum Stopped {
     /// It has asked a question.
     Suspended,
@@ -196,7 +194,8 @@ pub(crate) struct Run {
     state: Mutex<State>,
     pub limit: Option<TimeLimit>,
     pub output: Output,
-    stopped: watch::Sender<Option<Stopped>>,
+    stopped: OnceLock<Stopped>,
+    is_stopped: Event,
     has_ended: AtomicBool, // the function has returned, or was dropped
 }
 
@@ -226,7 +225,6 @@ impl Run {
         let state =
             State { questions: Vec::new(), snapshot: Value::Null, sends: Vec::new(), first_id: message.sealed_id.clone() };
         let task = message.task.rsplit('/').next().unwrap_or_default().into();
-        let (stopped, has_ended) = (watch::Sender::new(None), AtomicBool::new(false));
         let limit = consumer.state().inflight.time_limit(message);
         let (head, caller) = (message.head.clone(), message.sender.clone());
         Self {
@@ -238,8 +236,9 @@ impl Run {
             state: Mutex::new(state),
             limit,
             output: Output::default(),
-            stopped,
-            has_ended,
+            stopped: OnceLock::new(),
+            is_stopped: Event::new(),
+            has_ended: AtomicBool::new(false),
         }
     }
 
@@ -248,11 +247,12 @@ impl Run {
     }
 
     pub fn stop(&self, reason: Stopped) {
-        self.stopped.send_if_modified(|stopped| stopped.is_none() && stopped.replace(reason).is_none());
+        let _ = self.stopped.set(reason); // the first reason stays
+        self.is_stopped.set();
     }
 
     pub async fn stopped(&self) {
-        let _ = self.stopped.subscribe().wait_for(Option::is_some).await;
+        self.is_stopped.wait().await;
     }
 
     /// The function has returned, or was dropped.
@@ -261,7 +261,7 @@ impl Run {
     }
 
     pub fn is_suspended(&self) -> bool {
-        matches!(*self.stopped.borrow(), Some(Stopped::Suspended))
+        matches!(self.stopped.get(), Some(Stopped::Suspended))
     }
 
     /// Get what an earlier run has saved. The error is NOT_SEALED if the message and the snapshot do not belong together.
@@ -270,7 +270,7 @@ impl Run {
         let mut stored = Value::Null;
         if !self.task.is_empty() && message.attempt != 1 {
             let get = Update::Task { name: "TASK.GET", fields: json!({"limit": 0}), wait: Duration::ZERO };
-            stored = self.send(get).await?["snapshot"].take();
+            stored = Box::pin(self.send(get)).await?["snapshot"].take(); // in a box, because each run moves this future
         }
         let (saved, first_id) = self.open_snapshot(stored)?;
         let record = &saved[RECORD];
@@ -400,7 +400,7 @@ impl Run {
         sleep(WATCH_AFTER).await;
         let fields = json!({"after": GENERATION_MAX, "limit": 0, "max_wait_ms": TASK_WAIT.as_millis() as u64});
         let get = || Update::Task { name: "TASK.GET", fields: fields.clone(), wait: TASK_WAIT };
-        while !self.task.is_empty() && self.send(get()).await.is_ok() {}
+        while !self.task.is_empty() && Box::pin(self.send(get())).await.is_ok() {}
         pending().await
     }
 
@@ -432,19 +432,18 @@ impl Run {
 
     /// Send a request, and repeat it until the broker has replied or the lease has ended. After the end of the function, this
     /// also waits for a broker whose disk or mailbox is full.
-    async fn send(&self, update: Update) -> Result<Value, Error> {
+    async fn send(&self, mut update: Update) -> Result<Value, Error> {
         let (client, start) = (&self.consumer.client, Instant::now());
         let (msg_id, mut pauses) = (client.core.ids.next(), Backoff::new());
         loop {
             let Some(lease) = self.consumer.lease_of(self.msg_id) else {
                 let lost = || Error::new("DELIVERY_LOST", "the lease of this message has ended");
-                return Err(match &*self.stopped.borrow() {
+                return Err(match self.stopped.get() {
                     Some(Stopped::Canceled(reason)) => reason.clone(),
                     _ => lost(),
                 });
             };
-            let fence = lease.fence.clone();
-            let command = |name: &'static str, mut fields: Value, wait, object: Option<String>| {
+            let request = |name: &'static str, fields: &mut Value, wait, object: Option<String>| {
                 fields["fence"] = lease.fence.clone().into();
                 let mut request = Request { wait, ..Request::new(client.target(name, &lease.mail_address, &[&self.task])?) };
                 if name == "TASK.UPDATE" {
@@ -452,18 +451,18 @@ impl Run {
                     request.headers.insert("mq9-msg-id".into(), msg_id.clone());
                     request.headers.extend(object.map(|value| (OBJECT.into(), value)));
                 }
-                Ok::<_, Error>(client.send_command(request, fields))
+                Ok::<_, Error>(request)
             };
-            let result = match &update {
-                Update::Task { name, fields, wait } => command(name, fields.clone(), *wait, None)?.await,
+            let result = match &mut update {
+                Update::Task { name, fields, wait } => client.send_command(request(name, fields, *wait, None)?, fields).await,
                 Update::Stored { fields, object } => {
-                    command("TASK.UPDATE", fields.clone(), Duration::ZERO, Some(object.clone()))?.await
+                    client.send_command(request("TASK.UPDATE", fields, Duration::ZERO, Some(object.clone()))?, fields).await
                 }
                 Update::Part(part, headers) => {
                     client.put_part(&lease.mail_address, part, headers.clone()).await.map(|()| Value::Null)
                 }
                 Update::Message(options) => {
-                    let options = AckOptions { fence: Some(fence), ..options.clone() };
+                    let options = AckOptions { fence: Some(lease.fence.clone()), ..options.clone() };
                     let ids = vec![self.msg_id];
                     client.acknowledge(&lease.mail_address, &lease.group_name, ids, options).await.map(|()| Value::Null)
                 }

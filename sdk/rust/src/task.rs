@@ -270,7 +270,7 @@ impl Task {
             return Ok(Decoded::Json(status.result.0));
         }
         let reference = Reference::from_value(&status.result.0)?;
-        let content = Content::stored(&self.client, reference.clone()).load("`open_result` or `save_result`").await?;
+        let content = Box::pin(Content::stored(&self.client, reference.clone()).load("`open_result` or `save_result`")).await?;
         let value = match reference.kind.as_str() {
             BYTES => return Ok(Decoded::Bytes(content)),
             TEXT => String::from_utf8(content).ok().map(Value::from),
@@ -411,13 +411,13 @@ impl Task {
     async fn get(&self, client: &Client, wait: Duration, fields: &Value) -> Result<Value, Error> {
         loop {
             let address = self.state.lock().unwrap().address.clone();
-            let reply = self.get_at(client, &address, wait, fields.clone()).await?;
+            let reply = self.get_at(client, &address, wait, fields).await?;
             let Some(moved_to) = optional_text(&reply["moved_to"]) else { return Ok(reply) };
             self.state.lock().unwrap().address = moved_to;
         }
     }
 
-    async fn get_at(&self, client: &Client, address: &str, wait: Duration, fields: Value) -> Result<Value, Error> {
+    async fn get_at(&self, client: &Client, address: &str, wait: Duration, fields: &Value) -> Result<Value, Error> {
         let request = Request { wait, ..Request::new(self.client.target("TASK.GET", address, &[self.parts().1])?) };
         client.send_command(request, fields).await
     }
@@ -466,7 +466,7 @@ impl Events {
     async fn read(&mut self) -> Result<(), Error> {
         let (wait, end) = if self.follows { (TASK_WAIT, None) } else { (Duration::ZERO, Some(Instant::now())) };
         let fields = json!({"after": self.after, "limit": EVENTS_MAX, "max_wait_ms": milliseconds(wait)});
-        let get = || self.task.get_at(&self.task.client, &self.address, wait, fields.clone());
+        let get = || self.task.get_at(&self.task.client, &self.address, wait, &fields);
         let reply = follow(get, end).await?;
         let (latest, moved_to) = (integer(&reply["generation"]), optional_text(&reply["moved_to"]));
         let mut page = Vec::new();
@@ -529,7 +529,7 @@ impl Parts {
         let client = &self.task.client;
         let subject = client.target("TASK.STREAM", &self.address, &[self.task.parts().1])?;
         let fields = json!({"after": self.after, "max_wait_ms": milliseconds(TASK_WAIT)});
-        let get = || client.send_command(Request { wait: TASK_WAIT, ..Request::new(subject.clone()) }, fields.clone());
+        let get = || client.send_command(Request { wait: TASK_WAIT, ..Request::new(subject.clone()) }, &fields);
         let reply = follow(get, None).await?;
         (self.page, self.after) = (list(&reply["parts"]).to_vec().into(), optional_text(&reply["next"]));
         match optional_text(&reply["moved_to"]) {

@@ -109,7 +109,7 @@ impl TaskGroup {
 
     async fn get(&self, wait: Duration, fields: Value) -> Result<Value, Error> {
         let subject = self.client.target("TASKGROUP.GET", &self.parts.address, &[&self.parts.name])?;
-        self.client.send_command(Request { wait, ..Request::new(subject) }, fields).await
+        self.client.send_command(Request { wait, ..Request::new(subject) }, &fields).await
     }
 
     fn task(&self, item: &Value) -> Result<Task, Error> {
@@ -232,7 +232,7 @@ impl GroupSender {
         let (client, own_id) = (&self.client, self.options.msg_id.clone().filter(|msg_id| !msg_id.is_empty()));
         let headers = Headers::from([("mq9-msg-id".into(), own_id.clone().unwrap_or_else(|| client.core.ids.next()))]);
         let request = Request { headers, ..Request::new(client.target("TASKGROUP.CREATE", &self.address, &[])?) };
-        let reply = client.send_command(request, json!({"count": payloads.len()})).await?;
+        let reply = client.send_command(request, &json!({"count": payloads.len()})).await?;
         let mut id = format!("{}/{}", public_address(&self.address), text(&reply["group"]));
         if let Some(MessageSeal { recipient, head }) = &self.seal {
             id = format!("{id}.{}.{}", client.core.sealer.recipient(recipient)?.id, head.id);

@@ -145,7 +145,7 @@ impl Window {
         let mut fields = fetch_fields(&options, false);
         fields["config"]["window"] = size.into();
         (self.size, self.unanswered) = (size, self.unanswered + 1);
-        self.request.send(body(fields)).await;
+        self.request.send(body(&fields)).await;
     }
 
     /// Take the next replies, or wait until the window may need another size.
@@ -171,7 +171,8 @@ impl Window {
     async fn on_reply(&mut self, reply: Option<async_nats::Message>) {
         let Some(reply) = reply else { return self.on_end(End::Lost).await };
         if let Some(message) = WireMessage::streamed(&reply) {
-            self.lease = (message.fence.clone(), if message.fence == self.lease.0 { self.lease.1 + 1 } else { 1 });
+            self.lease.1 = if message.fence == self.lease.0 { self.lease.1 + 1 } else { 1 };
+            self.lease.0.clone_from(&message.fence);
             return self.take(vec![message], reply.reply).await;
         }
         if reply.status.is_some() {

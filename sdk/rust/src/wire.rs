@@ -1,12 +1,12 @@
 //! The form of requests and replies.
 
-use std::fmt::Display;
+use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use serde::Deserialize;
+use serde::{Deserialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::context::{CONTEXT, context_header};
@@ -22,14 +22,18 @@ const REASON_BYTES_MAX: usize = 1024;
 const SECONDS_MAX: f64 = 1e12; // the largest delay and lifetime that the broker accepts
 
 /// Headers that became fields of a message, or were instructions for the broker, without `mq9-`. The sender set all others.
-const MQ9_HEADERS: &str =
-    "msg-id priority create-time deliveries expires-at key tags delay ttl count reply fence task attempt task-group";
+#[rustfmt::skip]
+const MQ9_HEADERS: [&str; 15] = [
+    "msg-id", "priority", "create-time", "deliveries", "expires-at", "key", "tags", "delay", "ttl", "count", "reply", "fence",
+    "task", "attempt", "task-group",
+];
 
 /// `$mq9.AI.` + command + arguments, or INVALID_ADDRESS if a subject cannot contain an argument.
 pub(crate) fn subject(command: &str, tokens: &[&str]) -> Result<String, Error> {
-    let mut subject = format!("{PREFIX}{command}");
+    let size = PREFIX.len() + command.len() + tokens.iter().map(|token| 1 + token.len()).sum::<usize>();
+    let mut subject = String::with_capacity(size) + PREFIX + command;
     for token in tokens {
-        let has_invalid = token.contains(|each: char| each.is_whitespace() || each.is_control() || "*>".contains(each));
+        let has_invalid = token.contains(|each: char| each.is_whitespace() || each.is_control() || matches!(each, '*' | '>'));
         if has_invalid || token.split('.').any(str::is_empty) {
             let text = "invalid mail_address: it is empty, or has a character or dot that is not allowed in a subject";
             return Err(Error::new("INVALID_ADDRESS", text));
@@ -52,11 +56,12 @@ pub(crate) fn check_mailbox(mail_address: &str, call: &str) -> Result<(), Error>
 pub(crate) const VALUES: [&str; 3] = ["event", "result", "snapshot"];
 
 /// An object as JSON, without the other fields that are null: these options are absent.
-pub(crate) fn body(mut fields: Value) -> Vec<u8> {
-    if let Value::Object(fields) = &mut fields {
-        fields.retain(|name, value| !value.is_null() || VALUES.contains(&name.as_str()));
-    }
-    fields.to_string().into_bytes()
+pub(crate) fn body(fields: &Value) -> Vec<u8> {
+    let Value::Object(fields) = fields else { return fields.to_string().into_bytes() };
+    let present = fields.iter().filter(|(name, value)| !value.is_null() || VALUES.contains(&name.as_str()));
+    let mut json = serde_json::Serializer::new(Vec::with_capacity(128));
+    json.collect_map(present).expect("JSON can represent each `Value`");
+    json.into_inner()
 }
 
 /// An empty list means that the option is absent.
@@ -92,7 +97,9 @@ impl IdSource {
     }
 
     pub fn next(&self) -> String {
-        format!("{}{:08x}", self.prefix, self.count.fetch_add(1, Ordering::Relaxed))
+        let mut id = String::with_capacity(self.prefix.len() + 8);
+        let _ = write!(id, "{}{:08x}", self.prefix, self.count.fetch_add(1, Ordering::Relaxed));
+        id
     }
 }
 
@@ -122,8 +129,10 @@ pub(crate) fn send_headers(options: SendOptions, msg_id: Option<String>) -> Resu
         ("mq9-max-deliver", options.max_deliver.filter(|count| *count > 0).map(|count| count.to_string())),
         ("mq9-retry-delay", Some(pauses.collect::<Result<Vec<_>, _>>()?.join(","))),
     ];
-    let present = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    let mut headers: Headers = present.filter(|(_, value)| !value.is_empty()).collect();
+    let mut headers = Headers::new();
+    for (name, value) in fields {
+        headers.extend(value.filter(|value| !value.is_empty()).map(|value| (name.into(), value)));
+    }
     headers.extend(options.headers.unwrap_or_default());
     for (name, value) in &headers {
         let is_token = |each: u8| each.is_ascii_alphanumeric() || b"!#$%&'*+.^_`|~-".contains(&each);
@@ -281,26 +290,31 @@ impl WireMessage {
 
     /// The message in a reply of a window, or `None` if it is another reply.
     pub fn streamed(reply: &async_nats::Message) -> Option<Message> {
-        let lines = reply.headers.as_ref()?.iter();
-        let headers: Headers =
-            lines.filter_map(|(name, values)| Some((name.to_string(), values.first()?.to_string()))).collect();
-        let text = |name| headers.get(name).cloned().unwrap_or_default();
-        let number = |name| headers.get(name).and_then(|text| text.parse::<u64>().ok());
-        let tags = header(&headers, "mq9-tags").unwrap_or_default().split(',').map(str::trim);
+        let mut lines: Vec<(&str, &str)> = Vec::with_capacity(reply.headers.as_ref()?.len());
+        for (name, values) in reply.headers.as_ref()?.iter() {
+            lines.extend(values.first().map(|value| (name.as_ref(), value.as_str())));
+        }
+        let exact = |name: &str| lines.iter().find(|line| line.0 == name).map(|line| line.1);
+        let any_case = |name: &str| lines.iter().filter(|line| line.0.eq_ignore_ascii_case(name)).min().map(|line| line.1);
+        let text = |name| exact(name).unwrap_or_default().to_owned();
+        let number = |name| exact(name).and_then(|text| text.parse::<u64>().ok());
+        let tags = any_case("mq9-tags").unwrap_or_default().split(',').map(str::trim);
+        let others = lines.iter().filter(|line| !is_mq9_header(line.0));
         let fields = Self {
             msg_id: Some(number("mq9-msg-id")? as i64),
             priority: text("mq9-priority"),
             create_time_ms: number("mq9-create-time"),
-            key: header(&headers, "mq9-key").map(Into::into),
+            key: any_case("mq9-key").map(Into::into),
             tags: tags.filter(|tag| !tag.is_empty()).map(Into::into).collect(),
             deliveries: number("mq9-deliveries").unwrap_or_default() as i64,
             expires_at: number("mq9-expires-at"),
             fence: text("mq9-fence"),
             task: text("mq9-task"),
-            headers,
+            headers: others.map(|&(name, value)| (name.into(), value.into())).collect(),
             ..Default::default()
         };
-        Some(Message { payload: reply.payload.to_vec(), ..fields.message().ok()? })
+        let attempt = exact("mq9-attempt").and_then(|attempt| attempt.parse().ok()).unwrap_or_default();
+        Some(Message { payload: reply.payload.to_vec(), attempt, ..fields.message().ok()? })
     }
 
     /// What the sender has sent.
@@ -316,7 +330,9 @@ impl WireMessage {
         }
     }
 
-    pub fn message(self) -> Result<Message, Error> {
+    pub fn message(mut self) -> Result<Message, Error> {
+        let attempt = self.headers.get("mq9-attempt").and_then(|attempt| attempt.parse().ok()).unwrap_or_default();
+        self.headers.retain(|name, _| !is_mq9_header(name));
         let create_time_ms = self.create_time_ms.unwrap_or(self.create_time as u64 * 1000);
         Ok(Message {
             msg_id: self.msg_id.ok_or_else(|| unknown_form("there is no msg_id"))?,
@@ -329,8 +345,8 @@ impl WireMessage {
             expires_at: self.expires_at.filter(|time| *time > 0).map(|time| UNIX_EPOCH + Duration::from_secs(time)),
             fence: self.fence,
             task: self.task,
-            attempt: self.headers.get("mq9-attempt").and_then(|attempt| attempt.parse().ok()).unwrap_or_default(),
-            headers: self.headers.into_iter().filter(|(name, _)| !is_mq9_header(name)).collect(),
+            attempt,
+            headers: self.headers,
             context: Vec::new(),
             context_omitted: 0,
             sender: String::new(),
@@ -345,8 +361,8 @@ impl WireMessage {
 }
 
 fn is_mq9_header(name: &str) -> bool {
-    let name = name.to_lowercase();
-    name.strip_prefix("mq9-").is_some_and(|name| MQ9_HEADERS.split(' ').any(|each| each == name))
+    let Some((prefix, rest)) = name.split_at_checked("mq9-".len()) else { return false };
+    prefix.eq_ignore_ascii_case("mq9-") && MQ9_HEADERS.iter().any(|each| each.eq_ignore_ascii_case(rest))
 }
 
 fn unknown_form(failure: impl Display) -> Error {
