@@ -340,8 +340,13 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
     }
 
     /// <summary>These messages go back to the group. The caller holds the lock.</summary>
-    private void GiveUp(Outcome outcome, IEnumerable<Returned> messages) =>
-        _unhandled.AddRange(messages.Select(message => (outcome, message)));
+    private void GiveUp(Outcome outcome, List<Returned> messages)
+    {
+        foreach (var message in messages)
+        {
+            _unhandled.Add((outcome, message));
+        }
+    }
 
     private async Task RunAsync()
     {
@@ -512,9 +517,19 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
         lock (Gate)
         {
             var now = Clock.Now;
-            var unwanted = messages.Where(each => _isStopping.IsSet || _inflight.IsNextAttempt(each, now)).ToHashSet();
-            GiveUp(Outcome.Release, unwanted.Select(message => new Returned(message.Fence, message.MsgId)));
-            if (unwanted.Count < messages.Count)
+            var wanted = new List<Message>(messages.Count);
+            foreach (var message in messages)
+            {
+                if (_isStopping.IsSet || _inflight.IsNextAttempt(message, now))
+                {
+                    _unhandled.Add((Outcome.Release, new(message.Fence, message.MsgId)));
+                }
+                else
+                {
+                    wanted.Add(message);
+                }
+            }
+            if (wanted.Count > 0)
             {
                 var lease = new Lease(MailAddress, Options.GroupName, messages[0].Fence, length, OnLost)
                 {
@@ -522,7 +537,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
                     Outcome = outcome,
                 };
                 lease.Begin(now, window?.Generation ?? Client.Connection.Generation);
-                var added = _inflight.Add(messages.Where(each => !unwanted.Contains(each)), lease, now);
+                var added = _inflight.Add(wanted, lease, now);
                 added.ForEach(message => message.Source = this);
                 GiveUp(Outcome.Release, _inflight.ClearSurplus());
                 Client.Keeper.Keep(lease);
@@ -532,7 +547,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
                     _acks.Wake();
                 }
             }
-            return unwanted.Count > 0;
+            return wanted.Count < messages.Count;
         }
     }
 

@@ -82,9 +82,13 @@ internal sealed class InflightMessages(int limit, int workers)
     public List<Message> Add(IEnumerable<Message> messages, Lease lease, TimeSpan now)
     {
         List<Message> added = [];
-        // A window gets a message again only if its acknowledgement was lost.
-        foreach (var message in messages.Where(each => lease.Outcome.Length > 0 || !_acknowledged.Contains(each.MsgId)))
+        foreach (var message in messages)
         {
+            // A window gets a message again only if its acknowledgement was lost.
+            if (lease.Outcome.Length == 0 && _acknowledged.Contains(message.MsgId))
+            {
+                continue;
+            }
             Repeat(message.MsgId);
             IsUnbuffered |= TimeLimits.MustNotWait(message);
             var old = LeaseOf(message.MsgId);

@@ -471,11 +471,7 @@ public sealed partial class Mq9Client
         : new(_timeout + wait, cancellation) { Retries = retries };
 
     private Task<T> RequestAsync<T>(Attempts attempts, Func<Request> request, JsonTypeInfo<T> type) where T : Reply =>
-        attempts.RunAsync(async () =>
-        {
-            var reply = await Connection.RequestAsync(attempts, request()).ConfigureAwait(false);
-            return Reply.Decode(reply.Span, type);
-        });
+        attempts.RunAsync(() => Connection.RequestAsync(attempts, request()), reply => Reply.Decode(reply.Span, type));
 }
 
 /// <summary>An ACK for exactly these messages, with encoded messages that the broker stores in the same commit.</summary>

@@ -207,9 +207,12 @@ internal sealed record WireMessage(
     public IReadOnlyDictionary<string, string> SenderHeaders()
     {
         Dictionary<string, string>? own = null;
-        foreach (var (name, value) in Headers?.Where(header => !ProtocolHeaders.Contains(header.Key)) ?? [])
+        foreach (var (name, value) in Headers ?? [])
         {
-            (own ??= new(StringComparer.OrdinalIgnoreCase))[name] = value;
+            if (!ProtocolHeaders.Contains(name))
+            {
+                (own ??= new(StringComparer.OrdinalIgnoreCase))[name] = value;
+            }
         }
         return own ?? Wire.NoHeaders;
     }

@@ -36,6 +36,24 @@ internal sealed class Backoff(Func<double>? random = null)
     }
 }
 
+/// <summary>Creates the ends of reply subjects: 128 random bits as hexadecimal digits.</summary>
+/// <remarks>Each call of the secure generator has a high fixed cost, so a thread gets the bytes of many tokens at once.</remarks>
+internal static class ReplyTokens
+{
+    private const int TokenBytes = 16;
+    private const int BlockBytes = 64 * TokenBytes;
+
+    [ThreadStatic]
+    private static ReadOnlyMemory<byte> _unused;
+
+    public static string Next()
+    {
+        var bytes = _unused.IsEmpty ? RandomNumberGenerator.GetBytes(BlockBytes) : _unused;
+        _unused = bytes[TokenBytes..];
+        return Convert.ToHexStringLower(bytes.Span[..TokenBytes]);
+    }
+}
+
 /// <summary>The attempts of one call.</summary>
 /// <remarks>
 /// A call has one deadline. Until then, the client retries an attempt that fails because the broker cannot answer at the moment.
@@ -51,7 +69,7 @@ internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
     /// <summary>
     /// The end of the reply subject. All attempts have the same one, so the broker recognizes a repeated FETCH.
     /// </summary>
-    public string Token { get; init; } = RandomNumberGenerator.GetHexString(32, lowercase: true);
+    public string Token { get; init; } = ReplyTokens.Next();
 
     /// <summary>Why the current attempt cannot be sent yet.</summary>
     public string? BlockedBy { get; set; }
@@ -65,9 +83,9 @@ internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
     /// <summary>False if the same request would fail again after UNAVAILABLE.</summary>
     public bool Retries { get; init; } = true;
 
-    /// <summary>The result of the first successful attempt. Throws the first error that a retry cannot fix.</summary>
+    /// <summary>The decoded reply of the first successful attempt. Throws the first error that a retry cannot fix.</summary>
     /// <remarks>At the deadline, the error is TIMEOUT if the client waited for a response, otherwise what prevented it.</remarks>
-    public async Task<T> RunAsync<T>(Func<Task<T>> attempt)
+    public async Task<T> RunAsync<T>(Func<Task<ReadOnlyMemory<byte>>> attempt, Func<ReadOnlyMemory<byte>, T> decode)
     {
         using var deadline = CancellationTokenSource.CreateLinkedTokenSource(caller);
         var limit = Clock.Bounded(timeout);
@@ -88,7 +106,7 @@ internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
                 try
                 {
                     last = null;
-                    return await attempt().ConfigureAwait(false);
+                    return decode(await attempt().ConfigureAwait(false));
                 }
                 catch (UnavailableException failure) when (failure.Retryable && Retries)
                 {

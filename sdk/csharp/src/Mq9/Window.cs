@@ -1,4 +1,3 @@
-using System.Security.Cryptography;
 using System.Text.Json.Nodes;
 using Mq9.Nats;
 
@@ -19,7 +18,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
 {
     private const int BeyondWorkers = 16; // messages that it holds while all workers are busy, so that they never wait for them
 
-    private readonly string _token = RandomNumberGenerator.GetHexString(32, lowercase: true);
+    private readonly string _token = ReplyTokens.Next();
     private readonly int _workers = consumer.Options.Concurrency;
 
     // Then an ordinary FETCH shows that the broker still serves the consumer, and which lease the mailbox defines now.
@@ -107,7 +106,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         var attempts = new Attempts(Client.Timeout, cancellation) { Token = _token };
         try
         {
-            await (IsRefused ? Task.CompletedTask : attempts.RunAsync(EndAsync)).ConfigureAwait(false);
+            await (IsRefused ? Task.CompletedTask : attempts.RunAsync(EndAsync, Decode)).ConfigureAwait(false);
         }
         catch (Mq9Exception failure) when (!failure.Retryable)
         {
@@ -115,11 +114,9 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         }
         Forget();
 
-        async Task<Reply?> EndAsync()
-        {
-            var reply = await Client.Connection.RequestAsync(attempts, NewRequest(0)).ConfigureAwait(false);
-            return reply.IsEmpty ? null : Reply.Decode(reply.Span, WireJson.Default.Reply);
-        }
+        Task<ReadOnlyMemory<byte>> EndAsync() => Client.Connection.RequestAsync(attempts, NewRequest(0));
+
+        static Reply? Decode(ReadOnlyMemory<byte> last) => last.IsEmpty ? null : Reply.Decode(last.Span, WireJson.Default.Reply);
     }
 
     /// <summary>Messages that arrive after this are late.</summary>

@@ -51,57 +51,77 @@ internal static class Wire
 
     public static readonly IReadOnlyDictionary<string, string> NoHeaders = FrozenDictionary<string, string>.Empty;
 
+    private static readonly SearchValues<char> HeaderNameCharacters =
+        SearchValues.Create("!#$%&'*+-.^_`|~0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz");
+
     // Programs use TimeSpan.MaxValue for "never", which a header cannot say.
     private static readonly TimeSpan DurationMax = TimeSpan.FromDays(365 * 10_000);
 
     /// <summary>The part of an address that permits only SEND.</summary>
-    public static string PublicAddress(string address) => address.Split('~', 2)[0];
+    public static string PublicAddress(string address) => address.IndexOf('~') is >= 0 and var end ? address[..end] : address;
 
     /// <summary>Throws INVALID_ADDRESS if a token would change the meaning of the subject, or that of the whole line.</summary>
-    public static string Subject(string command, params string[] tokens)
+    public static string Subject(string command, params ReadOnlySpan<string> tokens)
     {
-        foreach (var token in tokens.Prepend(command))
+        ReadOnlySpan<string> all = ["$mq9.AI", command, .. tokens];
+        foreach (var token in all[1..])
         {
-            if (string.IsNullOrEmpty(token) || token is ['.', ..] or [.., '.'] || token.Contains("..")
-                || token.Any(each => each is '*' or '>' || char.IsWhiteSpace(each) || char.IsControl(each)))
+            if (!IsToken(token))
             {
                 throw Errors.InvalidAddress("it is empty, or has a character or dot that is not allowed in a subject");
             }
         }
-        return string.Join('.', ["$mq9.AI", command, .. tokens]);
+        return string.Join('.', all);
     }
 
     /// <summary>The headers of a SEND. Throws INVALID_HEADER if a header cannot contain a value.</summary>
-    public static Dictionary<string, string> SendHeaders(SendOptions options, params (string Name, string? Value)[] protocol)
+    public static Dictionary<string, string> SendHeaders(SendOptions options, params ReadOnlySpan<(string, string?)> protocol)
     {
-        (string Name, string? Value)[] given =
+        ReadOnlySpan<(string, string?)> given =
         [
-            .. protocol,
             (MsgIdHeader, options.MsgId),
             ("mq9-priority", PriorityHeader(options.Priority)),
             ("mq9-key", options.Key),
             ("mq9-delay", SecondsHeader("mq9-delay", options.Delay)),
             ("mq9-ttl", SecondsHeader("mq9-ttl", options.Ttl)),
-            ("mq9-tags", string.Join(',', options.Tags ?? [])),
+            ("mq9-tags", options.Tags is { } tags ? string.Join(',', tags) : null),
             ("mq9-session", options.Session),
             (MessageContext.Header, CountHeader(options.Context)),
             ("mq9-storage", options.Storage),
             ("mq9-fair-key", options.FairKey),
             (TimeLimits.Header, SecondsHeader(TimeLimits.Header, options.AttemptTimeout)),
             ("mq9-max-deliver", CountHeader(options.MaxDeliver)),
-            ("mq9-retry-delay", string.Join(
-                ',', (options.RetryDelay ?? []).Select(pause => SecondsHeader("mq9-retry-delay", pause) ?? "0"))),
+            ("mq9-retry-delay", options.RetryDelay is { } pauses
+                ? string.Join(',', pauses.Select(pause => SecondsHeader("mq9-retry-delay", pause) ?? "0"))
+                : null),
         ];
         var headers = new Dictionary<string, string>(StringComparer.OrdinalIgnoreCase);
-        var own = (options.Headers ?? NoHeaders).Select(header => (header.Key, (string?)header.Value));
-        foreach (var (name, value) in given.Where(header => !string.IsNullOrEmpty(header.Value)).Concat(own))
+        SetPresent(protocol);
+        SetPresent(given);
+        foreach (var (name, value) in options.Headers ?? NoHeaders)
         {
-            var isName = name.Length > 0 && name.All(each => char.IsAsciiLetterOrDigit(each) || "!#$%&'*+-.^_`|~".Contains(each));
+            Set(name, value);
+        }
+        return headers;
+
+        void SetPresent(ReadOnlySpan<(string, string?)> optional)
+        {
+            foreach (var (name, value) in optional)
+            {
+                if (!string.IsNullOrEmpty(value))
+                {
+                    Set(name, value);
+                }
+            }
+        }
+
+        void Set(string name, string? value)
+        {
+            var isName = name.Length > 0 && !name.AsSpan().ContainsAnyExcept(HeaderNameCharacters);
             headers[name] = isName && value is not null && !value.AsSpan().ContainsAny('\r', '\n', '\0')
                 ? value
                 : throw Errors.InvalidHeader($"\"{JsonEncodedText.Encode(name)}\"", "a header cannot contain this name or value");
         }
-        return headers;
     }
 
     /// <summary>The fields of a CREATE or an UPDATE. An empty list is sent too, because it removes the setting.</summary>
@@ -151,9 +171,12 @@ internal static class Wire
 
     public static JsonObject WithoutNulls(this JsonObject fields)
     {
-        foreach (var (name, _) in fields.Where(each => each.Value is null).ToArray())
+        for (var index = fields.Count - 1; index >= 0; index--)
         {
-            fields.Remove(name);
+            if (fields.GetAt(index).Value is null)
+            {
+                fields.RemoveAt(index);
+            }
         }
         return fields;
     }
@@ -189,6 +212,18 @@ internal static class Wire
         var bytes = new byte[string.IsNullOrEmpty(text) ? 0 : ReasonBytesMax];
         Utf8.FromUtf16(text, bytes, out _, out var count);
         return Optional(Encoding.UTF8.GetString(bytes, 0, count));
+    }
+
+    private static bool IsToken(ReadOnlySpan<char> token)
+    {
+        foreach (var each in token)
+        {
+            if (each is '*' or '>' || char.IsWhiteSpace(each) || char.IsControl(each))
+            {
+                return false;
+            }
+        }
+        return token is not ([] or ['.', ..] or [.., '.']) && !token.Contains("..", StringComparison.Ordinal);
     }
 
     private static string? CountHeader(int? count) => count is 0 ? null : count?.ToString(CultureInfo.InvariantCulture);

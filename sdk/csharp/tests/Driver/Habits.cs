@@ -25,6 +25,7 @@ internal static class Habits
         // A culture with a decimal comma, and with another capital letter for i, must change nothing.
         CultureInfo.DefaultThreadCurrentCulture = CultureInfo.CurrentCulture = new("tr-TR");
         SignaturesOfTheStandard();
+        ReplyTokensDiffer();
         await using var client = await Mq9Client.ConnectAsync(null, Quiet);
         Func<Mq9Client, string, Task>[] tests =
         [
@@ -84,6 +85,13 @@ internal static class Habits
             Equal(Convert.ToHexStringLower(key.PublicKey), vector.Public);
             Equal(Convert.ToHexStringLower(key.Sign(Convert.FromHexString(vector.Message))), vector.R + vector.S);
         }
+    }
+
+    /// <summary>Also between threads, and between the blocks of random bytes of one thread.</summary>
+    private static void ReplyTokensDiffer()
+    {
+        var tokens = Enumerable.Range(0, 10_000).AsParallel().Select(_ => ReplyTokens.Next()).ToHashSet();
+        Equal(tokens.Count(token => token.Length == 32 && token.All(char.IsAsciiHexDigitLower)), 10_000);
     }
 
     private static async Task TypesAsync(Mq9Client client, string box)

@@ -28,7 +28,7 @@ internal sealed class Connection : ILinkEvents
     public Connection(string urls, ConnectOptions options, Log log)
     {
         (_options, _log, _servers) = (options, log, new(urls));
-        (_tls, _exchange) = (new(options, _servers), new(options.InboxPrefix));
+        (_tls, _exchange) = (new(options, _servers), new(options.InboxPrefix, _servers, WaitConnectedAsync));
     }
 
     /// <summary>The servers, for messages.</summary>
@@ -72,13 +72,8 @@ internal sealed class Connection : ILinkEvents
     }
 
     /// <summary>Publishes a request, and waits for the payload of the reply.</summary>
-    public async Task<ReadOnlyMemory<byte>> RequestAsync(Attempts attempts, Request request)
-    {
-        var reply = await _exchange.RequestAsync(attempts, request, WaitConnectedAsync).ConfigureAwait(false);
-        return reply.HasNoResponders
-            ? throw Errors.Unavailable($"{Names} has no mq9 broker that answers on {Log.HideTokens(request.Subject)}")
-            : reply.Payload;
-    }
+    public Task<ReadOnlyMemory<byte>> RequestAsync(Attempts attempts, Request request) =>
+        _exchange.RequestAsync(attempts, request);
 
     /// <summary>Sends a request whose replies go to the listener. Returns false if the client is not connected.</summary>
     public bool Open(string token, Request request, IListener listener) =>

@@ -24,7 +24,10 @@ internal interface IListener
 /// know. All requests that were waiting are then repeated, one of them for ever the wrong one. So the client sends each of these
 /// <i>suspects</i> alone, with a PING. If the server closes the connection again before its PONG, only this request fails.</para>
 /// </remarks>
-internal sealed class Exchange(string inboxPrefix)
+/// <param name="inboxPrefix">The beginning of all reply subjects.</param>
+/// <param name="servers">Errors name them.</param>
+/// <param name="connected">Waits for a link.</param>
+internal sealed class Exchange(string inboxPrefix, Servers servers, Func<Attempts, ValueTask<Link>> connected)
 {
     public const int PayloadBytesMax = 1024 * 1024; // of a server that does not say it
 
@@ -34,6 +37,7 @@ internal sealed class Exchange(string inboxPrefix)
     private static readonly TimeSpan Late = TimeSpan.FromSeconds(10); // in a cluster, a message can follow the last reply
 
     private readonly string _inbox = $"{inboxPrefix}.{RandomNumberGenerator.GetHexString(22, lowercase: true)}.";
+    private readonly Lock _gate = new(); // protects the next field
     private readonly Dictionary<string, Waiting> _waiting = []; // by reply subject
     private readonly ConcurrentDictionary<string, IListener> _listeners = []; // the same
     private readonly SemaphoreSlim _checking = new(1); // one suspect at a time
@@ -42,26 +46,30 @@ internal sealed class Exchange(string inboxPrefix)
 
     public bool IsWaiting => !_listeners.IsEmpty || AllWaiting().Length > 0;
 
-    /// <summary>Sends a request on the link that the function returns, and waits for the reply.</summary>
-    public async Task<Frame> RequestAsync(Attempts attempts, Request request, Func<Attempts, ValueTask<Link>> connected)
+    /// <summary>Sends a request when the client is connected, and waits for the payload of the reply.</summary>
+    public async Task<ReadOnlyMemory<byte>> RequestAsync(Attempts attempts, Request request)
     {
         var (replySubject, waiting) = (_inbox + attempts.Token, new Waiting(request.Subject));
         try
         {
             if (attempts.IsSuspect)
             {
-                await SendAloneAsync(attempts, connected, link => Send(link, request, replySubject, waiting))
-                    .ConfigureAwait(false);
+                await SendAloneAsync(attempts, request, replySubject, waiting).ConfigureAwait(false);
             }
             else
             {
                 Send(await connected(attempts).ConfigureAwait(false), request, replySubject, waiting);
             }
-            return await waiting.Task.WaitAsync(attempts.Cancellation).ConfigureAwait(false);
+            using var canceling = attempts.Cancellation.UnsafeRegister(
+                static (state, token) => ((Waiting)state!).TrySetCanceled(token), waiting);
+            var reply = await waiting.Task.ConfigureAwait(false);
+            return reply.HasNoResponders
+                ? throw Errors.Unavailable($"{servers.Names} has no mq9 broker that answers on {Log.HideTokens(request.Subject)}")
+                : reply.Payload;
         }
         finally
         {
-            lock (_waiting)
+            lock (_gate)
             {
                 _waiting.Remove(replySubject);
             }
@@ -102,10 +110,12 @@ internal sealed class Exchange(string inboxPrefix)
                 return; // not the last reply, for which a request may wait
             }
         }
-        lock (_waiting)
+        Waiting? waiting;
+        lock (_gate)
         {
-            _waiting.GetValueOrDefault(message.Argument)?.TrySetResult(message);
+            _waiting.TryGetValue(message.Argument, out waiting);
         }
+        waiting?.TrySetResult(message); // this wakes a thread that needs the lock
     }
 
     /// <summary>Fails the requests that the server has rejected. If it rejects the inbox, no reply can arrive.</summary>
@@ -136,7 +146,7 @@ internal sealed class Exchange(string inboxPrefix)
 
     private Waiting[] AllWaiting()
     {
-        lock (_waiting)
+        lock (_gate)
         {
             return [.. _waiting.Values.Where(each => !each.Task.IsCompleted)];
         }
@@ -146,7 +156,7 @@ internal sealed class Exchange(string inboxPrefix)
     {
         var header = Frames.HeaderBlock(request.Headers);
         CheckSizes(request, header.Length, link.Info.MaxPayload ?? PayloadBytesMax);
-        lock (_waiting)
+        lock (_gate)
         {
             _waiting[replySubject] = waiting;
         }
@@ -157,7 +167,7 @@ internal sealed class Exchange(string inboxPrefix)
         link.Write(Frames.Publish(request.Subject, replySubject, header, request.Payload.Span));
     }
 
-    private async Task SendAloneAsync(Attempts attempts, Func<Attempts, ValueTask<Link>> connected, Action<Link> send)
+    private async Task SendAloneAsync(Attempts attempts, Request request, string replySubject, Waiting waiting)
     {
         await _checking.WaitAsync(attempts.Cancellation).ConfigureAwait(false);
         try
@@ -169,7 +179,7 @@ internal sealed class Exchange(string inboxPrefix)
                 await Task.Yield();
                 link = await connected(attempts).ConfigureAwait(false);
             }
-            send(link);
+            Send(link, request, replySubject, waiting);
             if (!await link.PingAsync().WaitAsync(attempts.Cancellation).ConfigureAwait(false) && link.IsRejected)
             {
                 throw Errors.InvalidRequest($"the server has closed the connection because of it: {link.LastError}");

@@ -20,12 +20,14 @@ internal sealed record Frame(string Verb, string Argument, byte[] Content, int H
 
     public Dictionary<string, string> Headers()
     {
-        var headers = new Dictionary<string, string>(StringComparer.OrdinalIgnoreCase);
-        foreach (var line in Encoding.UTF8.GetString(Content, 0, HeaderBytes).Split("\r\n"))
+        var block = Encoding.UTF8.GetString(Content, 0, HeaderBytes).AsSpan();
+        var headers = new Dictionary<string, string>(block.Count('\n'), StringComparer.OrdinalIgnoreCase);
+        foreach (var range in block.Split("\r\n"))
         {
+            var line = block[range];
             if (line.IndexOf(':') is >= 0 and var colon)
             {
-                headers[line[..colon]] = line[(colon + 1)..].Trim(' ', '\t');
+                headers[line[..colon].ToString()] = line[(colon + 1)..].Trim(" \t").ToString();
             }
         }
         return headers;
@@ -43,16 +45,31 @@ internal static class Frames
     public static byte[] Subscribe(string subject) => Encoding.UTF8.GetBytes($"SUB {subject} 1\r\n");
 
     /// <summary>The encoded headers. The caller has checked their names and values.</summary>
-    public static byte[] HeaderBlock(IReadOnlyDictionary<string, string>? headers) => headers is { Count: > 0 }
-        ? Encoding.UTF8.GetBytes($"NATS/1.0\r\n{string.Concat(headers.Select(each => $"{each.Key}: {each.Value}\r\n"))}\r\n")
-        : [];
+    public static byte[] HeaderBlock(IReadOnlyDictionary<string, string>? headers)
+    {
+        if (headers is not { Count: > 0 })
+        {
+            return [];
+        }
+        var block = new StringBuilder("NATS/1.0\r\n", capacity: 96);
+        foreach (var (name, value) in headers)
+        {
+            block.Append(name).Append(": ").Append(value).Append("\r\n");
+        }
+        return Encoding.UTF8.GetBytes(block.Append("\r\n").ToString());
+    }
 
     public static byte[] Publish(string subject, string reply, ReadOnlySpan<byte> header, ReadOnlySpan<byte> payload)
     {
         var line = header.IsEmpty
             ? $"PUB {subject} {reply}{(reply.Length > 0 ? " " : "")}{payload.Length}\r\n"
             : $"HPUB {subject} {reply} {header.Length} {header.Length + payload.Length}\r\n";
-        return [.. Encoding.UTF8.GetBytes(line), .. header, .. payload, .. "\r\n"u8];
+        var frame = new byte[Encoding.UTF8.GetByteCount(line) + header.Length + payload.Length + 2];
+        var rest = frame.AsSpan(Encoding.UTF8.GetBytes(line, frame));
+        header.CopyTo(rest);
+        payload.CopyTo(rest[header.Length..]);
+        "\r\n"u8.CopyTo(rest[^2..]);
+        return frame;
     }
 }
 
@@ -60,6 +77,7 @@ internal static class Frames
 internal sealed class FrameReader(Stream stream)
 {
     private const int LineBytesMax = 64 * 1024; // an INFO with two thousand servers fits
+    private const int WordsMax = 5; // after HMSG: the subject, the subscription, the reply subject, and two sizes
     private const int MessageBytesMax = 256 * 1024 * 1024; // four times the largest max_payload of a NATS server
 
     private readonly byte[] _buffer = new byte[LineBytesMax];
@@ -72,19 +90,12 @@ internal sealed class FrameReader(Stream stream)
 
     public async ValueTask<Frame> ReadAsync(CancellationToken cancellation)
     {
-        var line = (await ReadLineAsync(cancellation).ConfigureAwait(false)).Split([' ', '\t'], 2);
-        var (verb, argument) = (line[0].ToUpperInvariant(), line.Length > 1 ? line[1].Trim() : "");
-        if (verb is "PING" or "PONG" or "INFO" or "+OK" or "-ERR")
+        var frame = Begin(await ReadLineAsync(cancellation).ConfigureAwait(false));
+        if (frame.Verb is not ("MSG" or "HMSG"))
         {
-            return new(verb, argument, [], 0);
+            return frame;
         }
-        var words = argument.Split([' ', '\t'], StringSplitOptions.RemoveEmptyEntries);
-        if (verb is not ("MSG" or "HMSG") || words.Length < 3)
-        {
-            throw new IOException("this is no NATS server");
-        }
-        var content = new byte[Size(words[^1], MessageBytesMax)];
-        var headerBytes = verb == "HMSG" ? Size(words[^2], content.Length) : 0;
+        var content = frame.Content;
         var count = Math.Min(content.Length, _end - _start);
         _buffer.AsSpan(_start, count).CopyTo(content);
         _start += count;
@@ -93,12 +104,34 @@ internal sealed class FrameReader(Stream stream)
             count += await ReceiveAsync(content.AsMemory(count), cancellation).ConfigureAwait(false);
         }
         var rest = await ReadLineAsync(cancellation).ConfigureAwait(false);
-        return rest.Length == 0
-            ? new(verb, words[0], content, headerBytes) { ReplySubject = words.Length > (verb == "HMSG" ? 4 : 3) ? words[2] : "" }
-            : throw new IOException("a message has a wrong size");
+        return rest.Length == 0 ? frame : throw new IOException("a message has a wrong size");
     }
 
-    private static int Size(string word, int limit) =>
+    /// <summary>The frame that begins with this line. The caller fills the content of a message.</summary>
+    private static Frame Begin(ReadOnlySpan<char> line)
+    {
+        var verbEnd = line.IndexOfAny(' ', '\t') is >= 0 and var space ? space : line.Length;
+        var verb = line[..verbEnd].ToString().ToUpperInvariant();
+        var argument = line[verbEnd..].Trim();
+        if (verb is "PING" or "PONG" or "INFO" or "+OK" or "-ERR")
+        {
+            return new(verb, argument.ToString(), [], 0);
+        }
+        Span<Range> words = stackalloc Range[WordsMax];
+        words = words[..argument.SplitAny(words, " \t", StringSplitOptions.RemoveEmptyEntries)];
+        if (verb is not ("MSG" or "HMSG") || words.Length < 3)
+        {
+            throw new IOException("this is no NATS server");
+        }
+        var content = new byte[Size(argument[words[^1]], MessageBytesMax)];
+        var headerBytes = verb == "HMSG" ? Size(argument[words[^2]], content.Length) : 0;
+        return new(verb, argument[words[0]].ToString(), content, headerBytes)
+        {
+            ReplySubject = words.Length > (verb == "HMSG" ? 4 : 3) ? argument[words[2]].ToString() : "",
+        };
+    }
+
+    private static int Size(ReadOnlySpan<char> word, int limit) =>
         int.TryParse(word, NumberStyles.None, CultureInfo.InvariantCulture, out var size) && size <= limit
             ? size
             : throw new IOException("a message has a wrong size");
