@@ -331,7 +331,10 @@ class RunningTask:
         """With `reference`, the result is this reference."""
         if self._head is not None:
             fields |= self._sealed_values(fields, self._head.to, is_reference=reference is not None)
-        return self._command("TASK.UPDATE", fields, self._client.next_id(), {OBJECT: reference.header} if reference else None)
+        headers = {"mq9-msg-id": self._client.next_id()}
+        if reference is not None:
+            headers[OBJECT] = reference.header
+        return self._command("TASK.UPDATE", fields, headers)
 
     def _sealed_values(self, fields: dict[str, Any], address: str, *, is_reference: bool) -> dict[str, Any]:
         """The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record."""
@@ -345,21 +348,17 @@ class RunningTask:
         return sealed
 
     def _command(
-        self, name: str, fields: dict[str, Any], msg_id: str | None = None, headers: dict[str, str] | None = None
+        self, name: str, fields: dict[str, Any], headers: dict[str, str] | None = None
     ) -> Coroutine[Any, Any, dict[str, Any]]:
         """Send a command about the task, with the fencing token of its current message."""
-        _, _, task = self.id.rpartition("/")
-        wait_s = fields.get("max_wait_ms", 0) / 1000
+        client, task = self._client, self.id.rpartition("/")[2]
+        limit_s = client.timeout_s + fields.get("max_wait_ms", 0) / 1000
 
         def command(lease: Lease) -> Coroutine[Any, Any, dict[str, Any]]:
-            body = {**fields, "fence": lease.fence}
+            fields["fence"] = lease.fence
             if name == "TASK.UPDATE":
-                body["ack_wait_ms"] = round(lease.length_s * 1000)
-            client = self._client
-            if not headers:
-                return client.command(name, lease.mail_address, task, fields=body, msg_id=msg_id, wait_s=wait_s)
-            all_headers, limit_s = ({"mq9-msg-id": msg_id} if msg_id else {}) | headers, client.timeout_s + wait_s
-            return client._command_with(name, (lease.mail_address, task), body, all_headers, limit_s)  # noqa: SLF001  # internal
+                fields["ack_wait_ms"] = round(lease.length_s * 1000)
+            return client._command_with(name, (lease.mail_address, task), fields, headers, limit_s)  # noqa: SLF001  # internal
 
         return self._repeat(command)
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from mq9.client.message import Message
 
 if TYPE_CHECKING:
     from mq9.client.pubsub import Msg
+
+_NO_SPAN: Final = nullcontext()
 
 
 @contextmanager
@@ -46,7 +48,7 @@ def add_context(headers: dict[str, str]) -> None:
 def trace_processing(mail_address: str, message: Message, group_name: str) -> AbstractContextManager[object]:
     """Continue the trace of the sender while a handler runs."""
     if "opentelemetry.trace" not in sys.modules:
-        return nullcontext()
+        return _NO_SPAN
     from mq9.tracing import process_span  # noqa: PLC0415  # needs OpenTelemetry
 
     return process_span(mail_address, message, group_name)

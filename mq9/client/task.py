@@ -355,4 +355,5 @@ def _now_s() -> float:
 
 def task_status(id: str, fields: dict[str, Any]) -> TaskStatus:  # noqa: A002
     """The state of a task in a reply."""
-    return msgspec.convert({**fields, "id": id}, TaskStatus)
+    fields["id"] = id
+    return msgspec.convert(fields, TaskStatus)
