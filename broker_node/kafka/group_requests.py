@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.kafka.brokers import NO_BROKER, Brokers
 from broker_node.kafka.client import KafkaClient
+from broker_node.kafka.codec import Input, ProtocolError, decode
 from broker_node.kafka.groups import Group, Groups, Owner
 from broker_node.kafka.messages import (
     CommittedTopic,
@@ -27,11 +28,13 @@ from broker_node.kafka.messages import (
     OffsetFetchResponse,
     OffsetFetchTopic,
     PartitionError,
+    Subscription,
     SyncGroupRequest,
     SyncGroupResponse,
     TopicErrors,
 )
 from broker_node.kafka.offsets import Offset, Place, StoredOffsets, delete_unused
+from broker_node.kafka.topic_requests import error_code
 from broker_node.kafka.topics import AUDIT
 from broker_node.partition import Partition
 from mq9.errors import Mq9Error, StorageError, UnavailableError, error
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
     from broker_node.broker import Broker
 
 _NO_OFFSET: Final = Offset(-1)
+_SEARCHED_TOPICS_MAX: Final = 8  # of the first member of a group
 _GROUP: Final = 0  # the kind of coordinator in FindCoordinator; transactions have another one
 
 
@@ -87,9 +91,11 @@ class GroupRequests:
             group, _ = self._find(client, request.group)
         except Mq9Error as failure:
             return JoinGroupResponse(_error_code(failure), member=request.member)
-        return await self._groups.join(
-            (client.circle(request.group), request.group), group, request, Owner(client.id, client.account.name)
-        )
+        name, is_first = (client.circle(request.group), request.group), not group.members
+        reply = self._groups.join(name, group, request, Owner(client.id, client.account.name))
+        if is_first and not reply.done() and await _has_only_missing_topics(client, request) and not reply.done():
+            group.end_first_wait()
+        return await reply
 
     async def sync(self, client: KafkaClient, request: SyncGroupRequest) -> SyncGroupResponse:
         """Wait until the leader of the group has distributed the partitions."""
@@ -177,6 +183,24 @@ class GroupRequests:
             raise error("UNAVAILABLE", reason="another broker coordinates the group")
         offsets = StoredOffsets(partition, slot, name, client.user, client.account.name)
         return self._groups.find((client.circle(name), name), partition), offsets
+
+
+async def _has_only_missing_topics(client: KafkaClient, request: JoinGroupRequest) -> bool:
+    """Whether a consumer has few topics, and it is certain that none of them exists for this client."""
+    try:
+        topics = decode(Subscription, 0, Input(request.protocols[0].metadata)).topics
+    except ProtocolError:
+        return False
+    if not 0 < len(topics) <= _SEARCHED_TOPICS_MAX or AUDIT in topics:
+        return False
+    for topic in topics:
+        try:
+            await client.find(topic)
+        except Mq9Error as failure:
+            if error_code(failure) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+                continue
+        return False
+    return True
 
 
 def _error_code(failure: Mq9Error) -> ErrorCode:

@@ -10,6 +10,7 @@ the broker, or a change of the slot's leader, the members join again. `offsets.p
 
 The first member of a group waits a moment, as with Kafka. Members that start together then need one generation, and the leader
 knows its topics before it distributes them. Otherwise kafka-python distributes nothing, joins again, and may never continue.
+If none of its topics exists, there is nothing to distribute, and it does not wait.
 
 A client with a `group.instance.id` can start again within its session: it gets its partitions back, and the others do not notice.
 """
@@ -109,6 +110,11 @@ class Group:
         reply = member.joining
         self._begin_join()
         return reply
+
+    def end_first_wait(self) -> None:
+        """Reply to the first member now, unless others have come."""
+        if self.is_new and len(self.members) == 1:
+            self._finish_join()
 
     def reject_join(self, request: JoinGroupRequest) -> ErrorCode:
         """The reason why a client cannot join; NONE if it can."""

@@ -240,6 +240,13 @@ class GroupProtocol(NamedTuple):
     metadata: bytes
 
 
+class Subscription(NamedTuple):
+    """How the `metadata` of a consumer begins."""
+
+    version: Int16
+    topics: list[str]
+
+
 class JoinGroupRequest(NamedTuple):
     group: str
     session_ms: Int32

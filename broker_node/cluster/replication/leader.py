@@ -172,7 +172,8 @@ class Leader:
     def seal(self, batch: Batch, now_s: float) -> int:
         """Make one entry of everything that is staged, and send it. Returns its offset."""
         staged, waiting = self.commit.take()
-        host, slot_log, size_bytes = self.host, self.log, staged.bytes_staged
+        host, slot_log = self.host, self.log
+        size_bytes = staged.bytes_staged or 1  # a broker that stops waits for empty entries too
         rows = staged.tables if all(staged.tables.values()) else {table: each for table, each in staged.tables.items() if each}
         previous = slot_log.last
         offset = previous + 1
