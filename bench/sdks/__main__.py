@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import median
 
 from bench.broker import start_targets
-from bench.sdks.programs import LANGUAGES, command, commands, fill, run
+from bench.sdks.programs import LANGUAGES, commands, fill, run
 
 
 def main() -> None:
@@ -25,7 +25,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", nargs="+", choices=LANGUAGES, default=LANGUAGES, metavar="LANGUAGE", help=", ".join(LANGUAGES))
     options = parser.parse_args()
-    programs = commands(command, options.only)
+    programs = commands("consume", options.only)
     rates: dict[tuple[str, str], list[float]] = {}
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-"))

@@ -2,8 +2,8 @@
 
 All programs with this name have the same arguments: URL exchange|task NAME COUNT.
 
-    exchange  TOGETHER consumers wait on the mailboxes NAME.0, NAME.1, ... The other client sends a number to each of them, and the
-              next one when it has arrived. The consumers acknowledge each message.
+    exchange  TOGETHER consumers wait on the mailboxes NAME.0, NAME.1, ... The other client sends a number to each of them, and
+              the next one when it has arrived. The consumers acknowledge each message.
     task      A worker doubles numbers from the mailbox NAME.0, TOGETHER at once. The other client submits as many tasks, and the
               next one after each result.
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import shlex
+import signal
 import subprocess
 import tempfile
 import time
@@ -18,12 +19,13 @@ from statistics import median
 from typing import Final
 
 from bench.broker import cpu_s
+from bench.cluster import end
 from bench.sdks.agents import TOGETHER
-from bench.sdks.programs import AGENTS, agents_command, commands
+from bench.sdks.programs import AGENTS, commands
 from tests.support.server import ServerProcess
 
 WORKS: Final = ("exchange", "task")
-WARM_ROUNDS: Final = 3  # in which runtimes compile their code
+WARM_ROUNDS: Final = 12  # in which Java and .NET compile their code
 
 
 class Agents:
@@ -71,7 +73,8 @@ def main() -> None:
     parser.add_argument("--only", nargs="*", choices=AGENTS, default=AGENTS, metavar="LANGUAGE", help=", ".join(AGENTS))
     parser.add_argument("--also", nargs=2, action="append", default=[], metavar=("NAME", "COMMAND"))
     options = parser.parse_args()
-    programs = commands(agents_command, options.only) | {name: shlex.split(command) for name, command in options.also}
+    signal.signal(signal.SIGTERM, end)
+    programs = commands("agents", options.only) | {name: shlex.split(command) for name, command in options.also}
     print(f"{'':22}{'client, µs':>12}{'broker, µs':>12}")
     for work in WORKS:
         measure(programs, work, options.count, options.rounds)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from bench.broker import Target
-from sdk.conformance.sdks import PROGRAMS
+from sdk.conformance.sdks import DOTNET, PROGRAMS
 from tests.interop.programs import Program, directory, prepare
 from tests.support.raw import publication
 
@@ -20,50 +21,48 @@ SIZE: Final = 256  # bytes of a message
 TOGETHER: Final = 500  # messages that are sent before their replies are read
 TIMEOUT_S: Final = 300
 LANGUAGES: Final = ("python", "js", "go", "java", "rust")  # those that have a consumer here
-AGENTS: Final = ("python",)  # those that have agents
+AGENTS: Final = (*LANGUAGES, "csharp")  # those that have agents
 
 
-def commands(command_of: Callable[[str], list[str]], languages: Iterable[str]) -> dict[str, list[str]]:
-    """The programs of the languages whose tools this machine has."""
+def commands(name: str, languages: Iterable[str]) -> dict[str, list[str]]:
+    """The program `consume` or `agents` of each language whose tools this machine has. Builds it and its SDK if necessary."""
     programs = {}
     for language in languages:
         try:
-            programs[language] = command_of(language)
+            programs[language] = _command(name, language)
         except pytest.skip.Exception as reason:
             print(f"without {language}: {reason}")
     return programs
 
 
-def agents_command(language: str) -> list[str]:
-    return [sys.executable, "-m", "bench.sdks.agents"]
-
-
-def command(language: str) -> list[str]:
-    """Build the SDK and its program if necessary. Raises `pytest.skip.Exception` if this machine lacks the tools."""
+def _command(name: str, language: str) -> list[str]:
     if language == "python":
-        return [sys.executable, "-m", "bench.sdks.consume"]
+        return [sys.executable, "-m", f"bench.sdks.{name}"]
     prepare(PROGRAMS[language])
-    return prepare(_program(language, directory(PROGRAMS[language])))
+    return prepare(_program(name, language, directory(PROGRAMS[language])))
 
 
-def _program(language: str, build: Path) -> Program:
+def _program(name: str, language: str, build: Path) -> Program:
     """`build`: the build directory of the SDK. The commands contain it, so a changed SDK leads to a new build."""
-    name, sdk = f"the benchmark for {language}", str(build / "source")
+    program, sdk = partial(Program, f"the benchmark for {language}", language, root=HERE), str(build / "source")
     if language == "js":
         packages = ("@nats-io/jetstream@3.4.0", "@nats-io/transport-node@3.4.0", sdk)
         install = ("npm", "install", "--prefix=.", "--loglevel=error", "--ignore-scripts", "--no-audit", "--no-fund", *packages)
-        return Program(name, "js", fetch=(install,), command=("node", "{source}/consume.mjs"), root=HERE)
+        return program(fetch=(install,), command=("node", f"{{source}}/{name}.mjs"))
     if language == "go":
-        compile_go = ("go", "build", "-C", sdk, "-o", "{build}/consume", "{source}/main.go")
-        return Program(name, "go", build=(compile_go,), command=("{build}/consume",), root=HERE)
+        compile_go = ("go", "build", "-C", sdk, "-o", "{build}/program", f"{{source}}/{name}/main.go")
+        return program(build=(compile_go,), command=("{build}/program",))
     if language == "java":
         libraries = f"{build}/lib/*:{build}/classes"
-        compile_java = ("javac", "-cp", libraries, "-d", "{build}/classes", "Consume.java")
-        run = ("java", "-cp", f"{libraries}:{{build}}/classes", "Consume")
-        return Program(name, "java", build=(compile_java,), command=run, root=HERE)
+        compile_java = ("javac", "-cp", libraries, "-d", "{build}/classes", f"{name.title()}.java")
+        return program(build=(compile_java,), command=("java", "-cp", f"{libraries}:{{build}}/classes", name.title()))
+    if language == "csharp":
+        library = f"-p:Mq9Dll={sdk}/target/bin/Mq9/release/Mq9.dll"
+        compile_csharp = (*DOTNET, "build", "--configuration=Release", "-maxCpuCount:1", library, "--output={build}/out")
+        return program(build=(compile_csharp,), command=("dotnet", "{build}/out/Agents.dll"))
     add = (("cp", f"{sdk}/Cargo.lock", "."), ("cargo", "add", "--quiet", "--path", sdk), ("cargo", "fetch", "--quiet"))
     compile_rust = ("cargo", "build", "--release", "--quiet", "--offline", "--target-dir", "{build}/target")
-    return Program(name, "rust", fetch=add, build=(compile_rust,), command=("{build}/target/release/consume",), root=HERE)
+    return program(fetch=add, build=(compile_rust,), command=(f"{{build}}/target/release/{name}",))
 
 
 def fill(target: Target, count: int) -> str:

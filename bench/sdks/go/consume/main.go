@@ -1,4 +1,4 @@
-// Processes messages with the Go client of mq9, or with nats.go (see ../consume.py).
+// Processes messages with the Go client of mq9, or with nats.go (see ../../consume.py).
 package main
 
 import (
