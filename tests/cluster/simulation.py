@@ -1,10 +1,10 @@
 """A cluster in one thread, with a simulated clock, links and meta service. A seed decides everything.
 
-Real are the replicator with its leaders, followers, logs and snapshots, the lease, the group commit, the store contract,
-and the rules by which the meta service changes brokers and slots. Simulated are the clock, the links
-(ordered, with delays, and they can break at any time), the consensus of the meta service (there is one state,
-which its rules change), and processes (after a crash only the store is left, after the loss of a disk
-nothing). The event loop of a broker can be busy for seconds, while its heartbeats continue; a paused process sends none.
+Real are the replicator with its leaders, followers, logs and snapshots, the lease, the group commit, the store contract, and the
+rules by which the meta service changes brokers and slots. Simulated are the clock, the links (ordered, with delays, and they can
+break at any time), the consensus of the meta service (there is one state, which its rules change), and processes (after a crash
+only the store is left, after the loss of a disk nothing). The event loop of a broker can be busy for seconds, while its
+heartbeats continue; a paused process sends none.
 
     python -m tests.cluster.simulation --runs 1000 [--seed 1] [--steps 400]
 """
@@ -242,9 +242,8 @@ class Broker:
             self.busy_until_s = max(self.busy_until_s, self.clock.monotonic_s())
             self.clock.ahead_s = 0.0
 
-    def call_soon(self, call: Callable[[], None]) -> object:
+    def call_soon(self, call: Callable[[], None]) -> None:
         self.world.at(self.clock.monotonic_s() + self.world.random.expovariate(500), lambda: self.run(call))
-        return None
 
     def _tick(self) -> None:
         self.replicator.tick()
@@ -739,8 +738,8 @@ class ExceptionHandler(logging.Handler):
 
 @contextmanager
 def small_limits(seed: int) -> Iterator[None]:
-    """Two of three schedules run with short logs and small parts, so that there are snapshots. In one of two, a broker with one
-    uncommitted entry is busy, so that changes wait for it. Logged exceptions end a run."""
+    """Two of three schedules run with small limits, so that there are snapshots, and entries that share no message. In one of
+    two, a broker with one uncommitted entry is busy, so that changes wait for it. Logged exceptions end a run."""
     with pytest.MonkeyPatch.context() as patch:
         if seed % 3:
             patch.setattr(slot_log, "SLOT_LOG_BYTES_MAX", 1500)

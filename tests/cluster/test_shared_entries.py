@@ -30,6 +30,9 @@ class RecordingLink:
     def send(self, kind: str, message: Any) -> None:
         self.sent.append(message)
 
+    def send_row(self, kind: str, row: object, size: int) -> None:
+        raise AssertionError("replication sends no rows")
+
     def flush(self) -> None:
         """Nothing is queued."""
 
@@ -148,10 +151,10 @@ def test_failed_commit_acknowledges_no_entry() -> None:
     pair.write(1, 1, 1)
     pair.deliver()
 
-    def fail(_: object) -> None:
+    def fail(batch: object) -> None:
         raise error("STORAGE_FULL")
 
-    pair.b.store.commit = fail
+    pair.b.store.commit = fail  # type: ignore[method-assign]  # as a full disk
     assert [(ack.slot, ack.result) for ack in pair.reply()] == [(slot, peer.AppendAck.FAILED) for slot in SLOTS]
     assert pair.committed == []
 

@@ -56,7 +56,7 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "mq9.protocol.headers": (),
     "mq9.protocol.message": (),
     "mq9._loops": (),
-    "mq9.loops": (),
+    "mq9.loops": ("msgspec",),
     "mq9.nats": ("msgspec",),
     "mq9.protocol": ("msgspec",),
     "mq9.logs": ("msgspec",),
