@@ -57,6 +57,7 @@ def test_second_connect_ends_no_limit(connect: Connect) -> None:
     eve.sub(b"secret.>")
     eve.connect(auth_token=EVE_KEY)
     eve.sub(b"other.>")
+    eve.socket.settimeout(30)  # longer than the grant
     assert b"secret.>" in eve.expect(b"-ERR").payload
     boss.pub(b"secret.a", b"later")
     boss.pub(b"other.a", b"still permitted")

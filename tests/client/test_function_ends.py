@@ -223,6 +223,8 @@ async def test_two_tasks_that_fetch_the_same_messages(client: mq9.Client, caplog
 class FullBroker:
     """Rejects the first requests because it has no room."""
 
+    timeout_s = 5.0
+
     def __init__(self, code: str) -> None:
         self.failures = [error(code, name="box", reason="100 messages") for _ in range(2)]
         self.requests: list[dict[str, Any]] = []
@@ -230,7 +232,7 @@ class FullBroker:
     def next_id(self) -> str:
         return "id"
 
-    async def command(self, *_: str, fields: dict[str, Any], **__: Any) -> dict[str, Any]:
+    async def _command_with(self, name: str, arguments: object, fields: dict[str, Any], *_: object) -> dict[str, Any]:
         if self.failures:
             raise self.failures.pop()
         self.requests.append(fields)

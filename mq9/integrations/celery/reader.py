@@ -35,6 +35,7 @@ GROUP: Final = "celery"
 BATCH_MAX: Final = 100  # messages of one FETCH
 WAIT_S: Final = 30.0  # of one FETCH
 UNTAKEN_S: Final = 1.0
+LAST_FETCH_S: Final = 0.5  # for the reply to a FETCH that gets the messages of a channel that closes
 FINISHED_KEPT: Final = 10_000  # more than a worker finishes in the time that the broker needs to store a lease
 
 Envelope = dict[str, Any]  # a message as kombu has it
@@ -152,8 +153,12 @@ class Reader:
         self._ready.clear()
         self._unacked.clear()
         self._changed.set()
-        for delivery in tuple(self._held.values()):
-            self._settle(delivery, "release")
+        if self._held:
+            for delivery in tuple(self._held.values()):
+                self._settle(delivery, "release")
+            await self.flush()
+            if self._feeds:  # a FETCH that still waits can get these messages again. Then its feed returns them, and ends
+                await asyncio.wait(self._feeds.values(), timeout=LAST_FETCH_S)
         self._flush()
         self._keeper.close()
         if self._reports:
