@@ -160,7 +160,7 @@ class Balancer:
                 continue
             if self._can_hand_over(slot.slot, slot.primary, now_s):
                 self._planned[slot.slot] = _HandOver(slot.epoch, slot.primary, to, is_required=False)
-            elif is_requested:
+            elif is_requested and now_s - self._members[slot.primary].since_s >= SILENT_S:  # it has had time to ask
                 changes.append(meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=to))
             else:
                 continue

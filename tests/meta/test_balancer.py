@@ -123,6 +123,15 @@ def test_an_older_leader_keeps_its_slots_until_an_operator_asks() -> None:
     assert {change.to for change in changes} == {"b", "c"}
 
 
+def test_a_new_leader_has_time_to_help_the_operator() -> None:
+    """Its first question can come after the request. Without its help, clients would lose their leases."""
+    cluster = Cluster()
+    cluster.balancer.balance_now(cluster.now_s)
+    assert cluster.balancer.update(cluster.view, cluster.now_s) == []
+    assert max(cluster.run(SILENT_S).values()) < SLOTS
+    assert cluster.proposed == []
+
+
 def test_required_changes_happen_without_help() -> None:
     """A drained broker hands its slots over. If it does not, the caller proposes the change."""
     cluster = Cluster()
