@@ -37,7 +37,7 @@ from mq9.errors import Mq9Error, error
 from mq9.features import ATTEMPT_LIMITS
 from mq9.nats.frames import Publish
 from mq9.protocol.attempts import NO_ATTEMPTS
-from mq9.protocol.headers import NO_OPTIONS, SendOptions, parse_send_headers, plain_idempotency_id
+from mq9.protocol.headers import NO_OPTIONS, SendOptions, parse_send_headers
 from mq9.protocol.message import Fetched
 from mq9.protocol.priority import WORDS
 from mq9.protocol.replies import OK, stream_parts
@@ -287,7 +287,7 @@ class Request:
 
     def request_id(self) -> bytes:
         """The idempotency id of a request that is not a SEND; empty if it has none."""
-        idempotency_id = self.header and (plain_idempotency_id(self.header) or parse_send_headers(self.header).idempotency_id)
+        idempotency_id = parse_send_headers(self.header).idempotency_id if self.header else b""
         return id_owner(self.author) + _REQUEST + idempotency_id if idempotency_id else b""
 
     # --- Replies --------------------------------------------------------------------------------------------------

@@ -190,7 +190,7 @@ class CommandClient:
         timeout_s: float,
     ) -> Coroutine[Any, Any, dict[str, Any]]:  # fmt: skip
         """`command` with any headers."""
-        target = subject(name, self._complete(arguments[0]), *arguments[1:]) if arguments else subject(name)
+        target = self._subject(name, *arguments) if arguments else subject(name)
         return self._connection.call(self._attempts(timeout_s), target, json_body(fields), reply_fields, headers)
 
     async def _remove(self, subject_: str, fields: Mapping[str, object], timeout_s: float | None) -> None:

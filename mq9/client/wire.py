@@ -51,7 +51,6 @@ Payload = Any  # bytes, text, or a value that JSON can represent: see values.py
 
 # A subject is one line of tokens. The excluded characters would change its meaning, or that of the whole line.
 _match_tokens: Final = re.compile(r"[^\s*>.\x00-\x1f\x7f]++(?:\.[^\s*>.\x00-\x1f\x7f]++)*+").fullmatch
-_match_ascii_tokens: Final = re.compile(r"[!-)+-\-/-=?-~]++(?:\.[!-)+-\-/-=?-~]++)*+").fullmatch  # the same, in half of the time
 _UNSAFE_HEADER: Final = re.compile(r"[\r\n\x00]")
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _match_usual_block: Final = re.compile(
@@ -225,7 +224,7 @@ def subject(command: str, *arguments: str) -> str:
     """`$mq9.AI.` + command + arguments. Raises INVALID_ADDRESS if a subject cannot contain an argument.
     The broker checks the naming rules."""
     for token in arguments:
-        if not token or not (_match_ascii_tokens(token) or _match_tokens(token)):
+        if not token or not _match_tokens(token):
             raise error("INVALID_ADDRESS", reason="it is empty, or has a character or dot that is not allowed in a subject")
     return ".".join((PREFIX + command, *arguments))
 

@@ -154,7 +154,7 @@ def test_failed_commit_acknowledges_no_entry() -> None:
     def fail(batch: object) -> None:
         raise error("STORAGE_FULL")
 
-    pair.b.store.commit = fail  # type: ignore[method-assign]  # as a full disk
+    pair.b.store.commit = fail  # type: ignore[method-assign]  # a MemoryStore has no disk that could fail
     assert [(ack.slot, ack.result) for ack in pair.reply()] == [(slot, peer.AppendAck.FAILED) for slot in SLOTS]
     assert pair.committed == []
 

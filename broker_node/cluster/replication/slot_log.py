@@ -129,8 +129,7 @@ class SlotLog:
                 if first != last + 1:
                     self._forget()  # without the keys between them, the earlier entries are useless
                 last = _LOG.unpack(key)[1]
-                self._sizes.extend((*repeat(0, last - first), len(value)))
-                self._bytes += len(value)
+                self._add(first, last, len(value))
             if last != stored.last:
                 self._forget()
         except (StorageError, msgspec.MsgspecError, struct.error):
@@ -152,6 +151,12 @@ class SlotLog:
     def _read_row(self, row: bytes | None) -> SlotRow:
         return _decode_slot(unseal(self._slot_key, row)) if row else SlotRow()
 
+    def _add(self, first: int, last: int, size: int) -> None:
+        if last > first:
+            self._sizes.extend(repeat(0, last - first))
+        self._sizes.append(size)
+        self._bytes += size
+
     @property
     def log_start(self) -> int:
         """The first offset whose keys are known."""
@@ -165,7 +170,7 @@ class SlotLog:
     # --- Writing ------------------------------------------------------------------------------------------------
 
     def append(self, batch: Batch, offset: int, rows: Rows, size_bytes: int = 0) -> None:
-        """Stage the rows of the entries up to `offset`, which have at most this size, and the log row for them."""
+        """Stage the rows of the entries up to `offset`, which have about this size, and the log row for them."""
         first = self.last + 1
         if offset < first:  # a repair that only undoes entries
             batch.update(rows)
@@ -173,10 +178,7 @@ class SlotLog:
             return
         size = stage_entry(batch.tables, rows, self.slot, first, offset, self._row_end)
         batch.bytes_staged += size_bytes + size + _OTHER_BYTES + len(self._row_end)
-        if offset > first:
-            self._sizes.extend(repeat(0, offset - first))
-        self._sizes.append(size)
-        self._bytes += size
+        self._add(first, offset, size)
         self.last = offset
         if len(self._sizes) > SLOT_LOG_ENTRIES_MAX or self._bytes > SLOT_LOG_BYTES_MAX:
             self._limit(batch)
