@@ -127,6 +127,9 @@ async def test_a_killed_broker_loses_no_message(server: ServerProcess) -> None:
                 server.kill()
                 server.start()
             await send_one_by_one(client, "box", reader, range(30, 40))
+            async with asyncio.timeout(60):
+                while (await client.mailbox_info("box")).groups[0].lag:
+                    pass  # if a crash has lost an acknowledgement, the message may come again only after its lease
         [group] = (await client.mailbox_info("box")).groups
         assert (group.lag, set(reader.seen)) == (0, set(map(str, range(40))))
         assert max(reader.seen.values()) <= 2
