@@ -5,7 +5,8 @@
         network.isolate("n0"); network.rejoin("n0")
         network.block("n0", "b0"); network.unblock("n0", "b0")     # in this direction only
 
-The test itself is on the bridge too, and reaches all hosts.
+The test itself is on the bridge too, and reaches all hosts. For that it has routes, but no address of an interface:
+Chromium cancels its requests when the addresses of the machine change, and other tests use it at the same time.
 """
 
 from __future__ import annotations
@@ -38,6 +39,11 @@ def unavailable() -> str:
     return "" if bridged else "bridges cannot be created here"
 
 
+def _start_without_address(link: str) -> None:
+    ip("link", "set", link, "addrgenmode", "none", check=False)  # fails on a machine without IPv6
+    ip("link", "set", link, "up")
+
+
 class Network:
     """A bridge, and one namespace for each host on it."""
 
@@ -48,16 +54,19 @@ class Network:
         names = list(names)
         self._spaces = {name: f"mq9-{tag}-{name}" for name in names}
         self._links = {name: f"mq{tag}{name}" for name in names}
+        self.own_address = f"{self._prefix}.1"
         self.hosts = {name: f"{self._prefix}.{number + 2}" for number, name in enumerate(names)}
 
     def __enter__(self) -> Self:
         ip("link", "add", self._bridge, "type", "bridge")
-        ip("addr", "add", f"{self._prefix}.1/24", "dev", self._bridge)
-        ip("link", "set", self._bridge, "up")
+        _start_without_address(self._bridge)
+        ip("route", "add", "local", self.own_address, "dev", self._bridge)
+        ip("route", "add", f"{self._prefix}.0/24", "dev", self._bridge, "src", self.own_address)
         for name, space in self._spaces.items():
             ip("netns", "add", space)
             ip("link", "add", self._links[name], "type", "veth", "peer", "name", "eth0", "netns", space)
-            ip("link", "set", self._links[name], "master", self._bridge, "up")
+            ip("link", "set", self._links[name], "master", self._bridge)
+            _start_without_address(self._links[name])
             ip("-n", space, "addr", "add", f"{self.hosts[name]}/24", "dev", "eth0")
             ip("-n", space, "link", "set", "eth0", "up")
             ip("-n", space, "link", "set", "lo", "up")
