@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import heapq
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -51,6 +51,7 @@ log = logging.getLogger("mq9.cluster")
 
 REPORTED_GROUPS_MAX: Final = 20  # in one heartbeat
 MAILBOXES_MAX: Final = 1000  # with dead letters, or with tasks that wait for an answer
+LISTED_MAILBOXES_MAX: Final = 100  # in each list of /backlogz
 ACTIVITY: Final = ("sent", "delivered", "acknowledged", "mailboxes", "clients")  # fields that the broker sets
 ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
 REST: Final = 50  # after a round, the reporter rests so many times as long as it has worked
@@ -91,6 +92,7 @@ class Backlog(msgspec.Struct):
     held: dict[int, int] = {}  # by mailbox id: messages that wait for a review, as far as the walk of unread.py has found them
     unread: dict[int, int] = {}  # by mailbox id: the number of messages in each mailbox that no group has read
     failed: dict[int, int] = {}  # by mailbox id: tasks that have failed, while they are kept
+    public: dict[int, str] = {}  # by mailbox id: the addresses of the public mailboxes that /backlogz can list
     sent: int = 0  # messages since the start of the broker, as the next two
     delivered: int = 0
     acknowledged: int = 0
@@ -128,9 +130,15 @@ def total_backlog(reports: Sequence[Backlog]) -> Backlog:
         held={mailbox: count for each in reports for mailbox, count in each.held.items()},
         unread={mailbox: count for each in reports for mailbox, count in each.unread.items()},
         failed={mailbox: count for each in reports for mailbox, count in each.failed.items()},
+        public={mailbox: address for each in reports for mailbox, address in each.public.items()},
         **{name: sum(getattr(each, name) for each in reports) for name in ACTIVITY},
         groups=heapq.nlargest(REPORTED_GROUPS_MAX, (group for each in reports for group in each.groups), key=attrgetter("lag")),
     )
+
+
+def largest_counts(counts: Mapping[int, int]) -> list[tuple[int, int]]:
+    """(mailbox id, count) of the mailboxes that a list shows, the largest count first."""
+    return heapq.nlargest(LISTED_MAILBOXES_MAX, filter(itemgetter(1), counts.items()), key=itemgetter(1, 0))
 
 
 class _Lag(NamedTuple):
@@ -216,6 +224,7 @@ class LagReporter:
         yield from self._count_leased()
         yield from self._count_found_letters()
         self._sums.unread = self._unread.found
+        yield from self._find_public()
         self.backlog = self._sums
         shown = [(each, self._address_to_show(each)) for each in sorted(self._lags, reverse=True)]
         self._worst = [(each, address) for each, address in shown if address]
@@ -286,6 +295,21 @@ class LagReporter:
                 if row is not None:
                     counts = self._sums.held if is_held else self._sums.dead_letters
                     counts[mailbox] = sum(unpack_state(pack_u64(mailbox), row).counts)
+
+    def _find_public(self) -> Iterator[int]:
+        """Read the addresses for the lists. The broker that shows them may not store these mailboxes."""
+        sums = self._sums
+        lists = (sums.asking, sums.dead_letters, sums.held, sums.unread, sums.failed)
+        listed = {mailbox for counts in lists for mailbox, _ in largest_counts(counts)}
+        for mailbox in sorted(listed.union(each.mailbox for each in self._lags)):
+            yield 2 * _SEEK_ROWS
+            with suppress(StorageError):  # as above
+                if (row := self._store.get(Table.STATE, pack_u64(mailbox))) is None:
+                    continue
+                address = unpack_state(pack_u64(mailbox), row).address
+                definition = self._definition(address)
+                if definition is not None and definition.public and definition.mailbox == mailbox:
+                    sums.public[mailbox] = address.decode("utf-8", "replace")
 
     def _definition(self, address: bytes) -> Definition | None:
         """The definition of a mailbox, if this broker stores it."""

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from broker_node.mailbox.description import describe, describing_rows
-from broker_node.mailbox.lag_reporter import total_backlog
+from broker_node.mailbox.lag_reporter import largest_counts, total_backlog
 from broker_node.permissions import visible_subject
 from mq9 import __version__, limits
 from mq9.errors import StorageError
@@ -48,7 +48,6 @@ Item = TypeVar("Item")
 MAILBOXES_SORTED_MAX: Final = 100  # in a sorted list
 FULL: Final = "the disk is full: the broker accepts no new messages"
 SILENT: Final = "the broker does not answer"
-BACKLOG_MAILBOXES_MAX: Final = 100  # in each list of /backlogz
 _SORT_KEYS: Final[dict[str, Callable[[MailboxState], int]]] = {
     "bytes": lambda state: state.size,
     "messages": lambda state: sum(state.counts),
@@ -394,8 +393,16 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
     backlog = total_backlog([broker.report(), *(server.node.backlogs() if server.node is not None else ())])
     held = {**backlog.held, **held}
     stat = broker.store.stat()
+
+    def reference(number: int) -> Page:
+        return {"id": str(number), "mail_address": backlog.public.get(number) or _active_address(server, number)}
+
+    def listed(counts: Mapping[int, int]) -> Page:
+        rows = [{**reference(number), "count": count} for number, count in largest_counts(counts)]
+        return {"total": sum(counts.values()), "mailboxes": rows}
+
     groups = [
-        {**_reference(server, lag.mailbox), "group": lag.group, "lag": lag.lag, "oldest_age_s": lag.oldest_age_ms / 1000}
+        {**reference(lag.mailbox), "group": lag.group, "lag": lag.lag, "oldest_age_s": lag.oldest_age_ms / 1000}
         for lag in backlog.groups
         if lag.lag
     ]
@@ -409,12 +416,12 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
         "leased": backlog.leased,
         "oldest_age_s": max(0, now_ms - backlog.oldest_ms) / 1000 if backlog.oldest_ms else 0.0,
         "groups": groups,
-        "dead_letters": _mailbox_counts(server, {key: count for key, count in backlog.dead_letters.items() if key not in held}),
-        "review": _mailbox_counts(server, held),
-        "unread": _mailbox_counts(server, backlog.unread),
-        "failed": _mailbox_counts(server, backlog.failed),
+        "dead_letters": listed({key: count for key, count in backlog.dead_letters.items() if key not in held}),
+        "review": listed(held),
+        "unread": listed(backlog.unread),
+        "failed": listed(backlog.failed),
         "tasks": backlog.tasks,
-        "questions": _mailbox_counts(server, backlog.asking),
+        "questions": listed(backlog.asking),
         "totals": {
             "sent": backlog.sent,
             "delivered": backlog.delivered,
@@ -430,22 +437,11 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
     }
 
 
-def _mailbox_counts(server: Server, counts: Mapping[int, int]) -> Page:
-    """The sum, and the mailboxes with the largest counts."""
-    largest = nlargest(
-        BACKLOG_MAILBOXES_MAX, ((number, count) for number, count in counts.items() if count), key=itemgetter(1, 0)
-    )
-    return {
-        "total": sum(counts.values()),
-        "mailboxes": [{**_reference(server, number), "count": count} for number, count in largest],
-    }
-
-
-def _reference(server: Server, number: int) -> Page:
-    """A mailbox in a list: its id, and its address if it is public."""
+def _active_address(server: Server, number: int) -> str:
+    """The address of a public mailbox in memory, which may be newer than the last report."""
     mailboxes = (partition.mailboxes.by_id.get(number) for partition in server.broker.cluster.partitions())
     mailbox = next(filter(None, mailboxes), None)
-    return {"id": str(number), "mail_address": mailbox.name if mailbox is not None and mailbox.definition.public else HIDDEN}
+    return mailbox.name if mailbox is not None and mailbox.definition.public else HIDDEN
 
 
 def _largest(partitions: Collection[Partition], limit: int, key: Callable[[MailboxState], int]) -> Iterator[Page | None]:

@@ -201,6 +201,21 @@ def test_backlogz_names_what_is_stuck(start_server: MakeServer) -> None:
     assert [(each["mail_address"], each["count"]) for each in page["dead_letters"]["mailboxes"]] == [("(hidden)", 1)]
 
 
+def test_backlogz_names_idle_public_mailboxes(start_server: MakeServer) -> None:
+    """After a restart, no mailbox is in memory."""
+    server = start_server(monitor_port=0)
+    with server.raw() as client:
+        for name in ("jobs", "secret"):
+            client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": name, "public": name == "jobs"})
+            client.call(f"$mq9.AI.TASK.UPDATE.{name}.t".encode(), {"if_generation": 0, "state": "failed"})
+    server.restart()
+    failed: list[dict[str, Any]] = []
+    while len(failed) < 2:  # the broker counts every two seconds
+        with urllib.request.urlopen(f"{server.monitor_url}/backlogz") as reply:  # noqa: S310  # our own server
+            failed = json.load(reply)["failed"]["mailboxes"]
+    assert sorted(each["mail_address"] for each in failed) == ["(hidden)", "jobs"]
+
+
 @pytest.mark.parametrize("query", ["offset=-1", "limit=0", "limit=x", "limit=1e3", "offset=%D9%A1", "cid=x", "limit=99999999999"])
 def test_invalid_query_is_rejected(monitored: Hosted, query: str) -> None:
     status, body = _get(monitored, f"/connz?{query}")

@@ -138,13 +138,16 @@ async def test_every_broker_shows_what_waits_on_all_of_them(nodes: BrokerProcess
     def send() -> None:
         with a.raw() as client:
             for number in range(SLOTS):  # probably not all on one broker
-                client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": f"box{number}"})
+                client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": f"box{number}", "public": number > 0})
                 client.call(b"$mq9.AI.MSG.SEND.box%d" % number, b"x")
                 client.call(b"$mq9.AI.MSG.FETCH.box%d" % number, {"group_name": "g", "deliver": "earliest"})
 
     await asyncio.to_thread(send)
     brokers = (a, b, c)
     await until("the backlog", in_thread(lambda: all(len(page(each, "/backlogz")[1]["groups"]) == SLOTS for each in brokers)))
+    for each in brokers:
+        groups = (await asyncio.to_thread(page, each, "/backlogz"))[1]["groups"]
+        assert {group["mail_address"] for group in groups} == {"(hidden)", *(f"box{number}" for number in range(1, SLOTS))}
 
 
 @pytest.mark.slow
