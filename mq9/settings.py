@@ -267,6 +267,9 @@ class Settings:
     )
     node_id: str = setting("", "Name of this broker in its cluster; must never change. Empty: a single broker.")
     meta: str = setting("", "API addresses of the meta service, some or all: host:port, comma-separated.")
+    first_broker: str = setting(
+        "", "--node-id of the broker that joins a new cluster before all others. It may have the data of `mq9 server`."
+    )
     peer_host: str = setting("127.0.0.1", "Address for other brokers. Except on localhost, it needs --cluster-token or TLS.")
     peer_port: int = setting(9324, "Port for other brokers; 0: any free port, which the ready line names.")
     peer_advertise: str = setting("", "host:port that other brokers connect to; default: --peer-host and --peer-port.")
