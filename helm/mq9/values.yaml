@@ -47,7 +47,7 @@ tls:
     verify: false
   # Between brokers and meta nodes: a Secret with `tls.crt`, `tls.key` and `ca.crt`. The certificate is for servers and clients,
   # and contains *.FULLNAME-broker.NAMESPACE.svc.cluster.local and *.FULLNAME-meta.NAMESPACE.svc.cluster.local. FULLNAME is
-  # the name of the release if this contains `mq9`, and otherwise RELEASE-mq9. docs/deploy.md has an example for cert-manager.
+  # the name of the release if this contains `mq9`, and otherwise RELEASE-mq9. docs/kubernetes.md has an example for cert-manager.
   cluster:
     existingSecret: ""
 
