@@ -1,6 +1,7 @@
 # docker compose up                          three meta nodes and three brokers: nats://127.0.0.1:4222, :4223, :4224
 # docker compose --profile prometheus up     the same, and Prometheus on http://127.0.0.1:9090
 # docker compose --profile single up         one broker without a cluster: nats://127.0.0.1:4222
+# docker compose --profile "*" down          remove the containers of all profiles
 #
 # deploy/compose-mqtt.yml adds ports for MQTT clients.
 #
@@ -13,7 +14,7 @@ name: mq9
 x-image: &image
   image: mq9:${MQ9_VERSION:-0.1.0}
   build: .
-  pull_policy: build
+  pull_policy: never  # builds the image only if this tag does not exist; `up --build` replaces it
 
 x-node: &node
   <<: *image
@@ -44,12 +45,13 @@ x-meta: &meta
   # All meta nodes start at the same time, because they create the cluster together.
   depends_on:
     keys: { condition: service_completed_successfully }
-  healthcheck: &meta-health
-    test: [CMD, mq9-healthcheck, meta]
-    interval: 5s
+  # With --in-sync, a healthy node also has its data, so that you can stop the next one.
+  healthcheck: &health
+    test: [CMD, mq9-healthcheck, meta, --in-sync]
+    interval: 30s  # the engine needs much more processor time to start a check than the check itself
     timeout: 5s
-    retries: 6
-    start_period: 60s
+    retries: 3
+    start_period: 300s
     start_interval: 1s
   stop_grace_period: 20s
 
@@ -70,9 +72,9 @@ x-broker: &broker
     meta1: { condition: service_healthy }
     meta2: { condition: service_healthy }
     meta3: { condition: service_healthy }
-  healthcheck: &broker-health
-    <<: *meta-health
-    test: [CMD, mq9-healthcheck, broker]
+  healthcheck:
+    <<: *health
+    test: [CMD, mq9-healthcheck, broker, --in-sync]
   # Clients have 10 s to move, the broker closes the rest over 30 s, and the last commit needs time.
   stop_grace_period: 60s
 
@@ -153,7 +155,9 @@ services:
       MQ9_PASSWORD: ${MQ9_PASSWORD:-}
       MQ9_TOKEN: ${MQ9_TOKEN:-}
       MQ9_OPEN: "true"
-    healthcheck: *broker-health
+    healthcheck:
+      <<: *health
+      test: [CMD, mq9-healthcheck, broker]
     stop_grace_period: 60s
     volumes: ["single:/var/lib/mq9"]
     ports: ["127.0.0.1:4222:4222", "127.0.0.1:8222:8222"]
@@ -165,10 +169,7 @@ services:
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     networks: [cluster]
-    depends_on:
-      broker1: { condition: service_healthy }
-      broker2: { condition: service_healthy }
-      broker3: { condition: service_healthy }
+    depends_on: [broker1, broker2, broker3]
     volumes:
       - ./deploy/prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ./deploy/alerts.yml:/etc/prometheus/alerts.yml:ro

@@ -13,7 +13,7 @@ name: mq9-federation
 x-image: &image
   image: mq9:${MQ9_VERSION:-0.1.0}
   build: ..
-  pull_policy: build
+  pull_policy: never  # builds the image only if this tag does not exist; `up --build` replaces it
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -27,10 +27,10 @@ x-server: &server
     keys: { condition: service_completed_successfully }
   healthcheck:
     test: [CMD, mq9-healthcheck, broker]
-    interval: 5s
+    interval: 30s
     timeout: 5s
-    retries: 6
-    start_period: 60s
+    retries: 3
+    start_period: 300s
     start_interval: 1s
   stop_grace_period: 60s
 

@@ -129,11 +129,11 @@ class Composition:
 
     def is_healthy(self, name: str) -> bool:
         """Run the health check of the service."""
-        _, program, role = self.services[name]["healthcheck"]["test"]
+        _, program, *arguments = self.services[name]["healthcheck"]["test"]
         assert program == "mq9-healthcheck"
         done = subprocess.run(
-            [sys.executable, str(HEALTHCHECK), role], env=self.environment(name), capture_output=True, timeout=RUN_TIMEOUT_S,
-            check=False,
+            [sys.executable, str(HEALTHCHECK), *arguments], env=self.environment(name), capture_output=True,
+            timeout=RUN_TIMEOUT_S, check=False,
         )  # fmt: skip
         assert done.returncode in (0, 1), done.stderr
         return done.returncode == 0

@@ -62,6 +62,13 @@ def test_compose_starts_the_services_of_a_profile(profiles: tuple[str, ...], exp
 
 
 @builds_tools
+def test_documented_down_includes_every_service(plain: dict[str, dict[str, Any]]) -> None:
+    """`down` removes only the services of the selected profiles."""
+    assert 'docker compose --profile "*" down' in COMPOSE.read_text()
+    assert json.loads(run(CHECK, "compose", str(COMPOSE), "*"))["services"].keys() == plain.keys()
+
+
+@builds_tools
 def test_compose_rejects_an_invalid_file(tmp_path: Path) -> None:
     broken = tmp_path / "docker-compose.yml"
     for right, wrong in (("    ports: [", "    port: ["), ("meta1: { condition", "meta9: { condition")):
@@ -104,6 +111,20 @@ def test_brokers_start_after_the_meta_nodes_are_healthy(plain: dict[str, dict[st
         settings = resolve({}, {**image_environment(), **plain[name]["environment"], "MQ9_CLUSTER_TOKEN": "token"})
         time_s = settings.lame_duck_grace_s + settings.lame_duck_close_s
         assert int(plain[name]["stop_grace_period"].removesuffix("s")) >= time_s + 15
+
+
+@pytest.mark.parametrize("file", [COMPOSE, ROOT / "deploy" / "compose-federation.yml"], ids=["cluster", "federation"])
+def test_existing_image_is_neither_built_nor_pulled(file: Path) -> None:
+    """With `build`, Compose would overwrite the tag. With the default, it would ask Docker Hub for a missing one."""
+    own = [service for service in services({"MQ9_VERSION": "old"}, file).values() if "build" in service]
+    assert {(service["image"], service["pull_policy"]) for service in own} == {("mq9:old", "never")}
+
+
+def test_members_of_the_cluster_are_healthy_with_their_data(plain: dict[str, dict[str, Any]]) -> None:
+    for name in (*METAS, *BROKERS):
+        check = plain[name]["healthcheck"]
+        assert check["test"][-1] == "--in-sync"
+        assert int(check["interval"].removesuffix("s")) >= 30, "each check costs the engine tens of milliseconds"
 
 
 def test_each_process_has_its_own_volume(plain: dict[str, dict[str, Any]]) -> None:
