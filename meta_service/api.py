@@ -26,6 +26,7 @@ from meta_service.watch_cache import WatchCache
 from mq9 import limits
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
+from mq9.features import WITHOUT_STORAGE
 from mq9.meta.rpc import CODE_KEY, LEADER_KEY, RPCS, SERVICE, serialize
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
@@ -68,6 +69,7 @@ class Api:
         self._addresses = addresses
         self._stream_count = 0
         self._heartbeats: dict[str, meta.HeartbeatRequest] = {}  # the latest one of each broker
+        self._removed_rev = 0  # of the view, when the heartbeats were last compared with it
         self._is_closing = False
 
     def handlers(self) -> grpc.GenericRpcHandler:
@@ -126,7 +128,10 @@ class Api:
     # --- Single replies -----------------------------------------------------------------------------------------------
 
     async def register(self, request: meta.RegisterRequest, context: grpc.aio.ServicerContext) -> meta.RegisterReply:
-        result = await self._propose(context, request.request, register=request)
+        if request.without_storage and self._cache.view.config.feature_level < WITHOUT_STORAGE:
+            await self._abort(context, error("UNAVAILABLE", reason="the cluster does not support brokers without storage yet"))
+        # A remembered reply would outlast a broker without storage, and a repeated registration costs it nothing.
+        result = await self._propose(context, None if request.without_storage else request.request, register=request)
         if result.outcome != meta.OK:
             await self._abort(context, error("UNAVAILABLE", reason=result.text))
         self._sessions.on_heartbeat(request.node, result.incarnation, self._clock.monotonic_s())
@@ -135,6 +140,23 @@ class Api:
             incarnation=result.incarnation, rev=result.rev,
             lease_ms=int(leases.lease_s * 1000), heartbeat_ms=int(leases.heartbeat_s * 1000),
         )  # fmt: skip
+
+    def _forget_removed(self) -> None:
+        """Drop the heartbeats of brokers that the cluster does not have any more."""
+        if self._removed_rev != self._cache.view.config.removed_rev:
+            self._removed_rev, brokers = self._cache.view.config.removed_rev, self._cache.view.brokers
+            self._heartbeats = {name: each for name, each in self._heartbeats.items() if name in brokers}
+            self._sessions.keep_only(brokers)
+
+    def _on_heartbeat(self, request: meta.HeartbeatRequest) -> None:
+        self._forget_removed()
+        brokers = self._cache.view.brokers
+        self._heartbeats[request.node] = request
+        self._sessions.on_heartbeat(request.node, request.incarnation, self._clock.monotonic_s())
+        if request.node not in brokers:
+            self._removed_rev = -1  # it is removed, or this node has not applied its registration yet: look again
+        elif not brokers[request.node].without_storage:  # many of them on one machine must not decide the time
+            self._time.on_heartbeat(request, [name for name, each in brokers.items() if not each.without_storage])
 
     async def leave(self, request: meta.LeaveRequest, context: grpc.aio.ServicerContext) -> meta.LeaveReply:
         # It is no error if the session has ended already, because the broker may repeat the request.
@@ -202,6 +224,7 @@ class Api:
         reply = self._engine.status()
         reply.leader_address = self._addresses.get(reply.leader, "")
         if self._sessions.is_leader:
+            self._forget_removed()
             reply.heard.extend(self._heartbeats.values())
             wrong = self._time.wrong_clocks()
             reply.wrong_clocks.extend(meta.WrongClock(node=name, error_ms=error_ms) for name, error_ms in wrong.items())
@@ -252,9 +275,7 @@ class Api:
                 # The heartbeat counts at once, so no node proposes to fence this session from now on. The
                 # reply waits for a barrier that is proposed after that. Then the cache has every earlier
                 # fence, and this node still leads.
-                self._heartbeats[request.node] = request
-                self._sessions.on_heartbeat(request.node, request.incarnation, self._clock.monotonic_s())
-                self._time.on_heartbeat(request, self._cache.view.brokers)
+                self._on_heartbeat(request)
                 rev = await self._committed(self._engine.barrier(soon=False), context)
                 times = self._time.times()
                 yield meta.HeartbeatReply(

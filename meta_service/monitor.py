@@ -100,11 +100,13 @@ class _Numbers(Collector):
         yield CounterMetricFamily("mq9_meta_fsyncs", "Transactions made durable.", status.fsyncs)
         yield CounterMetricFamily("mq9_meta_proposals", "Commands that this node proposed.", self._engine.proposals)
         view = self._cache.view
-        brokers = GaugeMetricFamily("mq9_meta_brokers", "Brokers by state.", labels=["state"])
+        brokers = GaugeMetricFamily("mq9_meta_brokers", "Brokers with storage by state.", labels=["state"])
         for state in (meta.ALIVE, meta.FENCED, meta.DRAINING):
-            count = sum(broker.state == state for broker in view.brokers.values())
+            count = sum(broker.state == state and not broker.without_storage for broker in view.brokers.values())
             brokers.add_metric([meta.BrokerState.Name(state).lower()], count)
         yield brokers
+        without_storage = sum(broker.without_storage for broker in view.brokers.values())
+        yield GaugeMetricFamily("mq9_meta_brokers_without_storage", "Running brokers with weight 0.", without_storage)
         slots = summary(view.config, view.brokers.values(), view.slots.values())
         yield GaugeMetricFamily("mq9_meta_slots", "Slots of the cluster.", len(view.slots))
         for name, doc in _SLOTS.items():

@@ -43,8 +43,8 @@ def score(slot: int, broker: str, weight: int) -> float:
 
 
 def places_of(brokers: Iterable[meta.Broker]) -> dict[str, Place]:
-    """The brokers that may get slots: all but the drained ones."""
-    return {broker.id: Place(broker.weight, broker.zone) for broker in brokers if not broker.drain}
+    """The brokers that may get slots: all with storage but the drained ones."""
+    return {broker.id: Place(broker.weight, broker.zone) for broker in brokers if not (broker.drain or broker.without_storage)}
 
 
 def target(slot: int, places: Mapping[str, Place], replicas: int) -> list[str]:

@@ -13,12 +13,13 @@ The rules are those of primary-backup replication with an in-sync set. `Slot.pri
   change names both.
 - The last broker with all records is never removed: the slot has no leader until that broker is back, or
   until an operator gives up its data.
+- A broker without storage is a replica of no slot, and its record ends with its session.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Container
+from collections.abc import Container, Iterable
 
 from meta_service.change import Change, Refused, holders, start_epoch
 from mq9 import limits
@@ -116,6 +117,8 @@ def register(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
         reason = f"{op.node} supports feature level {op.feature_level}, but the cluster uses level {config.feature_level}"
         raise Refused(meta.REFUSED, f"{reason}: use a newer mq9")
     config.last_incarnation += 1
+    if op.without_storage:
+        return _register_without_storage(change, op)
     is_draining = before is not None and before.drain
     change.brokers[op.node] = meta.Broker(
         id=op.node, incarnation=config.last_incarnation, disk_id=op.disk_id, peer_address=op.peer_address,
@@ -137,6 +140,39 @@ def register(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
         else:
             _rejoin_with_data(change, number, op.node)
     return pb.CommandResult(outcome=meta.OK, incarnation=config.last_incarnation)
+
+
+def _register_without_storage(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
+    """The API proposes this only at the level WITHOUT_STORAGE, because older nodes would apply it in another way."""
+    _check_names(op.tls_name or op.node)
+    if slots := _slots_of(change, op.node):
+        remedy = "start it with its data and a weight above 0, or give the broker without storage another --node-id"
+        raise Refused(meta.INVALID, f"{op.node} has --weight 0, but is a replica of {len(slots)} slots: {remedy}")
+    incarnation = change.config().last_incarnation
+    change.brokers[op.node] = meta.Broker(
+        id=op.node, incarnation=incarnation, peer_address=op.peer_address, client_address=op.client_address, zone=op.zone,
+        mod_rev=change.rev, state=meta.ALIVE, feature_level=op.feature_level, without_storage=True, tls_name=op.tls_name,
+    )  # fmt: skip
+    _raise_feature_level(change)
+    return pb.CommandResult(outcome=meta.OK, incarnation=incarnation)
+
+
+def _slots_of(change: Change, node: str) -> list[int]:
+    return [slot.slot for slot in change.before.slots.values() if node in (*slot.replicas, *slot.adding, *slot.isr)]
+
+
+def _check_storage(change: Change, names: Iterable[str]) -> None:
+    """Raises Refused if one of these brokers has no storage."""
+    for name in names:
+        if (broker := change.peek_broker(name)) is not None and broker.without_storage:
+            raise Refused(meta.REFUSED, f"{name} is a broker without storage: it has no slots, and leaves when it is stopped")
+
+
+def _remove(change: Change, node: str) -> None:
+    change.brokers.pop(node, None)
+    change.forgotten.append(node)
+    change.config().removed_rev = change.rev
+    _raise_feature_level(change)
 
 
 def _raise_feature_level(change: Change) -> None:
@@ -207,6 +243,9 @@ def _rejoin_lost_slot(change: Change, number: int, op: meta.RegisterRequest) -> 
 def fence(change: Change, op: pb.Fence) -> pb.CommandResult:
     """End the session of a broker. It leaves every in-sync set that has another serving member."""
     change.check_session(op.node, op.incarnation)
+    if change.before.brokers[op.node].without_storage:
+        _remove(change, op.node)
+        return pb.CommandResult(outcome=meta.OK)
     change.broker(op.node).state = meta.FENCED
     for number in sorted(change.before.slots):
         slot = change.peek_slot(number)
@@ -243,6 +282,7 @@ def demote(change: Change, op: pb.Depose) -> pb.CommandResult:
 
 def drain(change: Change, op: meta.Drain) -> pb.CommandResult:
     """Mark a broker as leaving, or cancel that. Later commands move its slots."""
+    _check_storage(change, [op.node])
     broker = change.broker(op.node)
     broker.drain = not op.cancel
     if broker.state != meta.FENCED:
@@ -253,15 +293,12 @@ def drain(change: Change, op: meta.Drain) -> pb.CommandResult:
 def forget(change: Change, op: meta.ForgetBroker) -> pb.CommandResult:
     """Remove a broker that has stopped for good and has no replicas."""
     broker = change.broker(op.node)
-    slots = [slot.slot for slot in change.before.slots.values() if op.node in (*slot.replicas, *slot.adding, *slot.isr)]
-    if slots:
+    _check_storage(change, [op.node])
+    if slots := _slots_of(change, op.node):
         raise Refused(meta.REFUSED, f"{op.node} is a replica of {len(slots)} slots, {min(slots)} among them")
     if broker.state != meta.FENCED:
         raise Refused(meta.REFUSED, f"{op.node} is running")
-    del change.brokers[op.node]
-    change.forgotten.append(op.node)
-    change.config().removed_rev = change.rev
-    _raise_feature_level(change)
+    _remove(change, op.node)
     return pb.CommandResult(outcome=meta.OK)
 
 
@@ -292,6 +329,7 @@ def assign(change: Change, op: pb.Assign) -> pb.CommandResult:
             raise Refused(meta.REFUSED, f"slot {each.slot} has replicas, or the command names no replica, or one twice")
         if not all(change.is_serving(name) for name in each.replicas):
             raise Refused(meta.STALE, f"a replica for slot {each.slot} is not serving")
+        _check_storage(change, each.replicas)
         slot.replicas[:] = slot.isr[:] = each.replicas
         start_epoch(slot, each.replicas[0])
     change.may_lose_data = True
@@ -389,6 +427,7 @@ def start_move(change: Change, op: meta.StartMove) -> pb.CommandResult:
         raise Refused(meta.REFUSED, "a broker to be added is a replica already, or is not serving")
     if any(name not in slot.replicas for name in op.remove) or len(slot.replicas) + len(op.add) == len(op.remove):
         raise Refused(meta.REFUSED, "a broker to be removed is no replica, or no replica would be left")
+    _check_storage(change, op.add)
     slot.adding[:] = op.add
     slot.removing[:] = op.remove
     return _one(slot)

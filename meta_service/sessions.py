@@ -19,7 +19,7 @@ demotion.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -78,6 +78,10 @@ class Sessions:
         if reporter != suspect:
             self._reports.setdefault((suspect, incarnation), {})[reporter] = now_s
 
+    def keep_only(self, names: Collection[str]) -> None:
+        """Forget the heartbeats of all other brokers, which the cluster does not have any more."""
+        self._heartbeats = {name: each for name, each in self._heartbeats.items() if name in names}
+
     def expired(self, brokers: Iterable[meta.Broker], now_s: float) -> list[meta.Broker]:
         """The brokers that must be fenced now. The caller must check several times within `pause_s`."""
         if self._checked_s is not None and now_s - self._checked_s > self.leases.pause_s:
@@ -91,9 +95,10 @@ class Sessions:
         """The brokers that must be demoted now, with the milliseconds for which their lease may still be
         valid. Call it after `expired`.
 
-        Enough other brokers have reported each of them recently, and its heartbeats have stopped.
+        Enough other brokers have reported each of them recently, and its heartbeats have stopped. Brokers without
+        storage count on neither side.
         """
-        alive = {broker.id: broker for broker in brokers if broker.state != meta.FENCED}
+        alive = {broker.id: broker for broker in brokers if broker.state != meta.FENCED and not broker.without_storage}
         suspects = []
         for (name, incarnation), reports in list(self._reports.items()):
             recent = {reporter for reporter, time_s in reports.items() if now_s - time_s <= self.leases.session_s}

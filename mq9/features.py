@@ -46,13 +46,14 @@ Add the level to the list below, and compare the level of the cluster with it wh
    SNAPSHOT_OBJECTS, GROUP_QUESTIONS: tasks have rows that brokers of level 3 would never remove.
    QUARTZ_DAYS: a schedule can have years, and days such as 15W. Brokers of level 3 cannot read its expression.
    REPLACED_FILES: the file of a replaced message stays for its running attempt. Brokers of level 3 would never release it.
+5. WITHOUT_STORAGE: a broker can have no disk, and sends its audit events to another one. Meta nodes of level 4 would give it slots.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 4  # of this release
+FEATURE_LEVEL: Final = 5  # of this release
 OWNER_TOKENS: Final = 2
 ACCESS_DOCUMENT: Final = 2
 ACCOUNTS: Final = 2
@@ -90,3 +91,4 @@ SNAPSHOT_OBJECTS: Final = 4
 GROUP_QUESTIONS: Final = 4
 QUARTZ_DAYS: Final = 4
 REPLACED_FILES: Final = 4
+WITHOUT_STORAGE: Final = 5

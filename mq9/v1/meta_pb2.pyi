@@ -40,7 +40,7 @@ class RequestId(_message.Message):
     def __init__(self, client: _Optional[str] = ..., seq: _Optional[int] = ...) -> None: ...
 
 class Broker(_message.Message):
-    __slots__ = ("id", "incarnation", "disk_id", "peer_address", "client_address", "zone", "weight", "state", "drain", "mod_rev", "feature_level")
+    __slots__ = ("id", "incarnation", "disk_id", "peer_address", "client_address", "zone", "weight", "state", "drain", "mod_rev", "feature_level", "without_storage", "tls_name")
     ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     DISK_ID_FIELD_NUMBER: _ClassVar[int]
@@ -52,6 +52,8 @@ class Broker(_message.Message):
     DRAIN_FIELD_NUMBER: _ClassVar[int]
     MOD_REV_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_STORAGE_FIELD_NUMBER: _ClassVar[int]
+    TLS_NAME_FIELD_NUMBER: _ClassVar[int]
     id: str
     incarnation: int
     disk_id: bytes
@@ -63,7 +65,9 @@ class Broker(_message.Message):
     drain: bool
     mod_rev: int
     feature_level: int
-    def __init__(self, id: _Optional[str] = ..., incarnation: _Optional[int] = ..., disk_id: _Optional[bytes] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., state: _Optional[_Union[BrokerState, str]] = ..., drain: _Optional[bool] = ..., mod_rev: _Optional[int] = ..., feature_level: _Optional[int] = ...) -> None: ...
+    without_storage: bool
+    tls_name: str
+    def __init__(self, id: _Optional[str] = ..., incarnation: _Optional[int] = ..., disk_id: _Optional[bytes] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., state: _Optional[_Union[BrokerState, str]] = ..., drain: _Optional[bool] = ..., mod_rev: _Optional[int] = ..., feature_level: _Optional[int] = ..., without_storage: _Optional[bool] = ..., tls_name: _Optional[str] = ...) -> None: ...
 
 class Slot(_message.Message):
     __slots__ = ("slot", "epoch", "ver", "primary", "replicas", "isr", "adding", "removing", "lost_disk", "hold_ms", "mod_rev", "eligible", "reports")
@@ -140,7 +144,7 @@ class ClusterConfig(_message.Message):
     def __init__(self, cluster_id: _Optional[bytes] = ..., slots: _Optional[int] = ..., replication_factor: _Optional[int] = ..., min_in_sync: _Optional[int] = ..., last_incarnation: _Optional[int] = ..., removed_rev: _Optional[int] = ..., mod_rev: _Optional[int] = ..., rebalance: _Optional[bool] = ..., feature_level: _Optional[int] = ..., access: _Optional[str] = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
-    __slots__ = ("request", "node", "disk_id", "peer_address", "client_address", "zone", "weight", "feature_level", "has_lost_data")
+    __slots__ = ("request", "node", "disk_id", "peer_address", "client_address", "zone", "weight", "feature_level", "has_lost_data", "without_storage", "tls_name")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     DISK_ID_FIELD_NUMBER: _ClassVar[int]
@@ -150,6 +154,8 @@ class RegisterRequest(_message.Message):
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     HAS_LOST_DATA_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_STORAGE_FIELD_NUMBER: _ClassVar[int]
+    TLS_NAME_FIELD_NUMBER: _ClassVar[int]
     request: RequestId
     node: str
     disk_id: bytes
@@ -159,7 +165,9 @@ class RegisterRequest(_message.Message):
     weight: int
     feature_level: int
     has_lost_data: bool
-    def __init__(self, request: _Optional[_Union[RequestId, _Mapping]] = ..., node: _Optional[str] = ..., disk_id: _Optional[bytes] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., feature_level: _Optional[int] = ..., has_lost_data: _Optional[bool] = ...) -> None: ...
+    without_storage: bool
+    tls_name: str
+    def __init__(self, request: _Optional[_Union[RequestId, _Mapping]] = ..., node: _Optional[str] = ..., disk_id: _Optional[bytes] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., feature_level: _Optional[int] = ..., has_lost_data: _Optional[bool] = ..., without_storage: _Optional[bool] = ..., tls_name: _Optional[str] = ...) -> None: ...
 
 class RegisterReply(_message.Message):
     __slots__ = ("incarnation", "rev", "lease_ms", "heartbeat_ms")
