@@ -16,7 +16,7 @@ from mq9.settings import FIELDS, Settings, resolve
 def run(settings: Settings) -> int:
     """Run a broker with these settings; return the exit code."""
     logs.configure(settings.log_level, settings.log_format)
-    if settings.storage != "memory":
+    if settings.uses_disk:
         warn_if_remote(settings.data_dir)
     return program.run("mq9", lambda: Server(settings, SystemClock()), ready_line, new_event_loop)
 

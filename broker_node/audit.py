@@ -1,7 +1,8 @@
 """Adds events to the audit log of this broker: those of requests, and those that concern no mailbox.
 
 The log consists of one part for each partition (mailbox/audit_log.py). An event about a mailbox or an agent goes to its
-partition. Others, such as wrong credentials, go to any partition of the broker to which the client is connected.
+partition. Others, such as wrong credentials, go to any partition of the broker to which the client is connected. A broker
+without storage sends them to another one (cluster/routing/audit_relay.py).
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ from mq9.shares import network_of
 OMITTED: Final = "OMITTED"  # the command of an event that stands for others
 _MINUTE_S: Final = 60.0
 
+Done = Callable[[Mq9Error | None], None]
+
 
 class Audit:
     """The audit log of all partitions. So that a hostile client cannot fill it, the refusals of each network are limited."""
 
     def __init__(self, clock: Clock, policy: Policy | None, partitions: Callable[[], Collection[Partition]]) -> None:
         """`policy` is the access document at the start."""
+        self.relay: Callable[[AuditEvent, Done | None], None] | None = None  # gets all events of a broker without storage
         self._clock = clock
         self._document = policy.text if policy is not None else ""
         self._partitions = partitions
@@ -45,7 +49,9 @@ class Audit:
         audit_log = partition.audit if partition is not None else None
         if audit_log is None or audit_log.is_closed:
             audit_log = self._any_log()
-        if audit_log is None:
+        if self.relay is not None:
+            self.relay(event, None)
+        elif audit_log is None:
             self._waiting.append(event)
         else:
             audit_log.add(event)
@@ -60,14 +66,16 @@ class Audit:
         is_secret = len(address) == GENERATED_ADDRESS_CHARS and not token  # see `name_of`
         self.add(AuditEvent(client.actor, "MAILBOX.SUBSCRIBE", HIDDEN.encode() if is_secret else address))
 
-    def add_access_request(self, actor: Actor, document: str, change: Callable[[Mq9Error | None], None]) -> None:
+    def add_access_request(self, actor: Actor, document: str, change: Done) -> None:
         """A client changes the access document, which is not in the store. So the first event is durable before the change.
 
         `change` is called then, or if the event cannot be stored. The second event is that of the request, with its result.
         """
         event = AuditEvent(actor, "ACCESS.SET", result="REQUESTED", detail=describe_change(self._document, document))
         audit_log = self._any_log()
-        if audit_log is None:
+        if self.relay is not None:
+            self.relay(event, change)
+        elif audit_log is None:
             self._waiting.append(event)
             change(None)
         else:

@@ -17,7 +17,8 @@ def ready_line(server: Server) -> str:
     settings = server.settings
     monitor = f"http://{_url_host(settings.monitor_host)}:{server.monitor_port}" if server.monitor_port else "off"
     clients = f"nats://{_url_host(settings.host)}:{server.port}"
-    line = f"mq9 {__version__} ready {clients} monitor={monitor} data={Path(settings.data_dir).resolve()}"
+    data = Path(settings.data_dir).resolve() if settings.weight else "none"
+    line = f"mq9 {__version__} ready {clients} monitor={monitor} data={data}"
     if server.ws_port:
         line += f" websocket={'wss' if settings.tls_cert else 'ws'}://{_url_host(settings.ws_host)}:{server.ws_port}"
     if server.kafka_port:

@@ -185,7 +185,7 @@ class Server:
             if settings.monitor_port >= 0:
                 self.monitor_port = await self._start_monitor(settings.monitor_port, "--monitor-port")
                 self._cluster_pages.start()
-                if settings.storage != "memory":
+                if settings.uses_disk:
                     save_monitor(Path(settings.data_dir), settings.monitor_host, self.monitor_port)
             if settings.metrics_port >= 0:
                 self.metrics_port = await self._start_monitor(settings.metrics_port, "--metrics-port", only_metrics=True)

@@ -46,7 +46,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    SNAPSHOT_OBJECTS, GROUP_QUESTIONS: tasks have rows that brokers of level 3 would never remove.
    QUARTZ_DAYS: a schedule can have years, and days such as 15W. Brokers of level 3 cannot read its expression.
    REPLACED_FILES: the file of a replaced message stays for its running attempt. Brokers of level 3 would never release it.
-5. WITHOUT_STORAGE: a broker can have no disk, and sends its audit events to another one. Meta nodes of level 4 would give it slots.
+5. WITHOUT_STORAGE: a broker can have no disk, and sends its audit events to another one. Older meta nodes would give it slots.
 """
 
 from __future__ import annotations

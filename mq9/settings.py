@@ -275,12 +275,15 @@ class Settings:
     peer_advertise: str = setting("", "host:port that other brokers connect to; default: --peer-host and --peer-port.")
     client_advertise: str = setting("", "host:port that other brokers name to clients; default: --host and --port.")
     zone: str = setting("", "Machines that can fail together, such as a rack. Replicas are placed in different zones.")
-    weight: int = setting(100, "Share of the slots on this broker, relative to other brokers.")
+    weight: int = setting(100, "Share of the slots on this broker, relative to other brokers. 0: it only serves clients.")
     cluster_token: str = setting(
         "", "Token of the meta service and between brokers. Use MQ9_CLUSTER_TOKEN instead: the process list shows flags.",
         secret=True,
     )  # fmt: skip
     cluster_tls_cert: str = setting("", "Certificate (PEM) for the meta service and other brokers; must name --peer-host.")
+    cluster_tls_name: str = setting(
+        "", "With --weight 0: name that --cluster-tls-cert contains instead of the address of this broker. It needs no DNS entry."
+    )
     cluster_tls_key: str = setting("", "Private key (PEM) of --cluster-tls-cert.")
     cluster_tls_ca: str = setting("", "Certificates (PEM) of the authorities that sign meta nodes and brokers.")
     cluster_name: str = setting("", "Name of this cluster or single broker for other clusters, see docs/federation.md.")
@@ -297,6 +300,11 @@ class Settings:
     log_level: str = setting("info", "debug, info, warning or error.", choices=("debug", "info", "warning", "error"))
     log_format: str = setting("text", "text or json, one line per event.", choices=("text", "json"))
 
+    @property
+    def uses_disk(self) -> bool:
+        """Whether the broker writes to --data-dir."""
+        return self.storage != "memory" and self.weight > 0
+
 
 FIELDS: dict[str, dataclasses.Field[Any]] = {field.name: field for field in dataclasses.fields(Settings)}
 _RANGES: Ranges = {
@@ -311,7 +319,7 @@ _RANGES: Ranges = {
     "peer_port": (0, 65_535),
     "peer_max_bytes": (limits.PARCEL_BYTES, 1 << 50),
     "peer_keep_s": (1, limits.PEER_KEEP_S_MAX),
-    "weight": (1, 10_000),
+    "weight": (0, 10_000),
     "workers": (1, 64),
     "disk_reserve": (-1, 1 << 62),
     "max_payload": (1, limits.PAYLOAD_BYTES_HARD_MAX),
@@ -394,6 +402,12 @@ def check_cluster(settings: Settings) -> None:
         "--peer-advertise must be host:port": not settings.peer_advertise or _is_address(settings.peer_advertise),
         "--client-advertise must be host:port": not settings.client_advertise or _is_address(settings.client_advertise),
         f"--node-id and --zone have at most {limits.META_NAME_BYTES_MAX} bytes": name_bytes <= limits.META_NAME_BYTES_MAX,
+        "--weight 0 needs --node-id and --meta: other brokers must store the messages": is_member or settings.weight > 0,
+        "--first-broker must name a broker with storage, and this one has --weight 0": (
+            settings.weight > 0 or settings.first_broker != settings.node_id
+        ),
+        "--cluster-tls-name needs --weight 0": not settings.cluster_tls_name or settings.weight == 0,
+        "--cluster-tls-name must be a host name": not settings.cluster_tls_name or _is_host_name(settings.cluster_tls_name),
         "a member of a cluster needs --storage lmdb": not is_member or settings.storage == "lmdb",
         f"the listener for brokers on {settings.peer_host} needs --cluster-token or --cluster-tls-cert": (
             not is_member or is_protected or is_local(settings.peer_host)
@@ -407,6 +421,10 @@ def check_cluster(settings: Settings) -> None:
 def meta_addresses(settings: Settings) -> list[str]:
     """The API addresses of the meta service, host:port each."""
     return split_list(settings.meta)
+
+
+def _is_host_name(text: str) -> bool:
+    return all(0 < len(label) < 64 and label.isascii() and label.replace("-", "").isalnum() for label in text.split("."))
 
 
 def _is_address(text: str) -> bool:

@@ -28,6 +28,7 @@ from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.pubsub.deliveries import RemoteDeliveries
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
+from broker_node.cluster.routing import audit_relay
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.transport.link import Link
 from broker_node.cluster.transport.peers import VERSION, VERSION_MIN, PeerLinks
@@ -101,6 +102,8 @@ class ClusterNode:
         self.router = MailboxRouter(broker, self, self._coordinator, self._change_access, self._on_router_closed)
         self._deliveries = RemoteDeliveries(broker.outlet, self._interest, broker.hooks)
         self.router.notices.update(self._deliveries.notices)
+        self._audit_relay = audit_relay.AuditRelay(self, self.router, broker.hooks)
+        self.router.internal_handlers[audit_relay.ADD] = self._audit_relay.on_request
         self.replicator = Replicator(broker.store, broker.commit, clock, self.session, self.router.partitions_here)
         self._hand_overs = HandOvers(self.session, self.replicator, self.router.partitions_here.get, clock)
         store = broker.store
@@ -142,6 +145,8 @@ class ClusterNode:
             raise
         log.info("broker %s is a member of cluster %s", self.node, self.session.cluster_id.hex())
         self._broker.registry.join_cluster(self._commit_of, self.slots)
+        if self.session.without_storage and self._broker.audit is not None:
+            self._broker.audit.relay = self._audit_relay.add
         # Before this point the store must not change: the directory may belong to another cluster.
         self._is_started = True
         self.on_view_changed(meta.Delta(rev=self.session.rev, full=True, slots=self.session.slots.values()))
@@ -156,6 +161,7 @@ class ClusterNode:
             self._ticking.cancel()
         if self._pauses is not None:
             self._pauses.end()
+        self._audit_relay.close()
         self.replicator.close()
         self._coordinator.close()
 
@@ -179,6 +185,8 @@ class ClusterNode:
         self._peer_statuses.set_stage(Standing.CLOSED)
         for partition in self.router.partitions():
             partition.push_dispatcher.stop_delivering()
+        if self._broker.audit is not None:
+            self._broker.audit.report_omitted()
         await asyncio.sleep(NOTICE_S)
         await self._peer_statuses.wait_for_peers(Standing.CLOSED)  # then it is known what their clients received from here
         await self._wait_until_settled()
@@ -196,7 +204,8 @@ class ClusterNode:
 
     def _is_unsettled(self) -> bool:
         partitions = self.router.partitions()
-        return bool(self.replicator.staged_bytes) or any(each.push_dispatcher.is_waiting() for each in partitions)
+        is_staged = bool(self.replicator.staged_bytes) or self._audit_relay.is_busy
+        return is_staged or any(each.push_dispatcher.is_waiting() for each in partitions)
 
     def _tick(self) -> None:
         self._ticking = self._broker.hooks.call_later(TICK_S, self._tick)
@@ -231,7 +240,8 @@ class ClusterNode:
             return
         self._load_access()
         alive = [broker for broker in self.session.brokers.values() if broker.state != meta.FENCED]
-        self.peers.set_peers({broker.id: (broker.peer_address, broker.incarnation) for broker in alive})
+        places = {broker.id: (broker.peer_address, broker.incarnation) for broker in alive}
+        self.peers.set_peers(places, {broker.id: broker.tls_name for broker in alive})
         self.replicator.on_slots_changed(delta.slots)
         self.router.on_slots_changed(delta.slots)
         urls = sorted(broker.client_address for broker in alive)
@@ -382,6 +392,7 @@ class ClusterNode:
     def stats(self) -> dict[str, Any]:
         """For monitoring."""
         session, replicator, keeper = self.session, self.replicator, self._broker.timekeeper
+        storing = [broker for broker in session.brokers.values() if not broker.without_storage]
         return {
             "node": self.node,
             "incarnation": session.incarnation,
@@ -390,8 +401,10 @@ class ClusterNode:
             "cut_off": self.isolation.is_isolated,
             "clock_error_s": keeper.error_ms / 1000 if keeper is not None else 0.0,
             "rev": session.rev,
-            "brokers": len(session.brokers),
-            "brokers_alive": sum(broker.state != meta.FENCED for broker in session.brokers.values()),
+            "without_storage": session.without_storage,
+            "brokers": len(storing),
+            "brokers_alive": sum(broker.state != meta.FENCED for broker in storing),
+            "brokers_without_storage": len(session.brokers) - len(storing),
             "peers_up": sorted(self.peers.up()),
             "slots": self.slots,
             "slots_led": len(replicator.leaders),

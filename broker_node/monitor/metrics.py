@@ -225,8 +225,9 @@ class BrokerCollector(Collector):
         stat = self._server.broker.store.stat()
         yield GaugeMetricFamily("mq9_store_used_bytes", "Used bytes of the store.", stat.used_bytes)
         yield GaugeMetricFamily("mq9_store_file_bytes", "Size of the files of the store.", stat.file_bytes)
-        yield GaugeMetricFamily("mq9_disk_free_bytes", "Free bytes on the disk of the store.", stat.disk_free_bytes)
-        yield GaugeMetricFamily("mq9_disk_reserve_bytes", "With less free space, SEND is rejected.", stat.reserve_bytes)
+        if self._server.settings.weight:
+            yield GaugeMetricFamily("mq9_disk_free_bytes", "Free bytes on the disk of the store.", stat.disk_free_bytes)
+            yield GaugeMetricFamily("mq9_disk_reserve_bytes", "With less free space, SEND is rejected.", stat.reserve_bytes)
         yield GaugeMetricFamily(
             "mq9_store_writable", "1 while the store accepts new messages, 0 while the disk is full.", stat.writable
         )
@@ -265,7 +266,8 @@ class BrokerCollector(Collector):
         node = self._server.node
         stats = node.stats() if node is not None else {}
         for name, (metric, doc) in CLUSTER.items():
-            value = stats.get(name)
+            # A broker without storage must not lower the average of the slots that brokers lead.
+            value = None if stats.get("without_storage") and name.startswith("slots_") else stats.get(name)
             yield GaugeMetricFamily(metric, doc, len(value) if isinstance(value, list) else value)
 
 

@@ -353,7 +353,7 @@ def _problem(server: Server) -> str:
 
 def summary(server: Server, query: Query | None = None) -> Page:
     """This broker as one row in a list of brokers."""
-    report, stat = server.broker.report(), server.broker.store.stat()
+    report = server.broker.report()
     return {
         "name": name_of(server),
         "server_id": server.server_id,
@@ -367,11 +367,17 @@ def summary(server: Server, query: Query | None = None) -> Page:
         "delivered": report.delivered,
         "acknowledged": report.acknowledged,
         "mem": resident_bytes(),
-        "store_bytes": stat.used_bytes,
-        "disk_free_bytes": stat.disk_free_bytes,
+        **_disk(server),
         "held": _held(server),
         **({"slots": [each.slot for each in server.broker.cluster.partitions()]} if server.node is not None else {}),
     }
+
+
+def _disk(server: Server) -> Page:
+    if not server.settings.weight:
+        return {"store_bytes": 0, "disk_free_bytes": 0, "without_storage": True}
+    stat = server.broker.store.stat()
+    return {"store_bytes": stat.used_bytes, "disk_free_bytes": stat.disk_free_bytes}
 
 
 def _held(server: Server) -> dict[str, int]:
@@ -393,7 +399,6 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
     broker, now_ms = server.broker, server.broker.clock.wall_ms()
     backlog = total_backlog([broker.report(), *(server.node.backlogs() if server.node is not None else ())])
     held = {**backlog.held, **held}
-    stat = broker.store.stat()
 
     def reference(number: int) -> Page:
         return {"id": str(number), "mail_address": backlog.public.get(number) or _active_address(server, number)}
@@ -432,8 +437,7 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
         "mailboxes": backlog.mailboxes,
         "connections": backlog.clients,
         "mem": resident_bytes(),
-        "store_bytes": stat.used_bytes,
-        "disk_free_bytes": stat.disk_free_bytes,
+        **_disk(server),
         **({"cluster": server.node.stats()} if server.node is not None else {}),
     }
 

@@ -170,4 +170,4 @@ async def cluster(session: ClusterSession) -> None:
         result.measure("meta_unreachable", sum(node["role"] == UNREACHABLE for node in status.meta_nodes), "", warning=0)
         result.measure("wrong_clocks", len(status.wrong_clocks), "", warning=0)
         result.measure("full_disks", len(status.full_disks), "", critical=0)
-        result.measure("brokers", len(status.view.brokers) - status.fenced, "")
+        result.measure("brokers", len(status.storing) - status.fenced, "")

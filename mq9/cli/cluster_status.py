@@ -47,6 +47,11 @@ class ClusterStatus:
         return cls(view, summary(view.config, view.brokers, view.slots), nodes, heartbeats, clocks)
 
     @property
+    def storing(self) -> list[meta.Broker]:
+        """The brokers with storage."""
+        return [broker for broker in self.view.brokers if not broker.without_storage]
+
+    @property
     def fenced(self) -> int:
         """The number of brokers whose session has ended."""
         return sum(broker.state == meta.FENCED for broker in self.view.brokers)
@@ -93,7 +98,9 @@ class ClusterStatus:
         if not self.view.brokers:
             return "no broker has joined the cluster"
         copies = f"{config.replication_factor} replicas each"
-        return f"healthy: {len(self.view.brokers)} brokers serve {config.slots} slots with {copies}"
+        others = len(self.view.brokers) - len(self.storing)
+        more = f"; brokers without storage: {others}" if others else ""
+        return f"healthy: {len(self.storing)} brokers serve {config.slots} slots with {copies}{more}"
 
     def print(self, *, as_json: bool, with_slots: bool, all_groups: bool) -> None:
         """Print the status. Without `all_groups`, only the groups with the largest lag."""
@@ -129,10 +136,13 @@ class ClusterStatus:
     def _print_brokers(self) -> None:
         columns = ("BROKER", "STATE", "CLIENTS", "PEERS", "ZONE", "LEADS", "FOLLOWS", "NOT IN SYNC", "OFFSETS LAG", "DISK FREE")
         names = ("id", "state", "client", "peer", "zone", "leads", "follows", "not_in_sync", "offsets_lag", "disk_free")
-        brokers = sorted((self._broker(each) for each in self.view.brokers), key=lambda broker: str(broker["id"]))
+        brokers = [self._broker(each) for each in sorted(self.view.brokers, key=lambda each: (each.without_storage, each.id))]
         rows = [
             {**broker, "disk_free": output.size_text(broker["disk_free"]) if broker["disk_free"] else "-"} for broker in brokers
         ]
+        for row in rows:
+            if row["without_storage"]:
+                row.update(leads="-", follows="-", not_in_sync="-", offsets_lag="-", disk_free="no storage")
         output.table(columns, [[_state(row[name]) for name in names] for row in rows])
 
     def _broker(self, broker: meta.Broker) -> dict[str, Any]:
@@ -142,7 +152,7 @@ class ClusterStatus:
         return {
             "id": broker.id, "state": meta.BrokerState.Name(broker.state).lower(), "draining": broker.drain, "zone": broker.zone,
             "client": broker.client_address, "peer": broker.peer_address, "incarnation": broker.incarnation,
-            "weight": broker.weight, **share_fields(self.summary.shares[broker.id]),
+            "weight": broker.weight, "without_storage": broker.without_storage, **share_fields(self.summary.shares[broker.id]),
             "offsets_lag": heartbeat.offsets_waiting if heartbeat else 0, "disk_free": heartbeat.free_bytes if heartbeat else 0,
         }  # fmt: skip
 

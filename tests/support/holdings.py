@@ -52,6 +52,7 @@ OF_REQUESTS: Final[Holdings] = {
     "Registry": "_staged _in_progress _pending _pending_bytes",
     "DiscoveryCoordinator": "_in_flight _retries queries_in_progress",
     # The cluster
+    "AuditRelay": "_events _on_stored",
     "Forwarder": "unanswered miscounted miscounted_bytes _probes",
     "PendingRequests": "_queues _bytes_of _places_of _accounts bytes",
     "RemoteRequestHandler": "_dropped",

@@ -28,6 +28,7 @@ from broker_node.cluster.membership.heartbeats import HeartbeatThread
 from broker_node.cluster.membership.isr_client import IsrClient
 from broker_node.cluster.membership.lease import Lease
 from broker_node.cluster.membership.offset_reporter import OffsetReporter
+from broker_node.cluster.membership.without_storage import check_cluster_level
 from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.cluster.transport.tasks import uncancelled
 from broker_node.mailbox.lag_reporter import LagReporter
@@ -73,6 +74,7 @@ class BrokerSession:
     ) -> None:
         """Raises INVALID_REQUEST for certificates that cannot be read. Heartbeats contain the result of `has_archive_problem`."""
         self.node = settings.node_id
+        self.without_storage = not settings.weight
         self.incarnation = 0
         self.peer_address = ""
         self.client_address = ""
@@ -95,7 +97,7 @@ class BrokerSession:
         self._settings = settings
         self._clock = clock
         self.time = ClusterTime(clock)
-        self._disk_id = disk_id
+        self._disk_id = b"" if self.without_storage else disk_id  # without one, a restart need not wait for the old session
         self.has_lost_data = False  # the next registration says that the disk has lost commits
         self._heartbeat_s = 0.0
         self._registered_s = float("-inf")
@@ -153,7 +155,9 @@ class BrokerSession:
     def report(self, node: str, incarnation: int) -> None:
         """Report that the link to another broker broke. If its heartbeats stop too, its slots get new leaders early."""
         known = self.brokers.get(node)
-        if self._is_running() and known is not None and known.incarnation == incarnation and known.state != meta.FENCED:
+        if known is None or known.without_storage or self.without_storage:
+            return
+        if self._is_running() and known.incarnation == incarnation and known.state != meta.FENCED:
             self._start(self._report(node, incarnation))
 
     def _start(self, request: Coroutine[Any, Any, None]) -> None:
@@ -254,11 +258,13 @@ class BrokerSession:
     # --- The session ----------------------------------------------------------------------------------------------
 
     async def _register(self) -> None:
+        if self.without_storage:
+            check_cluster_level(await self.client.view())
         reply = await self.client.register(
             meta.RegisterRequest(
                 node=self.node, disk_id=self._disk_id, peer_address=self.peer_address, client_address=self.client_address,
                 zone=self._settings.zone, weight=self._settings.weight, feature_level=FEATURE_LEVEL,
-                has_lost_data=self.has_lost_data,
+                has_lost_data=self.has_lost_data, without_storage=self.without_storage, tls_name=self._settings.cluster_tls_name,
             )
         )  # fmt: skip
         self.incarnation, self.has_lost_data = reply.incarnation, False
@@ -285,7 +291,7 @@ class BrokerSession:
     def _heartbeat(self) -> meta.HeartbeatRequest:
         return meta.HeartbeatRequest(
             node=self.node, incarnation=self.incarnation, offsets_waiting=self._offset_reporter.waiting,
-            free_bytes=shutil.disk_usage(self._settings.data_dir).free,
+            free_bytes=0 if self.without_storage else shutil.disk_usage(self._settings.data_dir).free,
             groups=[meta.GroupLag(**each._asdict()) for each in self._lag_reporter.worst()],
             archive_fails=self._has_archive_problem(), disk_full=self._lag_reporter.is_disk_full,
             other_clusters=[meta.OtherCluster(**msgspec.structs.asdict(each)) for each in self.other_clusters()],
@@ -378,7 +384,10 @@ class BrokerSession:
         if not self._is_ours(delta):
             self._is_elsewhere = True
             raise error("INVALID_REQUEST", reason="the meta service at these addresses now belongs to another cluster")
-        if delta.full:
+        news = delta
+        if delta.full:  # each broker that is removed causes this, which must not disturb the slots
+            changed = [slot for slot in delta.slots if slot != self.slots.get(slot.slot)]
+            news = meta.Delta(rev=delta.rev, full=True, config=delta.config, brokers=delta.brokers, slots=changed)
             self.brokers.clear()
             self.slots.clear()
         if delta.HasField("config"):
@@ -392,7 +401,7 @@ class BrokerSession:
         if mine is not None and self.incarnation and self._is_over(mine):
             self._end_lease()  # the reply to the next heartbeat says so too, and the broker registers again
         if delta.full or delta.HasField("config") or delta.brokers or delta.slots:
-            self._notify(self._events.on_view_changed, delta)
+            self._notify(self._events.on_view_changed, news)
         self._lease.on_applied(self.rev)
         self._update_lease()
 

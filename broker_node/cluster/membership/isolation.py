@@ -12,7 +12,7 @@ time, and during all of this time
 - the connected brokers and this one were at most half of all living brokers: the meta service may be with the
   others.
 
-It stops being isolated when its lease is valid and it is connected again.
+It stops being isolated when its lease is valid and it is connected again. Only brokers with storage are counted.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ class IsolationDetector:
     def __init__(self, session: BrokerSession, statuses: PeerStatuses, clock: Clock, on_change: Callable[[bool], None]) -> None:
         self.is_isolated = False
         self._session = session
+        self._itself = 0 if session.without_storage else 1
         self._statuses = statuses
         self._clock = clock
         self._on_change = on_change
@@ -54,7 +55,7 @@ class IsolationDetector:
         has_lease, (others, connected) = self._session.lease_holds(), self._count_others()
         now_s = self._clock.monotonic_s()
         passed_s, self._updated_s = min(now_s - self._updated_s, STEP_S_MAX), now_s
-        if has_lease and 2 * (1 + connected) >= 1 + others:
+        if has_lease and 2 * (self._itself + connected) >= self._itself + others:
             self._true_s = 0.0
             self._set_isolated(False)
         elif not has_lease and not self._may_others_serve():
@@ -67,13 +68,15 @@ class IsolationDetector:
     def _count_others(self) -> tuple[int, int]:
         """How many other brokers live, and how many of them are connected."""
         brokers = self._session.brokers.values()
-        others = {broker.id for broker in brokers if broker.state != meta.FENCED} - {self._session.node}
+        others = {broker.id for broker in brokers if broker.state != meta.FENCED and not broker.without_storage} - {
+            self._session.node
+        }
         return len(others), len({link.node for link in self._statuses.received} & others)
 
     def _may_others_serve(self) -> bool:
         others, connected = self._count_others()
         has_lease = any(status.lease for status in self._statuses.received.values())
-        return bool(others) and (has_lease or 2 * (1 + connected) <= 1 + others)
+        return bool(others) and (has_lease or 2 * (self._itself + connected) <= self._itself + others)
 
     def _set_isolated(self, is_isolated: bool) -> None:
         if is_isolated is self.is_isolated:

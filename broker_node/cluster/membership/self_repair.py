@@ -17,6 +17,7 @@ import anyio
 from broker_node.broker import Broker, open_disk_store
 from broker_node.cluster.membership.broker_session import START_S
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
+from broker_node.cluster.membership.without_storage import empty_store
 from broker_node.cluster.transport.certificates import cluster_certificates
 from mq9.errors import Mq9Error, error
 from mq9.limits import DAMAGED_FOLDERS_MAX, PAGE_CHECK_S
@@ -36,6 +37,8 @@ _POLL_S: Final = 0.2
 async def start_member(settings: Settings, build: Callable[[Store], Broker]) -> Broker:
     """Open the store, and `build` the broker. Raises an Mq9Error."""
     check_cluster(settings)
+    if not settings.weight:
+        return build(empty_store(settings))
     for may_keep_data in (True, False):
         try:
             return _build(settings, build)

@@ -237,7 +237,8 @@ class Replicator:
 
     def _hand_over_if_alone(self) -> None:
         """Give up all slots if this broker reaches the meta service, but no other broker: their clients need these slots too."""
-        others = [name for name in self.session.brokers if name != self.session.node and self.registered_incarnation(name)]
+        storing = [name for name, broker in self.session.brokers.items() if not broker.without_storage]
+        others = [name for name in storing if name != self.session.node and self.registered_incarnation(name)]
         is_alone = bool(others) and not any(map(self.link_incarnation, others))
         self._alone_periods = self._alone_periods + 1 if is_alone else 0
         if self._alone_periods > ALONE_PERIODS_MAX:

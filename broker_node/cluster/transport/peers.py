@@ -56,6 +56,7 @@ class _Peer:
     node: str
     address: str
     incarnation: int
+    tls_name: str  # what its certificate must contain
     task: asyncio.Task[None] | None = None
     link: Link | None = None
 
@@ -159,10 +160,11 @@ class PeerLinks:
         """The nodes for which `link` returns a link."""
         return [peer.node for peer in self._peers.values() if peer.link is not None]
 
-    def set_peers(self, peers: Mapping[str, tuple[str, int]]) -> None:
+    def set_peers(self, peers: Mapping[str, tuple[str, int]], tls_names: Mapping[str, str] | None = None) -> None:
         """Connect to these brokers, {node: (address, incarnation)}, and disconnect from all others.
 
-        If a broker has another address or a new incarnation, its old links close and a new one opens.
+        If a broker has another address or a new incarnation, its old links close and a new one opens. The certificate of a
+        broker must contain its name in `tls_names`, or else the host of its address.
         """
         if self._closed:
             return
@@ -180,11 +182,13 @@ class PeerLinks:
                 self._on_accepted_closed(link, "its session has ended")
         for node, (address, incarnation) in wanted.items():
             if node not in self._peers and mine.incarnation:
-                peer = self._peers[node] = _Peer(node, address, incarnation)
+                tls_name = (tls_names or {}).get(node) or address.rpartition(":")[0].strip("[]")
+                peer = self._peers[node] = _Peer(node, address, incarnation, tls_name)
                 peer.task = self._spawn(uncancelled("a link", partial(self._keep_dialing, peer)))
 
     def _forget(self, node: str, reason: str) -> None:
         peer = self._peers.pop(node)
+        self._rejections.forget(f"{peer.node} at {peer.address}")
         self._on_dialed_closed(peer, reason)
         if peer.task is not None:
             peer.task.cancel()
@@ -219,7 +223,7 @@ class PeerLinks:
         stream = None
         try:
             async with asyncio.timeout(self._bounds.hello_timeout_s):
-                stream = await self._connect(host, int(port))
+                stream = await self._connect(host, int(port), peer.tls_name)
                 stream.write(PeerBatch(hello=self._identity()).SerializeToString())
                 hello = PeerBatch.FromString(await stream.first).hello
             reason = self._mismatch(hello)
@@ -235,7 +239,7 @@ class PeerLinks:
             if stream is not None:
                 stream.abort()
 
-    async def _connect(self, host: str, port: int) -> GrpcStream:
+    async def _connect(self, host: str, port: int, tls_name: str) -> GrpcStream:
         tls = self._certificates.latest().client if self._certificates is not None else None
         request = [
             (":method", "POST"), (":scheme", "https" if tls is not None else "http"), (":path", PATH),
@@ -246,7 +250,7 @@ class PeerLinks:
         stream = GrpcStream(request)
         # With TLS, the protocol that uvloop returns here can be its own.
         await asyncio.get_running_loop().create_connection(
-            lambda: stream, host, port, ssl=tls, server_hostname=host if tls is not None else None
+            lambda: stream, host, port, ssl=tls, server_hostname=tls_name if tls is not None else None
         )
         return stream
 
@@ -366,7 +370,7 @@ class PeerLinks:
             return f"{self._identity().node} knows no broker {hello.node}"
         if hello.incarnation < peer.incarnation:
             return f"incarnation {hello.incarnation} of {hello.node} has ended"
-        if self._certificates is not None and not names_host(stream.certificate, peer.address.rpartition(":")[0].strip("[]")):
+        if self._certificates is not None and not names_host(stream.certificate, peer.tls_name):
             return f"the certificate does not name the host of {hello.node}"
         return ""
 

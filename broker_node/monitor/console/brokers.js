@@ -48,8 +48,8 @@ function brokerTable(all, cluster) {
     "#Mailboxes": each => count(each.mailboxes),
     ...(cluster && { "#Slots": each => count(each.slots_served) }),
     "#Memory": each => size(each.mem),
-    "#Stored": each => size(each.store_bytes),
-    "#Free disk": each => size(each.disk_free_bytes),
+    "#Stored": each => (each.without_storage ? "no storage" : size(each.store_bytes)),
+    "#Free disk": each => (each.without_storage ? "–" : size(each.disk_free_bytes)),
   };
   const rows = all.map(each => [
     each.name === each.server_id ? each.name.slice(0, 12) : each.name,

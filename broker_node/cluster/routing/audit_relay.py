@@ -1,0 +1,112 @@
+"""Brings the audit events of a broker without storage to the log of a slot, which another broker leads.
+
+One request is on its way at a time, so the events keep their order. They stay here until they are durable there.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from broker_node.audit import OMITTED, Done
+from broker_node.cluster.routing.stream_directory import Requests
+from broker_node.cluster.view import ClusterView
+from broker_node.loop_hooks import LoopHooks
+from broker_node.mailbox.audit_log import AuditEvent
+from mq9.access.principal import NO_ACTOR
+from mq9.errors import Mq9Error, error
+from mq9.limits import AUDIT_EVENTS_PER_RELAY, AUDIT_EVENTS_RELAYED_MAX, AUDIT_WAIT_MS
+from mq9.storage.layout import slot_of
+
+log = logging.getLogger("mq9.cluster")
+
+ADD: Final = b"$mq9.IN.AUDIT.ADD"
+
+_events: Final = msgspec.msgpack.Decoder(list[AuditEvent])
+
+
+class AuditRelay:
+    """`add` sends the events of this broker, and `on_request` stores those of others."""
+
+    def __init__(self, view: ClusterView, requests: Requests, hooks: LoopHooks) -> None:
+        self._view = view
+        self._requests = requests
+        self._hooks = hooks
+        self._events: deque[AuditEvent] = deque()
+        self._stored = 0  # events that have left the queue
+        self._on_stored: deque[tuple[int, Done]] = deque()  # with the value of `_stored` for which each one waits
+        self._dropped = 0  # events that found the queue full
+        self._is_closed = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether events are not durable yet."""
+        return bool(self._events)
+
+    def add(self, event: AuditEvent, done: Done | None = None) -> None:
+        """Call `done` when the event is durable, or when the first attempt has failed."""
+        if len(self._events) >= AUDIT_EVENTS_RELAYED_MAX:
+            self._dropped += 1
+            if done is not None:
+                done(error("UNAVAILABLE", reason="the audit log is out of reach, retry"))
+            return
+        self._events.append(event)
+        if done is not None:
+            self._on_stored.append((self._stored + len(self._events), done))
+        if len(self._events) == 1:
+            self._hooks.call_soon(self._send)
+
+    def _send(self) -> None:
+        if not self._is_closed:
+            events = list(islice(self._events, AUDIT_EVENTS_PER_RELAY))
+            self._requests.request_slot(self._slot(), ADD, msgspec.msgpack.encode(events), partial(self._on_reply, len(events)))
+
+    def _slot(self) -> int:
+        """Always the same one while its leader can be reached, so that the events of this broker are in one partition."""
+        view = self._view
+        first = slot_of(view.node.encode(), view.slots)
+        slots = (*range(first, view.slots), *range(first))
+        return next((slot for slot in slots if view.link(view.leader(slot)) is not None), first)
+
+    def _on_reply(self, count: int, failure: Mq9Error | None, _: bytes) -> None:
+        if failure is None:
+            for _number in range(count):
+                self._events.popleft()
+            self._stored += count
+            if self._dropped:
+                self._events.append(AuditEvent(NO_ACTOR, OMITTED, count=self._dropped))
+                self._dropped = 0
+            if self._events:
+                self._hooks.call_soon(self._send)
+        elif not self._is_closed:
+            self._hooks.call_later(AUDIT_WAIT_MS / 1000, self._send)
+        ended = []
+        while self._on_stored and (failure is not None or self._on_stored[0][0] <= self._stored):
+            ended.append(self._on_stored.popleft()[1])
+        for done in ended:
+            done(failure)
+
+    def close(self) -> None:
+        """The broker stops."""
+        self._is_closed = True
+        if self._events:
+            log.warning("%d audit events are lost: no broker with storage has confirmed them", len(self._events) + self._dropped)
+
+    def on_request(self, slot: int, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+        """Store the events of another broker, and reply when they are durable."""
+        partition = self._requests.partitions_here.get(slot)
+        if partition is None:
+            raise error("UNAVAILABLE", reason="the slot is moving to another broker")
+        if partition.audit is None:  # this broker has no audit log
+            done(None, b"")
+            return
+        *earlier, last = _events.decode(body)
+        for event in earlier:
+            partition.audit.add(event)
+        partition.audit.add_change(last, lambda failure: done(failure, b""))
