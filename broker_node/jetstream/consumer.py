@@ -42,7 +42,10 @@ _WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
 class Consumer:
     """`backlog` contains the messages that wait for their first delivery; it is complete when `is_filled`."""
 
-    def __init__(self, owner: Consumers, config: ConsumerConfig, head: Head, unacked: Unacked) -> None:
+    def __init__(
+        self, owner: Consumers, config: ConsumerConfig, head: Head, unacked: Unacked, *, is_loaded: bool = False
+    ) -> None:
+        self.is_loaded = is_loaded  # from its rows
         self.owner, self.stream, self.name = owner, owner.stream, config.name
         self.config, self.head, self.unacked = config, head, unacked
         self.partition: Partition = self.stream.partition
@@ -55,7 +58,8 @@ class Consumer:
         self.sender: Push | Pull = Push(self) if config.deliver_subject else Pull(self)
         self._ack_subject = f"$JS.ACK.{self.stream.name}.{self.name}.".encode().replace(b"%", b"%%") + b"%d.%d.%d.%d.%d"
         self._has_acks = config.ack_policy != "none"
-        self._is_stored = config.is_stored
+        may_move = self.partition.slot is not None and self.stream.mailbox.backend.is_writable
+        self.has_rows = is_loaded or config.is_stored or may_move  # the next leader continues every consumer
         self._pause_ms = parse_time_ms(config.pause_until)
         self._fill_s = inf  # when to start the search for the backlog
         self._waiting: list[Done] = []  # for the complete backlog
@@ -342,7 +346,7 @@ class Consumer:
     # --- Rows -----------------------------------------------------------------------------------------------------
 
     def _save_soon(self, delay_s: float = CONSUMER_SAVE_S) -> None:
-        if not self._is_stored:
+        if not self.has_rows:
             self.unacked.changed.clear()
         elif self._save_s == inf:
             self._save_s = self.now_s() + delay_s
@@ -356,10 +360,10 @@ class Consumer:
     def save(self, done: Done | None = None) -> None:
         """Stage the position and the changed rows. `done` runs when they are durable, with all earlier changes."""
         store, unacked = self.owner.store, self.unacked
-        if self._is_stored:
+        if self.has_rows:
             store.stage_state(self.head.number, unacked)
         changed, unacked.changed, self._save_s = unacked.changed, {}, inf
-        if self._is_stored or done is not None:
+        if self.has_rows or done is not None:
             store.commit.then(self._on_saved, changed, done)
 
     def _on_saved(self, failure: Mq9Error | None, changed: dict[int, Delivered | None], done: Done | None) -> None:

@@ -83,7 +83,7 @@ class Consumers:
             for head in heads:
                 config = msgspec.json.decode(head.config, type=ConsumerConfig)
                 if only in ("", config.name) and config.name not in self.by_name:
-                    self._add(Consumer(self, config, head, self.store.load(head.number)))
+                    self._add(Consumer(self, config, head, self.store.load(head.number), is_loaded=True))
         except StorageError as failure:
             log.error("damaged record of a consumer: %s; run `mq9 verify`", failure.text)  # noqa: TRY400  # not a bug
             self._is_damaged = True
@@ -139,10 +139,10 @@ class Consumers:
                 consumer.close(is_deleted=True)
             done(failure)
 
-        if config.is_stored:
+        if consumer.has_rows:
             self.store.stage_head(config.name, head)
-            consumer.save(on_stored)
-        else:
+            consumer.save(on_stored if config.is_stored else None)
+        if not config.is_stored:
             stream.partition.hooks.call_soon(lambda: on_stored(None))
         return consumer
 
@@ -198,7 +198,7 @@ class Consumers:
             done(failure)
 
         self._configure(consumer, config, head)
-        if config.is_stored and config != old:
+        if consumer.has_rows and config != old:
             self.store.stage_head(config.name, head)
         self.store.commit.then(on_stored)
 
@@ -221,7 +221,8 @@ class Consumers:
             self._on_removed(failure, old, done)
 
         self._removing += 1
-        if old.config.is_stored:
+        consumer.has_rows = old.has_rows
+        if old.has_rows:
             self.store.stage_head(old.name, consumer.head)
         consumer.save(on_stored)
         return consumer
@@ -236,13 +237,14 @@ class Consumers:
                 consumer.advise("ADVISORY.CONSUMER.DELETED", _ACTION, action="delete")
             done(failure)
 
-        if not consumer.config.is_stored:
+        is_stored = consumer.config.is_stored
+        if consumer.has_rows:
+            self._removing += 1
+            self.store.stage_head(consumer.name, None)
+            self.store.commit.then(self._on_removed, consumer, on_deleted if is_stored else ignore_result)
+        if not is_stored:
             self.search_unneeded()
             on_deleted(None)
-            return
-        self._removing += 1
-        self.store.stage_head(consumer.name, None)
-        self.store.commit.then(self._on_removed, consumer, on_deleted)
 
     def _on_removed(self, failure: Mq9Error | None, consumer: Consumer, done: Done) -> None:
         self._removing -= 1
@@ -303,6 +305,10 @@ class Consumers:
         for consumer in self.by_name.values():
             if isinstance(consumer.sender, Pull):
                 consumer.sender.on_shutdown(is_leaving)
+
+    def has_absent_clients(self) -> bool:
+        """Whether a pull request waits for a client that may be moving to another broker."""
+        return any(isinstance(each.sender, Pull) and each.sender.has_absent for each in self.by_name.values())
 
     def save(self) -> None:
         """Stage all changes now, because the partition closes or moves."""

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, Protocol, cast
 
 from broker_node.client import Client
 from broker_node.jetstream.directory import Directory
+from broker_node.jetstream.moved_pulls import MOVED, next_request
 from broker_node.loop_hooks import LoopHooks
 from broker_node.permissions import INBOX_PREFIX, JS_ACK_PREFIX, JS_EVENT_PREFIX, STREAM_PREFIX
 from broker_node.pubsub.sublist import Match, Sublist, Subscription
@@ -60,12 +61,14 @@ class Outlet:
         hooks: LoopHooks,
         directory: Directory,
         store: Callable[[Publish, bytes], None],
+        request: Callable[[Client, Publish], None],
         random_unit: Callable[[], float] = random.random,
     ) -> None:
-        """`store` publishes a message to the stream with this name."""
+        """`store` publishes a message to the stream with this name. `request` processes a JetStream request of a client."""
         self.others: OtherBrokers | None = None
         self._directory = directory
         self._store = store
+        self._request = request
         self._sublist = sublist
         self._hooks = hooks
         self._random = random_unit
@@ -159,8 +162,15 @@ class Outlet:
             if ready:
                 receivers.append(ready[int(self._random() * len(ready))])
         for sub in receivers:
-            sub.client.receive(sub, subject, reply, header, payload)
+            if not reply and header.startswith(MOVED) and (request := next_request(message.to, header, sub)):
+                self._hooks.call_soon(partial(self._pull_again, _client(sub), request))  # the partition may be closing now
+            else:
+                sub.client.receive(sub, subject, reply, header, payload)
         return bool(receivers)
+
+    def _pull_again(self, client: Client, request: Publish) -> None:
+        if client.presence.is_connected:
+            self._request(client, request)
 
     def deliver_from_other(self, message: Outgoing, queues: list[bytes], *, is_plain: bool) -> None:
         """Deliver the message of a consumer on another broker, which has chosen the queue groups."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker_node.jetstream.consumer_config import SECOND_NS, Number
+from broker_node.jetstream.moved_pulls import moved_status
 from broker_node.jetstream.priorities import WRONG_PIN, Claim, Priorities
 from broker_node.jetstream.push import HEARTBEAT
 from broker_node.mailbox.timers import Timer
@@ -22,10 +23,11 @@ if TYPE_CHECKING:
 _ENDED: Final = b"NATS/1.0 %b\r\nNats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d\r\n\r\n"
 _RANKED_MAX: Final = 512  # requests of a consumer with priorities: each message may have to examine all
 _HEARTBEAT_S_MIN: Final = 0.01  # so that one request cannot keep the broker busy
+_ABSENT_S: Final = 10.0  # in a cluster, a request waits this long for its client to subscribe again at another broker
 _WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
 
 
-class _Body(msgspec.Struct):
+class _Body(msgspec.Struct, omit_defaults=True):
     """The body of CONSUMER.MSG.NEXT. Durations are nanoseconds."""
 
     batch: Number | None = None
@@ -55,6 +57,7 @@ class _Request:
     heartbeat_s: float  # the interval; infinite without heartbeats
     sent_s: float  # of the latest message or heartbeat
     claim: Claim
+    body: _Body
     has_messages: bool = False
     timer: Timer | None = None
 
@@ -81,6 +84,7 @@ class Pull:
         self._requests: OrderedDict[_Request, None] = OrderedDict()
         self._no_wait: dict[_Request, None] = {}  # those that end when there are no more messages
         self._subjects: dict[bytes, int] = {}  # how many requests have each reply subject
+        self._absent: dict[bytes, _Request] = {}  # by reply subject: requests whose client may be moving to another broker
         self._wanted = 0  # messages, by all requests
         self.priorities = Priorities(consumer)
 
@@ -92,10 +96,29 @@ class Pull:
     def is_wanted(self) -> bool:
         return bool(self._requests)
 
+    @property
+    def has_absent(self) -> bool:
+        """Whether a request waits for its client to return."""
+        return bool(self._absent)
+
     def close(self, *, is_deleted: bool) -> None:
+        self._resume_returned()
+        for request in list(self._absent.values()):
+            self._end_absence(request)
         for request in list(self._requests):
-            moved = _ENDED % (b"409 Leadership Change", request.messages, request.size)  # the client asks for these again
-            self._end(request, status("409 Consumer Deleted") if is_deleted else moved)
+            self._end(request, status("409 Consumer Deleted") if is_deleted else self._moved_status(request))
+
+    def _moved_status(self, request: _Request) -> bytes:
+        """The client asks again for what is missing. In a cluster, its broker does that."""
+        consumer, body = self._consumer, request.body
+        if consumer.partition.slot is None:
+            return moved_status(request.messages, request.size)
+        rest = msgspec.structs.replace(body, batch=request.messages, max_bytes=request.size or None)
+        if (body.expires or 0) > 0:
+            rest.expires = max(1, min(body.expires or 0, int((request.expires_s - consumer.now_s()) * SECOND_NS)))
+            rest.idle_heartbeat = min(body.idle_heartbeat or 0, rest.expires // 2) or None
+        names = f"{consumer.stream.name}.{consumer.name}"
+        return moved_status(request.messages, request.size, names, msgspec.json.encode(rest))
 
     def on_shutdown(self, is_leaving: Callable[[bytes], bool]) -> None:
         """End the requests of clients that the broker disconnects. Without a status, some never pull again."""
@@ -127,20 +150,26 @@ class Pull:
             heartbeat_s=max(body.idle_heartbeat / SECOND_NS, _HEARTBEAT_S_MIN) if body.idle_heartbeat else inf,
             sent_s=now_s,
             claim=claim if consumer.config.priority_groups else Claim("", 0, 0, 0, ""),
+            body=body,
         )
         self.priorities.on_request(claim, now_s)
-        self._requests[request] = None
-        self._wanted += request.messages
-        if request.is_no_wait:
-            self._no_wait[request] = None
-        self._subjects[to] = self._subjects.get(to, 0) + 1
-        self._outlet.watch(to, consumer.wake)
+        if to in self._absent:  # the client has returned, and asks again by itself
+            self._end_absence(self._absent[to])
+        self._open(request)
         if consumer.config.priority_groups:
             consumer.wake()  # a request with a higher priority may have arrived at the same time
         else:
             consumer.run()
         if request in self._requests:
             self._set_timer(request)
+
+    def _open(self, request: _Request) -> None:
+        self._requests[request] = None
+        self._wanted += request.messages
+        if request.is_no_wait:
+            self._no_wait[request] = None
+        self._subjects[request.to] = self._subjects.get(request.to, 0) + 1
+        self._outlet.watch(request.to, self._consumer.wake)
 
     def _refusal(self, body: _Body) -> str:
         """The status for a request that is wrong, or that would only wait in vain."""
@@ -178,7 +207,7 @@ class Pull:
     def has_client(self) -> bool:
         """Whether a client waits for messages. Ends the first requests if no client has subscribed to their replies."""
         while self._requests and not self._outlet.has_interest((request := next(iter(self._requests))).to):
-            self._end(request)
+            self._set_aside(request)
         return bool(self._requests)
 
     def _end(self, request: _Request, header: bytes = b"") -> None:
@@ -198,6 +227,33 @@ class Pull:
 
     def _send_status(self, to: bytes, header: bytes) -> None:
         self._outlet.send(to, to, b"", header, b"")
+
+    # --- Clients that move to another broker ----------------------------------------------------------------------
+
+    def _set_aside(self, request: _Request) -> None:
+        """No client gets the replies now. One that connects again expects its request to continue."""
+        consumer, to = self._consumer, request.to
+        self._end(request)
+        has_room = to not in self._absent and len(self._absent) < min(consumer.config.max_waiting, _RANKED_MAX)
+        if consumer.partition.slot is not None and has_room and not self._outlet.has_interest(to):
+            self._absent[to] = request
+            self._outlet.watch(to, self._resume_returned)
+            until_s = min(request.expires_s, consumer.now_s() + _ABSENT_S)
+            request.timer = consumer.partition.timers.at(until_s, self._end_absence, request)
+
+    def _resume_returned(self) -> None:
+        for request in [each for to, each in self._absent.items() if self._outlet.has_interest(to)]:
+            self._end_absence(request)
+            if not self._lack_of_room():
+                self._open(request)
+                self._set_timer(request)
+                self._consumer.wake()
+
+    def _end_absence(self, request: _Request) -> None:
+        del self._absent[request.to]
+        self._outlet.unwatch(request.to, self._resume_returned)
+        if request.timer is not None:
+            request.timer.cancel()
 
     # --- Messages -------------------------------------------------------------------------------------------------
 
@@ -245,7 +301,7 @@ class Pull:
             self._end(request, _ENDED % (b"409 Message Size Exceeds MaxBytes", request.messages, request.size))
             return False
         if not self._outlet.send(request.to, subject, reply, header, payload):
-            self._end(request)
+            self._set_aside(request)
             return False
         if pin:
             self.priorities.on_sent(request.claim, pin, now_s)
@@ -292,8 +348,11 @@ class Pull:
 
     def _on_timer(self, request: _Request) -> None:
         now_s, unacked = self._consumer.now_s(), self._consumer.unacked
-        if request.expires_s <= now_s or not self._outlet.has_interest(request.to):
+        if request.expires_s <= now_s:
             self._end(request, _ENDED % (b"408 Request Timeout", request.messages, request.size))
+        elif not self._outlet.has_interest(request.to):
+            self._set_aside(request)
+        if request not in self._requests:
             self._consumer.wake()
             return
         if request.sent_s + request.heartbeat_s <= now_s:

@@ -48,7 +48,15 @@ class Push:
             self.is_wanted = has_interest
             self._sent_s = self._consumer.active_s = self._consumer.now_s()
             self._flow_bytes, self._flow_subject = 0, b""
+            if has_interest and self._may_have_gap():
+                self._sent_s = -inf  # the heartbeat shows the gap, and the client creates a new consumer at once
         return has_interest
+
+    def _may_have_gap(self) -> bool:
+        """Whether this is an ordered consumer that has moved to another broker, or whose client has."""
+        consumer = self._consumer
+        is_ordered = consumer.config.ack_policy == "none" and not consumer.config.durable_name
+        return is_ordered and consumer.partition.slot is not None and (consumer.is_loaded or consumer.unacked.consumer_seq > 0)
 
     def begin(self) -> None:
         """A step begins. Subscriptions may have changed since the last one."""
