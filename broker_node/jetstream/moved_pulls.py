@@ -1,7 +1,7 @@
 """The status that ends a pull request when its consumer moves to another broker (decision 0076).
 
 Some clients, such as nats-py, ignore `409 Leadership Change`, and wait until their own time is over. So the status contains the
-rest of the request, and the broker of the client sends it to the next leader. A broker of an earlier release passes the status on.
+rest of the request, and the broker of the client sends it to the next leader. An older broker passes the status on.
 """
 
 from __future__ import annotations
