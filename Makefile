@@ -18,7 +18,7 @@ PARALLEL := -n auto --dist worksteal
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test slow check lint types format long bench fuzz interop sdk cluster coverage pythons transcripts docs lock clean
+.PHONY: help run hnsw models test slow check lint types format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -86,6 +86,9 @@ sdk: $(VENV)/.installed-dev ## build and test the clients of all languages whose
 
 cluster: $(VENV)/.installed-dev ## run the tests for a single broker on a cluster of three brokers
 	$(PYTEST) $(PARALLEL) --cluster -m "not bench and not heavy and not long" $(ARGS)
+
+containers: $(VENV)/.installed-dev ## test the image, Compose and the chart on Docker and Kubernetes; see tests/containers/README.md
+	$(PYTEST) tests/containers -m containers -p no:randomly -v $(ARGS)
 
 coverage: $(VENV)/.installed-dev ## run the tests and measure the coverage
 	$(BIN)/python -m coverage run -m pytest $(ARGS)

@@ -19,9 +19,9 @@ CREDENTIALS: Final = {
 
 
 @contextmanager
-def s3_server() -> Iterator[dict[str, str]]:
+def s3_server(address: str = "127.0.0.1") -> Iterator[dict[str, str]]:
     """Start a server with an empty bucket. Yields the environment variables for its clients."""
-    server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+    server = ThreadedMotoServer(address, 0, verbose=False)
     server.start()
     host, port = server.get_host_and_port()
     url = f"http://{host}:{port}"

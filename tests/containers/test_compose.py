@@ -1,0 +1,136 @@
+"""The compose file, as docs/deploy.md uses it."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.containers.clients import on_host
+from tests.containers.host import Host, until
+from tests.containers.images import Image
+from tests.containers.results import KILLED_S, PLANNED_S, Results, verdict
+
+PROJECT = "mq9-containers"
+BROKERS = ("broker1", "broker2", "broker3")
+IDLE_S = 30.0
+IDLE_GOAL_PERCENT = 10
+
+
+class Project:
+    def __init__(self, host: Host, results: Results, image: Image) -> None:
+        self.host, self.results, self.image = host, results, image
+        self.clients = on_host(host, results, image.name)
+
+    def compose(self, *arguments: str, version: str = "") -> str:
+        command = ("docker", "compose", "--project-name", PROJECT, "--project-directory", str(self.image.source))
+        return self.host.run("env", f"MQ9_VERSION={version or self.image.tag}", *command, *arguments)
+
+    def left(self, kind: str, *options: str) -> list[str]:
+        label = f"label=com.docker.compose.project={PROJECT}"
+        return self.host.run("docker", kind, "ls", "--quiet", "--filter", label, *options).split()
+
+    def up(self) -> Any:
+        """Returns the status of the healthy cluster."""
+
+        def healthy() -> Any:
+            status = json.loads(self.compose("exec", "-T", "broker1", "mq9-entrypoint", "cluster", "status", "--json"))
+            is_settled = len(status["brokers"]) == len(BROKERS) and not status["problems"] and not status["cluster"]["moving"]
+            return status if is_settled else None
+
+        self.compose("up", "--detach", "--wait")
+        return until("the cluster is healthy", healthy)
+
+    def remove(self) -> None:
+        with (self.results.folder / "compose.log").open("a") as file:
+            file.write(self.compose("--profile", "*", "logs", "--no-color"))
+        self.compose("--profile", "*", "down", "--volumes", "--timeout", "0")
+
+
+@pytest.fixture(scope="module")
+def shared(host: Host, results: Results, image: Image) -> Iterator[Project]:
+    project = Project(host, results, image)
+    project.remove()
+    yield project
+    project.remove()
+
+
+@pytest.fixture
+def running(shared: Project) -> Project:
+    shared.up()
+    return shared
+
+
+@pytest.fixture
+def empty(shared: Project) -> Iterator[Project]:
+    shared.remove()
+    yield shared
+    shared.remove()
+
+
+def _percent(host: Host, seconds: float) -> float:
+    begin_s, used_s = time.monotonic(), host.processor_s()
+    threading.Event().wait(seconds)
+    return 100 * (host.processor_s() - used_s) / (time.monotonic() - begin_s)
+
+
+def test_idle_cluster_stays_healthy(shared: Project, host: Host, results: Results) -> None:
+    """Measures the whole machine, because the engine needs more for a health check than the check itself."""
+    shared.remove()
+    without = _percent(host, IDLE_S / 6)
+    shared.up()
+    _percent(host, IDLE_S / 3)  # the start has ended
+    percent = _percent(host, IDLE_S) - without
+    goal = verdict(f"{IDLE_GOAL_PERCENT} %", is_met=percent < IDLE_GOAL_PERCENT)
+    results.remark("Compose: six idle containers", f"{percent:.1f} % of a processor, with health checks and engine", goal)
+    assert len(shared.left("container", "--filter", "health=healthy")) == 6
+
+
+def test_restart_of_each_broker_loses_nothing(running: Project) -> None:
+    with running.clients.load("Compose: restart of each broker", PLANNED_S):
+        for broker in BROKERS:
+            running.compose("restart", "--no-deps", broker)
+            running.up()
+
+
+def test_killed_broker_loses_nothing(running: Project) -> None:
+    with running.clients.load("Compose: killed broker", KILLED_S):
+        running.compose("kill", "broker1")  # that of the clients
+        running.up()
+
+
+def test_down_keeps_only_the_data(running: Project, host: Host) -> None:
+    """Prometheus has the image of mq9 here, because the test machine reaches no registry."""
+    override = host.work / "prometheus.json"
+    service = {"image": running.image.name, "entrypoint": ["sleep", "infinity"], "init": True, "healthcheck": {"disable": True}}
+    override.write_text(json.dumps({"services": {"prometheus": service}}))
+    files = ("--file", str(running.image.source / "docker-compose.yml"), "--file", str(override))
+    running.compose(*files, "--profile", "prometheus", "up", "--detach")
+    assert len(running.left("container")) == 7
+    with running.clients.load("Compose: down, and up"):
+        running.compose("down")
+        assert running.left("container", "--all") == running.left("network") == []
+        running.up()
+    running.compose("down", "--volumes", "--timeout", "0")
+    assert running.left("volume") == []
+
+
+def test_version_selects_an_image_and_keeps_it(empty: Project, host: Host, earlier: Image) -> None:
+    identity = ("docker", "image", "inspect", "--format", "{{.Id}}", earlier.name)
+    before = host.run(*identity)
+    empty.compose("--profile", "single", "up", "--detach", "--wait", version=earlier.tag)
+    (container,) = empty.left("container")
+    assert host.run("docker", "inspect", "--format", "{{.Image}}", container) == host.run(*identity) == before
+
+
+def test_single_becomes_a_cluster(empty: Project) -> None:
+    empty.compose("--profile", "single", "up", "--detach", "--wait")
+    with empty.clients.load("Compose: single becomes a cluster"):
+        empty.compose("--profile", "single", "down")
+        status = empty.up()
+    assert status["cluster"]["replication_factor"] == 3
+    assert all(broker["leads"] + broker["follows"] == status["cluster"]["slots"] for broker in status["brokers"])

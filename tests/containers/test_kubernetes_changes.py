@@ -1,0 +1,128 @@
+"""Scenarios that need a release of their own: other values at the installation, or another image."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.containers.host import ROOT, Host, output_of, until
+from tests.containers.images import EARLIER, Image
+from tests.containers.release import BROKERS, SMALL, Release
+from tests.containers.results import PLANNED_S
+from tests.support.certificates import SECRET_NAMES, Authority
+
+NewRelease = Callable[[str], Release]
+
+
+def _wait_for_three_copies(release: Release) -> None:
+    def has_copies() -> bool:
+        status = release.settle()
+        return status["cluster"]["min_in_sync"] == 2 and all(sorted(slot["in_sync"]) == BROKERS for slot in status["slots"])
+
+    until("each slot is on three brokers", has_copies)
+
+
+def test_secret_with_a_line_break_admits_clients(new_release: NewRelease) -> None:
+    release = new_release("line-break")
+    release.create("Secret", "own", stringData={"token": "secret\n"})
+    release.apply({"mode": "single", "auth": {"existingSecret": "own"}})
+    with release.clients(token="secret").load("Kubernetes: Secret with a line break"):
+        output_of(release.helm("test", "mq9"))
+
+
+def test_upgrade_from_an_earlier_image_and_chart(new_release: NewRelease, kubernetes: Host, earlier: Image) -> None:
+    kubernetes.share(earlier.name)
+    release = new_release("earlier")
+    release.apply({}, earlier)
+    release.settle()
+    with release.clients().load(f"Kubernetes: upgrade from {EARLIER}", PLANNED_S, meta=release.meta):
+        release.apply({})
+    assert {pod["spec"]["containers"][0]["image"] for pod in release.pods().values()} == {release.image.name}
+    _wait_for_three_copies(release)
+
+
+def test_one_broker_grows_to_three(new_release: NewRelease) -> None:
+    release = new_release("one")
+    release.apply({"broker": {"replicas": 1}, "meta": {"replicas": 1}})
+    with release.clients().load("Kubernetes: 1 to 3 brokers", PLANNED_S):
+        release.apply({"broker": {"replicas": 3}})
+        _wait_for_three_copies(release)
+
+
+def test_mode_single_becomes_a_cluster(new_release: NewRelease) -> None:
+    """The only server must restart, so its clients wait."""
+    release = new_release("single")
+    release.apply({"mode": "single"})
+    with release.clients().load("Kubernetes: mode single to cluster"):
+        release.apply({"mode": "cluster"})
+        _wait_for_three_copies(release)
+
+
+def test_certificates_for_clients_and_cluster(new_release: NewRelease, tmp_path: Path) -> None:
+    release = new_release("certificates")
+    brokers, meta = (f"*.{name}.{release.namespace}.svc.cluster.local" for name in ("mq9-broker", "mq9-meta"))
+    public, internal = Authority(tmp_path, "public"), Authority(tmp_path, "internal")
+    pairs = {
+        "client": public.issue("client", hosts=[release.service, brokers]),
+        "cluster": internal.issue("cluster", hosts=[brokers, meta]),
+    }
+    for name, pair in pairs.items():
+        release.secret_of_files(name, dict(zip(SECRET_NAMES, (pair.cert, pair.key, pair.ca), strict=True)))
+    release.apply({"tls": {name: {"existingSecret": name} for name in pairs}, "stateless": {"replicas": 1, **SMALL}})
+    assert len(release.settle()["brokers"]) == 4
+    clients = release.clients(authority=public.cert.read_text())
+    with clients.load("Kubernetes: eviction with certificates", PLANNED_S):
+        release.evict(BROKERS[1])
+        release.wait()
+    without = ("env", "-u", "MQ9_CLUSTER_TLS_CERT", "-u", "MQ9_CLUSTER_TLS_KEY", "mq9-entrypoint", "cluster", "status")
+    assert release.attempt("exec", BROKERS[0], "--", *without).returncode
+
+
+@pytest.fixture
+def store(kubernetes: Host) -> Iterator[list[dict[str, str]]]:
+    """An S3 server. The value is the environment for pods."""
+    command = [*kubernetes.beside, sys.executable, "-m", "tests.containers.programs.store", kubernetes.address()]
+    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout
+        yield [{"name": name, "value": value} for name, value in json.loads(process.stdout.readline()).items()]
+
+
+def _back_up(release: Release) -> str:
+    """Run the job of the chart. Returns the URL of the backup."""
+
+    def is_complete() -> bool:
+        status = release.get("job", "first-backup")["status"]
+        assert not status.get("failed"), release.kubectl("logs", "job/first-backup")
+        return bool(status.get("succeeded"))
+
+    release.kubectl("create", "job", "first-backup", "--from=cronjob/mq9-backup")
+    until("the backup is complete", is_complete)
+    found = re.search(r"s3://backups/mq9/[\dTZ-]+", release.kubectl("logs", "job/first-backup"))
+    assert found
+    return found[0]
+
+
+def test_backup_of_the_job_restores_into_any_size(new_release: NewRelease, store: list[dict[str, str]]) -> None:
+    values = {"broker": {"extraEnv": store}, "meta": {"extraEnv": store}}
+    original = new_release("backup")
+    original.apply({**values, "backup": {"enabled": True, "target": "s3://backups/mq9"}})
+    with original.clients().sending("Kubernetes: before the backup") as before:
+        original.settle()
+    with original.clients().load("Kubernetes: backup job", PLANNED_S):
+        url = _back_up(original)
+    original.close()
+    for mode in ("single", "cluster"):
+        restored = new_release(f"restored-{mode}")
+        restored.apply({**values, "mode": mode, "restore": {"from": url}})
+        if mode == "cluster":
+            _wait_for_three_copies(restored)
+        counts = restored.clients().count(before)
+        restored.results.add(f"Kubernetes: restore, mode {mode}", before.acknowledged, counts["lost"], "", "", "none", "")
+        assert counts == {"lost": 0, "twice": 0}
+        restored.close()
