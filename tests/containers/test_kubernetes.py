@@ -14,7 +14,7 @@ import pytest
 
 from tests.containers.host import Host, output_of, until
 from tests.containers.images import Image
-from tests.containers.release import BROKERS, META, SMALL, Release, is_ready, restarts
+from tests.containers.release import BROKERS, META, SMALL, Release, Values, is_ready, restarts
 from tests.containers.results import KILLED_S, PLANNED_S, Results
 
 VALUES = {"broker": {"kafka": {"enabled": True}, "mqtt": {"enabled": True}}}
@@ -59,7 +59,7 @@ def test_install_passes_helm_test(release: Release) -> None:
 
 def test_refused_values_change_nothing(release: Release) -> None:
     before = _identities(release)
-    refused = [
+    refused: list[tuple[Values, str]] = [
         ({"meta": {"replicas": 5}}, "meta.replicas"),
         ({"meta": {"replicas": 1}}, "meta.replicas"),
         ({"mode": "single"}, "mode"),
