@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 
 from broker_node.event_loop import new_event_loop
 from broker_node.ready import ready_line
@@ -18,7 +19,8 @@ def run(settings: Settings) -> int:
     logs.configure(settings.log_level, settings.log_format)
     if settings.uses_disk:
         warn_if_remote(settings.data_dir)
-    return program.run("mq9", lambda: Server(settings, SystemClock()), ready_line, new_event_loop)
+    make_server = partial(Server, settings, SystemClock(), on_waiting=program.stop_on_signals)
+    return program.run("mq9", make_server, ready_line, new_event_loop)
 
 
 if __name__ == "__main__":

@@ -34,6 +34,7 @@ from broker_node.federation.dialer import Dialer, dialers_of
 from broker_node.jetstream.api_levels import API_LEVEL
 from broker_node.loop_hooks import LoopHooks
 from broker_node.monitor.cluster_pages import ClusterPages
+from broker_node.start_wait import StartWait
 from mq9.access.operator_key import save_monitor
 from mq9.certificates import Renewed
 from mq9.clock import Clock
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from broker_node.monitor.http import MetricsServer
     from broker_node.mqtt.server import MqttServer
     from mq9.certificate_ends import EndWarnings
+    from mq9.monitor.http import MonitorServer
 
 log = logging.getLogger("mq9.server")
 
@@ -72,8 +74,15 @@ class Server:
     """The server of one broker process. `run` returns when the server has stopped."""
 
     def __init__(
-        self, settings: Settings, clock: Clock, make_broker: MakeBroker = Broker, *, timing: Timing | None = None
+        self,
+        settings: Settings,
+        clock: Clock,
+        make_broker: MakeBroker = Broker,
+        *,
+        timing: Timing | None = None,
+        on_waiting: Callable[[Server], None] = lambda _: None,
     ) -> None:
+        """`on_waiting` is called if the start has to wait, which can take any time. `stop` then ends it."""
         self.settings = settings
         self.clock = clock
         self.server_id = "N" + "".join(secrets.choice(string.ascii_uppercase + "234567") for _ in range(55))
@@ -90,6 +99,9 @@ class Server:
         self.metrics_port = 0
         self.is_draining = False
         self._make_broker = make_broker
+        self._on_waiting = on_waiting
+        self._start_wait = StartWait(clock, self._begin_waiting)
+        self._starting_monitor: MonitorServer | None = None
         self._timing = timing or Timing()
         self._started_s = clock.monotonic_s()
         self._listeners: list[asyncio.Server] = []
@@ -113,7 +125,9 @@ class Server:
             try:
                 await self._start()
             except (OSError, Mq9Error) as failure:
-                self._problem = failure  # raised outside the group, which would wrap it
+                await self._end_waiting()
+                if not self._start_wait.is_stopped:
+                    self._problem = failure  # raised outside the group, which would wrap it
             else:
                 on_ready()
                 tasks.start_soon(self._sweep)
@@ -133,6 +147,7 @@ class Server:
         self._is_hurried = self.is_draining
         self.is_draining = True
         self._stop_requested.set()
+        self._start_wait.stop()
         if self._is_hurried:
             self._wake.set()
 
@@ -179,7 +194,9 @@ class Server:
                     self.ws_port = await self._listen(self._make_websocket, host=settings.ws_host or None, port=settings.ws_port)
             await self._listen_for_mqtt()
             if self.node is not None:
-                await self.node.start(self.port, peer_connections_max, kafka_address=kafka_address, ws_port=self.ws_port)
+                wait = self._start_wait
+                await self.node.start(self.port, peer_connections_max, wait, kafka_address=kafka_address, ws_port=self.ws_port)
+            await self._end_waiting()
             if kafka_address:
                 self._start_kafka(kafka_address)
             if settings.monitor_port >= 0:
@@ -203,6 +220,22 @@ class Server:
         self.broker.start()
         observers.notify(observers.on_opened, self)
         log.info("listening on %s:%d for at most %d clients, limited by %s", settings.host, self.port, clients_max, limited_by)
+
+    async def _begin_waiting(self) -> None:
+        """The start waits. Until it continues, the monitoring port shows the reason."""
+        from broker_node.monitor.starting import StartingMonitor  # noqa: PLC0415  # as in `_start_monitor`
+
+        self._on_waiting(self)
+        settings = self.settings
+        if settings.monitor_port >= 0:
+            self._starting_monitor = StartingMonitor(self._start_wait)
+            with naming_port_user(settings.monitor_host, settings.monitor_port, "--monitor-port"):
+                await self._starting_monitor.start(settings.monitor_host, settings.monitor_port, settings.monitor_allowed_hosts)
+
+    async def _end_waiting(self) -> None:
+        monitor, self._starting_monitor = self._starting_monitor, None
+        if monitor is not None:
+            await monitor.close()
 
     async def _listen(self, make_connection: Callable[[], asyncio.Protocol], *, host: str | None, port: int) -> int:
         """Bind a port; clients are accepted when everything has started."""
@@ -280,7 +313,9 @@ class Server:
                 return self.node.router
 
             return await start_member(
-                self.settings, lambda store: Broker(self.settings, self.clock, hooks, store, make_cluster, ClusterRouter(hooks))
+                self.settings,
+                lambda store: Broker(self.settings, self.clock, hooks, store, make_cluster, ClusterRouter(hooks)),
+                self._start_wait,
             )
         broker = self._make_broker(self.settings, self.clock, hooks)
         try:

@@ -17,7 +17,8 @@ from collections import Counter
 from collections.abc import Iterator
 
 from meta_service.change import View
-from meta_service.placement import Place, Targets, places_of, target
+from meta_service.placement import Targets
+from mq9.meta.placement import Place, places_of, target
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 

@@ -20,6 +20,7 @@ from meta_service.watch_cache import WatchCache
 from mq9 import __version__
 from mq9.meta.summary import summary
 from mq9.monitor.http import MonitorServer, json_page, metrics_page
+from mq9.monitor.queries import IN_SYNC, is_set
 from mq9.v1 import meta_pb2 as meta
 
 ROLES: Final = ("leader", "follower", "candidate", "joining")
@@ -56,9 +57,20 @@ class MetaMonitor(MonitorServer):
     async def _healthz(self, request: web.Request) -> web.Response:
         status, failure = self._engine.status(), self._engine.failure
         problem = str(failure) if failure else "joining" if status.role == "joining" else "" if status.leader else "no leader"
+        if not problem and is_set(request.query, IN_SYNC):
+            problem = self._sync_problem()
         if problem:
             return json_page({"status": "unavailable", "error": problem}, status=503)
         return json_page({"status": "ok"})
+
+    def _sync_problem(self) -> str:
+        """Why another node must not stop yet: this one could not take its place in the majority."""
+        raft = self._engine.raft
+        if not (raft.is_leader or raft.admission.has_caught_up):
+            return "this node has not caught up with the log of the leader yet"
+        if peers := self._engine.transport.unheard_peers():
+            return f"{', '.join(peers)} cannot connect to this node yet: its name may still have an old address in DNS"
+        return ""
 
     async def _raftz(self, request: web.Request) -> web.Response:
         return json_page(raftz(self._engine.status()))

@@ -142,6 +142,10 @@ class Transport:
             return False
         return self._out[peer][0].transport.get_write_buffer_size() < limits.META_PEER_PENDING_BYTES_MAX // 2
 
+    def unheard_peers(self) -> list[str]:
+        """The peers that this node reaches, but that have not connected to it. Any thread may call this."""
+        return [peer for peer in self._peers if peer in self._out and peer not in self._in]
+
     # --- Connections that this node opens -----------------------------------------------------------------------------
 
     async def _stay_connected(self, peer: str) -> None:

@@ -106,6 +106,13 @@ def end_on_interrupt() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
+def stop_on_signals(server: Server) -> None:
+    """From now on, SIGTERM and Ctrl-C let the server stop by itself. Call it on the event loop of the main thread."""
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGTERM, server.stop)
+    loop.add_signal_handler(signal.SIGINT, server.interrupt)
+
+
 def run(
     name: str,
     make_server: Callable[[], S],
@@ -127,8 +134,7 @@ def run(
         loop.add_signal_handler(signal.SIGUSR2, logs.change_level, -1)
 
         def on_ready() -> None:
-            loop.add_signal_handler(signal.SIGTERM, server.stop)
-            loop.add_signal_handler(signal.SIGINT, server.interrupt)
+            stop_on_signals(server)
             gc.set_threshold(*_THRESHOLDS)
             gc.callbacks.append(ShortCollections())
             gc.collect()

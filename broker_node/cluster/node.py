@@ -25,6 +25,7 @@ from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.membership.hand_overs import HandOvers
 from broker_node.cluster.membership.isolation import IsolationDetector
 from broker_node.cluster.membership.peer_status import PeerStatuses
+from broker_node.cluster.membership.readiness import Readiness
 from broker_node.cluster.pubsub.deliveries import RemoteDeliveries
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from broker_node.broker import Broker
     from broker_node.loop_hooks import Cancellable
     from broker_node.partition import Partition
+    from broker_node.start_wait import StartWait
     from mq9.registry.registry import Commit
 
 log = logging.getLogger("mq9.cluster")
@@ -98,6 +100,7 @@ class ClusterNode:
         self.backlogs = self._peer_statuses.backlogs
         self._reported = broker.lag_reporter.backlog  # the latest one that the other brokers know
         self.isolation = IsolationDetector(self.session, self._peer_statuses, clock, events.on_isolation_changed)
+        self.readiness = Readiness(self.session, clock)
         self._coordinator = DiscoveryCoordinator(broker.registry, self, clock, broker.hooks)
         self.router = MailboxRouter(broker, self, self._coordinator, self._change_access, self._on_router_closed)
         self._deliveries = RemoteDeliveries(broker.outlet, self._interest, broker.hooks)
@@ -123,7 +126,9 @@ class ClusterNode:
 
     # --- Life -----------------------------------------------------------------------------------------------------
 
-    async def start(self, client_port: int, peer_connections_max: int, *, kafka_address: str = "", ws_port: int = 0) -> None:
+    async def start(
+        self, client_port: int, peer_connections_max: int, wait: StartWait, *, kafka_address: str = "", ws_port: int = 0
+    ) -> None:
         """Join the cluster. Raises OSError or an Mq9Error; then no connection stays open."""
         settings = self._broker.settings
         self._peer_statuses.kafka_address = kafka_address
@@ -137,7 +142,7 @@ class ClusterNode:
             if ws_port:
                 ws_host = client_address.rpartition(":")[0].strip("[]")
                 self._peer_statuses.websocket_address = settings.ws_advertise or host_port(ws_host, ws_port)
-            await self.session.start(peer_address, client_address)
+            await self.session.start(peer_address, client_address, wait)
             disk_identity.join(self._broker.store, self.session.cluster_id)
             self._peer_statuses.moment = disk_identity.take_moment(self._broker.store)
         except BaseException:  # whatever the reason is, no task may keep running
@@ -242,6 +247,7 @@ class ClusterNode:
         alive = [broker for broker in self.session.brokers.values() if broker.state != meta.FENCED]
         places = {broker.id: (broker.peer_address, broker.incarnation) for broker in alive}
         self.peers.set_peers(places, {broker.id: broker.tls_name for broker in alive})
+        self.readiness.on_slots_changed(delta.slots)
         self.replicator.on_slots_changed(delta.slots)
         self.router.on_slots_changed(delta.slots)
         urls = sorted(broker.client_address for broker in alive)

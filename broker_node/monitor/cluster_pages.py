@@ -19,7 +19,7 @@ from broker_node.monitor import pages, streams
 from broker_node.monitor.history import POINTS, SPANS_S, History
 from broker_node.monitor.pages import Page, Query, Server, completed
 from mq9.limits import MONITOR_PEER_WAIT_S, MONITOR_REQUEST_S, MONITOR_SAMPLE_S
-from mq9.monitor.queries import BadQuery
+from mq9.monitor.queries import BadQuery, is_set
 
 if TYPE_CHECKING:
     from broker_node.monitor.peers import PeerPages
@@ -121,7 +121,7 @@ class ClusterPages:
 
     async def mailz(self, query: Query) -> Page:
         """With `all=1` and `sort`, the largest mailboxes of all brokers."""
-        if not pages.is_set(query, "all"):
+        if not is_set(query, "all"):
             return await completed(pages.mailz(self.server, query))
         if not query.get("sort"):
             raise BadQuery("all=1 needs sort")
@@ -131,9 +131,9 @@ class ClusterPages:
 
     async def connz(self, query: Query) -> Page:
         """With `all=1`, the clients of all brokers. `offset` and `limit` then apply to each broker."""
-        if not pages.is_set(query, "all"):
+        if not is_set(query, "all"):
             return await completed(pages.connz(self.server, query))
-        if pages.is_set(query, "subs"):
+        if is_set(query, "subs"):
             raise BadQuery("all=1 and subs=1 cannot be combined")
         return await self._joined("/connz", query, "connections", ("num_connections", "total"))
 

@@ -25,7 +25,7 @@ from broker_node.mailbox.lag_reporter import largest_counts, total_backlog
 from broker_node.permissions import visible_subject
 from mq9 import __version__, limits
 from mq9.errors import StorageError
-from mq9.monitor.queries import BadQuery
+from mq9.monitor.queries import IN_SYNC, BadQuery, is_set
 from mq9.protocol.address import HIDDEN
 from mq9.storage.interface import Table
 from mq9.storage.layout import slot_range
@@ -95,11 +95,6 @@ def _number(query: Query, name: str, default: int, low: int, high: int) -> int:
     return min(int(text), high)
 
 
-def is_set(query: Query, name: str) -> bool:
-    """Whether a parameter that is a switch is on."""
-    return query.get(name, "") not in {"", "0", "false"}
-
-
 async def completed(page: Page) -> Page:
     """The page with the rows of its lists. At each None in a list, the clients of the broker have their turn."""
     for name, rows in page.items():
@@ -129,11 +124,14 @@ def healthz(server: Server, query: Query) -> Page:
     """`status` is "ok", or "unavailable" with the reason in `error`.
 
     On a full disk, it is "ok" with a `warning`: clients must still reach the broker, because they can free space.
+    With `in-sync`, a member of a cluster must also have its data.
     """
     if server.is_draining:
         return {"status": "unavailable", "error": "draining"}
     if failure := server.broker.health() or (server.node.health() if server.node is not None else ""):
         return {"status": "unavailable", "error": failure}
+    if is_set(query, IN_SYNC) and server.node is not None and (problem := server.node.readiness.problem()):
+        return {"status": "unavailable", "error": problem}
     return {"status": "ok"} if server.broker.store.stat().writable else {"status": "ok", "warning": FULL}
 
 

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
-from broker_node.monitor.pages import Page, Query, Server, is_set, name_of
+from broker_node.monitor.pages import Page, Query, Server, name_of
 from mq9.errors import StorageError
 from mq9.limits import SCAN_ROWS
+from mq9.monitor.queries import is_set
 from mq9.settings import is_local
 
 if TYPE_CHECKING:

@@ -124,6 +124,8 @@ class _Broker:
 
     def _read(self) -> dict[str, Any]:
         page, now_s = self._session.page(self._url, "/varz"), monotonic()
+        if "starting" in page:
+            raise error("UNAVAILABLE", reason=f"starting: {page['starting']}")
         before, passed_s = self._page, now_s - self._read_s
         health = self._session.page(self._url, "/healthz")
         self._page, self._read_s = page, now_s

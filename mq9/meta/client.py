@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Self, TypeVar
@@ -30,6 +31,7 @@ T = TypeVar("T")
 
 ATTEMPT_S: Final = 2.0  # timeout of a request to one node
 PAUSE_S: Final = 0.05  # between attempts, so that the clients do not flood the nodes during an election
+LOOKUP_S: Final = 1.0  # a channel without a connection is replaced after this time
 _RETRIED: Final = {
     grpc.StatusCode.FAILED_PRECONDITION,
     grpc.StatusCode.UNAVAILABLE,
@@ -60,6 +62,8 @@ class MetaClient:
         self._access = access or Access()
         self._deadline_s = deadline_s
         self._channels: dict[str, grpc.aio.Channel] = {}
+        self._opened_s: dict[str, float] = {}  # when each channel was opened
+        self._calls: Counter[str] = Counter()  # running calls and streams, by address
         self._tls: ClusterTls | None = None  # what the channels use
         self._leader = self._addresses[0]
         self._id = secrets.token_hex(8)
@@ -110,9 +114,9 @@ class MetaClient:
     async def admin(self, request: meta.AdminRequest) -> meta.AdminReply:
         return await self._write("Admin", request, meta.AdminReply)
 
-    async def view(self) -> meta.Delta:
-        """The whole state. The read is linearizable."""
-        return await self._call("GetView", meta.ViewRequest(), meta.Delta)
+    async def view(self, *, deadline_s: float | None = None) -> meta.Delta:
+        """The whole state. The read is linearizable. `deadline_s` replaces that of the client."""
+        return await self._call("GetView", meta.ViewRequest(), meta.Delta, deadline_s)
 
     async def offsets(self, slot: int) -> list[meta.Floor]:
         """All floors of a slot. The read is linearizable."""
@@ -139,7 +143,10 @@ class MetaClient:
         `silence_s`."""
         while True:
             request = meta.WatchRequest(from_rev=from_rev, cluster_id=cluster_id)
-            call = self._stub("Watch", self._leader)(request, metadata=self._metadata())
+            address = self._leader
+            await self._close_if_failed(address)
+            call = self._stub("Watch", address)(request, metadata=self._metadata())
+            self._calls[address] += 1
             try:
                 while True:
                     async with asyncio.timeout(silence_s):
@@ -155,6 +162,7 @@ class MetaClient:
             except TimeoutError:
                 pass  # the node may have lost the connection to the others, so try the next one
             finally:
+                self._calls[address] -= 1
                 call.cancel()
             self.next_node()
             await asyncio.sleep(PAUSE_S)
@@ -181,15 +189,15 @@ class MetaClient:
             request.request.client, request.request.seq = f"{self._id}.{self._seq}", 1
         return await self._call(name, request, kind)
 
-    async def _call(self, name: str, request: Any, kind: type[T]) -> T:
-        until_s = time.monotonic() + self._deadline_s
-        reason: grpc.aio.AioRpcError | None = None  # the last reply that says why the request has to be repeated
+    async def _call(self, name: str, request: Any, kind: type[T], deadline_s: float | None = None) -> T:
+        until_s = time.monotonic() + (deadline_s or self._deadline_s)
+        reason: grpc.aio.AioRpcError | None = None  # the last of the replies that say best why the request has to be repeated
         while True:
             left_s = until_s - time.monotonic()
             try:
                 return await self._attempt(name, self._leader, request, kind, min(ATTEMPT_S, max(left_s, 0.01)))
             except grpc.aio.AioRpcError as failure:
-                if reason is None or failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
+                if reason is None or _telling(failure) >= _telling(reason):
                     reason = failure
                 if failure.code() not in _RETRIED or left_s <= PAUSE_S:
                     raise _error(reason) from failure
@@ -198,10 +206,23 @@ class MetaClient:
 
     async def _attempt(self, name: str, address: str, request: Any, kind: type[T], timeout_s: float) -> T:
         """`kind` is the type of the result, for type checkers. A stream of replies becomes a list."""
+        await self._close_if_failed(address)
         call = self._stub(name, address)(request, timeout=timeout_s, metadata=self._metadata())
-        if RPCS[name].kind == "unary_unary":
-            return await call  # type: ignore[no-any-return]  # grpc is published without types
-        return [reply async for reply in call]  # type: ignore[return-value]  # as above
+        self._calls[address] += 1
+        try:
+            if RPCS[name].kind == "unary_unary":
+                return await call  # type: ignore[no-any-return]  # grpc is published without types
+            return [reply async for reply in call]  # type: ignore[return-value]  # as above
+        finally:
+            self._calls[address] -= 1
+
+    async def _close_if_failed(self, address: str) -> None:
+        """A new channel looks its name up at once. An old one waits longer after each failed lookup, up to two minutes."""
+        channel = self._channels.get(address)
+        if channel is None or self._calls[address] or time.monotonic() - self._opened_s[address] < LOOKUP_S:
+            return
+        if channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            await self._channels.pop(address).close()
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         return (("authorization", f"Bearer {self._access.token}"),) if self._access.token else ()
@@ -212,7 +233,7 @@ class MetaClient:
             # A channel cannot change its certificates. Running calls keep the old ones.
             self._tls, self._channels = tls, {}
         if address not in self._channels:
-            self._channels[address] = self._open(address)
+            self._channels[address], self._opened_s[address] = self._open(address), time.monotonic()
         rpc = RPCS[name]
         return getattr(self._channels[address], rpc.kind)(f"/{SERVICE}/{name}", serialize, rpc.reply.FromString)
 
@@ -231,6 +252,15 @@ class MetaClient:
 def _trailing(failure: grpc.aio.AioRpcError, key: str) -> str:
     value = dict(failure.trailing_metadata() or ()).get(key, "")
     return value if isinstance(value, str) else value.decode()
+
+
+def _telling(failure: grpc.aio.AioRpcError) -> int:
+    """How much a failure says: a timeout least; then a node that is away or does not lead; then an error of the leader."""
+    if failure.code() not in _RETRIED:
+        return 3
+    if failure.code() is grpc.StatusCode.UNAVAILABLE and _trailing(failure, CODE_KEY):
+        return 2
+    return int(failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 def _error(failure: grpc.aio.AioRpcError) -> Mq9Error:

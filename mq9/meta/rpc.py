@@ -30,6 +30,7 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
+    ("grpc.dns_min_time_between_resolutions_ms", 1000),  # by default, gRPC tries an old address for 30 s
 )
 
 # By default, a server closes idle connections that are pinged more often than every five minutes.

@@ -32,8 +32,9 @@ from broker_node.cluster.membership.without_storage import check_cluster_level
 from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.cluster.transport.tasks import uncancelled
 from broker_node.mailbox.lag_reporter import LagReporter
+from broker_node.start_wait import StartWait
 from mq9.clock import Clock
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.features import FEATURE_LEVEL
 from mq9.limits import SLOTS
 from mq9.meta.client import Access, MetaClient
@@ -43,7 +44,7 @@ from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 
-START_S: Final = 15.0  # a broker that has no lease by then does not start
+START_ATTEMPT_S: Final = 3.0  # a start that has no reply or no lease by then says why it waits
 REGISTER_PAUSE_S: Final = 0.5  # between two registrations
 LEAVE_S: Final = 2.0  # timeout of the last request; without it, the session expires by itself
 ANSWER_SHARE: Final = 0.4  # of the lease: after this time without a reply, the broker tries the next meta node
@@ -113,26 +114,45 @@ class BrokerSession:
         self._runner: asyncio.Task[None] | None = None  # runs while the session lasts
         self._requests: set[asyncio.Task[None]] = set()
 
-    async def start(self, peer_address: str, client_address: str) -> None:
+    async def start(self, peer_address: str, client_address: str, wait: StartWait | None = None) -> None:
         """Register, and wait for the state of the cluster and the lease. The addresses are those where other brokers and
-        clients reach this broker. Raises an Mq9Error when the meta service rejects the broker or does not reply in time."""
+        clients reach this broker. Raises an Mq9Error when the meta service rejects the broker, or when `wait` is stopped."""
         self.peer_address, self.client_address = peer_address, client_address
         self._loop = asyncio.get_running_loop()
+        wait = wait or StartWait(self._clock)
         try:
-            async with asyncio.timeout(START_S):
-                await self._register()
-                self._apply(await self.client.view())
-                self._runner = asyncio.create_task(self._run())
-                await self._first_lease.wait()
-        except TimeoutError as failure:
-            await self.close()
-            raise error("UNAVAILABLE", reason="the meta service gave no lease in time") from failure
+            if (refusal := await wait.until(self._join)) is not None:
+                raise refusal
+            self._apply(await wait.until(self.client.view))
+            self._runner = asyncio.create_task(self._run())
+            await wait.until(self._get_first_lease)
         except BaseException:  # whatever the reason is, no task may keep running
             await self.close()
             raise
         if self.failure is not None:
             await self.close()
             raise self.failure
+
+    async def _join(self) -> Mq9Error | None:
+        """One attempt to register. Returns the error if the meta service has rejected this broker."""
+        view = await self.client.view(deadline_s=START_ATTEMPT_S)
+        if not view.config.cluster_id:
+            raise error("UNAVAILABLE", reason="the meta nodes have not created the cluster yet")
+        if self.without_storage:
+            check_cluster_level(view)
+        try:
+            await self._register()
+        except UnavailableError as failure:
+            # A rejection has the same code as a missing reply. It is one if the service replies before and after it.
+            await self.client.view(deadline_s=START_ATTEMPT_S)
+            return failure
+        return None
+
+    async def _get_first_lease(self) -> None:
+        with anyio.move_on_after(START_ATTEMPT_S):
+            await self._first_lease.wait()
+        if not self._first_lease.is_set():
+            raise error("UNAVAILABLE", reason="the meta service has given no lease yet")
 
     def reregister(self) -> None:
         """Give up all slots that this broker leads, and register as a new incarnation."""
@@ -258,8 +278,6 @@ class BrokerSession:
     # --- The session ----------------------------------------------------------------------------------------------
 
     async def _register(self) -> None:
-        if self.without_storage:
-            check_cluster_level(await self.client.view())
         reply = await self.client.register(
             meta.RegisterRequest(
                 node=self.node, disk_id=self._disk_id, peer_address=self.peer_address, client_address=self.client_address,

@@ -9,16 +9,18 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import anyio
 
 from broker_node.broker import Broker, open_disk_store
-from broker_node.cluster.membership.broker_session import START_S
+from broker_node.cluster.membership.broker_session import START_ATTEMPT_S
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
 from broker_node.cluster.membership.without_storage import empty_store
 from broker_node.cluster.transport.certificates import cluster_certificates
+from broker_node.start_wait import StartWait
 from mq9.errors import Mq9Error, error
 from mq9.limits import DAMAGED_FOLDERS_MAX, PAGE_CHECK_S
 from mq9.meta.client import Access, MetaClient
@@ -32,9 +34,10 @@ from mq9.v1 import meta_pb2 as meta
 log = logging.getLogger("mq9.cluster")
 
 _POLL_S: Final = 0.2
+_SESSION_END_S: Final = 15.0  # the old session of this broker ends earlier, unless another process has its name
 
 
-async def start_member(settings: Settings, build: Callable[[Store], Broker]) -> Broker:
+async def start_member(settings: Settings, build: Callable[[Store], Broker], wait: StartWait) -> Broker:
     """Open the store, and `build` the broker. Raises an Mq9Error."""
     check_cluster(settings)
     if not settings.weight:
@@ -47,7 +50,7 @@ async def start_member(settings: Settings, build: Callable[[Store], Broker]) -> 
                 raise
             repair(
                 Path(settings.data_dir),
-                await _own_slots(settings, failure),
+                await wait.until(partial(_own_slots, settings, failure)),
                 settings.node_id,
                 failure,
                 may_keep_data=may_keep_data,
@@ -75,9 +78,10 @@ def _check_pages(directory: Path) -> None:
 async def _own_slots(settings: Settings, damage: Mq9Error) -> list[meta.Slot]:
     """The slots of which this broker has a replica. Raises `damage` if the broker must not repair itself."""
     access = Access(settings.cluster_token, certificates=cluster_certificates(settings))
-    view = state = None
+    state = None
     async with MetaClient(meta_addresses(settings), access) as client:
-        with anyio.move_on_after(START_S):
+        view = await client.view(deadline_s=START_ATTEMPT_S)
+        with anyio.move_on_after(_SESSION_END_S):
             # Until the old session has ended, the in-sync sets are out of date, and the meta service rejects a new disk.
             while state != meta.FENCED:
                 view = await client.view()
@@ -85,9 +89,6 @@ async def _own_slots(settings: Settings, damage: Mq9Error) -> list[meta.Slot]:
                 if state is None:
                     raise damage  # the data is not of this cluster
                 await anyio.sleep(_POLL_S)
-    if view is None:
-        reason = f"the data is damaged, and the meta service does not tell whether there are other replicas: {_reason(damage)}"
-        raise error("UNAVAILABLE", reason=reason)
     return [slot for slot in view.slots if settings.node_id in (*slot.replicas, *slot.adding)]
 
 

@@ -1,0 +1,141 @@
+"""Whether this broker has its data, so that another one may stop; and whether the others have theirs (decision 0075).
+
+Kubernetes uses one answer for two purposes: it stops no further pod while one is not ready, and it sends no clients to this pod.
+So the answer must not be "ready" too early, and it must not be "not ready" on all brokers while the cluster serves. Therefore it
+depends on the slots of this broker, and not on those of the others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from typing import Protocol
+
+from mq9.clock import Clock
+from mq9.limits import OUT_OF_SYNC_READY_S
+from mq9.meta.placement import places_of, target
+from mq9.meta.summary import shortage
+from mq9.v1 import meta_pb2 as meta
+
+
+class View(Protocol):
+    """What the session knows of the cluster (broker_session.py)."""
+
+    node: str
+    config: meta.ClusterConfig | None
+    brokers: dict[str, meta.Broker]
+    slots: dict[int, meta.Slot]
+
+
+class Readiness:
+    """Follows the replicas of one broker. Its answers are as new as the view, so they count only while the lease is valid."""
+
+    def __init__(self, view: View, clock: Clock) -> None:
+        self._view = view
+        self._now_s = clock.monotonic_s
+        self._incarnation = 0
+        self._left_s: dict[int, float] = {}  # slots that were in sync in this session -> when that ended; infinite if it lasts
+        self._is_new = False  # the broker had no replica at its start
+        self._has_share = False  # since its start, the broker once had all slots that placement gives it
+
+    def on_slots_changed(self, slots: Iterable[meta.Slot]) -> None:
+        """The view has changed, with these slots."""
+        node, mine = self._view.node, self._view.brokers.get(self._view.node)
+        if mine is not None and mine.incarnation != self._incarnation:
+            slots = self._view.slots.values()
+            if not self._incarnation:
+                self._is_new = not any(node in slot.replicas for slot in slots)
+            self._incarnation = mine.incarnation
+            self._left_s.clear()
+        for slot in slots:
+            if self._is_in_sync(slot):
+                self._left_s[slot.slot] = math.inf
+            elif node not in slot.replicas:
+                self._left_s.pop(slot.slot, None)
+            elif self._left_s.get(slot.slot) == math.inf:
+                self._left_s[slot.slot] = self._now_s()
+
+    def problem(self) -> str:
+        """Why this broker is not ready; empty if it is."""
+        view = self._view
+        if unassigned := sum(not slot.replicas for slot in view.slots.values()):
+            cause = shortage(self._config, view.brokers.values(), view.slots.values())
+            return f"{unassigned} slots are not assigned to brokers yet" + (f": {cause}" if cause else "")
+        counts = {"are not in sync on this broker": self._lagging(), "are not copied to this broker yet": self._coming()}
+        return "; ".join(f"{count} slots {text}" for text, count in counts.items() if count)
+
+    def needed_slots(self) -> int:
+        """How many slots would have too few in-sync replicas without this broker, until a running broker has caught up."""
+        config = self._config
+        may_get_slots = {name for name in places_of(self._view.brokers.values()) if self._is_running(name)}
+
+        def is_catching_up(slot: meta.Slot) -> bool:
+            if config.rebalance and len(slot.replicas) < config.replication_factor and may_get_slots - {*slot.replicas}:
+                return True
+            return any(name not in slot.isr and self._is_running(name) for name in (*slot.replicas, *slot.adding))
+
+        own = filter(self._is_in_sync, self._view.slots.values())
+        return sum(len(slot.isr) <= config.min_in_sync and is_catching_up(slot) for slot in own)
+
+    @property
+    def _config(self) -> meta.ClusterConfig:
+        assert self._view.config is not None, "a broker gets its first view before it serves"
+        return self._view.config
+
+    def _is_running(self, name: str) -> bool:
+        return name in self._view.brokers and self._view.brokers[name].state != meta.FENCED
+
+    def _is_in_sync(self, slot: meta.Slot) -> bool:
+        """Without a leader, the in-sync set says only who had the data."""
+        return bool(slot.primary) and self._view.node in slot.isr
+
+    # --- Slots of which this broker is a replica ------------------------------------------------------------------
+
+    def _lagging(self) -> int:
+        """The replicas that have not been in sync in this session, or not for a long time."""
+        slots = self._view.slots.values()
+        lagging = [slot for slot in slots if self._view.node in slot.replicas and not self._is_in_sync(slot)]
+        if any(self._is_running(slot.primary) for slot in slots):  # the clients of these slots need a ready broker
+            lagging = [slot for slot in lagging if not self._waits_for_operator(slot)]
+        never = sum(slot.slot not in self._left_s for slot in lagging)
+        long_ago_s = self._now_s() - OUT_OF_SYNC_READY_S
+        dropped = sum(self._left_s.get(slot.slot, math.inf) <= long_ago_s for slot in lagging)
+        return never + (dropped if dropped and not self._lags_least() else 0)
+
+    def _waits_for_operator(self, slot: meta.Slot) -> bool:
+        """Whether the slot has no leader because a disk or another broker is missing."""
+        return not slot.primary and (bool(slot.lost_disk) or not all(map(self._is_running, (*slot.isr, *slot.eligible))))
+
+    def _lags_least(self) -> bool:
+        """Whether this broker is the best of the running replicas. If all of them lag, it must stay ready."""
+        lags: Counter[str] = Counter()
+        for slot in self._view.slots.values():
+            for name in filter(self._is_running, slot.replicas):
+                lags[name] += name not in slot.isr
+        return min(lags, key=lambda name: (lags[name], name), default="") == self._view.node
+
+    # --- Slots that move to this broker ---------------------------------------------------------------------------
+
+    def _coming(self) -> int:
+        """The slots that a new broker still gets. After a restart, only those count that lack a spare replica: otherwise no
+        broker would be ready while all of them take over the slots of a drained one."""
+        if self._has_share:
+            return 0
+        config, node, slots = self._config, self._view.node, self._view.slots.values()
+        places = places_of(self._view.brokers.values())
+        enough = min(config.min_in_sync + 1, config.replication_factor)
+        coming = [
+            (slot, chosen)
+            for slot in (slots if node in places else ())
+            if node not in (*slot.replicas, *slot.isr) and (self._is_new or len(slot.replicas) < enough)
+            if node in (chosen := target(slot.slot, places, config.replication_factor))
+        ]
+        self._has_share = not coming
+        # The same conditions as in meta_service/controller.py. The broker does not wait for a move that cannot start.
+        may_move = config.rebalance and all(len(slot.isr) >= min(config.min_in_sync, len(slot.replicas)) for slot in slots)
+        return sum(
+            node in slot.adding or (may_move and all(map(self._is_running, {*chosen} - {*slot.replicas})))
+            for slot, chosen in coming
+            if slot.primary
+        )
