@@ -19,7 +19,7 @@ import msgspec
 
 from mq9 import __version__, s3
 from mq9.disk import sync_file
-from mq9.errors import Forbidden, error
+from mq9.errors import Forbidden, Mq9Error, error
 from mq9.storage.directory import make_directory, sync_directory
 from mq9.storage.held_data import HeldData
 from mq9.storage.lmdb_file import DATA_FILE, check_file
@@ -27,6 +27,8 @@ from mq9.storage.verify import verify_directory
 
 MANIFEST: Final = "backup.json"
 VERSION: Final = 1  # of the manifest; `restore` rejects other versions
+STATUS: Final = "status.json"  # the job of the Helm chart writes it beside the parts, and lists the brokers in it
+STOPPED: Final = "stopped"  # the moment of a process that did not run
 _PROBE: Final = "backup.probe"  # an object that shows whether missing objects can be told from forbidden ones
 
 
@@ -59,6 +61,9 @@ class Target(Protocol):
     def read(self, name: str, destination: Path) -> bool:
         """Copy a file of the backup to `destination`. False: there is no such file."""
 
+    def folders(self) -> list[str]:
+        """The names of the folders in the backup."""
+
 
 class DirectoryTarget:
     """A backup in a local directory."""
@@ -77,6 +82,9 @@ class DirectoryTarget:
         except FileNotFoundError:
             return False
         return True
+
+    def folders(self) -> list[str]:
+        return sorted(path.name for path in self.folder.glob("*") if path.is_dir())
 
 
 class _Digest:
@@ -129,6 +137,18 @@ class S3Target:
         (plain if is_framed else destination).replace(destination)
         plain.unlink(missing_ok=True)
         return True
+
+    def folders(self) -> list[str]:
+        names: list[str] = []
+
+        def read_pages() -> None:
+            for page in self._client.get_paginator("list_objects_v2").paginate(
+                Bucket=self._bucket, Prefix=self._prefix, Delimiter="/"
+            ):
+                names.extend(each["Prefix"].removeprefix(self._prefix).rstrip("/") for each in page.get("CommonPrefixes", ()))
+
+        self._call(read_pages)
+        return names
 
     def check_empty(self) -> None:
         """Raise INVALID_REQUEST if there is a backup.
@@ -205,6 +225,69 @@ def _store(target: Target, copy: Callable[[Path], None], moment: str) -> Manifes
     return manifest
 
 
+def _open(url: str, folder: Path) -> Target:
+    return S3Target(url, folder) if url.startswith(s3.SCHEME) else DirectoryTarget(Path(url).absolute())
+
+
+class Backup:
+    """A complete backup. `folder` is for temporary files. Raises INVALID_REQUEST if there is none, or DATA_DAMAGED."""
+
+    def __init__(self, url: str, folder: Path) -> None:
+        self.url = url
+        self._source = _open(url, folder)
+        self.manifest = _read_manifest(self._source, url, folder / MANIFEST)
+
+    def read(self, name: str, destination: Path) -> None:
+        """Copy one of its files, and check it. Raises DATA_DAMAGED."""
+        if not self._source.read(name, destination) or _describe(destination) != self.manifest.files[name]:
+            raise error("DATA_DAMAGED", reason=f"{name} in {self.url} is missing or has changed")
+        if PurePosixPath(name).name == DATA_FILE:
+            check_file(destination)
+
+
+class _Status(msgspec.Struct):
+    """The content of `status.json`."""
+
+    brokers: list[str]
+    cluster: Any = None  # None: a single server
+
+
+def find_backups(url: str, folder: Path, warn: Callable[[str], None]) -> list[Backup]:
+    """The backup at `url`, or else the parts in its folders. `warn` gets the reason if a part cannot be used.
+
+    Raises INVALID_REQUEST if there is none.
+    """
+    source = _open(url, folder)
+    if _has_file(source, MANIFEST, folder):
+        return [Backup(url, folder)]
+    names = []
+    if _has_file(source, STATUS, folder):  # with it, the credentials need no permission to list
+        with suppress(msgspec.MsgspecError):
+            status = msgspec.json.decode((folder / STATUS).read_bytes(), type=_Status)
+            names = [*status.brokers, *(["meta"] if status.cluster is not None else [])]
+    _check_names(dict.fromkeys(names))
+    backups, problems = [], []
+    for name in names or source.folders():
+        try:
+            backups.append(Backup(f"{url.rstrip('/')}/{name}", folder))
+        except Mq9Error as failure:
+            if failure.code == "UNAVAILABLE":
+                raise
+            problems.append(failure.text)
+    if not backups:
+        raise error("INVALID_REQUEST", reason=f"{url} is not one backup: neither it nor one of its folders has a {MANIFEST}")
+    for problem in problems:
+        warn(f"warning: the restore continues without a part: {problem}")
+    return backups
+
+
+def _has_file(source: Target, name: str, folder: Path) -> bool:
+    """Copy a file to the folder. Without the permission to list, a missing object is forbidden."""
+    with suppress(Forbidden):
+        return source.read(name, folder / name)
+    return False
+
+
 def restore(url: str, directory: Path, mark: Callable[[Path, Manifest], None] | None = None) -> Manifest:
     """Copy the files of a backup to an empty directory, and check them. `mark` can change each data file before it is in place.
 
@@ -212,18 +295,14 @@ def restore(url: str, directory: Path, mark: Callable[[Path, Manifest], None] | 
     """
     directory = directory.absolute()
     _make_empty(directory)
-    is_s3 = url.startswith(s3.SCHEME)
-    source: Target = S3Target(url, directory) if is_s3 else DirectoryTarget(Path(url).absolute())
-    manifest = _read_manifest(source, url, directory / MANIFEST)
+    backup = Backup(url, directory)
+    manifest = backup.manifest
     drafts = {directory / name: directory / f"{name}.partial" for name in manifest.files}
-    for (name, file), (path, draft) in zip(manifest.files.items(), drafts.items(), strict=True):
+    for name, (path, draft) in zip(manifest.files, drafts.items(), strict=True):
         make_directory(path.parent)
-        if not source.read(name, draft) or _describe(draft) != file:
-            raise error("DATA_DAMAGED", reason=f"{name} in {url} is missing or has changed")
-        if path.name == DATA_FILE:
-            check_file(draft)
-            if mark is not None:
-                mark(draft, manifest)
+        backup.read(name, draft)
+        if path.name == DATA_FILE and mark is not None:
+            mark(draft, manifest)
     # A server that starts too early must not find some of the files.
     for path, draft in drafts.items():
         draft.chmod(0o600)

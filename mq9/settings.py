@@ -14,6 +14,8 @@ import tomllib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from os import PathLike, fspath
+from os.path import isfile
+from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
@@ -149,6 +151,7 @@ def host_port(host: str, port: int) -> str:
 
 # --- The settings of the broker ---------------------------------------------------------------------------------------
 
+RESTORED_ACCESS_FILE = "access.restored"  # in a data directory: the users of a cluster, after `mq9 restore --merge`
 ENV_PREFIX = "MQ9_"
 WILDCARDS: Final = ("", "0.0.0.0", "::")  # noqa: S104  # all addresses of this machine: a server listens on them, no client connects
 
@@ -344,6 +347,9 @@ def env(name: str) -> str:
 def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = "") -> Settings:
     """The settings of a broker: see `load`."""
     settings = load(Settings, ENV_PREFIX, _RANGES, flags, environ, config)
+    restored = Path(settings.data_dir, RESTORED_ACCESS_FILE)
+    if not (settings.access_file or settings.node_id) and settings.storage == "lmdb" and isfile(restored):  # noqa: PTH113  # `Path.is_file` raises for a folder without permission
+        settings = dataclasses.replace(settings, access_file=str(restored))
     check_access(settings)
     check_cluster(settings)
     check_archive(settings)

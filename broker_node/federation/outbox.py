@@ -9,6 +9,9 @@
 
 Each mailbox has a queue, with at most one parcel on its way. The next parcel waits for the commit, because the peer remembers
 only the refusals of one parcel.
+
+After `mq9 restore --merge`, a mailbox can have a queue from each slot of the former cluster. They keep their numbers, so that the
+peer recognizes what it has. The queue for new messages waits until these *former* queues have ended.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ from mq9.storage.records import unseal
 log = logging.getLogger("mq9.peers")
 
 _FEW: Final = 16  # messages in a parcel after the peer has taken none
+_FORMER_S: Final = 0.2  # between two looks whether the former queues of a mailbox have ended
 _ROWS: Final = 1000  # in one read of many
 _EXPIRED: Final = "TIMEOUT: the peer has not confirmed the message within --peer-keep-s"
 _has_tags: Final = re.compile(rb"(?i)\r\nmq9-tags[ \t]*:").search
@@ -70,7 +74,8 @@ class Outbox:
     def __init__(self, partition: Partition, names: ClusterNames, find_peer: Callable[[bytes], Peer]) -> None:
         self.partition = partition
         self.backend = partition.durable
-        self.queues: dict[bytes, _Queue] = {}  # by address
+        self.queues: dict[bytes, _Queue] = {}  # by key
+        self.former: dict[bytes, set[bytes]] = {}  # by address: the keys of its former queues
         self.begin_stream = random_stream
         self._names = names
         self._find_peer = find_peer
@@ -104,8 +109,18 @@ class Outbox:
         return row
 
     def _open(self, key: bytes, row: QueueRow) -> _Queue:
-        queue = self.queues[row.address] = _Queue(self, self._find_peer(row.address.rpartition(b"@")[2]), key, row)
+        queue = self.queues[key] = _Queue(self, self._find_peer(row.address.rpartition(b"@")[2]), key, row)
+        if key != queue_key(self.backend, row.address):
+            self.former.setdefault(row.address, set()).add(key)
         return queue
+
+    def on_closed(self, key: bytes, address: bytes) -> None:
+        """A queue has ended."""
+        del self.queues[key]
+        if address in self.former:
+            self.former[address].discard(key)
+            if not self.former[address]:
+                del self.former[address]
 
     def read(self, prefix: bytes, after: int, until: int, limit: int) -> list[_Row]:
         """The first rows of a queue with after < number <= until. Raises DATA_DAMAGED if another broker will repair one."""
@@ -166,7 +181,8 @@ class Outbox:
         now_ms = self.partition.clock.wall_ms()
         expires_ms = now_ms + transfer.delay_ms + transfer.ttl_ms if transfer.ttl_ms else 0
         account = transfer.account or source.definition.account
-        queue = self.queues.get(address) or self._open(queue_key(self.backend, address), QueueRow(address, sizes={account: 0}))
+        key = queue_key(self.backend, address)
+        queue = self.queues.get(key) or self._open(key, QueueRow(address, sizes={account: 0}))
         queue.add(self._last, Waiting(self._stream, now_ms, expires_ms, account, sender, address, header, transfer.payload))
 
 
@@ -217,7 +233,7 @@ class _Queue:
         self._cancel_timer()
         self._charge(-1)
         self._peer.backlogs.discard(self)
-        del self._outbox.queues[self._row.address]
+        self._outbox.on_closed(self._key, self._row.address)
 
     # --- Adding ---------------------------------------------------------------------------------------------------
 
@@ -317,6 +333,9 @@ class _Queue:
         if self._is_closed or self._is_busy:
             return
         self._cancel_timer()
+        if self._key not in self._outbox.former.get(self._row.address, (self._key,)):
+            self.wake(_FORMER_S)
+            return
         rows, letters, stream = self._read(self._limit), [], None
         now_ms = self._partition.clock.wall_ms()
         for number, _, message in rows:

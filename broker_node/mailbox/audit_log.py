@@ -382,6 +382,11 @@ def _head(row: Row) -> _Head:
     return _Head(*_HEAD.unpack_from(value.ljust(_SEAL_BYTES + _HEAD.size, b"\0"), _SEAL_BYTES))
 
 
+def time_of_row(row: Row) -> int:
+    """The time of its last event."""
+    return _head(row).time_ms
+
+
 def copy_row(payload: bytes, slot: int, offset: int, bytes_before: int) -> tuple[Row, int]:
     """A row with the same events for another log, and the next offset there. `payload` is that of the old row."""
     _, time_ms, events = _HEAD.unpack_from(payload)

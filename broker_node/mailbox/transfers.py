@@ -40,6 +40,7 @@ import msgspec
 from broker_node.mailbox.delay_queue import DelayQueue
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
+from broker_node.mailbox.restored_transfers import RestoredTransfers
 from broker_node.mailbox.writer import MessageWriter
 from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error, StorageError, error
@@ -189,6 +190,8 @@ class Transfers:
         self._objects.send_hold = self._send_hold
         if self._slot is not None:
             self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, self._slot)
+        else:
+            RestoredTransfers(self._mailboxes, self._store).start()
 
     def close(self) -> None:
         """Ignore the replies that are still missing. The next leader of the slot repeats the requests."""

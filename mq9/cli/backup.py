@@ -60,13 +60,23 @@ def restore(
     json: Json = False,
     keep_ids: Annotated[bool, option(help="Skip no ids. Only if the server has not run since the backup.")] = False,
     skip_ids: Annotated[bool, option(help="Skip the ids of lost messages also for a backup of an earlier release.")] = False,
+    merge: Annotated[
+        bool, option(help="Write the directory of a single server. SOURCE can have a folder for each part.")
+    ] = False,
+    lose_data: Annotated[bool, option(help="With --merge: continue although parts are missing or damaged.")] = False,
+    if_empty: Annotated[bool, option(help="With --merge: do nothing, and succeed, if the directory has data.")] = False,
 ) -> None:
-    """Copy a backup to a new data directory."""
+    """Copy a backup to a new data directory.
+
+    With --merge, the backup of any deployment becomes a directory that a server, workers and a new cluster accept.
+    """
     from broker_node.restoration import mark_restored  # noqa: PLC0415  # needs the server packages
     from mq9 import backup as files  # noqa: PLC0415
 
     if keep_ids and skip_ids:
         raise error("INVALID_REQUEST", reason="use only one of --keep-ids and --skip-ids")
+    if (lose_data or if_empty) and not merge:
+        raise error("INVALID_REQUEST", reason="--lose-data and --if-empty need --merge")
     now_ms, are_members = round(1000 * time.time()), []
 
     def mark(path: Path, manifest: Manifest) -> None:
@@ -74,7 +84,15 @@ def restore(
         are_members.append(mark_restored(path, moment, now_ms, skips_ids=skips_ids))
 
     with _disk_errors():
-        manifest = files.restore(source, directory, None if keep_ids else mark)
+        if merge:
+            from mq9.cli.restore_merge import has_data, restore_merged  # noqa: PLC0415  # needs the packages of a cluster
+
+            if if_empty and has_data(directory):
+                output.result({"files": 0, "size": 0}, f"{directory} has data, so nothing is restored", as_json=json)
+                return
+            manifest = restore_merged(source, directory, None if keep_ids else mark, lose_data=lose_data)
+        else:
+            manifest = files.restore(source, directory, None if keep_ids else mark)
     if manifest.moment is None and not (keep_ids or skip_ids):
         output.note(_EARLIER_RELEASE)
     if any(are_members) and not manifest.moment:
@@ -102,7 +120,7 @@ def _print(text: str, values: dict[str, Any], *, as_json: bool) -> None:
 
 def _back_up_alone(directory: Path, target: str) -> Manifest:
     from broker_node.cluster.membership.disk_identity import CLUSTER_KEY  # noqa: PLC0415  # needs the server packages
-    from mq9.backup import back_up  # noqa: PLC0415
+    from mq9.backup import STOPPED, back_up  # noqa: PLC0415
     from mq9.cli.backup_part import LocalPart  # noqa: PLC0415
     from mq9.storage.journal import unfinished_checkpoint  # noqa: PLC0415
 
@@ -111,7 +129,7 @@ def _back_up_alone(directory: Path, target: str) -> Manifest:
         is_running = unfinished_checkpoint(directory) is not None
         if is_running and part.data.has_meta_row(CLUSTER_KEY):
             output.note(f"warning: {directory} is one broker of a running cluster, and is copied alone. {_NOT_ONE_MOMENT}")
-        return back_up(target, part.copy, "" if is_running else "stopped")
+        return back_up(target, part.copy, "" if is_running else STOPPED)
 
 
 def _serve_part(directory: Path, target: str) -> None:

@@ -39,6 +39,7 @@ LOCK_FILE: Final = "mq9.lock"
 ACKNOWLEDGED_FILE: Final = "mq9.acknowledged"
 DAMAGED_FOLDER: Final = "damaged"  # has a folder with the damaged files for each repair
 ACCEPTED_FILE: Final = "accepted"  # in such a folder: the operator wants to use the damaged data file
+PARTIAL_FILE: Final = "data.mdb.partial"  # a file or a folder; it exists until `mq9 restore` has finished
 CRASH_FILE: Final = "crash.txt"
 CRASH_FILE_OLD: Final = "crash.old.txt"
 _LINE_BYTES: Final = 256  # the line is padded to this length, so that nothing remains of a longer line
@@ -137,12 +138,21 @@ def make_directory(path: Path) -> None:
         raise error("STORAGE_FAILED", reason=f"{path} cannot be created: {failure.strerror}") from failure
 
 
+def check_no_restore(directory: Path) -> None:
+    """Raises STORAGE_FAILED if a restore has not finished here, or in the folder of a process: a start would lack its data."""
+    patterns = (PARTIAL_FILE, f"broker[0-9]*/{PARTIAL_FILE}", f"meta[0-9]*/{PARTIAL_FILE}")
+    if found := [path for pattern in patterns for path in directory.glob(pattern)]:
+        reason = f"a restore to {directory} has not finished: it has left {found[0]}"
+        raise error("STORAGE_FAILED", reason=f"{reason}. Repeat the restore, or delete the directory to start without data")
+
+
 class DirectoryLock:
     """The exclusive lock of a data directory. `previous` describes its last holder."""
 
     def __init__(self, directory: Path) -> None:
         """Lock an existing directory. Raises STORAGE_FAILED with the process that holds the lock."""
         self.directory = directory
+        check_no_restore(directory)
         try:
             self._fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as failure:

@@ -1,0 +1,164 @@
+"""Writes the rows of all slots of a cluster as a single server has them: the inverse of membership/conversion.py.
+
+    EXPIRY     keys begin with their slot                    -> with slot 0
+    ARCHIVE    unused objects are listed in their slot       -> in slot 0
+    ACCOUNT    one row for each account in each slot         -> one row for each account
+    AUDIT      a log for each slot                           -> one log, in the order of the times
+    IDS        rows for all mailboxes of a slot              -> rows for all mailboxes
+    TRANSFER   messages between slots, and their numbers     -> only messages that have not arrived; the server stores them
+    META       one row of mailbox counters for each slot     -> one row
+
+All other rows stay as they are.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from heapq import merge
+from itertools import groupby
+from typing import Final
+
+import msgspec
+
+from broker_node.cluster.replication.slot_log import SLOT_TABLES
+from broker_node.mailbox.accounts import AccountRow
+from broker_node.mailbox.audit_log import copy_row, time_of_row
+from broker_node.mailbox.idempotency import ENTRIES_MAX, ENTRY, last_end_ms
+from broker_node.mailbox.model import COUNTERS, Transfer
+from broker_node.restoration.data_files import FileReader, FileWriter, moved
+from broker_node.timekeeper import TIME_KEY
+from mq9.limits import SLOTS
+from mq9.storage.interface import Row, Table
+from mq9.storage.layout import (
+    SEQUENCE_KEY,
+    Direction,
+    ExpiryKind,
+    account_key,
+    expiry_key,
+    ids_scope,
+    mailbox_range,
+    pack_u64,
+    sequence_key,
+    slot_of,
+    slot_range,
+    transfer_key,
+    unpack_audit_key,
+    unpack_expiry_key,
+    unpack_transfer_key,
+    unpack_u64,
+)
+from mq9.storage.records import unseal
+
+_COMBINED: Final = (Table.ACCOUNT, Table.AUDIT, Table.IDS, Table.TRANSFER)
+_accounts: Final = msgspec.msgpack.Decoder(AccountRow)
+_transfers: Final = msgspec.msgpack.Decoder(Transfer)
+
+
+def is_of_slot(key: bytes) -> bool:
+    """For tables whose keys begin with the id of a mailbox: whether this row belongs to its whole slot instead."""
+    return not any(key[2:8])
+
+
+def write_single(source: FileReader, target: FileWriter, slots: int) -> None:
+    """`source` has all `slots` of a cluster. Raises DATA_DAMAGED."""
+    for table in SLOT_TABLES:
+        for row in source.rows(table) if table not in _COMBINED else ():
+            if key := _single_key(table, row[0]):
+                target.put(table, key, moved(row, key))
+    _combine_ids(source, target, slots)
+    _combine_audit_logs(source, target, slots)
+    _combine_accounts(source, target)
+    _keep_undelivered(source, target)
+    counters = [COUNTERS.unpack(row) for slot in range(slots) if (row := source.payload(Table.META, sequence_key(slot)))]
+    sequence, mailboxes = max((last for last, _ in counters), default=0), sum(count for _, count in counters)
+    target.put_payload(Table.META, SEQUENCE_KEY, COUNTERS.pack(sequence, mailboxes))
+    if time := source.payload(Table.META, TIME_KEY):
+        target.put_payload(Table.META, TIME_KEY, time)
+    target.flush()
+
+
+def _single_key(table: Table, key: bytes) -> bytes:
+    """Empty: the row is not needed."""
+    if table == Table.EXPIRY:
+        return b"" if unpack_expiry_key(key)[1] == ExpiryKind.IDS else b"\0\0" + key[2:]  # `_put_ids` writes new ones
+    return b"\0\0" + key[2:] if table == Table.ARCHIVE and is_of_slot(key) else key
+
+
+def _combine_ids(source: FileReader, target: FileWriter, slots: int) -> None:
+    """The rows of all slots for one start of ids become one. If that is too large, each mailbox gets a row of its own."""
+    for key, value in source.rows(Table.IDS):
+        if not is_of_slot(key):
+            _put_ids(target, key, unseal(key, value))
+    shared = [source.rows(Table.IDS, *mailbox_range(ids_scope(slot))) for slot in range(slots)]
+    for start, rows in groupby(merge(*shared, key=_start_of_ids), key=_start_of_ids):
+        found = [entry for row in rows for entry in ENTRY.iter_unpack(unseal(*row))]
+        entries = [entry for entry in found if entry[3]]
+        full_ms = max((until_ms for _, _, until_ms, mailbox in found if not mailbox), default=0)  # see `_FULL` in idempotency.py
+        if len(entries) > ENTRIES_MAX:
+            _put_in_mailboxes(source, target, start, entries)
+            entries, full_ms = [], max(until_ms for _, _, until_ms, _ in found)
+        entries += [(0, 0, full_ms, 0)] if full_ms else []
+        _put_ids(target, pack_u64(ids_scope(None)) + start, b"".join(ENTRY.pack(*entry) for entry in entries))
+
+
+def _start_of_ids(row: Row) -> bytes:
+    return row[0][8:]
+
+
+def _put_in_mailboxes(source: FileReader, target: FileWriter, start: bytes, entries: list[tuple[int, ...]]) -> None:
+    by_mailbox: dict[int, list[tuple[int, ...]]] = defaultdict(list)
+    for entry in entries:
+        by_mailbox[entry[3]].append(entry)
+    for mailbox, some in by_mailbox.items():
+        key = pack_u64(mailbox) + start
+        some.extend(ENTRY.iter_unpack(source.payload(Table.IDS, key)))
+        newest = {entry[0]: ENTRY.pack(*entry) for entry in sorted(some, key=lambda entry: entry[2])}
+        _put_ids(target, key, b"".join(newest.values()))
+
+
+def _put_ids(target: FileWriter, key: bytes, entries: bytes) -> None:
+    if entries:
+        target.put_payload(Table.IDS, key, entries)
+        target.put_payload(Table.EXPIRY, expiry_key(0, last_end_ms(entries), ExpiryKind.IDS, key), b"")
+
+
+def _combine_audit_logs(source: FileReader, target: FileWriter, slots: int) -> None:
+    """The offsets begin after those of partition 0. So a reader that continues there gets events again, and skips none."""
+    offset = max((unpack_audit_key(key)[1] + 1 for key, _ in source.rows(Table.AUDIT, *slot_range(0))), default=0)
+    size = 0
+    for old in merge(*(source.rows(Table.AUDIT, *slot_range(slot)) for slot in range(slots)), key=time_of_row):
+        row, offset = copy_row(unseal(*old), 0, offset, size)
+        target.put(Table.AUDIT, *row)
+        size += sum(map(len, row))
+
+
+def _combine_accounts(source: FileReader, target: FileWriter) -> None:
+    sums: dict[str, AccountRow] = {}
+    for row in source.rows(Table.ACCOUNT):
+        account = _accounts.decode(unseal(*row))
+        sums.setdefault(account.name, AccountRow(account.name, account.groups)).add(account.mailboxes, account.size_bytes)
+    for name, total in sums.items():
+        target.put_payload(Table.ACCOUNT, account_key(name, None), msgspec.msgpack.encode(total))
+
+
+def _keep_undelivered(source: FileReader, target: FileWriter) -> None:
+    """The rows get new numbers, and are also right for a cluster that takes the data before a single server has run."""
+    numbers: Counter[tuple[int, int]] = Counter()
+    for old_slot, payload in _undelivered(source):
+        other = slot_of(_transfers.decode(payload).address)
+        slot = (old_slot + (old_slot % SLOTS == other)) % SLOTS  # only with another number of slots, both can be the same
+        numbers[slot, other] += 1
+        target.put_payload(Table.TRANSFER, transfer_key(slot, Direction.OUT, other, numbers[slot, other]), payload)
+    for (slot, other), last in numbers.items():
+        target.put_payload(Table.TRANSFER, transfer_key(slot, Direction.LAST_OUT, other, 0), pack_u64(last))
+
+
+def _undelivered(source: FileReader) -> Iterator[tuple[int, bytes]]:
+    """The slot and the row of each message that its target has not stored. The source deletes its row some time after that."""
+    for key, value in source.rows(Table.TRANSFER):
+        slot, direction, other, number = unpack_transfer_key(key)
+        if direction == Direction.OUT:
+            last_in = source.payload(Table.TRANSFER, transfer_key(other, Direction.LAST_IN, slot, 0))
+            if not last_in or number > unpack_u64(last_in):
+                yield slot, unseal(key, value)

@@ -1,0 +1,177 @@
+"""`mq9 restore --merge`: any backup becomes the directory of a single server (decision 0079).
+
+All work happens in the folder DIRECTORY/data.mdb.partial. No server starts while it exists, and a new attempt deletes it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from broker_node.restoration.data_files import FileReader, FileWriter, storage_errors
+from broker_node.restoration.other_slots import change_slots
+from broker_node.restoration.single_form import write_single
+from broker_node.restoration.slot_copies import BrokerDisk, SlotCopies, is_single
+from meta_service.stored_state import StoredState, read_state
+from mq9.backup import Backup, Manifest, find_backups
+from mq9.cli import output
+from mq9.cli.restore_checks import check_moments, find_losses
+from mq9.disk import sync_file
+from mq9.errors import Mq9Error, error
+from mq9.limits import SLOTS
+from mq9.settings import RESTORED_ACCESS_FILE
+from mq9.storage.directory import PARTIAL_FILE, make_directory, sync_directory
+from mq9.storage.lmdb_file import DATA_FILE
+
+_ACCESS_NOTE: Final = "access.path"  # tells a cluster that takes this data where the users are
+_RESULTS: Final = (DATA_FILE, RESTORED_ACCESS_FILE, _ACCESS_NOTE)
+_OF_FILE_SYSTEM: Final = frozenset({"lost+found"})
+
+
+@dataclass(slots=True)
+class _Parts:
+    """The parts of a backup that have been read."""
+
+    brokers: list[BrokerDisk] = field(default_factory=list)
+    metas: list[StoredState] = field(default_factory=list)
+    singles: list[Path] = field(default_factory=list)
+    manifests: dict[str, Manifest] = field(default_factory=dict)  # by URL
+
+
+def has_data(directory: Path) -> bool:
+    """Whether a directory contains more than an interrupted restore leaves."""
+    names = {path.name for path in directory.iterdir()} - _OF_FILE_SYSTEM if directory.exists() else set()
+    return bool(names - {PARTIAL_FILE, *_RESULTS} if PARTIAL_FILE in names else names)
+
+
+def restore_merged(url: str, directory: Path, mark: Callable[[Path, Manifest], None] | None, *, lose_data: bool) -> Manifest:
+    """Restore the backup, or all parts below it. Returns a manifest with the files of all parts.
+
+    Raises INVALID_REQUEST if the parts are not one backup; without `lose_data`, DATA_DAMAGED if they are not enough.
+    """
+    directory = directory.absolute()
+    make_directory(directory)
+    with _locked(directory):
+        if has_data(directory):
+            raise error("INVALID_REQUEST", reason=f"{directory} is not empty")
+        folder = directory / PARTIAL_FILE
+        _clear(directory)
+        try:
+            with storage_errors(directory):
+                manifest, path, users = _merge(find_backups(url, folder, output.note), folder, lose_data=lose_data)
+            if mark is not None:
+                mark(path, manifest)
+        except (Mq9Error, OSError):
+            _clear(directory)  # the folder stays: a server that starts anyway must not begin without the data
+            raise
+        if users:
+            _write(directory / RESTORED_ACCESS_FILE, users)
+            _write(directory / _ACCESS_NOTE, RESTORED_ACCESS_FILE)
+            output.note(
+                f"the users and grants are in {directory / RESTORED_ACCESS_FILE}; a server or a cluster takes them from there"
+            )
+        path.chmod(0o600)
+        with path.open("rb") as file:
+            sync_file(file.fileno())
+        path.rename(directory / DATA_FILE)
+        sync_directory(directory)
+        shutil.rmtree(folder)
+        sync_directory(directory)
+    return manifest
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise error("INVALID_REQUEST", reason=f"another restore is writing to {directory}") from None
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _clear(directory: Path) -> None:
+    """Leave only the empty folder of the restore."""
+    folder = directory / PARTIAL_FILE
+    if folder.is_file():  # of a restore without --merge
+        folder.unlink()
+    make_directory(folder)
+    for path in (*folder.iterdir(), *(directory / name for name in _RESULTS)):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+
+
+def _write(path: Path, text: str) -> None:
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.write(text.encode())
+        file.flush()
+        sync_file(file.fileno())
+
+
+def _merge(backups: list[Backup], folder: Path, *, lose_data: bool) -> tuple[Manifest, Path, str]:
+    """Returns the manifest, the new data file and the access document."""
+    path, parts = folder / "slots", _Parts()
+    with closing(FileWriter(path)) as target:
+        copies = SlotCopies(target)
+        for backup in backups:
+            for name in backup.manifest.files:
+                if PurePosixPath(name).name == DATA_FILE:
+                    _read_part(backup, name, folder, copies, parts)
+    if not parts.manifests:
+        raise error("DATA_DAMAGED", reason="no part of the backup can be read")
+    if parts.singles:
+        if len(parts.manifests) > 1:
+            raise error("INVALID_REQUEST", reason=f"these are several backups; name one of them: {', '.join(parts.manifests)}")
+        return next(iter(parts.manifests.values())), parts.singles[0], ""
+    view = max(parts.metas, key=lambda state: state.last_entry).view if parts.metas else None
+    manifest, is_one_moment = check_moments(parts.manifests, parts.brokers, view)
+    if losses := find_losses(view, parts.brokers, copies.positions, is_one_moment=is_one_moment):
+        if not lose_data:
+            raise error("DATA_DAMAGED", reason=f"{losses}. Use a complete backup, or accept the loss with --lose-data")
+        output.note(f"warning: {losses}")
+    slots = view.config.slots if view is not None else max([SLOTS, *(slot + 1 for slot in copies.positions)])
+    if view is None or slots != SLOTS:  # this step is right for any number of slots
+        path = _rewrite(path, "other-slots", lambda source, target: change_slots(source, target, slots, is_known=bool(view)))
+    path = _rewrite(path, "single", lambda source, target: write_single(source, target, slots))
+    return manifest, path, view.config.access if view is not None else ""
+
+
+def _read_part(backup: Backup, name: str, folder: Path, copies: SlotCopies, parts: _Parts) -> None:
+    """Skips a damaged part: other replicas may have all its data."""
+    copy = folder / "part" / DATA_FILE
+    make_directory(copy.parent)
+    try:
+        backup.read(name, copy)
+        with closing(FileReader(copy)) as source:
+            is_meta, is_alone = not source.is_broker, is_single(source)
+            if not (is_meta or is_alone):
+                parts.brokers.append(copies.add(source))
+        if is_alone:
+            parts.singles.append(copy.rename(folder / "server"))
+        elif is_meta and (state := read_state(copy.parent)).view.is_bootstrapped:
+            parts.metas.append(state)
+        parts.manifests[backup.url] = backup.manifest
+    except Mq9Error as failure:
+        if failure.code != "DATA_DAMAGED":
+            raise
+        output.note(f"warning: the restore continues without a part: {failure.text}")
+    shutil.rmtree(copy.parent)
+
+
+def _rewrite(path: Path, name: str, write: Callable[[FileReader, FileWriter], None]) -> Path:
+    """Replace a file with a new one of this name."""
+    with closing(FileReader(path)) as source, closing(FileWriter(path.with_name(name))) as target:
+        write(source, target)
+    path.unlink()
+    return path.with_name(name)
