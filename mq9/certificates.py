@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ipaddress
 import logging
+import socket
 import ssl
 import threading
 import time
@@ -184,7 +185,7 @@ def _cluster_tls(files: Files, contents: Contents) -> ClusterTls:
 
 
 class Rejections:
-    """Reports in the log why connections fail because of certificates, which only an operator can repair.
+    """Reports in the log why connections fail because of certificates or names, which may need an operator.
 
     A process tries to connect again and again, so the same reason is logged once an hour."""
 
@@ -194,7 +195,7 @@ class Rejections:
     def report(self, peer: str, failure: Exception) -> None:
         """`failure` ended an attempt to connect to `peer`."""
         reason = str(failure)
-        if not (isinstance(failure, ssl.SSLError) or "certificate" in reason):
+        if not (isinstance(failure, ssl.SSLError | socket.gaierror) or "certificate" in reason):
             return
         now_s = time.monotonic()
         if now_s - self._logged_s.get((peer, reason), float("-inf")) > REPEAT_S:

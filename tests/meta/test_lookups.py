@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import pytest
 
+from mq9.certificates import Rejections
 from mq9.errors import UnavailableError
 from mq9.meta.client import MetaClient
 from tests.meta.cluster import MetaCluster, until
@@ -60,3 +61,10 @@ async def test_name_is_looked_up_again(tmp_path: Path, first: str, lookups: int)
                 await client.view()
     finally:
         transport.close()
+
+
+def test_links_log_a_missing_name_once(caplog: pytest.LogCaptureFixture) -> None:
+    rejections = Rejections()
+    for failure in (ConnectionRefusedError(), socket.gaierror("no such name"), socket.gaierror("no such name")):
+        rejections.report("meta1", failure)
+    assert caplog.messages == ["cannot connect to meta1: no such name"]
