@@ -130,7 +130,7 @@ def healthz(server: Server, query: Query) -> Page:
         return {"status": "unavailable", "error": "draining"}
     if failure := server.broker.health() or (server.node.health() if server.node is not None else ""):
         return {"status": "unavailable", "error": failure}
-    if is_set(query, IN_SYNC) and server.node is not None and (problem := server.node.readiness.problem()):
+    if is_set(query, IN_SYNC) and server.node is not None and (problem := server.node.readiness.problem(server.node.peers.up())):
         return {"status": "unavailable", "error": problem}
     return {"status": "ok"} if server.broker.store.stat().writable else {"status": "ok", "warning": FULL}
 

@@ -50,7 +50,7 @@ def test_no_command_treats_them_as_brokers_with_slots() -> None:
     world.run(rules.register, without_storage("x"))
     for command in (
         lambda: world.assign("a", "b", "x", slot=1),
-        lambda: world.run(rules.start_move, meta.StartMove(add=["x"], **world.version())),
+        lambda: world.run(rules.start_move, meta.StartMove(add=["x"], slot=0, epoch=world.slot().epoch, ver=world.slot().ver)),
         lambda: world.run(rules.drain, meta.Drain(node="x")),
         lambda: world.run(rules.forget, meta.ForgetBroker(node="x")),
     ):

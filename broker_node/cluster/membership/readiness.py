@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Protocol
 
 from mq9.clock import Clock
@@ -37,6 +37,7 @@ class Readiness:
         self._incarnation = 0
         self._left_s: dict[int, float] = {}  # slots that were in sync in this session -> when that ended; infinite if it lasts
         self._is_new = False  # the broker had no replica at its start
+        self._has_reached_leaders = False
         self._has_share = False  # since its start, the broker once had all slots that placement gives it
 
     def on_slots_changed(self, slots: Iterable[meta.Slot]) -> None:
@@ -56,14 +57,24 @@ class Readiness:
             elif self._left_s.get(slot.slot) == math.inf:
                 self._left_s[slot.slot] = self._now_s()
 
-    def problem(self) -> str:
-        """Why this broker is not ready; empty if it is."""
+    def problem(self, linked: Collection[str] = ()) -> str:
+        """Why this broker is not ready; empty if it is. `linked`: the brokers to which it has a link."""
         view = self._view
         if unassigned := sum(not slot.replicas for slot in view.slots.values()):
             cause = shortage(self._config, view.brokers.values(), view.slots.values())
             return f"{unassigned} slots are not assigned to brokers yet" + (f": {cause}" if cause else "")
+        if (mine := view.brokers.get(view.node)) is not None and mine.without_storage:
+            return self._missing_links(linked)
         counts = {"are not in sync on this broker": self._lagging(), "are not copied to this broker yet": self._coming()}
         return "; ".join(f"{count} slots {text}" for text, count in counts.items() if count)
+
+    def _missing_links(self, linked: Collection[str]) -> str:
+        """A broker without storage must have reached all leaders once. If one fails later, the other slots still need it."""
+        if self._has_reached_leaders:
+            return ""
+        missing = {slot.primary for slot in self._view.slots.values() if self._is_running(slot.primary)} - {*linked}
+        self._has_reached_leaders = not missing
+        return f"this broker has no link to {', '.join(sorted(missing))} yet" if missing else ""
 
     def needed_slots(self) -> int:
         """How many slots would have too few in-sync replicas without this broker, until a running broker has caught up."""
