@@ -5,21 +5,22 @@ from __future__ import annotations
 import sys
 from functools import partial
 
+from broker_node.cluster.membership.server_data import MergeWorkers, cannot_merge
 from broker_node.event_loop import new_event_loop
+from broker_node.growing_server import GrowingServer
 from broker_node.ready import ready_line
-from broker_node.server import Server
 from mq9 import logs, program
 from mq9.clock import SystemClock
 from mq9.file_systems import warn_if_remote
 from mq9.settings import FIELDS, Settings, resolve
 
 
-def run(settings: Settings) -> int:
+def run(settings: Settings, merge_workers: MergeWorkers = cannot_merge) -> int:
     """Run a broker with these settings; return the exit code."""
     logs.configure(settings.log_level, settings.log_format)
     if settings.uses_disk:
         warn_if_remote(settings.data_dir)
-    make_server = partial(Server, settings, SystemClock(), on_waiting=program.stop_on_signals)
+    make_server = partial(GrowingServer, settings, SystemClock(), merge_workers, program.stop_on_signals)
     return program.run("mq9", make_server, ready_line, new_event_loop)
 
 

@@ -273,6 +273,9 @@ class Settings:
     first_broker: str = setting(
         "", "--node-id of the broker that joins a new cluster before all others. It may have the data of `mq9 server`."
     )
+    server_dir: str = setting(
+        "", "Data directory of `mq9 server`, if it is not --data-dir. The first broker of a new cluster copies the data."
+    )
     peer_host: str = setting("127.0.0.1", "Address for other brokers. Except on localhost, it needs --cluster-token or TLS.")
     peer_port: int = setting(9324, "Port for other brokers; 0: any free port, which the ready line names.")
     peer_advertise: str = setting("", "host:port that other brokers connect to; default: --peer-host and --peer-port.")
@@ -388,8 +391,12 @@ def check_access(settings: Settings) -> None:
         "--oauth-issuer needs --access-file: without a grant, an access token permits nothing": (
             not settings.oauth_issuer or bool(settings.access_file or settings.node_id)
         ),
-        "--access-file is for a single broker: a cluster stores its access document itself": (
-            not (settings.access_file and settings.node_id)
+        "--access-file is for a single broker: a cluster stores its access document itself. With --first-broker, it copies "
+        "the file once": not (settings.access_file and settings.node_id) or bool(settings.first_broker),
+        "a cluster reads --access-file only once, so other machines need more: set MQ9_TOKEN, or MQ9_USER and MQ9_PASSWORD; "
+        "or rely on the users of the cluster alone, with --open (in a container: MQ9_OPEN=true)": (
+            not (is_exposed and settings.access_file and settings.node_id)
+            or bool(settings.password or settings.token or settings.oauth_issuer or settings.tls_verify or settings.open)
         ),
     })  # fmt: skip
 
@@ -402,6 +409,7 @@ def check_cluster(settings: Settings) -> None:
     is_member = bool(settings.node_id)
     name_bytes = max(len(settings.node_id.encode()), len(settings.zone.encode()))
     require({
+        "--server-dir needs --first-broker": not (is_member and settings.server_dir) or bool(settings.first_broker),
         "--node-id and --meta go together": is_member == bool(settings.meta),
         "--cluster-tls-cert, --cluster-tls-key and --cluster-tls-ca go together": all(tls) or not any(tls),
         "--meta must be host:port, comma-separated": all(_is_address(each) for each in meta_addresses(settings)),

@@ -46,7 +46,10 @@ def backup(
         if part:
             _serve_part(directory, target)
             return
-        if (directory / "cluster.json").exists():
+        has_cluster, has_server = ((directory / name).exists() for name in ("cluster.json", "data.mdb"))
+        if has_cluster and has_server:
+            output.note(f"warning: the backup has the data of the server in {directory}, but not the cluster beside it")
+        if has_cluster and not has_server:
             manifest = back_up(target, lambda folder: _copy_cluster(directory, folder), os.urandom(8).hex())
         else:
             manifest = _back_up_alone(directory, target)

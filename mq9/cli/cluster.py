@@ -4,18 +4,17 @@ and moves slots between brokers."""
 from __future__ import annotations
 
 import sys
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
-from mq9 import __version__
 from mq9.cli import exits, output
 from mq9.cli.cluster_session import ClusterSession, change_cluster
 from mq9.cli.command import Json, command
 from mq9.cli.parameters import argument, option
 from mq9.errors import error
+from mq9.settings import FIELDS, env
 
 if TYPE_CHECKING:
     from mq9.meta.client import MetaClient
@@ -25,6 +24,16 @@ app = click.Group(help="Run a cluster of brokers, show its state, and move its s
 
 POLL_S: Final = 0.2
 _PORT: Final = click.IntRange(-1, 65_535)
+_OF_EACH_BROKER: Final = {
+    "node_id",
+    "meta",
+    "first_broker",
+    "server_dir",
+    "workers",
+    "peer_host",
+    "peer_advertise",
+    "cluster_token",
+}
 
 Node = Annotated[str, argument("Name of the broker.")]
 SlotNumber = Annotated[int, argument("Number of the slot.")]
@@ -40,7 +49,7 @@ async def up(
         int | None, option("--nodes", "-n", type=click.IntRange(0, 16), help="Number of brokers; 3 for a new cluster.")
     ] = None,
     data_dir: DataDir = Path("mq9-cluster"),
-    metas: Annotated[int, option("--meta", help="Number of meta nodes: 1, 3 or 5.")] = 3,
+    metas: Annotated[int | None, option("--meta", help="Number of meta nodes: 1, 3 or 5; 3 for a new cluster.")] = None,
     port: Annotated[
         int | None, option(help="Port of the first broker; the others get the next ports. 0: free ports. 4222 for a new cluster.")
     ] = None,
@@ -54,41 +63,39 @@ async def up(
     slots: Annotated[int, option(type=click.IntRange(1), help="Number of slots of a new cluster; fixed later.")] = 256,
     restart: Annotated[bool, option("--restart/--no-restart", help="Restart processes that die.")] = True,
     detach: Annotated[bool, option("--detach", "-d", help="Run in the background until `mq9 cluster down`.")] = False,
+    config: Annotated[str, option(envvar="MQ9_CONFIG", metavar="FILE", help="Settings file (TOML) of the brokers.")] = "",
+    **settings: Any,
 ) -> None:
     """Run a whole cluster on this machine until Ctrl-C:
     brokers and meta nodes, each in its own process, on 127.0.0.1.
 
-    An existing directory continues its cluster. The secrets are in files that only you can read. Brokers and
-    meta nodes read their other settings from the environment (MQ9_..., MQ9_META_...).
-    """
-    if metas not in {1, 3, 5}:
-        raise click.UsageError("--meta must be 1, 3 or 5")
-    from mq9.cli import cluster_files, local_cluster  # noqa: PLC0415  # needs gRPC
+    An existing directory continues its cluster. The directory of `mq9 server` becomes a cluster with all its data.
+    The secrets are in files that only you can read.
 
+    The options and variables of `mq9 server` apply to all brokers, for example --access-file and --tls-cert. Each port
+    is that of the first broker; the others get the next ports. Meta nodes read the variables MQ9_META_...
+    """
+    if metas not in {None, 1, 3, 5}:
+        raise click.UsageError("--meta must be 1, 3 or 5")
     if detach:
         sys.exit(_detach(data_dir))
-    with cluster_files.lock(data_dir):
-        existing = len(cluster_files.load(data_dir).brokers) if (data_dir / cluster_files.FILE).exists() else None
-        nodes = next(each for each in (nodes, existing, 3) if each is not None)
-        files = cluster_files.prepare(data_dir.resolve(), brokers=max(nodes, existing or 0), metas=metas, port=port)
-        cluster_files.assign_ports(files, "mqtt", mqtt_port)
-        cluster_files.assign_ports(files, "mqtt-ws", mqtt_ws_port)
-        cluster_files.replace_ports_in_use(files, with_clients=port == 0)
-        leaving = list(files.brokers)[nodes:]
-        files.brokers = {name: ports for name, ports in files.brokers.items() if name not in leaving}
-        monitors = {name: f"http://{cluster_files.HOST}:{ports['monitor']}" for name, ports in files.brokers.items()}
-        flags = {"slots": slots, "replication-factor": min(3, nodes or 3), "min-in-sync": min(2, nodes or 2)}
-        meta_flags = [text for name, value in flags.items() for text in (f"--{name}", str(value))]
+    from mq9.cli import cluster_up  # noqa: PLC0415  # needs gRPC
 
-        async def print_ready(_: local_cluster.Brokers) -> None:
-            for name, url in files.client_urls.items():
-                output.line("  ".join([name, url, f"monitor={monitors[name]}", *files.mqtt_urls(name)]))
-            urls, addresses = ",".join(files.client_urls.values()) or "-", ",".join(files.meta_addresses)
-            output.line(f"mq9 {__version__} cluster ready {urls} meta={addresses} data={files.root}")
-            sys.stdout.flush()
+    flags = {"port": port, "mqtt_port": mqtt_port, "mqtt_ws_port": mqtt_ws_port, **settings}
+    await cluster_up.run(data_dir, cluster_up.Size(nodes, metas, slots), flags, config, restart=restart)
 
-        forget = partial(local_cluster.forget_drained, files, leaving)
-        await local_cluster.run(files, meta_flags, on_ready=print_ready, restart=restart, on_meta_ready=forget)
+
+def _add_settings(command: click.Command) -> None:
+    """Add the options of a broker that the command has not. `mq9 server --help` describes them."""
+    taken = {each.name for each in command.params} | _OF_EACH_BROKER
+    for name in (name for name in FIELDS if name not in taken):
+        kind, flag = type(FIELDS[name].default), name.replace("_", "-")
+        flags = f"--{flag}/--no-{flag}" if kind is bool else f"--{flag}"
+        envvar = env(name) if name.endswith("_port") and kind is int else None  # also its default replaces the stored port
+        command.params.append(click.Option([name, flags], type=kind, default=None, envvar=envvar, hidden=True))
+
+
+_add_settings(app.commands["up"])
 
 
 def _detach(data_dir: Path) -> int:

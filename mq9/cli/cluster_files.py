@@ -62,12 +62,6 @@ class ClusterFiles:
     def client_urls(self) -> dict[str, str]:
         return {name: f"nats://{HOST}:{ports['client']}" for name, ports in self.brokers.items()}
 
-    def mqtt_urls(self, name: str) -> list[str]:
-        """Where MQTT clients reach this broker, in the words of its own ready line."""
-        ports, secure = self.brokers[name], "s" if os.environ.get("MQ9_TLS_CERT") else ""
-        kinds = {"mqtt": "mqtt=mqtt", "mqtt-ws": "mqtt-websocket=ws"}
-        return [f"{kind}{secure}://{HOST}:{ports[purpose]}" for purpose, kind in kinds.items() if purpose in ports]
-
     def secret(self, name: str) -> str:
         """The secret `name`. The first call creates it."""
         path = self.root / name

@@ -14,7 +14,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -143,14 +143,16 @@ async def run(
     restart: bool,
     host: str = HOST,
     on_meta_ready: Callable[[], Awaitable[None]] = _do_nothing,
+    broker_flags: Mapping[str, list[str]] | None = None,
 ) -> None:
     """Start the meta nodes and the brokers, call `on_ready`, and stop everything at SIGINT or SIGTERM.
 
     Raises UNAVAILABLE if a process does not start. `meta_flags` are additional flags of the meta nodes, and `host` is the
     address of the brokers for clients. `on_ready` may add and remove brokers; `on_meta_ready` runs before the brokers start.
+    `broker_flags` are additional flags, by the name of the broker.
     """
     metas = [SupervisedProcess(plan, restart=restart) for plan in meta_plans(files, meta_flags)]
-    brokers = {plan.name: SupervisedProcess(plan, restart=restart) for plan in broker_plans(files, host)}
+    brokers = {plan.name: SupervisedProcess(plan, restart=restart) for plan in broker_plans(files, host, broker_flags)}
     with anyio.CancelScope() as scope:
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, scope.cancel)
@@ -177,6 +179,12 @@ async def _all(work: Iterable[Awaitable[None]]) -> None:
     for result in await asyncio.gather(*work, return_exceptions=True):
         if isinstance(result, BaseException):
             raise result
+
+
+async def wait_until_created(client: MetaClient) -> None:
+    """Wait until the meta nodes have created the cluster."""
+    while not (await client.view()).config.cluster_id:  # noqa: ASYNC110  # no event of this process
+        await asyncio.sleep(POLL_S)
 
 
 async def _wait_until_led(files: ClusterFiles) -> None:
@@ -231,8 +239,8 @@ def meta_plans(files: ClusterFiles, flags: list[str]) -> list[Plan]:
     ]  # fmt: skip
 
 
-def broker_plans(files: ClusterFiles, host: str = HOST) -> list[Plan]:
-    """How to start the brokers."""
+def broker_plans(files: ClusterFiles, host: str = HOST, flags: Mapping[str, list[str]] | None = None) -> list[Plan]:
+    """How to start the brokers. `flags` replace or add flags, by the name of the broker."""
     return [
         _plan(files, name, "broker_node", {"MQ9_CLUSTER_TOKEN": files.secret("token")}, {
             "node-id": name, "meta": ",".join(files.meta_addresses), "host": host, "port": ports["client"], "peer-host": HOST,
@@ -240,7 +248,7 @@ def broker_plans(files: ClusterFiles, host: str = HOST) -> list[Plan]:
             "metrics-port": ports.get("metrics", -1),
             # Workers share their ports for MQTT clients, and read them from the environment.
             **({} if files.is_shared else {"mqtt-port": ports.get("mqtt", -1), "mqtt-ws-port": ports.get("mqtt-ws", -1)}),
-        })
+        }, (flags or {}).get(name, ()))
         for name, ports in files.brokers.items()
     ]  # fmt: skip
 

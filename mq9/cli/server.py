@@ -31,22 +31,38 @@ def server(settings: Settings) -> int:
     --config file (data_dir = "..."), or the default, in this order. The broker prints one line when it is
     ready. On SIGTERM or Ctrl-C it drains and exits with 0.
     """
-    if settings.workers > 1 or _is_for_workers(settings):
-        from mq9.cli import workers  # noqa: PLC0415  # needs gRPC
+    try:
+        if _is_for_workers(settings):
+            from mq9.cli import workers  # noqa: PLC0415  # needs gRPC
 
-        try:
             workers.run(settings)
-        except Mq9Error as failure:
-            raise click.ClickException(failure.text) from None
-        return 0
+            return 0
+    except Mq9Error as failure:
+        raise click.ClickException(failure.text) from None
     from broker_node.__main__ import run  # noqa: PLC0415  # --help does not need the broker
 
-    return run(settings)
+    return run(settings, _merge_workers)
 
 
 def _is_for_workers(settings: Settings) -> bool:
-    """Whether the data directory has been used with --workers. A single broker would not see its data."""
-    return not settings.node_id and settings.storage == "lmdb" and (Path(settings.data_dir) / "cluster.json").exists()
+    """Whether there are several workers, or the data directory has had any. A single broker would not see their data."""
+    if settings.node_id or settings.storage != "lmdb":
+        return settings.workers > 1
+    from broker_node.cluster.membership import server_data  # noqa: PLC0415  # --help does not need the store
+
+    root = Path(settings.data_dir)
+    server_data.check_not_copied(root)
+    if not any((root / name).exists() for name in server_data.OF_PROCESSES):
+        return settings.workers > 1
+    from mq9.cli.directory_kinds import prepare_for_server  # noqa: PLC0415  # needs gRPC
+
+    return prepare_for_server(root, settings.workers)
+
+
+def _merge_workers(source: Path, target: Path) -> None:
+    from mq9.cli.directory_kinds import merge_workers  # noqa: PLC0415  # needs the meta service
+
+    merge_workers(source, target)
 
 
 def broker(settings: Settings) -> int:
@@ -54,6 +70,7 @@ def broker(settings: Settings) -> int:
 
     Brokers need --cluster-token (better: MQ9_CLUSTER_TOKEN) or certificates
     if one of them listens on an address other than localhost.
+    The broker that --first-broker names can start with the data directory of `mq9 server`.
     """
     if not (settings.node_id and settings.meta):
         raise click.UsageError("a broker of a cluster needs --node-id and --meta; `mq9 server` runs a single broker")

@@ -11,7 +11,6 @@ worker, so this is the same case.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import os
 import shutil
 import sys
@@ -20,7 +19,9 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Final
 
+from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.conversion import convert, needs_conversion
+from broker_node.cluster.membership.first_broker import set_users
 from broker_node.ready import mqtt_addresses
 from mq9 import __version__
 from mq9.access.policy import Policy
@@ -29,11 +30,8 @@ from mq9.cli.cluster_session import change_cluster
 from mq9.errors import Mq9Error, error
 from mq9.limits import SLOTS
 from mq9.settings import Settings, check_access, env, host_port
-from mq9.storage.directory import make_directory, sync_directory
-from mq9.storage.journal import JOURNAL_FILE
 from mq9.storage.lmdb_file import DATA_FILE
 from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.receipts import split_receipts
 from mq9.text_files import read_text
 from mq9.v1 import meta_pb2 as meta
 
@@ -50,7 +48,7 @@ def run(settings: Settings) -> None:
     values = {field.name: getattr(settings, field.name) for field in fields(Settings)}
     os.environ.update({env(name): str(value) for name, value in values.items()})
     os.environ[env("reuse_port")] = "true"
-    for name in ("workers", "metrics_port", "access_file"):
+    for name in ("workers", "metrics_port", "access_file", "first_broker", "server_dir"):
         os.environ.pop(env(name), None)
     with cluster_files.lock(root):
         if (root / DATA_FILE).exists():
@@ -102,12 +100,7 @@ def _convert(root: Path, port: int) -> None:
     finally:
         store.close()
     cluster_files.prepare(root, brokers=1, metas=1, port=port, is_shared=True)
-    make_directory(folder)
-    split_receipts(root, folder)
-    (root / JOURNAL_FILE).unlink()  # the store has closed it: the data file is complete
-    (root / DATA_FILE).rename(folder / DATA_FILE)
-    sync_directory(folder)
-    sync_directory(root)
+    server_data.move_store(root, folder)
 
 
 class _Workers:
@@ -140,7 +133,11 @@ class _Workers:
     async def _load_access(self) -> None:
         """Copy the access document of a single broker to the cluster, before the first client connects."""
         settings = self._settings
+        await local_cluster.wait_until_created(self._client)
         known = (await self._client.view()).config.access
+        if not known and (known := server_data.carried_users(self._root)):  # the workers before a merge had these
+            await set_users(self._client, known, "")
+        (self._root / server_data.CARRIED_FILE).unlink(missing_ok=True)
         if not settings.access_file or known == self._document != "":
             return
         if known:
@@ -148,8 +145,7 @@ class _Workers:
                 f"the workers store the users themselves, and ignore {settings.access_file}: use `mq9 user` and `mq9 grant`"
             )
         elif self._document:
-            access = {"document": self._document, "previous": hashlib.sha256(b"").digest()}
-            await change_cluster(self._client, configure={"access": access})
+            await set_users(self._client, self._document, "")
         elif not (settings.password or settings.token or settings.oauth_issuer):
             reason = f"{settings.access_file} is empty, and the workers would accept everybody: set MQ9_TOKEN"
             raise error("INVALID_REQUEST", reason=reason)

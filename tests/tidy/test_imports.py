@@ -155,6 +155,7 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     # The process.
     "broker_node.monitor": ("aiohttp", "msgspec", "prometheus_client"),
     "broker_node.server": ("anyio",),
+    "broker_node.growing_server": ("anyio",),
     "broker_node.ready": (),
     "broker_node.__main__": (),
     "mq9.testing": ("msgspec", "pytest"),

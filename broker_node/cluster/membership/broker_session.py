@@ -24,6 +24,7 @@ import anyio
 import msgspec
 
 from broker_node.cluster.membership.cluster_time import ClusterTime
+from broker_node.cluster.membership.first_broker import check_view
 from broker_node.cluster.membership.heartbeats import HeartbeatThread
 from broker_node.cluster.membership.isr_client import IsrClient
 from broker_node.cluster.membership.lease import Lease
@@ -138,6 +139,7 @@ class BrokerSession:
         view = await self.client.view(deadline_s=START_ATTEMPT_S)
         if not view.config.cluster_id:
             raise error("UNAVAILABLE", reason="the meta nodes have not created the cluster yet")
+        check_view(view, self._settings)
         if self.without_storage:
             check_cluster_level(view)
         try:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -66,23 +67,34 @@ def needs_conversion(store: LmdbStore) -> bool:
     return not read_id(store, DISK_KEY)
 
 
-def convert(store: LmdbStore) -> None:
-    """Convert the data. Raises STORAGE_FULL or STORAGE_FAILED; then nothing has changed."""
-    store.commit_together(_changes(store))
+def convert(store: LmdbStore, disk_id: bytes = b"", cluster_id: bytes = b"") -> None:
+    """Convert the data, if it `needs_conversion`. Raises STORAGE_FULL or STORAGE_FAILED; then nothing has changed.
+
+    With `cluster_id`, the same transaction makes the data that of a member, which the cluster knows by `disk_id`.
+    """
+    ids = Batch()
+    ids.put(Table.META, DISK_KEY, seal(DISK_KEY, disk_id or secrets.token_bytes(16)))
+    if cluster_id:
+        ids.put(Table.META, CLUSTER_KEY, seal(CLUSTER_KEY, cluster_id))
+    store.commit_together(chain(_changes(store) if needs_conversion(store) else (), [ids]))
 
 
 def _changes(store: LmdbStore) -> Iterator[Batch]:
-    """All changes. `store` returns the old rows until the end."""
+    """All changes of rows. `store` returns the old rows until the end."""
     yield from _move_expiry(store)
     yield from _distribute_ids(store)
     yield from _distribute_audit_log(store)
     batch = Batch()
     _count_mailboxes(store, batch)
     for slot in range(SLOTS):
-        key = slot_range(slot)[0]
-        batch.put(Table.SLOT, key, seal(key, encode(SlotRow(_FIRST_OFFSET, [(0, _FIRST_OFFSET)]))))
-    batch.put(Table.META, DISK_KEY, seal(DISK_KEY, secrets.token_bytes(16)))
+        begin_log(batch, slot)
     yield batch
+
+
+def begin_log(batch: Batch, slot: int) -> None:
+    """Stage the log of a slot whose rows are older than its cluster."""
+    key = slot_range(slot)[0]
+    batch.put(Table.SLOT, key, seal(key, encode(SlotRow(_FIRST_OFFSET, [(0, _FIRST_OFFSET)]))))
 
 
 def _chunks(store: LmdbStore, table: Table) -> Iterator[list[Row]]:

@@ -1,0 +1,180 @@
+"""The files of a data directory on its way from `mq9 server` to a cluster (decision 0078).
+
+DIR/access.path      where the server has its access document, so that a cluster cannot lose the users
+DIR/access.carried   the access document of workers whose stores are merged; empty if they had none
+DIR/growth.json      from the start of the conversion until all slots have their replicas; see first_broker.py
+DIR/copied           a cluster has copied this data, and has newer data since
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import shutil
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+from broker_node.cluster.membership.disk_identity import CLUSTER_KEY
+from mq9.disk import LMDB_LOCK_FILE, sync_file
+from mq9.errors import Mq9Error, error
+from mq9.storage.directory import ACKNOWLEDGED_FILE, LOCK_FILE, make_directory, sync_directory
+from mq9.storage.interface import Store, Table
+from mq9.storage.journal import JOURNAL_FILE, decode_commit
+from mq9.storage.layout import FORMAT_KEY, SEQUENCE_KEY, slot_range
+from mq9.storage.lmdb_file import DATA_FILE, check_file
+from mq9.storage.loss import examine
+from mq9.storage.pages import BadPage, PageReader
+from mq9.storage.receipts import RECEIPTS_FILE, split_receipts
+from mq9.text_files import read_text
+
+log = logging.getLogger("mq9.cluster")
+
+ACCESS_PATH_FILE: Final = "access.path"
+CARRIED_FILE: Final = "access.carried"
+GROWTH_FILE: Final = "growth.json"
+COPIED_FILE: Final = "copied"
+PROCESSES_FILE: Final = "cluster.json"  # of `mq9 server --workers` and `mq9 cluster up`
+MERGING_FOLDER: Final = "merging"  # has a store that is not complete, or not in its place yet
+CONVERTING_FILE: Final = "converting"  # `mq9 cluster up` has begun, and has not moved the store to its first broker yet
+OF_PROCESSES: Final = (PROCESSES_FILE, MERGING_FOLDER, CONVERTING_FILE, CARRIED_FILE)  # a single server has none of them
+
+# Makes one store of the workers in the first directory, in the second one. If both are the same, it replaces the workers.
+MergeWorkers = Callable[[Path, Path], None]
+
+
+def cannot_merge(source: Path, _target: Path) -> None:
+    """The `MergeWorkers` of a program that cannot read the data of a meta node."""
+    raise error("INVALID_REQUEST", reason=f"{source} has the data of several processes: start the broker with `mq9 broker`")
+
+
+def is_outside_cluster(directory: Path) -> bool:
+    """Whether the directory has a data file that no cluster knows. False also for a damaged one. Changes nothing."""
+    path = directory / DATA_FILE
+    bad: list[BadPage] = []
+    try:
+        found = examine(directory)
+        with closing(PageReader(path, check_file(path, found.checkpoint.meta_pages if found.checkpoint else None))) as reader:
+            table = reader.tables(bad.append).get(Table.META.name.encode())
+            keys = {key for key, _ in reader.rows(table, bad.append)} if table is not None else set()
+        is_member = CLUSTER_KEY in keys or any(
+            CLUSTER_KEY in decode_commit(record.content).tables[Table.META] for record in found.records
+        )
+    except (Mq9Error, OSError):
+        return False
+    return FORMAT_KEY in keys and not (is_member or bad)
+
+
+def has_processes(directory: Path) -> bool:
+    """Whether the data is in the directories of several processes, or is being taken from there."""
+    has_brokers = (directory / PROCESSES_FILE).exists() and any(directory.glob(f"broker*/{DATA_FILE}"))
+    return has_brokers or (directory / MERGING_FOLDER / PROCESSES_FILE).exists()
+
+
+def has_data(store: Store) -> bool:
+    """Whether clients have ever stored something."""
+    tables = (table for table in Table if table != Table.META)
+    return store.get(Table.META, SEQUENCE_KEY) is not None or any(store.keys(table, *slot_range(None), 1) for table in tables)
+
+
+def write_file(path: Path, text: str) -> None:
+    """Replace a small private file atomically and durably. Raises STORAGE_FAILED."""
+    draft = path.with_name(f"{path.name}.new")
+    try:
+        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            sync_file(file.fileno())
+        draft.replace(path)
+        sync_directory(path.parent)
+    except OSError as failure:
+        raise error("STORAGE_FAILED", reason=f"{path} cannot be written: {failure.strerror}") from failure
+
+
+def copy_store(source: Path, target: Path) -> None:
+    """Copy a closed store to an empty directory. Raises OSError."""
+    for receipts in source.glob(RECEIPTS_FILE % "*"):
+        shutil.copyfile(receipts, target / receipts.name)
+    shutil.copy(source / DATA_FILE, target)
+    with (target / DATA_FILE).open("rb") as file:
+        sync_file(file.fileno())
+
+
+def move_store(source: Path, target: Path) -> None:
+    """Move a closed store, and replace that of `target`. After an interruption, call this again. Raises OSError."""
+    make_directory(target)
+    for receipts in source.glob(RECEIPTS_FILE % "-*"):
+        receipts.replace(target / receipts.name)
+    split_receipts(source, target)
+    if (source / GROWTH_FILE).exists():
+        (source / GROWTH_FILE).replace(target / GROWTH_FILE)
+    for name in (LOCK_FILE, ACKNOWLEDGED_FILE, LMDB_LOCK_FILE, JOURNAL_FILE):  # they describe another data file
+        (target / name).unlink(missing_ok=True)
+    sync_directory(target)
+    (source / DATA_FILE).replace(target / DATA_FILE)  # the store has closed it, so it is complete without its journal
+    sync_directory(target)
+    (source / JOURNAL_FILE).unlink(missing_ok=True)
+    sync_directory(source)
+
+
+# --- Users ------------------------------------------------------------------------------------------------------------
+
+
+def note_access_file(directory: Path, access_file: str) -> None:
+    """Remember the --access-file of a server, or that it has none. The note stays valid if the directory moves with the file."""
+    note, path, root = directory / ACCESS_PATH_FILE, Path(access_file).absolute(), directory.absolute()
+    text = str(path.relative_to(root) if path.is_relative_to(root) else path)
+    try:
+        if not access_file:
+            note.unlink(missing_ok=True)
+        elif not note.exists() or note.read_text(encoding="utf-8") != text:
+            write_file(note, text)
+    except (Mq9Error, OSError, ValueError) as failure:  # a server with a full disk must start
+        log.warning("%s cannot be written, so a cluster with this data needs --access-file: %s", note, failure)
+
+
+def carried_users(directory: Path) -> str:
+    """The access document of the workers that this directory had; empty if there is none."""
+    with suppress(FileNotFoundError):
+        return (directory / CARRIED_FILE).read_bytes().decode()
+    return ""
+
+
+def read_users(access_file: str) -> str:
+    """The document in --access-file. A server creates this file only with the first change."""
+    return read_text(access_file) if access_file and Path(access_file).exists() else ""
+
+
+def users_of(directory: Path, access_file: str) -> str:
+    """The access document of the server in `directory`; empty if it has none. `access_file` is the setting.
+
+    Raises INVALID_REQUEST if the file is missing.
+    """
+    note = directory / ACCESS_PATH_FILE
+    if document := carried_users(directory):
+        return document
+    if not note.exists():
+        return read_users(access_file)
+    path = Path(access_file) if access_file else directory / note.read_text(encoding="utf-8").strip()
+    if not path.exists():
+        remedy = f"name the file with --access-file (MQ9_ACCESS_FILE), or delete {note} for a cluster without these users"
+        raise error("INVALID_REQUEST", reason=f"the server in {directory} has its users in {path}, which is missing: {remedy}")
+    return read_text(str(path))
+
+
+# --- Copies -----------------------------------------------------------------------------------------------------------
+
+
+def mark_copied(directory: Path) -> None:
+    """A cluster has this data now. Raises STORAGE_FAILED."""
+    write_file(directory / COPIED_FILE, "A cluster has copied this data. `mq9 server` does not start while this file exists.\n")
+
+
+def check_not_copied(directory: Path) -> None:
+    """Raises INVALID_REQUEST if clients would get data that a cluster has changed since."""
+    if (directory / COPIED_FILE).exists():
+        command = f"rm {shlex.quote(str(directory / COPIED_FILE))}"
+        reason = f"a cluster has copied the data in {directory}, and has all later changes: use the cluster"
+        raise error("INVALID_REQUEST", reason=f"{reason}. To run a server with the older data, first run `{command}`")

@@ -1,0 +1,85 @@
+"""The server of a process, with the steps that let its data move from a single server to a cluster (decision 0078)."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import anyio
+
+from broker_node.broker import Broker
+from broker_node.cluster.membership import server_data
+from broker_node.loop_hooks import LoopHooks
+from broker_node.server import Server
+from mq9.clock import Clock
+from mq9.errors import Mq9Error
+from mq9.settings import Settings, check_cluster
+
+if TYPE_CHECKING:
+    from broker_node.cluster.membership.first_broker import Growth
+
+log = logging.getLogger("mq9.cluster")
+
+
+class GrowingServer(Server):
+    """A single server notes where its users are. A member of a cluster converts the data of a server before it joins."""
+
+    def __init__(
+        self, settings: Settings, clock: Clock, merge_workers: server_data.MergeWorkers, on_waiting: Callable[[Server], None]
+    ) -> None:
+        running = replace(settings, access_file="") if settings.node_id else settings  # a member gets the users from its cluster
+        super().__init__(running, clock, on_waiting=on_waiting)
+        self._given = settings
+        self._directory = Path(settings.data_dir)
+        self._merge_workers = merge_workers
+        self._growth: Growth | None = None
+
+    async def run(self, on_ready: Callable[[], None]) -> None:
+        failure = None
+        async with anyio.create_task_group() as tasks:
+
+            def begin() -> None:
+                if self.node is None and self.settings.uses_disk:
+                    server_data.note_access_file(self._directory, self.settings.access_file)
+                elif self._growth is not None:
+                    tasks.start_soon(self._finish_growth, self._growth)
+                on_ready()
+
+            try:
+                await super().run(begin)
+            except (OSError, Mq9Error) as problem:  # raised outside the group, which would wrap it
+                failure = problem
+            tasks.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
+
+    async def _new_broker(self, hooks: LoopHooks) -> Broker:
+        if self.settings.node_id:
+            await self._prepare_member()
+        return await super()._new_broker(hooks)
+
+    async def _prepare_member(self) -> None:
+        # A single server does not import gRPC.
+        from broker_node.cluster.membership import adoption, first_broker  # noqa: PLC0415
+
+        settings, wait = self._given, self._start_wait
+        check_cluster(settings)
+        async with first_broker.client_of(settings) as client:
+            if settings.uses_disk:
+                await wait.until(partial(adoption.adopt, settings, client, self._merge_workers, wait.show))
+                self._growth = first_broker.load_growth(self._directory)
+            if settings.access_file:
+                if settings.first_broker != settings.node_id:  # the first broker may bring other users
+                    await wait.until(partial(first_broker.check_turn, client, settings))
+                if warning := await wait.until(partial(adoption.offer_users, settings, client)):
+                    log.warning("%s", warning)
+
+    async def _finish_growth(self, growth: Growth) -> None:
+        from broker_node.cluster.membership import first_broker  # noqa: PLC0415  # as above
+
+        async with first_broker.client_of(self.settings) as client:
+            await first_broker.finish_growth(client, self._directory, growth)

@@ -1,0 +1,154 @@
+"""`mq9 cluster up`: the settings of its brokers, their ports, and the data of a server as that of the first broker."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from broker_node.cluster.membership import adoption, server_data
+from mq9 import __version__
+from mq9.cli import cluster_files, directory_kinds, local_cluster, output
+from mq9.cli.cluster_files import FIRST_BROKER, HOST, ClusterFiles
+from mq9.limits import SLOTS
+from mq9.settings import FIELDS, WILDCARDS, Settings, env, host_port, resolve
+from mq9.storage.lmdb_file import DATA_FILE
+
+# What the brokers get, whatever the environment and the settings file say. The addresses are only for the check of the settings.
+_OWN: Final = {
+    "node_id": FIRST_BROKER, "first_broker": FIRST_BROKER, "meta": f"{HOST}:1", "server_dir": "", "workers": 1,
+    "peer_host": HOST, "peer_advertise": "",
+}  # fmt: skip
+_OPTIONAL_PORTS: Final = {
+    "mqtt_port": "mqtt", "mqtt_ws_port": "mqtt-ws", "ws_port": "ws", "kafka_port": "kafka", "metrics_port": "metrics",
+}  # fmt: skip  # the purpose in cluster.json, by the name of the setting
+_FIXED_PORTS: Final = {"monitor_port": "monitor", "peer_port": "peer"}  # each broker has one
+
+
+@dataclass(frozen=True, slots=True)
+class Size:
+    """The options about the cluster. None: as in the existing cluster."""
+
+    nodes: int | None
+    metas: int | None
+    slots: int
+
+
+async def run(root: Path, size: Size, flags: Mapping[str, Any], config: str, *, restart: bool) -> None:
+    """Run the cluster until SIGTERM or SIGINT. `flags` are settings of the brokers; None stands for a missing flag."""
+    settings = resolve({**flags, **_OWN}, os.environ, config)
+    given = {name for name, field in FIELDS.items() if flags.get(name) is not None or getattr(settings, name) != field.default}
+    ports = {name: getattr(settings, name) for name in ("port", *_OPTIONAL_PORTS, *_FIXED_PORTS) if name in given}
+    os.environ.update({env(name): str(getattr(settings, name)) for name in given})  # other users can see arguments
+    for name in (*_OWN, *ports, "access_file"):
+        os.environ.pop(env(name), None)
+    with cluster_files.lock(root):
+        has_server = directory_kinds.prepare_for_cluster(root, settings.access_file, has_brokers=size.nodes != 0)
+        if not has_server and not (root / cluster_files.FILE).exists():
+            _mention_server(Path(settings.data_dir))
+        if has_server and size.slots != SLOTS:
+            output.note(f"the cluster gets {SLOTS} slots, not {size.slots}: the data of a server has this number")
+            size = replace(size, slots=SLOTS)
+        files, leaving = _prepare(root, size, ports)
+        await _Cluster(settings, files, leaving).run(size.slots, restart=restart)
+
+
+def _mention_server(directory: Path) -> None:
+    if (directory / DATA_FILE).exists() or server_data.has_processes(directory):
+        output.note(
+            f"this is a new, empty cluster. With --data-dir {directory}, the server there becomes a cluster with its data"
+        )
+
+
+def _prepare(root: Path, size: Size, ports: Mapping[str, int]) -> tuple[ClusterFiles, list[str]]:
+    """The files of the brokers that start, and the names of the others."""
+    existing = cluster_files.load(root) if (root / cluster_files.FILE).exists() else None
+    known = len(existing.brokers) if existing else None
+    nodes = next(each for each in (size.nodes, known, 3) if each is not None)
+    metas = size.metas or (len(existing.meta) if existing else 3)
+    files = cluster_files.prepare(root.resolve(), brokers=max(nodes, known or 0), metas=metas, port=ports.get("port"))
+    cluster_files.replace_ports_in_use(files, with_clients=ports.get("port") == 0)
+    for name, purpose in _OPTIONAL_PORTS.items():
+        cluster_files.assign_ports(files, purpose, ports.get(name))
+    for name, purpose in _FIXED_PORTS.items():
+        if ports.get(name, 0) > 0:
+            cluster_files.assign_ports(files, purpose, ports[name])
+    files.save()
+    leaving = list(files.brokers)[nodes:]
+    files.brokers = {name: each for name, each in files.brokers.items() if name not in leaving}
+    return files, leaving
+
+
+class _Cluster:
+    """One run of the cluster."""
+
+    def __init__(self, settings: Settings, files: ClusterFiles, leaving: list[str]) -> None:
+        self._settings = settings
+        self._files = files
+        self._leaving = leaving
+
+    async def run(self, slots: int, *, restart: bool) -> None:
+        nodes = len(self._files.brokers)
+        flags = {"slots": slots, "replication-factor": min(3, nodes or 3), "min-in-sync": min(2, nodes or 2)}
+        await local_cluster.run(
+            self._files, [text for name, value in flags.items() for text in (f"--{name}", str(value))], restart=restart,
+            on_ready=self._print_ready, on_meta_ready=self._on_meta_ready, host=self._settings.host,
+            broker_flags={name: self._flags(number, name) for number, name in enumerate(self._files.brokers)},
+        )  # fmt: skip
+
+    def _flags(self, number: int, broker: str) -> list[str]:
+        """The flags of the broker with this number, from 0, beside those that workers have too."""
+        settings, ports = self._settings, self._files.brokers[broker]
+        flags: dict[str, object] = {"monitor-host": settings.monitor_host}
+        flags |= {f"{purpose}-port": ports.get(purpose, -1) for purpose in ("ws", "kafka")}
+        if settings.monitor_port < 0:
+            flags["monitor-port"] = -1
+        for name in ("client", "ws", "kafka"):
+            host, _, port = getattr(settings, f"{name}_advertise").rpartition(":")
+            if host:
+                flags[f"{name}-advertise"] = f"{host}:{int(port) + number}"
+        return [text for name, value in flags.items() for text in (f"--{name}", str(value))]
+
+    async def _on_meta_ready(self) -> None:
+        files, root = self._files, self._files.root
+        await local_cluster.forget_drained(files, self._leaving)
+        async with local_cluster.meta_client(files) as client:
+            await local_cluster.wait_until_created(client)
+            if (root / DATA_FILE).exists():
+                output.note(f"the server in {root} becomes {FIRST_BROKER}, with all its data")
+                await adoption.adopt(replace(self._settings, data_dir=str(root)), client)
+                directory_kinds.finish_conversion(root)
+            if self._settings.access_file and (warning := await adoption.offer_users(self._settings, client)):
+                output.note(warning)
+
+    async def _print_ready(self, _: local_cluster.Brokers) -> None:
+        files, settings = self._files, self._settings
+        urls = {name: f"nats://{_address(settings.host, ports['client'])}" for name, ports in files.brokers.items()}
+        for name, url in urls.items():
+            output.line("  ".join([name, url, *self._other_urls(name)]))
+        if (files.root / FIRST_BROKER / server_data.GROWTH_FILE).exists() and len(urls) > 1:
+            output.note("the other brokers now copy the data; `mq9 cluster status` shows how far they are")
+        addresses = ",".join(files.meta_addresses)
+        output.line(f"mq9 {__version__} cluster ready {','.join(urls.values()) or '-'} meta={addresses} data={files.root}")
+        sys.stdout.flush()
+
+    def _other_urls(self, broker: str) -> list[str]:
+        """In the words of the ready line of a broker."""
+        settings, ports = self._settings, self._files.brokers[broker]
+        secure = "s" if settings.tls_cert else ""
+        kinds = {
+            "monitor": ("monitor=http://", settings.monitor_host), "mqtt": (f"mqtt=mqtt{secure}://", settings.mqtt_host),
+            "mqtt-ws": (f"mqtt-websocket=ws{secure}://", settings.mqtt_host),
+            "ws": (f"websocket=ws{secure}://", settings.ws_host), "kafka": ("kafka=", settings.kafka_host),
+            "metrics": ("metrics=http://", settings.monitor_host),
+        }  # fmt: skip
+        if settings.monitor_port < 0:
+            del kinds["monitor"]
+        return [start + _address(host, ports[purpose]) for purpose, (start, host) in kinds.items() if purpose in ports]
+
+
+def _address(host: str, port: int) -> str:
+    return host_port(HOST if host in WILDCARDS else host, port)
