@@ -23,6 +23,7 @@ from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
 MOVES_PER_BROKER_MAX = 2  # to a broker, and the same number from it, at a time: copying uses the disk and network of clients
+FIRST_COPIES_PER_BROKER_MAX = 32  # the same for slots that wait for their second replica; a leader sends only a few at once
 ASSIGNMENTS_PER_COMMAND_MAX = 512
 
 
@@ -122,9 +123,8 @@ def _start_moves(view: View, ranking: list[list[str]]) -> Iterator[pb.MetaComman
         remove = [name for name in slot.replicas if name not in chosen][: max(0, spare)]
         if not (add or remove) or not all(view.is_serving(name) for name in add):
             continue
-        if any(
-            count >= MOVES_PER_BROKER_MAX for count in [*(adding[name] for name in add), *(removing[name] for name in remove)]
-        ):
+        limit = FIRST_COPIES_PER_BROKER_MAX if len(slot.replicas) == 1 and spare <= 0 else MOVES_PER_BROKER_MAX
+        if any(count >= limit for count in [*(adding[name] for name in add), *(removing[name] for name in remove)]):
             continue
         adding.update(add)
         removing.update(remove)

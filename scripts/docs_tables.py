@@ -180,8 +180,8 @@ def leaves(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[str, Any
 
 
 def _is_common(option: Any) -> bool:
-    """Whether many commands have this option: connection options, --json, --help."""
-    return isinstance(option, ConnectionOption) or option.name in {"help", "json"}
+    """Whether many commands have this option: connection options, --json, --help, and the hidden settings of brokers."""
+    return isinstance(option, ConnectionOption) or option.hidden or option.name in {"help", "json"}
 
 
 def cli() -> str:

@@ -130,8 +130,6 @@ async def claim_slots(client: MetaClient, node: str, directory: Path, growth: Gr
     write_file(directory / GROWTH_FILE, msgspec.json.encode(growth).decode())
     if users and users != view.config.access:
         await set_users(client, users, view.config.access)
-    if not all(slot.replicas for slot in view.slots):
-        await _configure(client, replication_factor=1, min_in_sync=1)
     while not all(slot.replicas for slot in view.slots):
         if _claim_of(view, node) is None:  # also if its session has expired
             await client.register(
@@ -140,11 +138,13 @@ async def claim_slots(client: MetaClient, node: str, directory: Path, growth: Gr
                     feature_level=FEATURE_LEVEL,
                 )
             )  # fmt: skip
+        if view.config.replication_factor != 1:  # also if meta nodes with --raise-replication have changed it back
+            await _configure(client, replication_factor=1, min_in_sync=1)
         await anyio.sleep(POLL_S)
         view = await _checked_view(client, node, directory, growth)
     if (claim := _claim_of(view, node)) is not None:
         await client.leave(meta.LeaveRequest(node=node, incarnation=claim.incarnation))
-    await _configure(client, replication_factor=growth.replication_factor)
+    await _configure(client, replication_factor=growth.replication_factor, min_in_sync=1)
 
 
 async def _checked_view(client: MetaClient, node: str, directory: Path, growth: Growth) -> meta.Delta:
