@@ -67,6 +67,9 @@ class Cluster(Protocol):
     def unsubscribe(self, sub: Subscription) -> None:
         """A client unsubscribed from a mailbox."""
 
+    def end_waits(self, client: Client) -> None:
+        """Reject the waiting requests of a client, wherever they wait."""
+
     def client_closed(self, client: Client) -> None:
         """A connection closed: all brokers release its leases."""
 

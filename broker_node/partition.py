@@ -309,6 +309,11 @@ class Partition:
         self.fetcher.on_writable(client.id)
         self.push_dispatcher.client_writable(client)
 
+    def end_waits(self, owner: ConnectionId) -> None:
+        """The broker closes this connection: reject its waiting requests."""
+        self.fetcher.end_waits(owner)
+        self.tasks.watches.end_waits(owner)
+
     def on_disconnected(self, owner: ConnectionId) -> None:
         """A connection closed, here or at another broker: its leases and waiting requests end."""
         self.fetcher.on_disconnected(owner)

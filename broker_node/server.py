@@ -13,7 +13,7 @@ import resource
 import secrets
 import ssl
 import string
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,9 +23,11 @@ import anyio
 
 from broker_node import observers
 from broker_node.broker import Broker
+from broker_node.clients.base_session import AnySession
 from broker_node.clients.connection import Connection, Timing
-from broker_node.clients.lame_duck import LameDuck, closing_groups
+from broker_node.clients.lame_duck import LameDuck, close_clients, is_set, observe_clients
 from broker_node.clients.manager import ConnectionManager
+from broker_node.clients.session import Session
 from broker_node.clients.tls import server_certificates
 from broker_node.clients.tls_first import TlsFirst
 from broker_node.cluster.membership.disk_identity import check_single
@@ -66,6 +68,7 @@ log = logging.getLogger("mq9.server")
 
 NATS_VERSION: Final = "2.14.0"  # clients switch features on this; it is the protocol level we speak, not our own version
 FLUSH_S_MAX: Final = 1.0  # what closing connections get for their last bytes
+OTHERS_POLL_S: Final = 0.05  # how soon a broker that stops notices that all others stop too
 
 MakeBroker = Callable[[Settings, Clock, LoopHooks], Broker]
 
@@ -117,6 +120,7 @@ class Server:
         self._reload_requested = anyio.Event()
         self._problem: Exception | None = None  # why the server ends
         self._is_hurried = False  # stop without waiting for clients
+        self._closing: anyio.CancelScope | None = None  # of the clients; a hurried stop cancels it
         self._wake = anyio.Event()  # set when the last client has gone, and when the stop is hurried
 
     async def run(self, on_ready: Callable[[], None]) -> None:
@@ -150,6 +154,8 @@ class Server:
         self._start_wait.stop()
         if self._is_hurried:
             self._wake.set()
+            if self._closing is not None:
+                self._closing.cancel()
 
     def interrupt(self) -> None:
         """Ctrl-C. Without a cluster, the clients have no other broker, so the server does not wait for them."""
@@ -466,17 +472,18 @@ class Server:
     # --- Stop -----------------------------------------------------------------------------------------------------
 
     async def _drain(self) -> None:
-        """Accept no new clients, give the others time to move, close them one by one, then close the store."""
+        """Accept no new clients, give the others time to move if they can, close them, then close the store."""
         self._lame_duck.stop()
         self._stop_listening()
         clients = self.clients
+        if self.node is not None:
+            self.node.on_stopping()
         if clients.sessions and not self._is_hurried:
-            log.info("draining: %d clients have %g s to move", len(clients.sessions), self.settings.lame_duck_grace_s)
+            observe_clients(clients)
             if self.node is not None:
                 clients.info["connect_urls"] = self.node.other_urls()
             clients.broadcast_lame_duck()
-            self._end_pulls(set(clients.sessions.values()))  # the process may be killed before this time is over
-            await self._wait_until_empty(self.settings.lame_duck_grace_s)
+            await self._let_clients_move()
         self._cluster_pages.close()
         await self._close_clients()
         for monitor in self._monitors:
@@ -487,23 +494,44 @@ class Server:
         for listener in self._listeners:
             listener.close()
 
-    async def _close_clients(self) -> None:
-        """Close the clients one by one, then the broker, and give the last replies time to be sent.
+    def _can_clients_move(self) -> bool:
+        return self.node is not None and self.node.has_place_for_clients()
 
-        The server stops reading a client one interval before it closes it, so that it can reply to the last requests.
-        """
-        if self._kafka is not None:
-            await self._kafka.close()
+    def _is_useful(self, period: str) -> bool:
+        """Whether to spend the time of this setting: only if the clients have another broker, or the operator has set it."""
+        return self._can_clients_move() or is_set(self.settings, period)
+
+    async def _let_clients_move(self) -> None:
+        """Serve the clients until they have gone, or the grace period is over or of no use any more."""
+        clients, grace_s = self.clients, self.settings.lame_duck_grace_s
+        if self._is_useful("lame_duck_grace_s"):
+            log.info("draining: %d clients have %g s to move", len(clients.sessions), grace_s)
+            self._end_pulls(clients.sessions.values())  # the process may be killed before this time is over
+        with anyio.move_on_after(grace_s):
+            while not (clients.is_empty or self._is_hurried):
+                if not self._is_useful("lame_duck_grace_s"):
+                    log.info("draining: closing %d clients at once, because no other broker accepts them", len(clients.sessions))
+                    return
+                await self._wait_until_empty(OTHERS_POLL_S)
+
+    async def _close_clients(self) -> None:
+        """Close the clients, each after its last replies, then the broker, and give these replies time to be sent."""
         if self.node is not None:
             self.node.on_clients_closing()
-        interval_s, groups = closing_groups(self.clients.sessions.values(), self.settings.lame_duck_close_s)
-        for group in groups:
-            for session in group:
-                session.stop_reading()
-            self._end_pulls(set(group))
-            await self._wait_until_empty(interval_s)
-            for session in group if not self._is_hurried else ():
-                session.close()
+        if self._kafka is not None:
+            await self._kafka.close(0 if self._is_hurried else FLUSH_S_MAX)
+        if self.clients.sessions and not self._is_hurried:
+            with anyio.CancelScope() as self._closing:
+                committed = anyio.Event()  # the replies to requests from before the stop, which no session has noted
+                self.broker.commit.then(lambda _: committed.set())
+                with anyio.move_on_after(FLUSH_S_MAX):
+                    await committed.wait()
+                await close_clients(self.clients, partial(self._is_useful, "lame_duck_close_s"), self._end_pulls)
+        remaining = list(self.clients.sessions.values())
+        for session in remaining:
+            session.stop_reading()
+            session.observe(None)
+        self._end_pulls(remaining)
         if self.node is not None:
             await self.node.settle()
         self.broker.close()
@@ -515,8 +543,12 @@ class Server:
         for connection in list(self.clients.closing):
             connection.abort()
 
-    def _end_pulls(self, sessions: set[object]) -> None:
-        """Tell these clients that their requests to consumers of streams have ended."""
+    def _end_pulls(self, leaving: Iterable[AnySession]) -> None:
+        """Tell these clients that their requests to consumers have ended. nats-py ignores this, so its requests follow it."""
+        can_move = self._can_clients_move()
+        sessions: set[object] = {each for each in leaving if not (can_move and isinstance(each, Session) and each.is_nats_py)}
+        if not sessions:
+            return
 
         def is_leaving(reply_to: bytes) -> bool:
             match = self.broker.core.sublist.match(reply_to)

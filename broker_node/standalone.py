@@ -85,6 +85,9 @@ class Standalone:
     def unsubscribe(self, sub: Subscription) -> None:
         self.only_partition.unsubscribe(sub)
 
+    def end_waits(self, client: Client) -> None:
+        self.only_partition.end_waits(client.id)
+
     def client_closed(self, client: Client) -> None:
         self.only_partition.client_closed(client)
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from broker_node.access import ClientAccess
 from broker_node.clients.connection import Connection
+from broker_node.clients.farewell import Farewell
 from broker_node.clients.session_access import SessionAccess
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.passwords import PasswordCheck
@@ -71,6 +72,7 @@ class BaseSession(ABC, Generic[F]):
     is_authenticating: bool = False  # a thread verifies the password
     holds: int = 0  # other reasons to process no input now
     subscriptions: dict[bytes, Subscription] = field(default_factory=dict)  # by subscription id
+    farewell: Farewell | None = None  # while the broker sends its clients away
     _tokens: int = 0  # of the subjects of all subscriptions
     _broker: Commands = field(init=False)
     _permissions: SessionAccess = field(init=False)
@@ -156,6 +158,8 @@ class BaseSession(ABC, Generic[F]):
         self._active_since_ping = True
         if self._ignores_input:
             return
+        if self.farewell is not None:
+            self.farewell.on_input()
         if self._pending_frames is not None:
             self._backlog += data  # reading is paused, but the TLS layer still delivers what it has decrypted
         elif self._manager.turns.may_begin(self.account.name):
@@ -327,6 +331,39 @@ class BaseSession(ABC, Generic[F]):
         """Process no more input, because the server stops. Replies to earlier requests are still sent."""
         self._ignores_input = True
         self.link.pause_reading()
+
+    def observe(self, farewell: Farewell | None) -> None:
+        """Report requests and replies, because the connection ends soon. None: it stays, or ends at another time."""
+        self.farewell = farewell
+        if farewell is None and self.link.is_held:
+            self.link.is_held = False
+            self.link.flush()
+
+    def begin_farewell(self) -> None:
+        """Hold the output back until `send_away`."""
+        assert self.farewell is not None, "`observe` comes first"
+        self.farewell.begin()
+        self.link.is_held = self._is_open
+
+    def check_farewell(self) -> bool:
+        """Returns whether this is the moment for `send_away`."""
+        farewell = self.farewell
+        if farewell is None or not self._is_open:
+            return True
+        if self._pending_frames is not None and not self._ignores_input:
+            farewell.on_input()  # it waits for its turn
+        if farewell.has_read_enough and not self._ignores_input:
+            self.stop_reading()
+        return farewell.is_due()
+
+    def send_away(self) -> None:
+        """Send the last replies, and close the connection, so that the client connects again."""
+        self.stop_reading()
+        self.close()
+
+    @property
+    def is_reading(self) -> bool:
+        return not self._ignores_input
 
     def on_disconnected(self, reason: str) -> bool:
         """The client has disconnected. Returns whether the session must process the rest of its input first.

@@ -119,6 +119,8 @@ class Connection(asyncio.Protocol):
     pending_bytes: int = 0  # in `_out` and in the transport
     is_stopped: bool = False  # the session must stop processing frames: the connection closes, or many replies wait
     is_closing: bool = False
+    is_held: bool = False  # frames wait until the connection closes, unless there are many: see farewell.py
+    on_sent: Callable[[bytes], None] | None = None  # gets the argument of each `send`
     framed_bytes: int = 0  # input of a WebSocket whose frame is not complete yet
     _session: SessionEvents = field(init=False)
     _transport: asyncio.Transport | None = None
@@ -191,6 +193,7 @@ class Connection(asyncio.Protocol):
             self.abort()  # the first frame contains only a CONNECT
 
     def eof_received(self) -> bool:
+        self.is_held = False
         self.flush()  # the transport closes when it has written its buffer, so it must get the queued frames now
         return False
 
@@ -213,6 +216,7 @@ class Connection(asyncio.Protocol):
         self.is_closing = True
         self._high_water_bytes = -1
         self._out.clear()
+        self.on_sent = None
         self.is_stopped = not self._session.on_disconnected("client closed" if exc is None else str(exc))
         self._manager.on_connection_closed(self)
         del self._session  # ends the reference cycle, so that both objects are freed without the garbage collector
@@ -224,6 +228,8 @@ class Connection(asyncio.Protocol):
         if not self._out:
             self._manager.flusher.add(self)
         self._out.append(data)
+        if self.on_sent is not None:
+            self.on_sent(data)
         self.pending_bytes += len(data)
         if self._paused_bytes:
             self._manager.flusher.added_bytes += len(data)
@@ -235,7 +241,7 @@ class Connection(asyncio.Protocol):
         if self._paused_bytes or self._transport is None or self._is_handshaking:
             return
         out = self._out
-        if out:
+        if out and not (self.is_held and self.pending_bytes <= self._high_water_bytes):
             data = out[0] if len(out) == 1 else b"".join(out)
             self._out = []
             self.pending_bytes = 0
@@ -309,6 +315,7 @@ class Connection(asyncio.Protocol):
             return
         if error:
             self._out.append(encoder.error(error))
+        self.is_held = False
         self._paused_bytes = 0  # the last frames go to the transport even if the socket is full
         self.flush()
         self.pending_bytes = self._paused_bytes = self._unsent_bytes()  # the socket may never accept them

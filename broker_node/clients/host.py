@@ -23,6 +23,7 @@ from mq9.storage.commit import GroupCommit
 
 if TYPE_CHECKING:
     from broker_node.clients.base_session import AnySession
+    from broker_node.commands.request import Route
 
 
 class Commands(Protocol):
@@ -50,6 +51,10 @@ class Commands(Protocol):
     def unsubscribe(self, client: Client, sub: Subscription) -> None: ...
 
     def client_closed(self, client: Client) -> None: ...
+
+    def route(self, subject: bytes) -> Route: ...
+
+    def end_waits(self, client: Client) -> None: ...
 
     def client_writable(self, client: Client) -> None: ...
 

@@ -1,17 +1,21 @@
 """Sends the clients to other servers while this one cannot serve, and accepts them again later.
 
-The server notifies its clients, rejects new ones, and closes those that stay, one by one. A server that stops does something
-else (server.py): it serves its clients for a while, and stops listening.
+The server notifies its clients, rejects new ones, and closes those that stay, one by one. A server that stops (server.py) closes
+them in the same way, but first serves them for a while, and stops listening. farewell.py finds the moment for each client.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections import deque
+from collections.abc import Callable, Collection
 from typing import Final, TypeVar
 
+from broker_node.clients.base_session import AnySession
+from broker_node.clients.farewell import IDLE_S, REPLY_S, WAIT_S, Farewell
 from broker_node.clients.manager import ConnectionManager
+from mq9.settings import FIELDS, Settings
 
 log = logging.getLogger("mq9.clients")
 T = TypeVar("T")
@@ -28,6 +32,48 @@ def closing_groups(clients: Collection[T], whole_s: float) -> tuple[float, list[
     return min(CLOSE_INTERVAL_S_MAX, whole_s / count), groups
 
 
+def is_set(settings: Settings, name: str) -> bool:
+    """Whether the operator has given a time, also if it equals the default: a number that is read from text is a new object."""
+    return getattr(settings, name) is not FIELDS[name].default
+
+
+def observe_clients(manager: ConnectionManager, reply_s: float = REPLY_S) -> None:
+    """Remember the open requests of all clients from now on. The times are real, as are those of the clients."""
+    now_s, idle_s = asyncio.get_running_loop().time, min(IDLE_S, manager.settings.lame_duck_close_s)
+    for session in manager.sessions.values():
+        if session.farewell is None:
+            session.observe(Farewell(now_s, idle_s, reply_s))
+
+
+async def close_clients(
+    manager: ConnectionManager, is_spread: Callable[[], bool], on_due: Callable[[list[AnySession]], None] | None = None
+) -> None:
+    """Close all clients: one by one while `is_spread`, and otherwise together. `on_due` runs just before their end."""
+    observe_clients(manager)
+    interval_s, groups = closing_groups(manager.sessions.values(), manager.settings.lame_duck_close_s)
+    waiting, leaving = deque(groups), list[AnySession]()
+    now_s = asyncio.get_running_loop().time
+    next_s = now_s()
+    try:
+        while waiting or leaving:
+            while waiting and (now_s() >= next_s or not is_spread()):
+                group = [session for session in waiting.popleft() if session.id in manager.sessions]
+                for session in group:
+                    session.begin_farewell()
+                leaving += group
+                next_s += interval_s if group else 0
+            due = [session for session in leaving if session.id in manager.sessions and session.check_farewell()]
+            if due and on_due is not None:
+                on_due(due)
+            for session in due:
+                session.send_away()
+            leaving = [session for session in leaving if session.id in manager.sessions]
+            await asyncio.sleep(CLOSE_INTERVAL_S_MIN if manager.sessions else 0)
+    finally:
+        for session in [session for session in leaving if session.id in manager.sessions and not session.is_reading]:
+            session.send_away()  # it has missed some input
+
+
 class LameDuck:
     """The redirection of the clients of one server."""
 
@@ -42,26 +88,16 @@ class LameDuck:
         manager.is_rejecting_new = True
         manager.info["connect_urls"] = urls
         manager.broadcast_lame_duck()
-        self._closing = asyncio.create_task(self._close_all())
-
-    async def _close_all(self) -> None:
-        """Some clients move when they receive the INFO message; most move when their connection closes."""
-        interval_s, groups = closing_groups(self._manager.sessions.values(), self._manager.settings.lame_duck_close_s)
-        for group in groups:
-            open_ones = [session for session in group if session.id in self._manager.sessions]
-            for session in open_ones:
-                session.stop_reading()  # the interval is the time for the replies to its last requests
-            try:
-                await asyncio.sleep(interval_s if open_ones else 0)
-            finally:
-                for session in open_ones:
-                    session.close()
+        observe_clients(manager, WAIT_S)  # most replies need the other brokers, so the clients should not wait for them
+        self._closing = asyncio.create_task(close_clients(manager, lambda: True))
 
     def stop(self) -> None:
         """Close no more clients."""
         if self._closing is not None:
             self._closing.cancel()
             self._closing = None
+            for session in list(self._manager.sessions.values()):
+                session.observe(None)
 
     def end(self, urls: list[str]) -> None:
         """Accept clients again; those that are still connected may stay."""

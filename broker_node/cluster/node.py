@@ -45,6 +45,7 @@ from mq9.v1.peer_pb2 import PeerBatch, PeerHello, Standing
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
+    from broker_node.jetstream.stream import Stream
     from broker_node.loop_hooks import Cancellable
     from broker_node.partition import Partition
     from broker_node.start_wait import StartWait
@@ -180,6 +181,14 @@ class ClusterNode:
         await self.session.close()
         await self.peers.close()
 
+    def on_stopping(self) -> None:
+        """The broker accepts no new clients."""
+        self._peer_statuses.set_stopping()
+
+    def has_place_for_clients(self) -> bool:
+        """Whether another broker accepts clients, and does not stop."""
+        return self._peer_statuses.accepts_clients()
+
     def on_clients_closing(self) -> None:
         """The broker stops, and begins to close its clients."""
         self._peer_statuses.set_stage(Standing.CLOSING)
@@ -195,6 +204,8 @@ class ClusterNode:
         await asyncio.sleep(NOTICE_S)
         await self._peer_statuses.wait_for_peers(Standing.CLOSED)  # then it is known what their clients received from here
         await self._wait_until_settled()
+        for stream in self._streams():
+            stream.consumers.save()
         for leader in list(self.replicator.leaders.values()):
             self.replicator.close_for_hand_over(leader)  # a partition that closes stages its newest leases and audit events
         await self._wait_until_settled()
@@ -210,7 +221,11 @@ class ClusterNode:
     def _is_unsettled(self) -> bool:
         partitions = self.router.partitions()
         is_staged = bool(self.replicator.staged_bytes) or self._audit_relay.is_busy
-        return is_staged or any(each.push_dispatcher.is_waiting() for each in partitions)
+        is_moving = self.has_place_for_clients() and any(each.consumers.has_absent_clients() for each in self._streams())
+        return is_staged or is_moving or any(each.push_dispatcher.is_waiting() for each in partitions)
+
+    def _streams(self) -> list[Stream]:
+        return [stream for partition in self.router.partitions() for stream in partition.streams.streams.values()]
 
     def _tick(self) -> None:
         self._ticking = self._broker.hooks.call_later(TICK_S, self._tick)
@@ -296,6 +311,7 @@ class ClusterNode:
     def on_batch(self, link: Link, batch: PeerBatch) -> None:
         """Another broker sent messages."""
         if self._is_closed:  # the store may be closed
+            self.router.remote_requests.return_forwards(link, batch.forwards)
             return
         fields = {field.name: messages for field, messages in batch.ListFields()}
         for name, handle in self._handlers.items():
@@ -363,7 +379,8 @@ class ClusterNode:
         return known.epoch if known is not None else 0
 
     def link(self, node: str) -> Link | None:
-        return self.peers.link(node)
+        link = self.peers.link(node)
+        return None if link in self._peer_statuses.settled else link  # a request on it could end with an unknown outcome
 
     def may_serve(self) -> bool:
         return self.session.lease_holds()

@@ -56,19 +56,20 @@ class Connection:
         self.client = client
         self.held_bytes = 0
         self.is_open = False  # the client needs no credentials, or has sent valid ones
+        self.is_replying = False  # a request is read, and its reply is not sent yet
         self._server = server
         self._reader = reader
         self._writer = writer
         self._mechanism = ""
 
     async def run(self) -> None:
-        """Serve the client until it disconnects, breaks a rule, or loses its access.
+        """Serve the client until it disconnects, breaks a rule, or loses its access, or until the broker stops.
 
         Raises OSError, EOFError, TimeoutError or ProtocolError.
         """
         async with asyncio.timeout(KAFKA_LOGIN_S) as login:
             identity = await self._verify(ConnectOptions())  # no credentials, but perhaps a certificate
-            while True:
+            while not self._server.is_closing:
                 if identity is not None:
                     self.client.begin(identity)
                     self.is_open, identity = True, None
@@ -80,7 +81,9 @@ class Connection:
                 if isinstance(request.body, SaslAuthenticateRequest):
                     identity = await self._log_in(request)
                 else:
+                    self.is_replying = True
                     await self._write(request, await self._process(request))
+                    self.is_replying = False
 
     def abort(self) -> None:
         """Close now, without the bytes that wait."""

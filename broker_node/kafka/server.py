@@ -46,6 +46,7 @@ class KafkaServer:
         brokers = Brokers(broker, node, address)
         self.topics = TopicRequests(broker, brokers, clients.new_id)
         self.groups = GroupRequests(broker, brokers)
+        self.is_closing = False
         self._clients = clients
         self._tls = tls
         self._memory_bytes = int((broker.settings.max_memory or available_bytes()) * KAFKA_MEMORY_SHARE)
@@ -144,8 +145,11 @@ class KafkaServer:
         """Check the deadlines of the groups."""
         self.groups.tick()
 
-    async def close(self) -> None:
-        """End all connections."""
+    async def close(self, wait_s: float) -> None:
+        """End all connections. Requests that are read get this time for their replies."""
+        self.is_closing = True
+        if replying := [task for task, each in self.connections.items() if each is not None and each.is_replying]:
+            await asyncio.wait(replying, timeout=wait_s)
         for task in self.connections:
             task.cancel()
         await asyncio.gather(*self.connections, return_exceptions=True)

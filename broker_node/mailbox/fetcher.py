@@ -463,6 +463,11 @@ class Fetcher:
         for poll in polls:
             poll.params.presence.probe()
 
+    def end_waits(self, owner: ConnectionId) -> None:
+        """Reject the waiting requests of a connection, so that its client retries."""
+        for poll in [*self.long_polls_of.get(owner, ()), *self.deferred.get(owner, ())]:
+            self._finish(poll, _stopping(), [])
+
     def on_disconnected(self, owner: ConnectionId) -> None:
         """A connection closed: its waiting requests end without a reply, and its leases end."""
         self.mailboxes.scans.drop(owner)

@@ -111,6 +111,11 @@ class TaskWatches:
         if watches := mailbox.task_watches.get(task):
             self._wake([each for each in watches if each.is_for_parts and each.timer is not None and self._has_news(each)])
 
+    def end_waits(self, owner: ConnectionId) -> None:
+        """Reject the requests of a connection, so that its client retries."""
+        for watch in list(self._by_owner.get(owner, ())):
+            self._finish(watch, error("UNAVAILABLE", reason="the broker is stopping"))
+
     def on_disconnected(self, owner: ConnectionId) -> None:
         """A connection closed: its requests end without a reply."""
         for watch in list(self._by_owner.get(owner, ())):
@@ -124,9 +129,8 @@ class TaskWatches:
 
     def close(self) -> None:
         """The partition closes: reject all requests, so that their clients retry."""
-        for watches in list(self._by_owner.values()):
-            for watch in list(watches):
-                self._finish(watch, error("UNAVAILABLE", reason="the broker is stopping"))
+        for owner in list(self._by_owner):
+            self.end_waits(owner)
 
     # --- Replies in turns -----------------------------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ from broker_node.mqtt.packets import (
     NO_PROPERTIES,
     V5,
     Ack,
+    AckKind,
     ConnAck,
     Connect,
     Disconnect,
@@ -49,6 +50,7 @@ log = logging.getLogger("mq9.mqtt")
 _Input = Incoming | list[Publish]
 _SILENCE_MAX: Final = 1.5  # times the keep alive of the client, as the specification demands
 _NAME_CHARACTERS: Final = 256  # of a client id in monitoring, and of the text of a reason
+_RECEIPTS: Final = (AckKind.PUBACK, AckKind.PUBREC)  # the replies to a publication
 _REFUSALS: Final = {
     Refusal.LATE: (Reason.SERVER_BUSY, "the login took too long"),
     Refusal.WRONG_CREDENTIALS: (Reason.BAD_USER_NAME_OR_PASSWORD, "wrong credentials"),
@@ -136,6 +138,9 @@ class MqttConnection(BaseSession[_Input]):
         if isinstance(frame, list):
             count = len(frame)
             self.in_bytes += sum([len(packet.payload) for packet in frame])
+            if self.farewell is not None:
+                for packet in [packet for packet in frame if packet.qos]:
+                    self.farewell.on_request(packet.packet_id)
             self._conversation.on_publications(frame)
             return count
         if isinstance(frame, Ping):
@@ -229,6 +234,8 @@ class MqttConnection(BaseSession[_Input]):
         elif isinstance(packet, Ack | SubAck | ConnAck | Disconnect) and self._has_unwanted_text(packet, len(data)):
             properties = msgspec.structs.replace(packet.properties, reason_text=None)
             data = encode(msgspec.structs.replace(packet, properties=properties), self._parser.version)
+        if self.farewell is not None and isinstance(packet, Ack) and packet.kind in _RECEIPTS:
+            self.farewell.on_reply(packet.packet_id)
         was_called, self._is_called = self._is_called, True
         try:
             self.link.send(data)

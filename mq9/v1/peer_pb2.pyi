@@ -56,7 +56,7 @@ class PeerHello(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., min_version: _Optional[int] = ...) -> None: ...
 
 class Standing(_message.Message):
-    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment")
+    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment", "is_stopping")
     class Stage(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SERVES: _ClassVar[Standing.Stage]
@@ -73,13 +73,15 @@ class Standing(_message.Message):
     KAFKA_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     WEBSOCKET_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MOMENT_FIELD_NUMBER: _ClassVar[int]
+    IS_STOPPING_FIELD_NUMBER: _ClassVar[int]
     lease: bool
     stage: Standing.Stage
     backlog: bytes
     kafka_address: str
     websocket_address: str
     moment: bytes
-    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ...) -> None: ...
+    is_stopping: bool
+    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ..., is_stopping: _Optional[bool] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("offset", "history", "log_start", "needs_snapshot")

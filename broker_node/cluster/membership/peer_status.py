@@ -34,12 +34,14 @@ class PeerStatuses:
         self._lease_holds = lease_holds
         self._clock = clock
         self._stage = Standing.SERVES
+        self._is_stopping = False
         self._backlog = b""
         self.kafka_address = ""  # this and the next one are set before the first link opens
         self.websocket_address = ""
         self.moment = b""  # of the backup, if this is the first start after a restore
         self._of_other_moments: set[str] = set()
         self.received: dict[Link, Standing] = {}
+        self.settled: set[Link] = set()  # to brokers that serve nothing any more, and close their links soon
 
     def on_link_up(self, link: Link) -> None:
         """A link opened, whichever broker has opened it."""
@@ -48,12 +50,15 @@ class PeerStatuses:
 
     def on_link_down(self, link: Link) -> None:
         self.received.pop(link, None)
+        self.settled.discard(link)
 
     def on_standings(self, link: Link, standings: Iterable[Standing]) -> None:
         """Another broker sent its status."""
         for standing in standings:
             if link in self.received:
                 self.received[link] = standing
+                if standing.stage == Standing.SETTLED:
+                    self.settled.add(link)
             if self.moment and standing.moment not in (b"", self.moment) and link.node not in self._of_other_moments:
                 self._of_other_moments.add(link.node)
                 log.error(
@@ -68,7 +73,7 @@ class PeerStatuses:
 
     def _send(self, link: Link) -> None:
         status = Standing(
-            lease=self._lease_holds(), stage=self._stage, backlog=self._backlog,
+            lease=self._lease_holds(), stage=self._stage, backlog=self._backlog, is_stopping=self._is_stopping,
             kafka_address=self.kafka_address, websocket_address=self.websocket_address, moment=self.moment,
         )  # fmt: skip
         link.send("standings", status)
@@ -96,6 +101,15 @@ class PeerStatuses:
         return [msgspec.msgpack.decode(each, type=Backlog) for each in found.values()]
 
     # --- Stopping together ----------------------------------------------------------------------------------------
+
+    def set_stopping(self) -> None:
+        """This broker accepts no new clients."""
+        self._is_stopping = True
+        self.broadcast()
+
+    def accepts_clients(self) -> bool:
+        """Whether another broker does."""
+        return any(each.lease and not each.is_stopping and each.stage == Standing.SERVES for each in self.received.values())
 
     def set_stage(self, stage: Standing.Stage) -> None:
         """This broker stops, and has reached this stage."""

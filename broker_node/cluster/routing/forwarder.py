@@ -541,6 +541,17 @@ class Forwarder:
         for request in requests.values():
             self._on_outcome_unknown(request)
 
+    def end_waits(self, client_id: int) -> None:
+        """Reject the long polls of a client. The other brokers end them at `on_client_closed`, which must follow."""
+        requests = self.pending.pop_long_polls(client_id)
+        forwards = self._clients.get(client_id)
+        for number, link in list(forwards.long_polls.items()) if forwards is not None else ():
+            if (found := self._pop(link, number)) is not None:
+                requests.append(_as_request(number, found))
+                self._on_returned(number, requests[-1])
+        for request in requests:
+            request.reply_error(error("UNAVAILABLE", reason="the broker is stopping"))
+
     def on_client_closed(self, client: Client) -> None:
         """A client disconnected: the brokers that know it release its leases."""
         if self.pending.slots():

@@ -174,6 +174,11 @@ class MailboxRouter:
     def unsubscribe(self, sub: Subscription) -> None:
         self.subscriptions.remove(sub)
 
+    def end_waits(self, client: Client) -> None:
+        for partition in list(self.partitions()):
+            partition.end_waits(client.id)
+        self.forwarder.end_waits(client.id)
+
     def client_closed(self, client: Client) -> None:
         self.subscriptions.on_client_closed(client)
         for partition in list(self.partitions()):

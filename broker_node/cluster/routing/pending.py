@@ -72,6 +72,10 @@ class PendingRequests:
         """Remove and return the requests whose deadline has passed."""
         return self._pop_if(lambda request: request.deadline_s <= now_s)
 
+    def pop_long_polls(self, client_id: int) -> list[Forwardable]:
+        """Remove and return the long polls of a client."""
+        return self._pop_if(lambda request: request.client.id == client_id and request.is_long_poll)
+
     def on_client_closed(self, client_id: int) -> None:
         """Drop the client's long polls, and requests that need it. Its other requests stay, because they may change something."""
         self._pop_if(lambda request: request.client.id == client_id and (request.is_long_poll or request.needs_client))

@@ -222,6 +222,12 @@ class RemoteRequestHandler:
                     self._process(link, forward)
         self.end_dropped()
 
+    def return_forwards(self, link: PeerLink, forwards: Iterable[bytes]) -> None:
+        """This broker has closed. Without a reply, the other one would not know that it may repeat these requests."""
+        for row in chain.from_iterable(map(read_forwards, forwards)):
+            for forward in split_run(row) if row.request else ():
+                link.send_row("replies", Reply(forward.request, NOT_LEADER, epoch=forward.epoch), ROW_BYTES)
+
     def end_dropped(self) -> None:
         """Reply to the requests that have ended without a reply. If the slot has left, the next leader may get them."""
         while self._dropped:
