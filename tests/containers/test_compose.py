@@ -47,7 +47,7 @@ class Project:
 
     def remove(self) -> None:
         with (self.results.folder / "compose.log").open("a") as file:
-            file.write(self.compose("--profile", "*", "logs", "--no-color"))
+            file.write(self.compose("--profile", "*", "--ansi", "never", "logs", "--no-color"))
         self.compose("--profile", "*", "down", "--volumes", "--timeout", "0")
 
 
