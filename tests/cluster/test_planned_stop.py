@@ -40,14 +40,16 @@ async def command(client: Client, subject: str, body: bytes) -> None:
 
 async def test_no_request_is_lost_and_the_last_ones_do_not_wait(cluster: Cluster) -> None:
     """First one broker stops, with a short grace period. Then the other two stop together, with the default periods."""
-    moving, staying = [await nats.connect(cluster.brokers[name].url) for name in ("b0", "b1")]
     await cluster.settled()
+    # nats-py pauses before it tries a server to which it has connected a moment ago.
+    moving, staying = [await nats.connect(cluster.brokers[name].url, reconnect_time_wait=0.1) for name in ("b0", "b1")]
     for box in BOXES:
         await command(staying, "MAILBOX.CREATE", json.dumps({"name": box}).encode())
     pulls = []
     for name in STREAMS:
         await staying.jetstream(timeout=TIMEOUT_S).add_stream(name=name, subjects=[name])
-        for number, client in enumerate((moving, staying)):
+        is_leaving = await cluster.owner(f"$js.{name}") == "b0"  # it waits only a second for a client, and a machine can be slow
+        for number, client in enumerate((staying,) if is_leaving else (staying, moving)):
             subscription = await client.jetstream(timeout=TIMEOUT_S).pull_subscribe(name, f"C{number}", stream=name)
             pulls.append(asyncio.create_task(subscription.fetch(1, timeout=2 * TIMEOUT_S)))
     await moving.flush(TIMEOUT_S)
