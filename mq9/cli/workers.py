@@ -19,6 +19,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Final
 
+from broker_node.clients.lame_duck import is_set
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.conversion import convert, needs_conversion
 from broker_node.cluster.membership.first_broker import set_users
@@ -46,6 +47,9 @@ def run(settings: Settings) -> None:
     root = Path(settings.data_dir).absolute()
     # The workers read the settings from their environment, because other users can see their arguments.
     values = {field.name: getattr(settings, field.name) for field in fields(Settings)}
+    for name in ("lame_duck_grace_s", "lame_duck_close_s"):
+        if not is_set(settings, name):  # otherwise the workers would wait for clients that have no other broker
+            del values[name]
     os.environ.update({env(name): str(value) for name, value in values.items()})
     os.environ[env("reuse_port")] = "true"
     for name in ("workers", "metrics_port", "access_file", "first_broker", "server_dir"):

@@ -23,7 +23,7 @@ def children(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def check(server: Process) -> None:
+def check(server: Process) -> str:
     url = re.search(r"ready (nats://\S+) workers=2", server.read_line(60))
     assert url is not None, server.log
     server.drain_output()
@@ -39,6 +39,7 @@ def check(server: Process) -> None:
     for box in BOXES:
         cli.ok("send", box, "after", "--timeout", "30")
         assert cli.ok("query", box, "--json").out.count('"payload"') == 2
+    return url[1].replace("//", "//s3cret@")
 
 
 @pytest.mark.slow
@@ -48,10 +49,14 @@ def test_workers_share_a_port_and_restart(tmp_path: Path) -> None:
     server = Process([*COMMAND, "server", *flags], tmp_path / "server.log", environment(MQ9_TOKEN="s3cret"))
     server.spawn()
     try:
-        check(server)
+        with mq9.connect_sync(check(server)) as client:
+            client.send(BOXES[0], "connected")
+            server.stop()
     finally:
         code = server.stop()
     assert code == 0, server.log
+    logs = server.log + "".join(path.read_text() for path in (tmp_path / "data").rglob("*.log"))
+    assert "no other broker accepts them" in logs
 
 
 @pytest.mark.slow

@@ -137,6 +137,19 @@ def test_fetch_waits_for_the_next_message(shared_kafka: ServerProcess) -> None:
         timer.join()
 
 
+@pytest.mark.slow
+def test_a_broker_that_stops_replies_to_a_waiting_fetch(start_server: MakeServer) -> None:
+    server = start_server(kafka_port=0)
+    with mq9.connect_sync(server.url) as client:
+        client.mailbox_create("last")
+    with RawKafka(server.kafka_address) as raw:
+        raw.send(_fetch("last", 1, 100), 4)
+        raw.send(_fetch("last", 1, 400), 4)
+        raw.receive()  # now the broker processes the second request
+        assert server.stop() == 0
+        assert b"last" in raw.receive()
+
+
 def test_offset_behind_the_end_is_an_error(shared_kafka: ServerProcess) -> None:
     """For example after the mailbox was removed and created again. Clients then begin where their settings say."""
     with mq9.connect_sync(shared_kafka.url) as client, RawKafka(shared_kafka.kafka_address) as raw:
