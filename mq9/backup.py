@@ -232,10 +232,11 @@ def _open(url: str, folder: Path) -> Target:
 class Backup:
     """A complete backup. `folder` is for temporary files. Raises INVALID_REQUEST if there is none, or DATA_DAMAGED."""
 
-    def __init__(self, url: str, folder: Path) -> None:
+    def __init__(self, url: str, folder: Path, advice: str = "") -> None:
+        """`advice` ends the error if there is no backup."""
         self.url = url
         self._source = _open(url, folder)
-        self.manifest = _read_manifest(self._source, url, folder / MANIFEST)
+        self.manifest = _read_manifest(self._source, url, folder / MANIFEST, advice)
 
     def read(self, name: str, destination: Path) -> None:
         """Copy one of its files, and check it. Raises DATA_DAMAGED."""
@@ -295,7 +296,7 @@ def restore(url: str, directory: Path, mark: Callable[[Path, Manifest], None] | 
     """
     directory = directory.absolute()
     _make_empty(directory)
-    backup = Backup(url, directory)
+    backup = Backup(url, directory, ". For a folder with the parts of a cluster, add --merge")
     manifest = backup.manifest
     drafts = {directory / name: directory / f"{name}.partial" for name in manifest.files}
     for name, (path, draft) in zip(manifest.files, drafts.items(), strict=True):
@@ -313,11 +314,11 @@ def restore(url: str, directory: Path, mark: Callable[[Path, Manifest], None] | 
     return manifest
 
 
-def _read_manifest(source: Target, url: str, path: Path) -> Manifest:
+def _read_manifest(source: Target, url: str, path: Path, advice: str) -> Manifest:
     """The list of files of a backup. `path` is used for a temporary copy."""
     try:
         if not source.read(MANIFEST, path):
-            raise error("INVALID_REQUEST", reason=f"{url} contains no complete backup: it has no {MANIFEST}")
+            raise error("INVALID_REQUEST", reason=f"{url} contains no complete backup: it has no {MANIFEST}{advice}")
         content = path.read_bytes()
     finally:
         path.unlink(missing_ok=True)

@@ -70,7 +70,7 @@ def write_single(source: FileReader, target: FileWriter, slots: int) -> None:
     _combine_audit_logs(source, target, slots)
     _combine_accounts(source, target)
     _keep_undelivered(source, target)
-    counters = [COUNTERS.unpack(row) for slot in range(slots) if (row := source.payload(Table.META, sequence_key(slot)))]
+    counters = [COUNTERS.unpack(found) for slot in range(slots) if (found := source.payload(Table.META, sequence_key(slot)))]
     sequence, mailboxes = max((last for last, _ in counters), default=0), sum(count for _, count in counters)
     target.put_payload(Table.META, SEQUENCE_KEY, COUNTERS.pack(sequence, mailboxes))
     if time := source.payload(Table.META, TIME_KEY):

@@ -23,7 +23,7 @@ from typing import IO, Any, Final
 
 from mq9.disk import sync_file
 from mq9.errors import error
-from mq9.storage.directory import make_directory, sync_directory
+from mq9.storage.directory import check_no_restore, make_directory, sync_directory
 
 HOST: Final = "127.0.0.1"
 PORTS: Final = range(20_000, 32_000)  # below the ports that Linux (32768) and others (49152) use for outgoing connections
@@ -207,6 +207,7 @@ def lock(root: Path) -> IO[str]:
     """Lock the directory until the returned file is closed; create it if it does not exist.
     Raises INVALID_REQUEST if another process has locked it, and STORAGE_FAILED if it is not writable."""
     make_directory(root)
+    check_no_restore(root)
     with _disk_errors(root / "lock"):
         file = (root / "lock").open("a+")
     try:

@@ -39,7 +39,7 @@ def find_losses(view: View | None, brokers: Sequence[BrokerDisk], newest: Mappin
         return "the backup lacks the meta service, which has the users and grants, and knows whether all brokers are there"
     by_id = {broker.disk_id: broker for broker in brokers}
     present = {name: by_id[broker.disk_id] for name, broker in view.brokers.items() if broker.disk_id in by_id}
-    lost, missing = 0, set()
+    lost, missing = 0, set[str]()
     for number, slot in view.slots.items():
         has_holder = any(name in present and number not in present[name].incomplete for name in holders(slot))
         is_behind = is_one_moment and number in view.marks and newest.get(number, NO_ENTRY) < order(view.marks[number])

@@ -143,7 +143,7 @@ def check_no_restore(directory: Path) -> None:
     patterns = (PARTIAL_FILE, f"broker[0-9]*/{PARTIAL_FILE}", f"meta[0-9]*/{PARTIAL_FILE}")
     if found := [path for pattern in patterns for path in directory.glob(pattern)]:
         reason = f"a restore to {directory} has not finished: it has left {found[0]}"
-        raise error("STORAGE_FAILED", reason=f"{reason}. Repeat the restore, or delete the directory to start without data")
+        raise error("STORAGE_FAILED", reason=f"{reason}. If it does not run any more, empty the directory, and repeat it")
 
 
 class DirectoryLock:

@@ -166,7 +166,7 @@ def test_idempotency_ids_stay_until_their_end(tmp_path: Path, count: int) -> Non
         client = broker.client()
         assert all(client.send(box, b"again", msg_id="the id").get("duplicate") for box in boxes)
         assert client.send(boxes[0], b"other", msg_id="the ie", ttl=3600) == {"error": "", "msg_id": 2}
-        assert broker.broker.cluster.count_mailboxes() == count
+        assert [each.mailboxes.count() for each in broker.broker.cluster.partitions()] == [count]
         broker.clock.advance(3 * 86_400)
         broker.advance(120)
         assert [rows(single, table) for table in (Table.IDS, Table.MESSAGE, Table.EXPIRY)] == [{}, {}, {}]
