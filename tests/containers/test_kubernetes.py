@@ -46,13 +46,17 @@ def _identities(release: Release) -> dict[str, str]:
     return {name: pod["metadata"]["uid"] for name, pod in release.pods().items()}
 
 
+def _restarted(release: Release) -> list[str]:
+    return [name for name, pod in release.pods().items() if restarts(pod)]
+
+
 def _members(status: Any) -> dict[str, int]:
     """The number of slots that each broker stores."""
     return {each["id"]: each["leads"] + each["follows"] for each in status["brokers"]}
 
 
 def test_install_passes_helm_test(release: Release) -> None:
-    assert not any(map(restarts, release.pods().values()))
+    assert not _restarted(release)
     with release.clients().load("Kubernetes: helm test", PLANNED_S, meta=release.meta):
         output_of(release.helm("test", "mq9"))
 
@@ -128,13 +132,16 @@ def test_evictions_keep_all_slots_writable(release: Release) -> None:
 def test_eviction_waits_for_the_data_of_a_lost_volume(release: Release) -> None:
     claim = f"data-{BROKERS[1]}"
     volume = release.get("pvc", claim)["spec"]["volumeName"]
-    with release.clients().load("Kubernetes: lost volume, then an eviction", PLANNED_S, meta=release.meta):
+    clients = release.clients()
+    clients.run("ballast.py", clients.url, clients.token, "add")
+    with clients.load("Kubernetes: lost volume, then an eviction", PLANNED_S, meta=release.meta):
         release.kubectl("delete", "pvc", claim, "--wait=false")
         release.evict(BROKERS[1])
         release.evict(BROKERS[2])
         assert next(each for each in release.cluster("status")["brokers"] if each["id"] == BROKERS[1])["not_in_sync"] == 0
         release.wait()
     assert release.get("pvc", claim)["spec"]["volumeName"] != volume
+    clients.run("ballast.py", clients.url, clients.token, "remove")
 
 
 def test_killed_broker_pods_lose_nothing(release: Release) -> None:
@@ -157,7 +164,7 @@ def test_all_pods_deleted_together_return(release: Release) -> None:
     with release.clients().load("Kubernetes: all pods deleted"):
         release.kubectl("delete", "pods", *BROKERS, *META, "--wait=false")
         release.settle()
-    assert not any(map(restarts, release.pods().values()))
+    assert not _restarted(release)
 
 
 def test_scaling_up_and_down_moves_the_slots(release: Release) -> None:
