@@ -18,6 +18,7 @@ from meta_service.cluster_time import ClusterTime
 from meta_service.contracts import Tuning
 from meta_service.duties import Duties
 from meta_service.engine import TICK_S, ClusterDefaults, Engine, EngineOptions
+from meta_service.growth import raise_replication
 from meta_service.repair import open_or_repair
 from meta_service.sessions import Leases, Sessions
 from meta_service.settings import MetaSettings, parse_members
@@ -73,6 +74,8 @@ class Server:
             on_ready()
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(Duties(self.engine, self._cache, self._sessions, self._clock).run)
+                if self.settings.raise_replication:
+                    tasks.start_soon(raise_replication, self.engine, self._cache, self._sessions, self._clock)
                 if self._certificates is not None:
                     tasks.start_soon(_watch, self._certificates)
                 await self._stop_requested.wait()

@@ -45,6 +45,9 @@ class MetaSettings:
     slots: int = setting(limits.SLOTS, "Number of slots of a new cluster; it can never change.")
     replication_factor: int = setting(3, "Replicas of each slot in a new cluster.")
     min_in_sync: int = setting(2, "In-sync replicas that a write needs in a new cluster.")
+    raise_replication: bool = setting(
+        False, "Raise these two numbers in an existing cluster too, as soon as it has enough brokers. They never fall."
+    )
     heartbeat_s: float = setting(0.5, "Interval of the heartbeats of brokers.")
     lease_s: float = setting(2.5, "How long a broker may serve after it sent the last heartbeat that was answered.")
     session_s: float = setting(4.0, "Time after the last heartbeat when a broker is fenced. At least 1.5 x --lease-s.")

@@ -1,12 +1,20 @@
 # cluster: a meta service and replicated brokers, in two StatefulSets. single: one broker without a cluster.
+# An upgrade from single to cluster keeps all data; the other direction is refused.
 mode: cluster
+
+# Refuse an upgrade that would stop the service or lose data: docs/kubernetes.md lists the cases. Set this to false only to repair
+# a release.
+upgradeChecks: true
+
+# For the `condition` of a chart that has this one as a dependency. This chart does not read it.
+enabled: true
 
 nameOverride: ""
 fullnameOverride: ""
 
 image:
   repository: mq9
-  tag: ""  # empty: the appVersion of the chart
+  tag: ""  # empty: the appVersion of the chart. Write "1.10" with quotation marks: YAML reads the number as 1.1
   digest: ""  # sha256:...; has precedence over the tag
   pullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -61,7 +69,11 @@ federation:
   privateCa: false
 
 broker:
-  replicas: 3  # for mode: cluster
+  # For mode: cluster. Each slot has three replicas, or one on each broker if there are fewer.
+  replicas: 3
+  # The addresses that brokers tell NATS clients, also over WebSocket. pods: those of the pods, for clients in this Kubernetes
+  # cluster. none: clients use only the address that they were given. HOST:PORT: the address of a load balancer.
+  advertise: pods
   # The settings of docs/settings.md by their names, for example ack_wait_ms: 60000, except those that the
   # chart sets itself. Webhooks call only public addresses, and those in webhook_networks: "10.0.0.0/8"; they also need a
   # rule in networkPolicy.extraEgress.
@@ -86,6 +98,8 @@ broker:
   kafka:
     enabled: false  # Kafka clients read mailboxes and the audit log (docs/kafka.md)
     port: 9092
+    # The address that each broker tells Kafka clients: pods, or HOST:PORT. HOST may contain $(POD_NAME).
+    advertise: pods
   mqtt:
     enabled: false  # MQTT clients (docs/mqtt.md)
     port: 1883  # with tls.client, it uses TLS, for which devices expect 8883
@@ -110,12 +124,29 @@ broker:
   podLabels: {}
   podDisruptionBudget:
     enabled: true
+    maxUnavailable: 1  # the chart lowers it to replication_factor - min_in_sync
+
+# Brokers without storage, in a Deployment behind the same Service. They serve clients, and store no slot. They have the values of
+# `broker`. To give them others, set these keys here: settings, extraEnv, extraVolumes, extraVolumeMounts, resources,
+# topologySpreadConstraints, nodeSelector, tolerations, priorityClassName, podAnnotations, podLabels. `settings` adds to those of
+# `broker`, and the other keys replace.
+stateless:
+  replicas: 0  # without autoscaling
+  # A HorizontalPodAutoscaler. It needs the metrics server of Kubernetes.
+  autoscaling:
+    enabled: false
+    minReplicas: 2
+    maxReplicas: 10
+    targetCPUUtilizationPercentage: 70  # of resources.requests.cpu
+  antiAffinity: soft
+  podDisruptionBudget:
+    enabled: true
     maxUnavailable: 1
 
 meta:
-  replicas: 3  # 1, 3 or 5; never change this after the first installation
+  replicas: 3  # 1, 3 or 5; this cannot change after the first installation
   # The settings of docs/meta.md by their names, for example session_s: 6, except those that the chart sets
-  # itself.
+  # itself. replication_factor and min_in_sync follow broker.replicas unless you set them here.
   settings: {}
   extraEnv: []
   persistence:
@@ -135,7 +166,7 @@ meta:
   podLabels: {}
   podDisruptionBudget:
     enabled: true
-    maxUnavailable: 1
+    maxUnavailable: 1  # the chart lowers it so that a majority remains
 
 service:
   type: ClusterIP

@@ -1,5 +1,4 @@
-"""A fake Kubernetes API with the requests that Helm sends to read Secrets. It simulates a cluster with an
-installed release."""
+"""A fake Kubernetes API with the requests that Helm sends for `lookup`. It simulates a cluster with an installed release."""
 
 from __future__ import annotations
 
@@ -12,22 +11,29 @@ from typing import Any
 
 from tests.deploy.rendering import KUBERNETES
 
-_SECRETS = {"name": "secrets", "singularName": "secret", "namespaced": True, "kind": "Secret", "verbs": ["get", "list"]}
+_KINDS = {"v1": ("Secret", "Pod", "PersistentVolumeClaim"), "apps/v1": ("StatefulSet",)}
+
+
+def _prefix(version: str) -> str:
+    return f"/apis/{version}" if "/" in version else f"/api/{version}"
 
 
 @contextmanager
-def kubernetes(secrets: list[dict[str, Any]]) -> Iterator[str]:
-    """Start an API that contains only these Secrets, and return its address."""
+def kubernetes(objects: list[dict[str, Any]]) -> Iterator[str]:
+    """Start an API that contains only these objects, and return its address."""
     major, minor = KUBERNETES.split(".")
+    apps = {"groupVersion": "apps/v1", "version": "v1"}
     pages: dict[str, Any] = {
         "/version": {"major": major, "minor": minor, "gitVersion": f"v{KUBERNETES}.0"},
         "/api": {"kind": "APIVersions", "versions": ["v1"]},
-        "/apis": {"kind": "APIGroupList", "apiVersion": "v1", "groups": []},
-        "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": [_SECRETS]},
+        "/apis": {"kind": "APIGroupList", "apiVersion": "v1", "groups": [{"name": "apps", "versions": [apps]}]},
     }
-    for secret in secrets:
-        metadata = secret["metadata"]
-        pages[f"/api/v1/namespaces/{metadata['namespace']}/secrets/{metadata['name']}"] = secret
+    for version, kinds in _KINDS.items():
+        resources = [{"name": f"{kind.lower()}s", "namespaced": True, "kind": kind, "verbs": ["get"]} for kind in kinds]
+        pages[_prefix(version)] = {"kind": "APIResourceList", "groupVersion": version, "resources": resources}
+    for each in objects:
+        namespace, name = each["metadata"]["namespace"], each["metadata"]["name"]
+        pages[f"{_prefix(each['apiVersion'])}/namespaces/{namespace}/{each['kind'].lower()}s/{name}"] = each
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

@@ -24,6 +24,7 @@ CHART = ROOT / "helm" / "mq9"
 TOOLS = Path(__file__).parent / "tools"
 RUN_TIMEOUT_S = 60
 KUBERNETES = "1.34"  # the target version of the charts; without it, our build of Helm assumes an old version
+POD_IP = "10.1.2.3"
 Manifest = dict[str, Any]
 
 _VERSION = " ".join(
@@ -96,13 +97,20 @@ def of_kind(manifests: Sequence[Manifest], kind: str, component: str = "") -> li
 
 
 def pods(manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, Manifest]]:
-    """(labels, spec) of every pod, including the pods of the StatefulSets."""
+    """(labels, spec) of every pod, including the pods of the StatefulSets and the Deployment."""
     for each in manifests:
-        if each["kind"] == "StatefulSet":
+        if each["kind"] in {"StatefulSet", "Deployment"}:
             template = each["spec"]["template"]
             yield template["metadata"]["labels"], template["spec"]
         elif each["kind"] == "Pod":
             yield each["metadata"]["labels"], each["spec"]
+
+
+def selects(selector: Manifest, labels: Manifest) -> bool:
+    """Whether a label selector of the chart matches these labels."""
+    absent = selector.get("matchExpressions", [])
+    assert all(each["operator"] == "DoesNotExist" for each in absent)
+    return selector["matchLabels"].items() <= labels.items() and not any(each["key"] in labels for each in absent)
 
 
 def environment(container: Manifest, pod_name: str) -> dict[str, str]:
@@ -111,7 +119,8 @@ def environment(container: Manifest, pod_name: str) -> dict[str, str]:
     env: dict[str, str] = {}
     for entry in container["env"]:
         source = entry.get("valueFrom", {})
-        value = pod_name if "fieldRef" in source else "a secret" if "secretKeyRef" in source else entry["value"]
+        field = POD_IP if source.get("fieldRef") == {"fieldPath": "status.podIP"} else pod_name
+        value = field if "fieldRef" in source else "a secret" if "secretKeyRef" in source else entry["value"]
         for name, previous in env.items():
             value = value.replace(f"$({name})", previous)
         assert entry["name"] not in env, f"{entry['name']} twice"

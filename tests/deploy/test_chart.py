@@ -31,6 +31,7 @@ from tests.deploy.rendering import (
     pods,
     rendered,
     run,
+    selects,
 )
 
 COMPONENT = "app.kubernetes.io/component"
@@ -38,6 +39,7 @@ ANYBODY = "anybody"
 ANYWHERE = "0.0.0.0"  # noqa: S104  # compared
 DISK_S = 5  # time to commit the staged data after the last client is closed
 TMP = {"name": "tmp", "mountPath": "/tmp"}  # noqa: S108  # the mount of an empty volume
+KNOWN = {*FIELDS, "drain_strict", "catch_up_wait_s"}  # the second one is for the command line
 pytestmark = BUILDS_TOOLS
 
 EXPOSED: dict[str, Any] = {
@@ -109,7 +111,7 @@ def _container(manifests: list[Manifest], component: str) -> Manifest:
 def _broker_settings(manifests: list[Manifest], number: int = 0) -> Settings:
     name = f"{_set(manifests, 'broker')['metadata']['name']}-{number}"
     env = environment(_container(manifests, "broker"), name)
-    assert not [each for each in env if each.startswith("MQ9_") and each.removeprefix("MQ9_").lower() not in FIELDS]
+    assert not [each for each in env if each.startswith("MQ9_") and each.removeprefix("MQ9_").lower() not in KNOWN]
     return resolve({}, env)
 
 
@@ -161,6 +163,8 @@ def test_each_selector_matches_the_pods_of_one_role(manifests: list[Manifest]) -
         if each["kind"] == "ServiceMonitor":
             continue
         for selector in _selectors(each):
+            if selector[COMPONENT] == "drain-check":  # this pod exists only in an upgrade
+                continue
             matches = sum(set(selector.items()) <= set(pod_labels.items()) for pod_labels in labels)
             assert matches == 1, f"{each['kind']} {each['metadata']['name']} selects {matches} kinds of pods"
 
@@ -327,17 +331,15 @@ def test_probes_use_the_right_pages(manifests: list[Manifest]) -> None:
         container = each["spec"]["template"]["spec"]["containers"][0]
         assert {"startupProbe", "livenessProbe", "readinessProbe"} <= container.keys()
         assert "requests" in container["resources"]
-        assert container["readinessProbe"]["httpGet"]["path"] == "/healthz"
-        assert container["livenessProbe"]["httpGet"]["path"] != "/healthz", (
+        assert container["readinessProbe"]["httpGet"]["path"] == "/healthz?in-sync=true"
+        assert container["livenessProbe"]["httpGet"]["path"] in {"/varz", "/raftz"}, (
             "a restart does not help against a full disk or a lost majority"
         )
 
 
 def _selected(manifests: list[Manifest], selector: Manifest) -> set[str]:
     """The roles of the pods that match a selector."""
-    assert selector.keys() == {"matchLabels"}
-    required = selector["matchLabels"].items()
-    return {labels[COMPONENT] for labels, _ in pods(manifests) if required <= labels.items()}
+    return {labels[COMPONENT] for labels, _ in pods(manifests) if selects(selector, labels)}
 
 
 def _anti_affinity(stateful: Manifest) -> list[Manifest]:
@@ -353,11 +355,11 @@ def test_startup_probe_allows_a_slow_start(manifests: list[Manifest]) -> None:
         assert probe["failureThreshold"] * probe["periodSeconds"] >= 300
 
 
-def test_update_waits_until_each_broker_is_in_sync(manifests: list[Manifest]) -> None:
-    is_cluster = bool(_broker_settings(manifests).node_id)
+def test_update_waits_only_for_the_readiness_probe(manifests: list[Manifest]) -> None:
+    """Some versions of Kubernetes ignore minReadySeconds for parallel pods."""
     for each in of_kind(manifests, "StatefulSet"):
         assert each["spec"]["updateStrategy"] == {"type": "RollingUpdate"}
-    assert _set(manifests, "broker")["spec"].get("minReadySeconds", 0) == (10 if is_cluster else 0)
+        assert "minReadySeconds" not in each["spec"]
 
 
 def test_volumes_survive_the_release(manifests: list[Manifest]) -> None:

@@ -45,7 +45,8 @@
 {{- if .Values.image.digest -}}
 {{ .Values.image.repository }}@{{ .Values.image.digest }}
 {{- else -}}
-{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}
+{{- $tag := .Values.image.tag -}}
+{{ .Values.image.repository }}:{{ ternary "" (include "mq9.text" $tag) (kindIs "invalid" $tag) | default .Chart.AppVersion }}
 {{- end }}
 {{- end }}
 
@@ -54,6 +55,19 @@
 app.kubernetes.io/name: {{ include "mq9.name" .root }}
 app.kubernetes.io/instance: {{ .root.Release.Name }}
 app.kubernetes.io/component: {{ .component }}
+{{- if .isStateless }}
+mq9/stateless: "true"
+{{- end }}
+{{- end }}
+
+{{/* The same as a label selector. For the component "broker", it leaves out the brokers without storage, unless it is for them. */}}
+{{- define "mq9.labelSelector" -}}
+matchLabels:
+  {{- include "mq9.selector" . | nindent 2 }}
+{{- if and (eq .component "broker") (not .isStateless) }}
+matchExpressions:
+  - { key: mq9/stateless, operator: DoesNotExist }
+{{- end }}
 {{- end }}
 
 {{- define "mq9.labels" -}}
@@ -90,11 +104,39 @@ app.kubernetes.io/part-of: mq9
 {{- join "," $addresses }}
 {{- end }}
 
+{{/* A value as text. Helm reads all numbers of a values file as floats, and would print large ones with an exponent. */}}
+{{- define "mq9.text" -}}
+{{- if and (kindIs "float64" .) (eq (floor .) .) }}{{ int64 . }}{{ else }}{{ toString . }}{{ end }}
+{{- end }}
+
 {{/* Settings as environment variables. Argument: (dict "prefix" "MQ9_" "settings" {...}). */}}
 {{- define "mq9.settings" -}}
 {{- range $name, $value := .settings }}
 - name: {{ $.prefix }}{{ upper $name }}
-  value: {{ if kindIs "float64" $value }}{{ if eq (floor $value) $value }}{{ int64 $value | quote }}{{ else }}{{ $value | quote }}{{ end }}{{ else }}{{ $value | toString | quote }}{{ end }}
+  value: {{ include "mq9.text" $value | quote }}
+{{- end }}
+{{- end }}
+
+{{/* All variables of a container, each once: extraEnv has precedence. Argument: (dict "own" YAML "extra" extraEnv). */}}
+{{- define "mq9.env" -}}
+{{- $extra := default list .extra }}
+{{- $names := list }}
+{{- range $extra }}
+{{- $names = append $names .name }}
+{{- end }}
+{{- $env := list }}
+{{- range fromYamlArray .own }}
+{{- if not (has .name $names) }}
+{{- $env = append $env . }}
+{{- end }}
+{{- end }}
+{{- toYaml (concat $env $extra) }}
+{{- end }}
+
+{{/* The value of one variable; empty if it has none. Argument: (dict "env" [...] "name" "MQ9_..."). */}}
+{{- define "mq9.variable" -}}
+{{- range .env }}
+{{- if eq .name $.name }}{{ .value }}{{ end }}
 {{- end }}
 {{- end }}
 
@@ -117,6 +159,41 @@ capabilities:
   drop: [ALL]
 {{- end }}
 
+{{/* What the pods of tests, checks and backups need to run where the brokers run. */}}
+{{- define "mq9.toolPod" -}}
+restartPolicy: Never
+enableServiceLinks: false
+securityContext:
+  {{- include "mq9.podSecurity" . | nindent 2 }}
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.broker.nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.broker.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The common part of their containers. A namespace with a quota rejects a pod without requests and limits. */}}
+{{- define "mq9.toolContainer" -}}
+image: {{ include "mq9.image" . | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+resources:
+  requests: { cpu: 10m, memory: 64Mi }
+  limits:
+    memory: 256Mi
+    {{- with dig "limits" "cpu" "" (default dict .Values.broker.resources) }}
+    cpu: {{ toString . | quote }}
+    {{- end }}
+securityContext:
+  {{- include "mq9.containerSecurity" . | nindent 2 }}
+{{- end }}
+
 {{/* The common part of the pods of both roles. Argument: (dict "root" $ "component" "broker" "values" .Values.broker). */}}
 {{- define "mq9.podSpec" -}}
 serviceAccountName: {{ include "mq9.serviceAccount" .root }}
@@ -136,16 +213,14 @@ affinity:
     requiredDuringSchedulingIgnoredDuringExecution:
       - topologyKey: kubernetes.io/hostname
         labelSelector:
-          matchLabels:
-            {{- include "mq9.selector" . | nindent 12 }}
+          {{- include "mq9.labelSelector" . | nindent 10 }}
     {{- else }}
     preferredDuringSchedulingIgnoredDuringExecution:
       - weight: 100
         podAffinityTerm:
           topologyKey: kubernetes.io/hostname
           labelSelector:
-            matchLabels:
-              {{- include "mq9.selector" . | nindent 14 }}
+            {{- include "mq9.labelSelector" . | nindent 12 }}
     {{- end }}
 {{- end }}
 {{- if .values.topologySpreadConstraints }}
@@ -154,8 +229,7 @@ topologySpreadConstraints:
   - {{- toYaml . | nindent 4 }}
     {{- if not .labelSelector }}
     labelSelector:
-      matchLabels:
-        {{- include "mq9.selector" $ | nindent 8 }}
+      {{- include "mq9.labelSelector" $ | nindent 6 }}
     {{- end }}
   {{- end }}
 {{- end }}

@@ -2,7 +2,7 @@
 {{- $role := dict "root" . "component" "backup" }}
 {{- $name := printf "%s-backup" (include "mq9.fullname" .) }}
 {{- $brokers := list }}
-{{- range $number := until (int (ternary .Values.broker.replicas 1 (eq .Values.mode "cluster"))) }}
+{{- range $number := until (int (include "mq9.brokers" .)) }}
 {{- $brokers = append $brokers (printf "%s-%d" (include "mq9.broker" $) $number) }}
 {{- end }}
 {{- $pods := $brokers }}
@@ -77,19 +77,11 @@ spec:
           labels:
             {{- include "mq9.selector" $role | nindent 12 }}
         spec:
-          restartPolicy: Never
+          {{- include "mq9.toolPod" . | nindent 10 }}
           serviceAccountName: {{ $name }}
-          enableServiceLinks: false
-          securityContext:
-            {{- include "mq9.podSecurity" . | nindent 12 }}
-          {{- with .Values.imagePullSecrets }}
-          imagePullSecrets:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
           containers:
             - name: backup
-              image: {{ include "mq9.image" . }}
-              imagePullPolicy: {{ .Values.image.pullPolicy }}
+              {{- include "mq9.toolContainer" . | nindent 14 }}
               command: [python, /etc/mq9/backup.py]
               args:
                 - {{ .Values.backup.target | quote }}
@@ -103,11 +95,6 @@ spec:
                 {{- with .Values.backup.directory }}
                 - --directory={{ . }}
                 {{- end }}
-              resources:
-                requests: { cpu: 10m, memory: 64Mi }
-                limits: { memory: 256Mi }
-              securityContext:
-                {{- include "mq9.containerSecurity" . | nindent 16 }}
               volumeMounts:
                 - name: program
                   mountPath: /etc/mq9

@@ -1,5 +1,7 @@
 {{- if include "mq9.isCluster" . }}
-{{- range $component, $values := dict "broker" .Values.broker "meta" .Values.meta }}
+{{- range $component, $spare := dict "broker" (include "mq9.spareBrokers" .) "meta" (include "mq9.spareMetas" .) }}
+{{- $values := get $.Values $component }}
+{{- $role := dict "root" $ "component" $component }}
 {{- if $values.podDisruptionBudget.enabled }}
 ---
 apiVersion: policy/v1
@@ -8,12 +10,12 @@ metadata:
   name: {{ include "mq9.fullname" $ }}-{{ $component }}
   namespace: {{ $.Release.Namespace }}
   labels:
-    {{- include "mq9.labels" (dict "root" $ "component" $component) | nindent 4 }}
+    {{- include "mq9.labels" $role | nindent 4 }}
 spec:
-  maxUnavailable: {{ $values.podDisruptionBudget.maxUnavailable }}
+  # unhealthyPodEvictionPolicy keeps its default, IfHealthyBudget: a pod that is not ready can still be in sync for some slots.
+  maxUnavailable: {{ min (int $spare) (int (include "mq9.wantedUnavailable" $values)) }}
   selector:
-    matchLabels:
-      {{- include "mq9.selector" (dict "root" $ "component" $component) | nindent 6 }}
+    {{- include "mq9.labelSelector" $role | nindent 4 }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -105,6 +105,10 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "mq9.selector" $meta | nindent 14 }}
+        # The pod of drain-check.yaml, which runs before an upgrade changes this policy.
+        - podSelector:
+            matchLabels:
+              {{- include "mq9.selector" (dict "root" . "component" "drain-check") | nindent 14 }}
     - ports:
         - port: monitor
       from:

@@ -1,4 +1,4 @@
-# For clients: any broker that is ready.
+# For clients: any broker that is ready, with storage or without.
 apiVersion: v1
 kind: Service
 metadata:
@@ -52,7 +52,7 @@ spec:
       targetPort: mqtt-ws
     {{- end }}
 ---
-# Gives each broker a DNS name: for the other brokers, for clients that know the names, and for Prometheus.
+# Gives each broker with storage a DNS name, for the other brokers and for clients. Prometheus finds all brokers in it.
 apiVersion: v1
 kind: Service
 metadata:

@@ -11,16 +11,12 @@ metadata:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  restartPolicy: Never
+  {{- include "mq9.toolPod" . | nindent 2 }}
   serviceAccountName: {{ include "mq9.serviceAccount" . }}
   automountServiceAccountToken: false
-  enableServiceLinks: false
-  securityContext:
-    {{- include "mq9.podSecurity" . | nindent 4 }}
   containers:
     - name: check
-      image: {{ include "mq9.image" . }}
-      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      {{- include "mq9.toolContainer" . | nindent 6 }}
       args: [check, connection]
       env:
         - name: MQ9_URL
@@ -43,8 +39,6 @@ spec:
               name: {{ include "mq9.authSecret" . }}
               key: password
         {{- end }}
-      securityContext:
-        {{- include "mq9.containerSecurity" . | nindent 8 }}
       volumeMounts:
         - name: tmp
           mountPath: /tmp

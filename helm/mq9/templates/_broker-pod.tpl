@@ -1,0 +1,316 @@
+{{/* The pod of a broker, with storage or without. Argument: (dict "root" $ "component" "broker" "values" ... "isStateless" ...). */}}
+{{- define "mq9.brokerPod" -}}
+{{- $role := . }}
+{{- $values := .values }}
+{{- $isStateless := .isStateless }}
+{{- $settings := include "mq9.brokerSettings" . | fromYaml }}
+{{- $grace := dig "lame_duck_grace_s" 10 $settings }}
+{{- $close := dig "lame_duck_close_s" 30 $settings }}
+{{- $catchUp := dig "catch_up_wait_s" 0 $settings }}
+{{- with .root -}}
+metadata:
+  labels:
+    {{- include "mq9.selector" $role | nindent 4 }}
+    app.kubernetes.io/part-of: mq9
+    {{- with $values.podLabels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  {{- with $values.podAnnotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  {{- include "mq9.podSpec" $role | nindent 2 }}
+  # The sum of the preStop pause, the wait for a replica that catches up, the lame duck mode, and the time for the last commits.
+  terminationGracePeriodSeconds: {{ add .Values.broker.preStopSeconds (ceil $catchUp) (ceil $grace) (ceil $close) .Values.broker.shutdownMarginSeconds }}
+  containers:
+    - name: broker
+      image: {{ include "mq9.image" . | quote }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      args: [{{ ternary "broker" "server" (eq .Values.mode "cluster") }}]
+      env:
+        {{- $own := print (include "mq9.brokerEnv" $role) (include "mq9.settings" (dict "prefix" "MQ9_" "settings" $settings)) }}
+        {{- include "mq9.env" (dict "own" $own "extra" $values.extraEnv) | nindent 8 }}
+      ports:
+        - name: client
+          containerPort: 4222
+        - name: monitor
+          containerPort: 8222
+        {{- if include "mq9.isCluster" . }}
+        - name: peer
+          containerPort: 9324
+        {{- end }}
+        {{- if .Values.broker.websocket.enabled }}
+        - name: websocket
+          containerPort: {{ .Values.broker.websocket.port }}
+        {{- end }}
+        {{- if .Values.broker.kafka.enabled }}
+        - name: kafka
+          containerPort: {{ .Values.broker.kafka.port }}
+        {{- end }}
+        {{- if .Values.broker.mqtt.enabled }}
+        - name: mqtt
+          containerPort: {{ .Values.broker.mqtt.port }}
+        {{- end }}
+        {{- if .Values.broker.mqttWebsocket.enabled }}
+        - name: mqtt-ws
+          containerPort: {{ .Values.broker.mqttWebsocket.port }}
+        {{- end }}
+      # The startup and liveness probes only check that the broker replies, not that it is healthy: a
+      # restart does not help a broker that has lost the meta service or its disk. The readiness probe
+      # checks that it serves clients and has its data, so that Kubernetes may stop another broker.
+      startupProbe:
+        httpGet: { path: /varz, port: monitor }
+        periodSeconds: 1
+        timeoutSeconds: 5
+        failureThreshold: 600
+      livenessProbe:
+        httpGet: { path: /varz, port: monitor }
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 6
+      readinessProbe:
+        httpGet: { path: "/healthz?in-sync=true", port: monitor }
+        periodSeconds: 2
+        timeoutSeconds: 5
+        failureThreshold: 2
+      lifecycle:
+        preStop:
+          exec:
+            command: [sleep, {{ .Values.broker.preStopSeconds | quote }}]
+      resources:
+        {{- toYaml $values.resources | nindent 8 }}
+      securityContext:
+        {{- include "mq9.containerSecurity" . | nindent 8 }}
+      volumeMounts:
+        {{- if not $isStateless }}
+        - name: data
+          mountPath: /var/lib/mq9
+        {{- end }}
+        - name: tmp
+          mountPath: /tmp
+        {{- if .Values.tls.client.existingSecret }}
+        - name: client-tls
+          mountPath: /etc/mq9/client-tls
+          readOnly: true
+        {{- end }}
+        {{- if and (include "mq9.isCluster" .) .Values.tls.cluster.existingSecret }}
+        - name: cluster-tls
+          mountPath: /etc/mq9/cluster-tls
+          readOnly: true
+        {{- end }}
+        {{- if and .Values.federation.existingSecret .Values.federation.privateCa }}
+        - name: federation
+          mountPath: /etc/mq9/federation
+          readOnly: true
+        {{- end }}
+        {{- with $values.extraVolumeMounts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  volumes:
+    - name: tmp
+      emptyDir:
+        sizeLimit: 256Mi
+    {{- if .Values.tls.client.existingSecret }}
+    - name: client-tls
+      secret:
+        secretName: {{ .Values.tls.client.existingSecret }}
+        defaultMode: 0440
+    {{- end }}
+    {{- if and (include "mq9.isCluster" .) .Values.tls.cluster.existingSecret }}
+    - name: cluster-tls
+      secret:
+        secretName: {{ .Values.tls.cluster.existingSecret }}
+        defaultMode: 0440
+    {{- end }}
+    {{- if and .Values.federation.existingSecret .Values.federation.privateCa }}
+    - name: federation
+      secret:
+        secretName: {{ .Values.federation.existingSecret }}
+        items: [{ key: ca.crt, path: ca.crt }]
+        defaultMode: 0440
+    {{- end }}
+    {{- with $values.extraVolumes }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+    {{- if not (or $isStateless .Values.broker.persistence.enabled) }}
+    - name: data
+      emptyDir: {}
+    {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* broker.settings with the settings that the chart derives, as YAML. The argument is that of "mq9.brokerPod". */}}
+{{- define "mq9.brokerSettings" -}}
+{{- $settings := deepCopy (default dict .values.settings) }}
+{{- with .root.Values.console.ingress }}
+{{- if .enabled }}
+{{- $_ := set $settings "monitor_allowed_hosts" (join "," (compact (list .host $settings.monitor_allowed_hosts))) }}
+{{- end }}
+{{- end }}
+{{- if .isStateless }}
+{{- $settings = set (omit $settings "catch_up_wait_s") "weight" 0 }}
+{{- else if and (include "mq9.isCluster" .root) (not (hasKey $settings "catch_up_wait_s")) }}
+{{- /* A rolling update stops the highest pod even if a lower one is not ready. */}}
+{{- $_ := set $settings "catch_up_wait_s" 300 }}
+{{- end }}
+{{- toYaml $settings }}
+{{- end }}
+
+{{/* The variables that the chart sets itself. A pod without storage has no name in DNS, but its certificate has one. */}}
+{{- define "mq9.brokerEnv" -}}
+{{- $isStateless := .isStateless }}
+{{- with .root }}
+{{- $podName := printf "$(POD_NAME).%s" (include "mq9.brokerDomain" .) }}
+{{- $host := ternary "$(POD_IP)" $podName $isStateless }}
+{{- $advertise := default "pods" .Values.broker.advertise }}
+{{- $kafkaAdvertise := default "pods" .Values.broker.kafka.advertise }}
+- name: POD_NAME
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.name
+{{- if $isStateless }}
+- name: POD_IP
+  valueFrom:
+    fieldRef:
+      fieldPath: status.podIP
+{{- end }}
+- name: MQ9_HOST
+  value: {{ .Values.listenAddress | quote }}
+- name: MQ9_MONITOR_HOST
+  value: {{ .Values.listenAddress | quote }}
+- name: MQ9_SERVER_NAME
+  value: $(POD_NAME)
+- name: MQ9_DATA_DIR
+  value: {{ ternary "/tmp/mq9" "/var/lib/mq9/broker" $isStateless }}
+{{- if include "mq9.isCluster" . }}
+- name: MQ9_NODE_ID
+  value: $(POD_NAME)
+- name: MQ9_META
+  value: {{ include "mq9.metaAddresses" . | quote }}
+- name: MQ9_PEER_HOST
+  value: {{ .Values.listenAddress | quote }}
+- name: MQ9_PEER_ADVERTISE
+  value: {{ $host }}:9324
+{{- if ne $advertise "pods" }}
+- name: MQ9_CLIENT_ADVERTISE
+  value: {{ $advertise | quote }}
+{{- else if not $isStateless }}
+- name: MQ9_CLIENT_ADVERTISE
+  value: {{ $host }}:4222
+{{- end }}
+- name: MQ9_FIRST_BROKER
+  value: {{ include "mq9.broker" . }}-0
+- name: MQ9_DRAIN_STRICT
+  value: "true"
+- name: MQ9_CLUSTER_TOKEN
+  valueFrom:
+    secretKeyRef:
+      name: {{ include "mq9.clusterSecret" . }}
+      key: cluster-token
+{{- if .Values.tls.cluster.existingSecret }}
+- name: MQ9_CLUSTER_TLS_CERT
+  value: /etc/mq9/cluster-tls/tls.crt
+- name: MQ9_CLUSTER_TLS_KEY
+  value: /etc/mq9/cluster-tls/tls.key
+- name: MQ9_CLUSTER_TLS_CA
+  value: /etc/mq9/cluster-tls/ca.crt
+{{- if $isStateless }}
+- name: MQ9_CLUSTER_TLS_NAME
+  value: {{ $podName }}
+{{- end }}
+{{- end }}
+{{- if .Values.broker.zoneFromPodLabel }}
+- name: MQ9_ZONE
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.labels['topology.kubernetes.io/zone']
+{{- end }}
+{{- end }}
+{{- if eq .Values.auth.mode "token" }}
+- name: MQ9_TOKEN
+  valueFrom:
+    secretKeyRef:
+      name: {{ include "mq9.authSecret" . }}
+      key: token
+{{- else if eq .Values.auth.mode "password" }}
+- name: MQ9_USER
+  valueFrom:
+    secretKeyRef:
+      name: {{ include "mq9.authSecret" . }}
+      key: user
+- name: MQ9_PASSWORD
+  valueFrom:
+    secretKeyRef:
+      name: {{ include "mq9.authSecret" . }}
+      key: password
+{{- else }}
+- name: MQ9_OPEN
+  value: "true"
+{{- end }}
+{{- if .Values.tls.client.existingSecret }}
+- name: MQ9_TLS_CERT
+  value: /etc/mq9/client-tls/tls.crt
+- name: MQ9_TLS_KEY
+  value: /etc/mq9/client-tls/tls.key
+{{- if .Values.tls.client.verify }}
+- name: MQ9_TLS_CA
+  value: /etc/mq9/client-tls/ca.crt
+- name: MQ9_TLS_VERIFY
+  value: "true"
+{{- end }}
+{{- end }}
+{{- if .Values.broker.websocket.enabled }}
+- name: MQ9_WS_HOST
+  value: {{ .Values.listenAddress | quote }}
+- name: MQ9_WS_PORT
+  value: {{ .Values.broker.websocket.port | quote }}
+{{- end }}
+{{- if .Values.broker.kafka.enabled }}
+- name: MQ9_KAFKA_HOST
+  value: {{ .Values.listenAddress | quote }}
+- name: MQ9_KAFKA_PORT
+  value: {{ .Values.broker.kafka.port | quote }}
+- name: MQ9_KAFKA_ADVERTISE
+  value: {{ ternary (printf "%s:%d" $host (int .Values.broker.kafka.port)) $kafkaAdvertise (eq $kafkaAdvertise "pods") | quote }}
+{{- end }}
+{{- if or .Values.broker.mqtt.enabled .Values.broker.mqttWebsocket.enabled }}
+- name: MQ9_MQTT_HOST
+  value: {{ .Values.listenAddress | quote }}
+{{- end }}
+{{- if .Values.broker.mqtt.enabled }}
+- name: MQ9_MQTT_PORT
+  value: {{ .Values.broker.mqtt.port | quote }}
+{{- end }}
+{{- if .Values.broker.mqttWebsocket.enabled }}
+- name: MQ9_MQTT_WS_PORT
+  value: {{ .Values.broker.mqttWebsocket.port | quote }}
+{{- end }}
+{{- with .Values.federation }}
+{{- if or .name .peers }}
+- name: MQ9_CLUSTER_NAME
+  value: {{ required "federation.peers needs federation.name" .name | quote }}
+{{- $peers := list }}
+{{- range $name, $url := .peers }}
+{{- $peers = append $peers (printf "%s=%s" $name $url) }}
+{{- if and $url (not $.Values.federation.existingSecret) }}
+{{- fail "a peer with an address needs federation.existingSecret" }}
+{{- end }}
+{{- end }}
+- name: MQ9_PEERS
+  value: {{ join "," $peers | quote }}
+{{- end }}
+{{- if .existingSecret }}
+- name: MQ9_PEER_KEY
+  valueFrom:
+    secretKeyRef:
+      name: {{ .existingSecret }}
+      key: key
+{{- if .privateCa }}
+- name: MQ9_PEER_CA
+  value: /etc/mq9/federation/ca.crt
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,130 @@
+{{/* Values that contradict each other. */}}
+{{- define "mq9.checkValues" -}}
+{{- $broker := .Values.broker }}
+{{- $settings := default dict $broker.settings }}
+{{- if include "mq9.isCluster" . }}
+{{- $copies := int (include "mq9.replicationFactor" .) }}
+{{- $inSync := int (include "mq9.minInSync" .) }}
+{{- if gt $copies (int $broker.replicas) }}
+{{- fail (printf "meta.settings.replication_factor is %d, but broker.replicas is %d, so no slot would accept messages. Add brokers, or remove this setting: then it follows the number of brokers" $copies (int $broker.replicas)) }}
+{{- end }}
+{{- if gt $inSync $copies }}
+{{- fail (printf "meta.settings.min_in_sync is %d, but the number of replicas of a slot is %d, so no slot would accept messages. Raise broker.replicas and meta.settings.replication_factor, or remove this setting" $inSync $copies) }}
+{{- end }}
+{{- if eq (toString $settings.storage) "memory" }}
+{{- fail "a broker of a cluster needs a disk. Remove broker.settings.storage, or set mode=single" }}
+{{- end }}
+{{- else if include "mq9.hasStateless" . }}
+{{- fail "brokers without storage need a cluster. Set mode=cluster, or stateless.replicas=0 without stateless.autoscaling" }}
+{{- end }}
+{{- if eq (toString $settings.weight) "0" }}
+{{- fail "with broker.settings.weight=0, no broker would store messages. For brokers without storage, set stateless.replicas" }}
+{{- end }}
+{{- $env := concat (default list $broker.extraEnv) (dig "extraEnv" list (default dict .Values.stateless)) }}
+{{- $values := dict "MQ9_CLIENT_ADVERTISE" (list "broker.advertise" $broker.advertise) "MQ9_KAFKA_ADVERTISE" (list "broker.kafka.advertise" $broker.kafka.advertise) }}
+{{- range $variable := $env }}
+{{- with get $values $variable.name }}
+{{- if ne (default "pods" (last .)) "pods" }}
+{{- fail (printf "%s and %s in extraEnv set the same address. Remove one of them" (first .) $variable.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The following checks compare the values with the installed release. `lookup` finds nothing in `helm template`. */}}
+{{- define "mq9.checksUpgrades" -}}
+{{- if ne (toString .Values.upgradeChecks) "false" }}true{{ end }}
+{{- end }}
+
+{{/* The mode, and the numbers of meta nodes and brokers. The volumes remain after `helm uninstall`, so they count too. */}}
+{{- define "mq9.checkMembers" -}}
+{{- $namespace := .Release.Namespace }}
+{{- $meta := include "mq9.meta" . }}
+{{- $metas := 0 }}
+{{- $copies := 0 }}
+{{- $remedy := "For another size, restore a backup into a new release (docs/backup.md)" }}
+{{- with lookup "apps/v1" "StatefulSet" $namespace $meta }}
+{{- $env := (first .spec.template.spec.containers).env }}
+{{- $metas = len (splitList "," (include "mq9.variable" (dict "env" $env "name" "MQ9_META_MEMBERS"))) }}
+{{- $copies = include "mq9.variable" (dict "env" $env "name" "MQ9_META_REPLICATION_FACTOR") | default 3 | int }}
+{{- else }}
+{{- range $number := until 5 }}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $meta $number) }}
+{{- if and $claim (not $claim.metadata.deletionTimestamp) }}
+{{- $metas = index (list 1 3 3 5 5) $number }}
+{{- end }}
+{{- end }}
+{{- $remedy = printf "The volumes data-%s-N remain from an earlier cluster. If you do not need its data, delete them" $meta }}
+{{- end }}
+{{- $stateful := lookup "apps/v1" "StatefulSet" $namespace (include "mq9.broker" .) }}
+{{- $isSingle := has "server" (dig "spec" "template" "spec" "containers" (list (dict "args" list)) $stateful | first).args }}
+{{- if and $metas (not $isSingle) (not (include "mq9.isCluster" .)) }}
+{{- fail (printf "this release is a cluster, and mode=single cannot read its data. Keep mode=cluster. %s" $remedy) }}
+{{- end }}
+{{- if and $metas (include "mq9.isCluster" .) (ne $metas (int .Values.meta.replicas)) }}
+{{- fail (printf "the number of meta nodes cannot change. Keep meta.replicas=%d. %s" $metas $remedy) }}
+{{- end }}
+{{- $brokers := int (include "mq9.brokers" .) }}
+{{- $installed := dig "spec" "replicas" 0 $stateful | int }}
+{{- /* An earlier chart accepted fewer brokers than replicas. Such a release has no data, and may keep its size. */}}
+{{- if lt $brokers (min $copies $installed) }}
+{{- fail (printf "each slot of this release has %d replicas, so it needs as many brokers, but broker.replicas is %d. %s" $copies $brokers $remedy) }}
+{{- end }}
+{{- end }}
+
+{{/* Kubernetes rejects another volume in a StatefulSet, but only after Helm has changed other resources. Argument: (dict "root" $ "component" ... "name" ...). */}}
+{{- define "mq9.checkVolumes" -}}
+{{- $namespace := .root.Release.Namespace }}
+{{- $wanted := (get .root.Values .component).persistence }}
+{{- $key := printf "%s.persistence" .component }}
+{{- $name := .name }}
+{{- $orphan := printf "run `kubectl delete statefulset -n %s %s --cascade=orphan`, which keeps the pods, and repeat the upgrade" $namespace $name }}
+{{- with lookup "apps/v1" "StatefulSet" $namespace $name }}
+{{- $claim := first (default (list dict) .spec.volumeClaimTemplates) }}
+{{- if ne (not (empty $claim)) $wanted.enabled }}
+{{- fail (printf "%s.enabled cannot change, because the pods would start without their data. Keep %t" $key (not $wanted.enabled)) }}
+{{- end }}
+{{- if $claim }}
+{{- $size := $claim.spec.resources.requests.storage }}
+{{- if ne (include "mq9.bytes" $size) (include "mq9.bytes" $wanted.size) }}
+{{- fail (printf "%s.size is %s, but the StatefulSet has %s, and cannot change it. To enlarge the volumes, raise the size of each PersistentVolumeClaim data-%s-N, %s" $key $wanted.size $size $name $orphan) }}
+{{- end }}
+{{- $class := default "" $claim.spec.storageClassName }}
+{{- if ne $class (default "" $wanted.storageClass) }}
+{{- fail (printf "%s.storageClass cannot change for existing volumes. Keep %q. To use another class only for new volumes, %s" $key $class $orphan) }}
+{{- end }}
+{{- if ne (toJson (default dict $claim.metadata.annotations)) (toJson (default dict $wanted.annotations)) }}
+{{- fail (printf "%s.annotations cannot change in a StatefulSet. To use other annotations for new volumes, %s" $key $orphan) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+A rolling update of parallel pods stops the highest pod at once, even if others are not ready. Refuse it if that stops slots, or the
+meta service. Argument: (dict "root" $ "name" STATEFULSET "pod" YAML "spare" NUMBER).
+*/}}
+{{- define "mq9.checkRollingUpdate" -}}
+{{- $namespace := .root.Release.Namespace }}
+{{- $spare := int .spare }}
+{{- if and (include "mq9.checksUpgrades" .root) (include "mq9.isCluster" .root) $spare }}
+{{- $installed := lookup "apps/v1" "StatefulSet" $namespace .name }}
+{{- if and $installed (ne (dig "metadata" "annotations" "mq9/pod-checksum" "" $installed) (sha256sum .pod)) }}
+{{- $missing := list }}
+{{- $isLastReady := false }}
+{{- range $number := until (int $installed.spec.replicas) }}
+{{- $name := printf "%s-%d" $.name $number }}
+{{- $isLastReady = false }}
+{{- range dig "status" "conditions" list (lookup "v1" "Pod" $namespace $name) }}
+{{- $isLastReady = or $isLastReady (and (eq .type "Ready") (eq .status "True")) }}
+{{- end }}
+{{- if not $isLastReady }}
+{{- $missing = append $missing $name }}
+{{- end }}
+{{- end }}
+{{- if and $isLastReady (ge (len $missing) $spare) }}
+{{- fail (printf "this upgrade restarts the pods of %s, which would stop the service, because these pods are not ready: %s. Wait until they are ready. If the upgrade repairs them, set upgradeChecks=false" .name (join ", " $missing)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}

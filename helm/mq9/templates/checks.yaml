@@ -1,0 +1,9 @@
+{{- /* Refuses values that would stop the service, before anything changes. This file renders no manifest. */}}
+{{- include "mq9.checkValues" . }}
+{{- if include "mq9.checksUpgrades" . }}
+{{- include "mq9.checkMembers" . }}
+{{- include "mq9.checkVolumes" (dict "root" . "component" "broker" "name" (include "mq9.broker" .)) }}
+{{- if include "mq9.isCluster" . }}
+{{- include "mq9.checkVolumes" (dict "root" . "component" "meta" "name" (include "mq9.meta" .)) }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,61 @@
+"""With --raise-replication, a cluster that began with one or two brokers gets more replicas when it gets more brokers.
+
+The replication factor rises first, and the controller copies the slots. `min_in_sync` follows when every slot has all its
+replicas in sync, so no write fails because of the change. Neither number falls while the cluster has data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+import anyio
+
+from meta_service.change import View
+from meta_service.engine import ClusterDefaults, Engine, NotLeader, OutcomeUnknown
+from meta_service.sessions import Sessions
+from meta_service.watch_cache import WatchCache
+from mq9.clock import Clock
+from mq9.errors import Mq9Error
+from mq9.meta.placement import places_of
+from mq9.v1 import meta_pb2 as meta
+from mq9.v1 import raft_pb2 as pb
+
+log = logging.getLogger(__name__)
+
+INTERVAL_S: Final = 0.5
+
+
+def next_step(view: View, wanted: ClusterDefaults) -> meta.Configure | None:
+    """The change of the configuration that is safe now, if there is one."""
+    config, slots = view.config, view.slots.values()
+    if not view.is_bootstrapped or (config.replication_factor, config.min_in_sync) == (
+        wanted.replication_factor,
+        wanted.min_in_sync,
+    ):
+        return None
+    if not any(slot.replicas for slot in slots):  # no data yet: the cluster may wait for more brokers than it will get
+        return meta.Configure(replication_factor=wanted.replication_factor, min_in_sync=wanted.min_in_sync)
+    if config.replication_factor < wanted.replication_factor:
+        brokers = len(places_of(broker for broker in view.brokers.values() if broker.state != meta.FENCED))
+        return meta.Configure(replication_factor=wanted.replication_factor) if brokers >= wanted.replication_factor else None
+    if config.min_in_sync < wanted.min_in_sync and all(len(slot.isr) >= config.replication_factor for slot in slots):
+        return meta.Configure(min_in_sync=wanted.min_in_sync)
+    return None
+
+
+async def raise_replication(engine: Engine, cache: WatchCache, sessions: Sessions, clock: Clock) -> None:
+    """Propose the steps while this node leads, until cancelled."""
+    while True:
+        await anyio.sleep(INTERVAL_S)
+        if not sessions.is_leader or (step := next_step(cache.view, engine.options.defaults)) is None:
+            continue
+        try:
+            await asyncio.wrap_future(engine.propose(pb.MetaCommand(configure=step, now_ms=clock.real_ms())))
+        except (NotLeader, OutcomeUnknown, Mq9Error) as failure:
+            log.info("the replication is not raised yet: %r", failure)
+        else:
+            log.info(
+                "replication of the cluster: %s", ", ".join(f"{field.name} is {value}" for field, value in step.ListFields())
+            )
