@@ -64,3 +64,8 @@ def read_text(path: str | PathLike[str]) -> str:
 def _line_number(before: str) -> int:
     """The number of the line that follows this text, or continues it."""
     return len(list(lines_of(before + "x")))
+
+
+def without_line_break(secret: str) -> str:
+    """A secret without the line break that an editor or `echo` adds. It never becomes empty, which would mean "no secret"."""
+    return secret.rstrip("\r\n") or secret

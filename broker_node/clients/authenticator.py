@@ -24,6 +24,7 @@ from mq9.access.principal import Credentials, Identity
 from mq9.limits import AUTH_ERROR_INTERVAL_S, AUTH_ERROR_NETWORKS_MAX
 from mq9.nats.connect import ConnectOptions
 from mq9.settings import Settings
+from mq9.text_files import without_line_break
 
 _TOKEN_USER: Final = "token"  # noqa: S105  # no password
 
@@ -77,8 +78,8 @@ class Authenticator:
 
     def _digest(self, secret: str) -> bytes:
         # JSON strings can contain lone surrogates. Such a guess is wrong, but it must not raise an exception
-        # here.
-        return hmac.digest(self._key, secret.encode("utf-8", "surrogatepass"), "sha256")
+        # here. The settings or the client may have the secret from a file that ends with a line break.
+        return hmac.digest(self._key, without_line_break(secret).encode("utf-8", "surrogatepass"), "sha256")
 
     def _matches_settings(self, options: ConnectOptions) -> bool:
         """Whether the credentials are those of the settings. If a user and a token are configured, either is enough."""

@@ -12,6 +12,7 @@ from mq9.cli.arguments import duration
 from mq9.cli.command import Json
 from mq9.cli.parameters import connection_option
 from mq9.errors import Mq9Error, error
+from mq9.text_files import without_line_break
 
 if TYPE_CHECKING:
     from mq9.cli.cluster_files import ClusterFiles
@@ -75,7 +76,7 @@ class ClusterSession:
         from mq9.meta.client import Access, MetaClient  # noqa: PLC0415  # gRPC takes most of the start-up time
 
         files = self._local_files()
-        token = self.cluster_token or (files.secret("token") if files else "")
+        token = without_line_break(self.cluster_token) or (files.secret("token") if files else "")
         try:
             certificates = cluster_tls(Files(self.cluster_tls_cert, self.cluster_tls_key, self.cluster_tls_ca))
         except Mq9Error as failure:

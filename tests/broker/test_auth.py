@@ -27,6 +27,9 @@ TOKEN: dict[str, Any] = {"token": "t0ken"}
 VIOLATION = Frame(b"-ERR", payload=b"'Authorization Violation'")
 
 GOOD = [
+    ({"token": "t0ken\n"}, {"auth_token": "t0ken"}),  # a Secret from a file that ends with a line break
+    ({"token": "t0ken\n"}, {"auth_token": "t0ken\n"}),
+    ({"user": "agent\n", "password": "s3cret\r\n"}, {"user": "agent", "pass": "s3cret"}),
     (USER, {"user": "agent", "pass": "s3cret"}),
     (TOKEN, {"auth_token": "t0ken"}),
     (TOKEN, {"user": "t0ken"}),  # nats://t0ken@host
@@ -36,6 +39,8 @@ GOOD = [
     ({"user": "ägent", "password": "pässword"}, {"user": "ägent", "pass": "pässword"}),
 ]
 BAD = [
+    ({"token": "\n"}, {}),
+    ({"password": "\n"}, {}),
     (USER, {}),
     (USER, {"user": None, "pass": None}),
     (USER, {"user": "agent"}),

@@ -218,6 +218,20 @@ async def test_websocket_clients_get_the_addresses_for_websockets(nodes: BrokerP
 
 
 @pytest.mark.slow
+async def test_clients_get_no_hidden_or_repeated_address(nodes: BrokerProcesses) -> None:
+    (a,) = await nodes.start("a", ws_port=0, client_advertise="none.invalid:4222")
+    await nodes.start("b", "c", client_advertise="balancer.example:4222")
+    await until("three brokers", in_thread(lambda: cluster(a)["brokers_alive"] == 3))
+    reader, writer = await asyncio.open_connection("127.0.0.1", a.port)
+    info = json.loads((await reader.readline()).removeprefix(b"INFO "))
+    writer.close()
+    await writer.wait_closed()
+    assert info["connect_urls"] == ["balancer.example:4222"]
+    async with connect(str(a.websocket_url)) as client:
+        assert json.loads((await client.recv(decode=False)).removeprefix(b"INFO "))["connect_urls"] == []
+
+
+@pytest.mark.slow
 async def test_slots_of_a_stopped_broker_move_at_once(tmp_path: Path) -> None:
     long_times = {**SETTINGS, "lease_s": 60, "session_s": 120}  # no session ends by itself in this test
     async with MetaCluster(tmp_path / "meta", size=1, **long_times) as meta:

@@ -113,7 +113,8 @@ class MetaCluster:
             "node": name, "members": members, "host": place.host, "port": place.api_port, "raft_host": place.host,
             "raft_port": place.raft_port, "data_dir": self.data(name), **self._settings,
         }  # fmt: skip
-        return [text for key, value in values.items() if key not in SECRETS for text in (flag(key), str(value))]
+        words = {key: [flag(key)] if value is True else [flag(key), str(value)] for key, value in values.items()}
+        return [word for key in words if key not in SECRETS for word in words[key]]
 
     @property
     def environment(self) -> dict[str, str]:

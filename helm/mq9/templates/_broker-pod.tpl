@@ -194,7 +194,7 @@ spec:
   value: {{ $host }}:9324
 {{- if ne $advertise "pods" }}
 - name: MQ9_CLIENT_ADVERTISE
-  value: {{ $advertise | quote }}
+  value: {{ ternary "none.invalid:4222" $advertise (eq $advertise "none") | quote }}  # older images accept only HOST:PORT
 {{- else if not $isStateless }}
 - name: MQ9_CLIENT_ADVERTISE
   value: {{ $host }}:4222

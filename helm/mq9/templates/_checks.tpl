@@ -14,6 +14,11 @@
 {{- if eq (toString $settings.storage) "memory" }}
 {{- fail "a broker of a cluster needs a disk. Remove broker.settings.storage, or set mode=single" }}
 {{- end }}
+{{- $kafka := default "pods" $broker.kafka.advertise }}
+{{- $hasSeveral := or (gt (int $broker.replicas) 1) (include "mq9.hasStateless" .) }}
+{{- if and $broker.kafka.enabled $hasSeveral (ne $kafka "pods") (not (contains "$(POD_NAME)" $kafka)) }}
+{{- fail "Kafka clients must reach each broker under its own address. Put $(POD_NAME) into broker.kafka.advertise, for example $(POD_NAME).kafka.example.com:9092" }}
+{{- end }}
 {{- else if include "mq9.hasStateless" . }}
 {{- fail "brokers without storage need a cluster. Set mode=cluster, or stateless.replicas=0 without stateless.autoscaling" }}
 {{- end }}

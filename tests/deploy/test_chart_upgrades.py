@@ -1,0 +1,160 @@
+"""The numbers that the chart derives, and the values and upgrades that it refuses."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meta_service.settings import resolve as resolve_meta
+from mq9.v1 import meta_pb2 as meta
+from tests.deploy.composition import program_path
+from tests.deploy.kube import kubernetes
+from tests.deploy.rendering import BUILDS_TOOLS, Manifest, RejectedError, environment, of_kind, rendered
+from tests.meta.cluster import MetaCluster, bootstrapped
+from tests.meta.test_state import register
+
+pytestmark = BUILDS_TOOLS
+SINGLE = {"mode": "single"}
+CHANGED = {"image": {"tag": "next"}}
+
+
+def _brokers(replicas: int, **more: Any) -> Manifest:
+    return {"broker": {"replicas": replicas, **more}}
+
+
+def _object(kind: str, name: str, **more: Any) -> Manifest:
+    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "namespace": "agents"}, **more}
+
+
+def _installed(values: Manifest, *, not_ready: str = "") -> list[Manifest]:
+    """The StatefulSets, Secrets and pods of a release."""
+    manifests = rendered(values)
+    sets = of_kind(manifests, "StatefulSet")
+    names = [f"{each['metadata']['name']}-{number}" for each in sets for number in range(each["spec"]["replicas"])]
+    pods = [_object("Pod", name, status={"conditions": [{"type": "Ready", "status": str(name != not_ready)}]}) for name in names]
+    return [*sets, *pods, *of_kind(manifests, "Secret")]
+
+
+def _upgraded(objects: list[Manifest], values: Manifest) -> list[Manifest]:
+    with kubernetes(objects) as address:
+        return rendered(values, "--dry-run=server", "--is-upgrade", "--kube-apiserver", address)
+
+
+@pytest.mark.parametrize(
+    ("values", "numbers"),
+    [
+        (_brokers(1) | {"meta": {"replicas": 1}}, (1, 1, 0, 0)),
+        (_brokers(2), (2, 1, 1, 1)),
+        ({}, (3, 2, 1, 1)),
+        (_brokers(9, podDisruptionBudget={"maxUnavailable": "50%"}), (3, 2, 1, 1)),
+        ({"meta": {"settings": {"min_in_sync": 3}, "podDisruptionBudget": {"maxUnavailable": 2}}}, (3, 3, 0, 1)),
+        (
+            _brokers(5, podDisruptionBudget={"maxUnavailable": 4}) | {"meta": {"settings": {"replication_factor": 5}}},
+            (5, 2, 3, 1),
+        ),
+    ],
+)
+def test_replication_and_budgets_follow_the_size(values: Manifest, numbers: tuple[int, ...]) -> None:
+    manifests = rendered(values)
+    (container,) = of_kind(manifests, "StatefulSet", "meta")[0]["spec"]["template"]["spec"]["containers"]
+    settings = resolve_meta({}, environment(container, "box-mq9-meta-0"))
+    budgets = [of_kind(manifests, "PodDisruptionBudget", role)[0]["spec"]["maxUnavailable"] for role in ("broker", "meta")]
+    assert (settings.replication_factor, settings.min_in_sync, *budgets) == numbers
+    assert settings.raise_replication
+
+
+@pytest.mark.parametrize(
+    ("values", "text"),
+    [
+        (_brokers(1) | {"meta": {"settings": {"replication_factor": 3}}}, "no slot would accept"),
+        (_brokers(1) | {"meta": {"extraEnv": [{"name": "MQ9_META_MIN_IN_SYNC", "value": "2"}]}}, "no slot would accept"),
+        (SINGLE | {"stateless": {"replicas": 1}}, "need a cluster"),
+        (_brokers(3, settings={"weight": 0}), "set stateless.replicas"),
+        (_brokers(3, advertise="none", extraEnv=[{"name": "MQ9_CLIENT_ADVERTISE", "value": "a:1"}]), "the same address"),
+        (_brokers(3, kafka={"enabled": True, "advertise": "kafka.example.com:9092"}), "its own address"),
+        ({"stateless": {"autoscaling": {"enabled": True, "minReplicas": 11}}}, "more than maxReplicas"),
+        ({"stateless": {"autoscaling": {"enabled": True}, "resources": {}}}, "requests.cpu"),
+    ],
+)
+def test_contradicting_values_are_refused(values: Manifest, text: str) -> None:
+    with pytest.raises(RejectedError, match=text):
+        rendered(values)
+
+
+@pytest.mark.parametrize(
+    ("values", "text"),
+    [
+        (SINGLE, "Keep mode=cluster"),
+        ({"meta": {"replicas": 5}}, "Keep meta.replicas=3"),
+        (_brokers(2), "has 3 replicas"),
+        ({"broker": {"persistence": {"size": "30Gi"}}}, "--cascade=orphan"),
+        ({"meta": {"persistence": {"storageClass": "fast"}}}, "meta.persistence.storageClass cannot change"),
+        ({"broker": {"persistence": {"enabled": False}}}, "Keep true"),
+    ],
+)
+def test_harmful_upgrades_are_refused(values: Manifest, text: str) -> None:
+    objects = _installed({})
+    with pytest.raises(RejectedError, match=text):
+        _upgraded(objects, values)
+    assert _upgraded(objects, values | {"upgradeChecks": False})
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(SINGLE, {}), (SINGLE, SINGLE), (_brokers(1), {}), ({}, _brokers(5, persistence={"size": "20480Mi"}) | CHANGED)],
+)
+def test_growing_keeps_the_token_and_the_immutable_fields(before: Manifest, after: Manifest) -> None:
+    objects = _installed(before)
+    upgraded = _upgraded(objects, after)
+    assert of_kind(upgraded, "Secret", "broker") == of_kind(
+        [each for each in objects if each["kind"] == "Secret"], "Secret", "broker"
+    )
+    old, new = (of_kind(each, "StatefulSet", "broker")[0]["spec"] for each in (objects, upgraded))
+    assert all(old[key] == new[key] for key in ("selector", "serviceName", "podManagementPolicy"))
+    assert not of_kind(upgraded, "Pod", "drain-check")
+
+
+def test_volumes_of_an_earlier_installation_count() -> None:
+    claims = [_object("PersistentVolumeClaim", f"data-box-mq9-meta-{number}") for number in range(2)]
+    assert _upgraded(claims, {})
+    assert _upgraded([*claims, *_installed(SINGLE)], SINGLE)  # after the rollback of a conversion
+    for values in (SINGLE, {"meta": {"replicas": 1}}):
+        with pytest.raises(RejectedError, match="remain from an earlier cluster"):
+            _upgraded(claims, values)
+
+
+@pytest.mark.parametrize("role", ["broker", "meta"])
+def test_rolling_update_needs_the_other_pods(role: str) -> None:
+    objects = _installed({}, not_ready=f"box-mq9-{role}-0")
+    with pytest.raises(RejectedError, match=f"not ready: box-mq9-{role}-0"):
+        _upgraded(objects, CHANGED)
+    assert _upgraded(objects, _brokers(4))  # restarts no pod
+    assert _upgraded(_installed({}, not_ready=f"box-mq9-{role}-2"), CHANGED)  # begins with the pod that is not ready
+
+
+@pytest.mark.anyio
+async def test_hook_stops_the_removal_of_a_broker_without_a_drain(tmp_path: Path) -> None:
+    (hook,) = of_kind(_upgraded(_installed(_brokers(4)), {}), "Pod", "drain-check")
+    (container,) = hook["spec"]["containers"]
+    async with MetaCluster(tmp_path, size=1, lease_s=60, session_s=120) as cluster, cluster.client() as client:
+        await bootstrapped(cluster, brokers=3)
+        (holder, *_) = (await client.view()).slots[0].replicas
+        await client.admin(meta.AdminRequest(configure=meta.Configure(rebalance=False)))  # the new broker gets no slot
+        await client.register(register("box-mq9-broker-3"))
+        env = {**os.environ, "PATH": program_path(), "MQ9_META": ",".join(cluster.addresses)}
+
+        def check(*more: str) -> subprocess.CompletedProcess[str]:
+            command = [*container["command"], *container["args"], *more]
+            return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
+
+        refused = check()
+        assert refused.returncode == 1
+        assert "mq9-entrypoint cluster drain --wait box-mq9-broker-3" in refused.stderr
+        for name in ("box-mq9-broker-3", holder):
+            await client.admin(meta.AdminRequest(drain=meta.Drain(node=name)))
+        assert check().returncode == 0
+        assert f"drain --wait {holder}" in check(holder).stderr

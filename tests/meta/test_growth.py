@@ -1,0 +1,60 @@
+"""--raise-replication: the order of the steps, and a meta node that takes them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meta_service import rules
+from meta_service.engine import ClusterDefaults
+from meta_service.growth import next_step
+from mq9.v1 import meta_pb2 as meta
+from tests.meta.cluster import MetaCluster, bootstrapped, until
+from tests.meta.test_rules import World
+from tests.meta.test_state import register
+
+ONE, THREE = ClusterDefaults(1, 1, 1), ClusterDefaults(1, 3, 2)
+
+
+def test_replicas_wait_for_brokers_and_min_in_sync_for_copies() -> None:
+    world = World(brokers=2)
+    world.run(rules.configure, meta.Configure(replication_factor=1, min_in_sync=1))
+    world.assign("a")
+    assert next_step(world.view, THREE) is None
+    world.run(rules.register, register("c"))
+    assert next_step(world.view, THREE) == meta.Configure(replication_factor=3)
+    world.run(rules.configure, meta.Configure(replication_factor=3))
+    world.run(rules.start_move, meta.StartMove(add=["b", "c"], **world.version()))
+    world.alter("a", "a", "b")
+    assert next_step(world.view, THREE) is None
+    world.alter("a", "a", "b", "c")
+    assert next_step(world.view, THREE) == meta.Configure(min_in_sync=2)
+
+
+def test_numbers_fall_only_in_a_cluster_without_data() -> None:
+    world = World()
+    assert next_step(world.view, THREE) is None
+    assert next_step(world.view, ONE) == meta.Configure(replication_factor=1, min_in_sync=1)
+    world.assign("a", "b", "c")
+    assert next_step(world.view, ONE) is None
+
+
+@pytest.mark.anyio
+async def test_restarted_meta_node_follows_its_new_settings(tmp_path: Path) -> None:
+    times: dict[str, Any] = {"lease_s": 60, "session_s": 120}  # no session ends by itself in this test
+    async with MetaCluster(tmp_path, size=1, replication_factor=1, min_in_sync=1, **times) as cluster:
+        await bootstrapped(cluster)
+    higher = MetaCluster(
+        tmp_path, size=1, places=cluster.places, replication_factor=3, min_in_sync=2, raise_replication=True, **times
+    )
+    async with higher as cluster, cluster.client() as client:
+        for name in "xy":
+            await client.register(register(name))
+
+        async def is_raised() -> bool:
+            return (await client.view()).config.replication_factor == 3
+
+        await until("three replicas", is_raised)
+        assert (await client.view()).config.min_in_sync == 1, "no broker has copied a slot"
