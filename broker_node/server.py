@@ -141,6 +141,7 @@ class Server:
                 if self.broker.access.tokens is not None:
                     tasks.start_soon(self.broker.access.tokens.run)
                 await self._stop_requested.wait()
+                await self._wait_for_replicas()
                 await self._drain()
             tasks.cancel_scope.cancel()
         if self._problem is not None:
@@ -470,6 +471,12 @@ class Server:
             self._lame_duck.end(self.node.urls)
 
     # --- Stop -----------------------------------------------------------------------------------------------------
+
+    async def _wait_for_replicas(self) -> None:
+        """Serve as before while slots would have too few in-sync replicas without this broker, and others catch up."""
+        if self.node is not None and self._problem is None:
+            node = self.node
+            await node.readiness.wait_until_spare(self.settings.catch_up_wait_s, lambda: self._is_hurried or bool(node.health()))
 
     async def _drain(self) -> None:
         """Accept no new clients, give the others time to move if they can, close them, then close the store."""

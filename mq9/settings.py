@@ -238,6 +238,7 @@ class Settings:
     max_pings_out: int = setting(limits.PINGS_OUT_MAX, "Unanswered pings after which a client is closed as stale.")
     lame_duck_grace_s: float = setting(limits.LAME_DUCK_GRACE_S, "After SIGTERM: time for clients to reconnect elsewhere.")
     lame_duck_close_s: float = setting(limits.LAME_DUCK_CLOSE_S, "After that: time in which the other clients are closed.")
+    catch_up_wait_s: float = setting(0.0, "After SIGTERM, first: longest wait for replicas that catch up, if slots need them.")
     max_mailboxes: int = setting(limits.MAILBOXES_MAX, "Maximum number of mailboxes.")
     max_mailbox_messages: int = setting(limits.MAILBOX_MESSAGES_MAX, "Maximum number of messages in a mailbox.")
     max_mailbox_bytes: int = setting(limits.MAILBOX_BYTES_MAX, "Maximum number of bytes in a mailbox.")

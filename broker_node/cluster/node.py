@@ -26,6 +26,7 @@ from broker_node.cluster.membership.hand_overs import HandOvers
 from broker_node.cluster.membership.isolation import IsolationDetector
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.membership.readiness import Readiness
+from broker_node.cluster.membership.shortages import Shortages
 from broker_node.cluster.pubsub.deliveries import RemoteDeliveries
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
@@ -102,6 +103,7 @@ class ClusterNode:
         self._reported = broker.lag_reporter.backlog  # the latest one that the other brokers know
         self.isolation = IsolationDetector(self.session, self._peer_statuses, clock, events.on_isolation_changed)
         self.readiness = Readiness(self.session, clock)
+        self._shortages = Shortages(self.session, clock)
         self._coordinator = DiscoveryCoordinator(broker.registry, self, clock, broker.hooks)
         self.router = MailboxRouter(broker, self, self._coordinator, self._change_access, self._on_router_closed)
         self._deliveries = RemoteDeliveries(broker.outlet, self._interest, broker.hooks)
@@ -263,6 +265,7 @@ class ClusterNode:
         places = {broker.id: (broker.peer_address, broker.incarnation) for broker in alive}
         self.peers.set_peers(places, {broker.id: broker.tls_name for broker in alive})
         self.readiness.on_slots_changed(delta.slots)
+        self._shortages.on_view_changed(delta)
         self.replicator.on_slots_changed(delta.slots)
         self.router.on_slots_changed(delta.slots)
         urls = sorted(broker.client_address for broker in alive)
@@ -381,6 +384,9 @@ class ClusterNode:
     def link(self, node: str) -> Link | None:
         link = self.peers.link(node)
         return None if link in self._peer_statuses.settled else link  # a request on it could end with an unknown outcome
+
+    def shortage(self, slot: int | None = None) -> str:
+        return self._shortages.cause(slot) if self.session.lease_holds() else ""  # otherwise the view may be old
 
     def may_serve(self) -> bool:
         return self.session.lease_holds()

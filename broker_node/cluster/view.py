@@ -65,5 +65,8 @@ class ClusterView(Protocol):
     def link(self, node: str) -> PeerLink | None:
         """The link that this broker opened to another one, if it is up."""
 
+    def shortage(self, slot: int | None = None) -> str:
+        """Cause and remedy if too few brokers run for this slot, or for any slot; otherwise empty."""
+
     def may_serve(self) -> bool:
         """Whether the lease of this broker is valid."""

@@ -47,6 +47,9 @@ class Brokers(Protocol):
     def is_current(self) -> bool:
         """Whether this broker has every filter that a SUBACK has confirmed, and every stream whose creation is confirmed."""
 
+    def shortage(self, slot: int) -> str:
+        """Cause and remedy if too few brokers run for this slot; otherwise empty."""
+
     def when_current(self, done: Done) -> None:
         """Call `done` when `is_current` is true, or if that takes too long."""
 

@@ -57,6 +57,9 @@ class _OneBroker:
     def __init__(self, host: SessionHost) -> None:
         self._served = host.served
 
+    def shortage(self, slot: int) -> str:
+        return ""
+
     def when_current(self, done: Done) -> None:
         done(None)
 
@@ -135,9 +138,14 @@ class MqttSessions:
         if brokers.feature_level < MQTT:
             done(error("UNAVAILABLE", reason="MQTT needs the newest release on all brokers"))
             return
+        address = address_of(user, client_id)
+        slot = brokers.slot_of(address)
+        if slot not in self.host.served and (cause := brokers.shortage(slot)):  # the device would give up before the wait ends
+            done(error("UNAVAILABLE", reason=cause))
+            return
         author = None if caller.access is None else caller.access.author
         request = Open(
-            address_of(user, client_id),
+            address,
             Holder(brokers.node, self.host.process, next(self._numbers)),
             is_clean,
             min(expiry_s, MQTT_SESSION_EXPIRY_S_MAX),
@@ -149,7 +157,7 @@ class MqttSessions:
         )
         session = ConnectedSession(self, request, on_lost)
         self._connections.setdefault(request.address, []).append(session)
-        brokers.request(brokers.slot_of(request.address), request, partial(self._on_opened, session, done))
+        brokers.request(slot, request, partial(self._on_opened, session, done))
 
     def _on_opened(
         self, session: ConnectedSession, done: Callable[[Session | Mq9Error], None], failure: Mq9Error | None, result: Result

@@ -192,29 +192,14 @@ async def drain(
     node: Node,
     cancel: Annotated[bool, option(help="Cancel an earlier drain.")] = False,
     wait: Annotated[bool, option(help="Wait until the broker has handed over all slots that other brokers can take.")] = False,
+    strict: Annotated[
+        bool, option(envvar="MQ9_DRAIN_STRICT", help="With too few other brokers: change nothing, and exit with 1.")
+    ] = False,
 ) -> None:
     """Move the leadership and the replicas of a broker to others, as far as there are enough brokers."""
-    import asyncio  # noqa: PLC0415
+    from mq9.cli import cluster_drain  # noqa: PLC0415  # needs gRPC
 
-    from mq9.cli.cluster_status import share_fields  # noqa: PLC0415  # needs gRPC, as the next imports
-    from mq9.meta.summary import Share, summary  # noqa: PLC0415
-    from mq9.v1 import meta_pb2 as meta  # noqa: PLC0415
-
-    async with session.client() as client:
-        await change_cluster(client, drain={"node": node, "cancel": cancel})
-        while True:
-            view = await client.view()
-            share = summary(view.config, view.brokers, view.slots).shares.get(node, Share())
-            others = sum(not broker.drain and broker.state == meta.ALIVE for broker in view.brokers)
-            # With too few other brokers it stays a replica,
-            # because otherwise the slots would have too few copies.
-            is_done = not share.leads and (not share.holds or others < view.config.replication_factor)
-            if is_done or cancel or not wait:
-                break
-            await asyncio.sleep(POLL_S)
-    state = "stays" if cancel else "is drained" if not share.holds else "leads nothing" if is_done else "is being drained"
-    text = f"{node} {state}; it leads {share.leads} slots and holds {share.holds}"
-    output.result({"node": node, **share_fields(share)}, text, as_json=session.json)
+    await cluster_drain.run(session, node, cancel=cancel, wait=wait, strict=strict)
 
 
 @command(app, "rebalance")

@@ -13,7 +13,7 @@ from mq9.cli.peers import print_peers
 from mq9.errors import Mq9Error
 from mq9.limits import GROUP_LAG_COUNT_MAX
 from mq9.meta.client import MetaClient
-from mq9.meta.summary import Share, Summary, summary
+from mq9.meta.summary import Share, Summary, shortage, summary
 from mq9.peer_status import PeerStatus, totals
 from mq9.v1 import meta_pb2 as meta
 
@@ -79,8 +79,10 @@ class ClusterStatus:
         away = [each.name for each in self.other_clusters if not each.connected]
         holders = {name for slot in self.view.slots if not slot.primary for name in (*slot.isr, *slot.eligible)}
         awaited = sorted(holders.intersection(fenced))
+        too_few = shortage(self.view.config, self.view.brokers, self.view.slots)
         texts = {
             f"{len(slots.not_writable)} slots accept no messages": slots.not_writable,
+            too_few: too_few,
             f"{len(slots.lost)} slots lost their last in-sync replica: return its disk, {ELECT}": slots.lost,
             f"slots without a leader wait for the data of {', '.join(awaited)}: start these brokers, {ELECT}": awaited,
             f"the disk of {', '.join(full)} is full: add space, or delete messages": full,

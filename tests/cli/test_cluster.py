@@ -471,7 +471,11 @@ def test_status_exit_codes_without_token_or_meta_node(up: Up) -> None:
 
 @pytest.mark.slow
 def test_drained_broker_leads_no_slot(three: Up) -> None:
+    done = three.cli("cluster", "drain", "b2", "--wait", "--data-dir", str(three.directory), MQ9_DRAIN_STRICT="true")
+    assert (done.code, "Add 1 more first. Nothing has changed" in done.err) == (1, True)
+    assert {each["state"] for each in three.status()["brokers"]} == {"alive"}
     done = three.ok("cluster", "drain", "b2", "--wait")
+    assert done.err.startswith("warning: do not remove b2")
     assert done.out == f"b2 leads nothing; it leads 0 slots and holds {SLOTS}\n"
     broker = next(each for each in three.status()["brokers"] if each["id"] == "b2")
     assert (broker["state"], broker["leads"]) == ("draining", 0)

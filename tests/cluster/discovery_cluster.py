@@ -143,6 +143,9 @@ class Member(RegistryBroker):
     def link(self, node: str) -> MemoryLink | None:
         return self.cluster.network.nodes[self.name].link(node)
 
+    def shortage(self, slot: int | None = None) -> str:
+        return ""
+
     def may_serve(self) -> bool:
         return self.lease
 

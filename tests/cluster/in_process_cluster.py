@@ -64,6 +64,7 @@ class ClusterBroker(InProcessBroker):
         self.slots = SLOTS
         self.known: dict[int, tuple[str, int]] = {}  # slot -> leader and epoch
         self.lease = True
+        self.shortages: dict[int, str] = {}  # slots with too few brokers -> the text for clients
         self.feature_level = FEATURE_LEVEL
         self.commits: dict[int, GroupCommit] = {}
         self.links: MemoryLinks = cluster.network.join(name)
@@ -134,6 +135,9 @@ class ClusterBroker(InProcessBroker):
 
     def link(self, node: str) -> MemoryLink | None:
         return self.links.link(node)
+
+    def shortage(self, slot: int | None = None) -> str:
+        return self.shortages.get(slot, "") if slot is not None else next(iter(self.shortages.values()), "")
 
     def may_serve(self) -> bool:
         return self.lease

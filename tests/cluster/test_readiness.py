@@ -101,7 +101,7 @@ class Pods:
             self.catch_up()
 
     def ready(self) -> str:
-        return "".join(sorted(name for name, readiness in self.running.items() if not readiness.problem()))
+        return "".join(sorted(name for name, readiness in self.running.items() if not readiness.problem(self.running)))
 
 
 def cluster_of(names: str, replication_factor: int = 3, min_in_sync: int = 2) -> Pods:
@@ -175,11 +175,11 @@ def test_slots_that_wait_for_an_operator_do_not_count() -> None:
 def test_follower_stays_ready_while_it_drops_out_briefly() -> None:
     pods = cluster_of("abc")
     for _ in range(3):
-        count = pods.drop("c", leader="a")
+        pods.drop("c", leader="a")
         pods.clock.advance(OUT_OF_SYNC_READY_S - 1)
         assert pods.ready() == "abc"
         pods.catch_up()
-    pods.drop("c", leader="a")
+    count = pods.drop("c", leader="a")
     pods.clock.advance(OUT_OF_SYNC_READY_S)
     assert (pods.ready(), pods.running["c"].problem()) == ("ab", f"{count} slots are not in sync on this broker")
 
@@ -233,12 +233,9 @@ def test_first_broker_of_a_server_is_ready_alone() -> None:
     assert (pods.ready(), pods.running["a"].needed_slots()) == ("a", 0)
     pods.start("bc")
     assert (pods.ready(), pods.running["a"].needed_slots()) == ("a", SLOTS)
-    for _ in range(2):
-        pods.control()
-        pods.catch_up()
+    pods.control()
     pods.stop("b")
     pods.start("b")
-    pods.catch_up()
     assert pods.ready() == "a"
     pods.settle()
     assert (pods.ready(), pods.running["a"].needed_slots()) == ("abc", 0)

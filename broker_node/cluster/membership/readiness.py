@@ -7,16 +7,22 @@ depends on the slots of this broker, and not on those of the others.
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable
-from typing import Protocol
+from collections.abc import Callable, Collection, Iterable
+from typing import Final, Protocol
 
 from mq9.clock import Clock
 from mq9.limits import OUT_OF_SYNC_READY_S
 from mq9.meta.placement import places_of, target
 from mq9.meta.summary import shortage
 from mq9.v1 import meta_pb2 as meta
+
+log = logging.getLogger("mq9.cluster")
+
+POLL_S: Final = 0.1
 
 
 class View(Protocol):
@@ -88,6 +94,17 @@ class Readiness:
 
         own = filter(self._is_in_sync, self._view.slots.values())
         return sum(len(slot.isr) <= config.min_in_sync and is_catching_up(slot) for slot in own)
+
+    async def wait_until_spare(self, wait_s: float, must_end: Callable[[], bool]) -> None:
+        """Return when there are no `needed_slots`, when `must_end` says so, or after this time."""
+        if not wait_s or must_end() or not (needed := self.needed_slots()):
+            return
+        log.warning("%d slots need this broker until other replicas have caught up: it stops within %g s", needed, wait_s)
+        until_s = self._now_s() + wait_s
+        while self.needed_slots() and not must_end() and self._now_s() < until_s:  # noqa: ASYNC110  # three kinds of events
+            await asyncio.sleep(POLL_S)
+        if needed := self.needed_slots():
+            log.warning("the broker stops, although %d slots need it until other replicas have caught up", needed)
 
     @property
     def _config(self) -> meta.ClusterConfig:

@@ -65,6 +65,7 @@ from mq9.registry.clients import DISCONNECTED, Presence
 from mq9.shares import Shares
 from mq9.v1 import peer_pb2 as peer
 
+INTERNAL_WAIT_S: Final = 1.0  # of the broker's own requests, if too few brokers run
 _SAME_MIN: Final = 8  # so many consecutive SENDs to one mailbox cost less in one row than as a part of a run to many mailboxes
 _WAIT_BYTES: Final = 1024  # more than a waiting request with the longest address
 _NO_INBOX: Final = b"$mq9.IN.DONE"  # a reply subject whose replies no client gets
@@ -368,6 +369,7 @@ class Forwarder:
 
     def _tick(self) -> None:
         self._timer = None
+        self._reject_without_brokers()
         for request in self.pending.pop_overdue(self._clock.monotonic_s()):
             request.reply_error(error("UNAVAILABLE", reason="no broker serves this mailbox at the moment, retry"))
         accepted, self._probes = self._probes, {}  # a leader has accepted a probe that it did not return since the last tick
@@ -375,6 +377,15 @@ class Forwarder:
             self.retry_slot(slot, all_requests=slot in accepted)
         if (self.pending.slots() or self._probes) and self._timer is None:
             self._timer = self._hooks.call_later(FORWARD_RETRY_S, self._tick)
+
+    def _reject_without_brokers(self) -> None:
+        """Reply while the clients still listen. The broker repeats its own requests, so these wait a while."""
+        causes = {slot: cause for slot in self.pending.slots() if (cause := self._view.shortage(slot))}
+        if not causes:
+            return
+        latest_s = self._clock.monotonic_s() + FORWARD_WAIT_S - INTERNAL_WAIT_S
+        for request in self.pending.pop_due(causes, lambda each: isinstance(each, Request) or each.deadline_s <= latest_s):
+            request.reply_error(error("UNAVAILABLE", reason=causes[request.slot]))
 
     def retry_slot(self, slot: int, *, all_requests: bool = True) -> None:
         """Send the pending requests of a slot, or only the first as a probe."""
@@ -517,7 +528,7 @@ class Forwarder:
             return
         reason = "the connection to the other broker was lost"
         if request.slot != NO_SLOT:
-            reason += "; it is not known whether it processed the request"
+            reason = f"{self._view.shortage(request.slot) or reason}; it is not known whether it processed the request"
         request.reply_error(error("UNAVAILABLE", reason=reason))
 
     # --- Changes --------------------------------------------------------------------------------------------------

@@ -141,18 +141,25 @@ class MailboxRouter:
 
     def final_error(self, request: Request, failure: Mq9Error) -> Mq9Error | None:
         if request.slot < 0:  # no slot concerns it
-            return failure
+            return self._with_shortage(failure, None)
         partition = self.partitions_here.get(request.slot)
         failure = client_error(partition, failure)
         if partition is not None or not isinstance(failure, UnavailableError):
-            return failure
+            return self._with_shortage(failure, None)  # it may have needed other slots
         if isinstance(request, RemoteRequest):
             request.reply_moved()
         elif request.is_repeatable and not self._is_closed:
             self.forwarder.forward_again(self._windows.relayed(request))
         else:
-            return failure
+            return self._with_shortage(failure, request.slot)
         return None
+
+    def _with_shortage(self, failure: Mq9Error, slot: int | None) -> Mq9Error:
+        """If too few brokers run, that is what a user must know first."""
+        cause = self._view.shortage(slot) if type(failure) is UnavailableError else ""
+        if not cause or cause in failure.text:
+            return failure
+        return error("UNAVAILABLE", reason=f"{cause} ({failure.text.removeprefix('unavailable: ')})")
 
     def _run(self, request: Forwardable) -> bool:
         """Run a request here if its slot is served here: one that has waited, or an internal one."""

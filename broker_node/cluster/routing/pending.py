@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from broker_node.cluster.routing.requests import Forwardable, NullClient
 from mq9.limits import FORWARD_WAITING_BYTES_MAX, FORWARD_WAITING_MAX
@@ -67,6 +67,10 @@ class PendingRequests:
         self._places_of[slot].add(self._accounts.pop(request), -1)
         if not self._queues[slot]:
             del self._queues[slot], self._bytes_of[slot], self._places_of[slot]
+
+    def pop_due(self, slots: Container[int], is_due: Callable[[Forwardable], bool]) -> list[Forwardable]:
+        """Remove and return requests of these slots."""
+        return self._pop_if(lambda request: request.slot in slots and is_due(request))
 
     def pop_overdue(self, now_s: float) -> list[Forwardable]:
         """Remove and return the requests whose deadline has passed."""

@@ -106,6 +106,9 @@ class SessionBrokers:
     def epoch(self, slot: int) -> int:
         return self._view.epoch(slot)
 
+    def shortage(self, slot: int) -> str:
+        return self._view.shortage(slot)
+
     # --- Requests to leaders --------------------------------------------------------------------------------------
 
     def request(self, slot: int, request: SessionRequest, done: Replied) -> None:

@@ -163,6 +163,10 @@ class DirectoryCopies:
         if self._clock.monotonic_s() >= reading.deadline_s:
             reading.end(error("UNAVAILABLE", reason=f"{len(reading.missing)} slots have no broker at the moment, retry"))
             return
+        leaderless = (slot for slot in reading.missing if not self._view.leader(slot))
+        if cause := next(filter(None, map(self._view.shortage, leaderless)), ""):
+            reading.end(error("UNAVAILABLE", reason=cause))
+            return
         slots = self._directory.slots
         for node in {self._view.leader(slot) for slot in reading.missing} - reading.asked - {"", self._view.node}:
             reading.asked.add(node)

@@ -1,0 +1,110 @@
+"""`mq9 cluster drain`: marks a broker as leaving, waits for the moves of its slots, and says why they cannot end."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable
+from typing import Final, NoReturn
+
+from mq9.cli import exits, output
+from mq9.cli.cluster_session import ClusterSession, change_cluster
+from mq9.cli.cluster_status import share_fields
+from mq9.clock import Clock, SystemClock
+from mq9.meta.placement import places_of, target
+from mq9.meta.summary import Share, shortage, summary
+from mq9.v1 import meta_pb2 as meta
+
+POLL_S: Final = 0.2
+PATIENCE_S: Final = 30.0  # for an obstacle that may end by itself, such as a broker that restarts
+MOVES_OFF: Final = "automatic moves are off; switch them on with `mq9 cluster rebalance --auto`"
+
+
+class Drain:
+    """The drain of one broker, as one view of the cluster shows it."""
+
+    def __init__(self, view: meta.Delta, node: str) -> None:
+        self._view = view
+        self.node = node
+        self.share = summary(view.config, view.brokers, view.slots).shares.get(node, Share())
+        self._running = {broker.id for broker in view.brokers if broker.state != meta.FENCED}
+        self._places = {name: place for name, place in places_of(view.brokers).items() if name != node}
+        self._others = self._running.intersection(self._places)  # they can take slots
+
+    def too_few(self) -> str:
+        """Cause and remedy if the broker must stay a replica, because its slots would have too few copies; otherwise empty."""
+        needed, count = self._view.config.replication_factor, len(self._others)
+        if not self.share.holds or count >= needed:
+            return ""
+        stopped = ", ".join(sorted(self._places.keys() - self._running))
+        remedy = f"Start {stopped}, or add a broker" if stopped else f"Add {needed - count} more first"
+        return f"each slot needs {needed} replicas, and the number of other running brokers with storage is {count}. {remedy}"
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the broker has handed over all that other brokers can take."""
+        return not self.share.leads and (not self.share.holds or bool(self.too_few()))
+
+    def obstacle(self) -> str:
+        """Why the drain does not continue without an operator or a stopped broker; empty if it does."""
+        view, config = self._view, self._view.config
+        own = [slot for slot in view.slots if self.node in (*slot.replicas, *slot.adding)]
+        if too_few := self.too_few():
+            led = (slot for slot in own if slot.primary == self.node)
+            alone = sum(self._others.isdisjoint((*slot.replicas, *slot.adding)) for slot in led)
+            is_stuck = alone and not (self._others and config.rebalance and self.node in self._running)
+            return f"no other broker can lead {alone} slots: {too_few}" if is_stuck else ""
+        if leaderless := sum(slot.primary not in self._running for slot in own):
+            return f"{leaderless} of its slots have no running leader; see `mq9 cluster status`"
+        if any(slot.adding or slot.removing for slot in own) and not shortage(config, view.brokers, own):
+            return ""
+        if not config.rebalance:
+            return MOVES_OFF
+        chosen = {name for slot in own for name in target(slot.slot, self._places, config.replication_factor)}
+        if stopped := ", ".join(sorted(chosen - self._running)):
+            return f"its slots wait for {stopped}; start these brokers, or drain them too"
+        return shortage(config, view.brokers, view.slots)
+
+
+async def wait_for_end(read: Callable[[], Awaitable[meta.Delta]], node: str, clock: Clock) -> tuple[Drain, str]:
+    """The last state of the drain, and the obstacle if it has not ended. `read` returns the next view."""
+    free_s, noted, share = clock.monotonic_s(), "", None
+    while not (drain := Drain(await read(), node)).is_done:
+        obstacle = drain.obstacle()
+        if not obstacle or drain.share != share:
+            free_s, share = clock.monotonic_s(), drain.share
+        if obstacle == MOVES_OFF or clock.monotonic_s() - free_s >= PATIENCE_S:
+            return drain, obstacle
+        if obstacle and not noted and clock.monotonic_s() - free_s >= PATIENCE_S / 10:
+            output.note(noted := f"waiting: {obstacle}")
+    return drain, ""
+
+
+async def run(session: ClusterSession, node: str, *, cancel: bool, wait: bool, strict: bool) -> None:
+    """Run the command. Exits with 1 if the drain cannot end."""
+    async with session.client() as client:
+
+        async def next_view() -> meta.Delta:
+            await asyncio.sleep(POLL_S)
+            return await client.view()
+
+        if strict and not cancel and (too_few := Drain(await client.view(), node).too_few()):
+            _fail(f"{node} cannot be drained: {too_few}. Nothing has changed")
+        await change_cluster(client, drain={"node": node, "cancel": cancel})
+        if wait and not cancel:
+            drain, obstacle = await wait_for_end(next_view, node, SystemClock())
+        else:
+            drain, obstacle = Drain(await client.view(), node), ""
+    share, undo = drain.share, f"`mq9 cluster drain {node} --cancel`"
+    if obstacle:
+        _fail(f"{node} still holds {share.holds} slots: {obstacle}. The drain continues after that, or ends with {undo}")
+    state = "stays" if cancel else "is drained" if not share.holds else "leads nothing" if drain.is_done else "is being drained"
+    text = f"{node} {state}; it leads {share.leads} slots and holds {share.holds}"
+    output.result({"node": node, **share_fields(share)}, text, as_json=session.json)
+    if not cancel and (too_few := drain.too_few()):
+        output.note(f"warning: do not remove {node}, which keeps its replicas: {too_few}, or end the drain with {undo}")
+
+
+def _fail(text: str) -> NoReturn:
+    output.note(f"error: {text}")
+    sys.exit(exits.FAILED)
