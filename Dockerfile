@@ -30,16 +30,17 @@ FROM python:${PYTHON}-slim-bookworm
 LABEL org.opencontainers.image.title="mq9" \
       org.opencontainers.image.description="A message broker for AI agents, with durable mailboxes and an agent registry, for any NATS client." \
       org.opencontainers.image.licenses="Apache-2.0"
-# The user owns the directories in the image, because a new named volume gets the owner of the directory that
-# it covers.
+# A new named volume gets the owner and the mode of the directory that it covers. As in /tmp, every user can create files
+# there, so that `--user` works. mq9 creates its directories and secrets only for their owner.
 RUN groupadd --system --gid 10001 mq9 \
     && useradd --system --uid 10001 --gid mq9 --no-create-home --home-dir /tmp --shell /usr/sbin/nologin mq9 \
-    && install --directory --owner mq9 --group mq9 --mode 0750 /var/lib/mq9 /run/mq9
+    && install --directory --owner mq9 --group mq9 --mode 1777 /data /var/lib/mq9 /run/mq9
 COPY --from=build /opt/mq9 /opt/mq9
 COPY deploy/docker/entrypoint /usr/local/bin/mq9-entrypoint
-COPY deploy/docker/healthcheck.py /usr/local/bin/mq9-healthcheck
+COPY deploy/docker/healthcheck /usr/local/bin/mq9-healthcheck
 # Other hosts cannot reach the localhost of a container. Therefore mq9 listens on all addresses, and the
-# published ports determine which clients can connect. Without credentials, it starts only if MQ9_OPEN is true.
+# published ports determine which clients can connect. Without credentials and MQ9_OPEN, `server` generates a token.
+# The entry point prefers a mounted /data to the data directories below. By their `/./`, it sees that the user has not set them.
 ENV PATH=/opt/mq9/bin:$PATH \
     HOME=/tmp \
     HF_HUB_CACHE=/opt/mq9/models \
@@ -48,16 +49,17 @@ ENV PATH=/opt/mq9/bin:$PATH \
     MQ9_HOST=0.0.0.0 \
     MQ9_MONITOR_HOST=0.0.0.0 \
     MQ9_METRICS_PORT=9090 \
-    MQ9_DATA_DIR=/var/lib/mq9/broker \
-    MQ9_META_DATA_DIR=/var/lib/mq9/meta \
+    MQ9_DATA_DIR=/var/lib/mq9/./broker \
+    MQ9_META_DATA_DIR=/var/lib/mq9/./meta \
     MQ9_META_MONITOR_HOST=0.0.0.0
 USER 10001:10001
 WORKDIR /var/lib/mq9
+# /data is not declared here, because then it would always be mounted.
 VOLUME /var/lib/mq9
 # Broker: 4222 clients, 8222 monitoring, 9090 only metrics, 9324 other brokers.
 # Meta node: 9323 brokers, 9423 other meta nodes, 8322 monitoring.
 EXPOSE 4222 8222 9090 9324 9323 9423 8322
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=6 CMD ["mq9-healthcheck"]
+HEALTHCHECK --interval=15s --timeout=5s --start-period=60s --retries=3 CMD ["mq9-healthcheck"]
 ENTRYPOINT ["mq9-entrypoint"]
 CMD ["server"]

@@ -28,7 +28,7 @@ CERTIFICATES: Final = ROOT / "deploy" / "compose-certificates.yml"
 MQTT: Final = ROOT / "deploy" / "compose-mqtt.yml"
 DOCKERFILE: Final = ROOT / "Dockerfile"
 ENTRYPOINT: Final = ROOT / "deploy" / "docker" / "entrypoint"
-HEALTHCHECK: Final = ROOT / "deploy" / "docker" / "healthcheck.py"
+HEALTHCHECK: Final = ROOT / "deploy" / "docker" / "healthcheck"
 ANYWHERE: Final = "0.0.0.0"  # noqa: S104  # compared and replaced
 RUN_TIMEOUT_S: Final = 30
 HEALTHY_S: Final = 60.0
@@ -132,9 +132,8 @@ class Composition:
         _, program, *arguments = self.services[name]["healthcheck"]["test"]
         assert program == "mq9-healthcheck"
         done = subprocess.run(
-            [sys.executable, str(HEALTHCHECK), *arguments], env=self.environment(name), capture_output=True,
-            timeout=RUN_TIMEOUT_S, check=False,
-        )  # fmt: skip
+            [str(HEALTHCHECK), *arguments], env=self.environment(name), capture_output=True, timeout=RUN_TIMEOUT_S, check=False
+        )
         assert done.returncode in (0, 1), done.stderr
         return done.returncode == 0
 

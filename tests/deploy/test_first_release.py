@@ -1,11 +1,11 @@
 """The `docker run` line and the compose file of the first release (commit bdeca3a) with the present image.
 
-The broker rejects them, because everybody could connect. Its message names the variable to add, and then they work.
+A single server generates a token, because everybody could connect, and brokers of a cluster do not start. The messages name the
+variable to add, and then clients work without credentials.
 """
 
 from __future__ import annotations
 
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -14,21 +14,22 @@ from meta_service.settings import resolve as resolve_meta
 from mq9.errors import RequestError
 from mq9.settings import resolve
 from tests.deploy.composition import BROKERS, ENTRYPOINT, METAS, ROOT, Composition, image_environment, program_path, services
+from tests.support.process import Process
 
 FILE = Path(__file__).with_name("compose-first-release.yml")  # unchanged
 ADDED = {"MQ9_OPEN": "true"}
-RUN_TIMEOUT_S = 60
 with_old_file = pytest.mark.parametrize("composition", [FILE], indirect=True, ids=["old"])
 
 
 def test_docker_run_names_the_missing_variable(tmp_path: Path) -> None:
     """docker run --rm -p 127.0.0.1:4222:4222 -v mq9:/var/lib/mq9 mq9:0.1.0"""
     env = {**image_environment(), "MQ9_DATA_DIR": str(tmp_path), "PATH": program_path(), "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(
-        [str(ENTRYPOINT), "server"], env=env, capture_output=True, text=True, timeout=RUN_TIMEOUT_S, check=False
-    )
-    assert done.returncode != 0
-    assert "MQ9_OPEN=true" in done.stderr
+    flags = ["--port", "0", "--monitor-port", "-1", "--metrics-port", "-1", "--embedding", "none"]
+    server = Process([str(ENTRYPOINT), "server", *flags], tmp_path / "log", env)
+    server.spawn()
+    server.read_line()
+    assert server.stop() == 0
+    assert "MQ9_OPEN=true" in server.log
     assert resolve({}, env | ADDED).open
 
 

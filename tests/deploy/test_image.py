@@ -19,6 +19,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from meta_service.settings import FIELDS as META_FIELDS
+from mq9.cli.container_volumes import IMAGE_VALUES, VARIABLES
 from mq9.errors import RequestError
 from mq9.settings import FIELDS, env, resolve
 from scripts import helm_schema
@@ -66,17 +67,17 @@ def test_user_of_the_image_owns_the_data_directory() -> None:
     final = STAGES[-1]
     assert re.search(r"groupadd --system --gid 10001 mq9\b", final)
     assert re.search(r"useradd --system --uid 10001 --gid mq9 .* mq9\b", final)
-    owned = re.search(r"install --directory --owner mq9 --group mq9 --mode 0750 (.+)$", final, re.MULTILINE)
+    owned = re.search(r"install --directory --owner mq9 --group mq9 --mode 1777 (.+)$", final, re.MULTILINE)
     assert owned is not None
-    assert "/var/lib/mq9" in owned[1].split()
-    assert "\nVOLUME /var/lib/mq9\n" in final
+    assert {"/data", "/var/lib/mq9"} <= set(owned[1].split())
+    assert re.findall(r"^VOLUME (.*)$", final, re.MULTILINE) == ["/var/lib/mq9"]
     assert final.index(owned[0]) < final.index("\nUSER ")
-    directories = [value for name, value in image_environment().items() if name.endswith("DATA_DIR")]
-    assert len(directories) == 2
-    assert all(value.startswith("/var/lib/mq9/") for value in directories)
+    directories = {name: value for name, value in image_environment().items() if name.endswith("DATA_DIR")}
+    assert directories == {VARIABLES[role]: value for role, value in IMAGE_VALUES.items()}
+    assert [Path(value) for value in directories.values()] == [Path("/var/lib/mq9/broker"), Path("/var/lib/mq9/meta")]
 
 
-def test_image_does_not_start_without_credentials() -> None:
+def test_settings_of_the_image_need_credentials() -> None:
     with pytest.raises(RequestError, match="without credentials"):
         resolve({}, image_environment())
 
@@ -190,7 +191,7 @@ def test_entrypoint_fails_if_a_secret_is_not_readable(tmp_path: Path) -> None:
 
 
 def _health(role: str, **environ: str) -> subprocess.CompletedProcess[str]:
-    return _run([sys.executable, str(HEALTHCHECK), role], **environ)
+    return _run([str(HEALTHCHECK), role], **environ)
 
 
 @pytest.mark.server(monitor_port=0)

@@ -1,0 +1,164 @@
+"""The second half of `mq9-entrypoint`: adds the data directory and the generated token to the environment, and runs `mq9`.
+
+`docker exec` does not inherit the environment of the server, so each command finds both again, by the same rules.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from mq9 import settings as broker_settings
+from mq9.cli import container_token, output
+from mq9.cli.container_volumes import IMAGE_VALUES, VARIABLES, Volumes, check_writable, has_data, read_mounts
+from mq9.errors import Mq9Error, error
+
+_ROLES: Final = {"server": "broker", "broker": "broker", "meta": "meta"}  # by command
+_READERS: Final = ("backup", "verify", "repair")  # their first argument is an existing data directory
+
+
+def main(arguments: list[str]) -> None:
+    """Replace this process by `mq9`. Exit with 1 if the volumes are not usable."""
+    volumes, command = Volumes(read_mounts()), arguments[0] if arguments else ""
+    try:
+        if command == "token":
+            _print_token(volumes)
+            return
+        if command in _ROLES:
+            _prepare_server(volumes, arguments)
+        else:
+            _prepare_command(volumes, arguments)
+    except Mq9Error as failure:
+        sys.exit(f"mq9-entrypoint: {failure.text.removeprefix('invalid request: ')}")
+    except OSError as failure:
+        sys.exit(f"mq9-entrypoint: {failure}. The user of the container must own the data: see `chown` and `--user`")
+    os.execvp("mq9", ["mq9", *arguments])  # noqa: S606, S607  # the program of the image
+
+
+# --- Servers ----------------------------------------------------------------------------------------------------------
+
+
+def _prepare_server(volumes: Volumes, arguments: list[str]) -> None:
+    command, role = arguments[0], _ROLES[arguments[0]]
+    given = _given_settings(arguments)
+    if given is None:
+        return  # mq9 prints the help, or the error
+    is_automatic = given.get("data_dir") == IMAGE_VALUES[role]
+    if is_automatic:
+        given["data_dir"] = os.environ[VARIABLES[role]] = str(volumes.directory(role))
+    settings = _valid_settings(role, given)
+    needs_token = settings is None and command == "server"
+    if needs_token:
+        # Only the settings know what counts as credentials: the token is needed if it is all that they lack.
+        trial = secrets.token_hex()
+        settings = _valid_settings(role, given | {"token": trial})
+        if settings is None:
+            os.environ.setdefault("MQ9_TOKEN", trial)  # then mq9 reports the other fault, and not the credentials
+        elif settings.user or settings.node_id:
+            return  # the user has forgotten the password, or the brokers of a cluster would have different tokens
+    if settings is None:
+        return
+    directory = Path(settings.data_dir)
+    if needs_token or role == "meta" or (settings.storage != "memory" and settings.weight):
+        check_writable(directory)
+        if is_automatic and (warning := volumes.warning(role, directory)):
+            output.note(f"mq9-entrypoint: warning: {warning}")
+    if needs_token:
+        os.environ["MQ9_TOKEN"] = container_token.read_or_create(directory)
+        output.note(
+            "mq9-entrypoint: no credentials are set, so clients need a generated token. "
+            "To print it: docker exec CONTAINER mq9-entrypoint token\n"
+            "mq9-entrypoint: set MQ9_TOKEN to choose the token, or MQ9_OPEN=true to let everybody connect"
+        )
+    elif role == "broker":
+        container_token.set_aside(directory)
+
+
+def _given_settings(arguments: list[str]) -> dict[str, Any] | None:
+    """The values of the flags and variables of a server, with `config`. None: the server will not start."""
+    import click  # noqa: PLC0415  # as the next one: other commands do not need it
+
+    from mq9.cli.server import app  # noqa: PLC0415
+
+    command = app.commands[arguments[0]]
+    try:
+        context = command.make_context(arguments[0], arguments[1:], help_option_names=[])
+    except click.UsageError:
+        return None
+    default = click.core.ParameterSource.DEFAULT
+    return {name: value for name, value in context.params.items() if context.get_parameter_source(name) != default}
+
+
+def _valid_settings(role: str, given: dict[str, Any]) -> Any:
+    """The settings of a broker or a meta node; None if mq9 rejects them."""
+    from meta_service import settings as meta_settings  # noqa: PLC0415  # other commands do not need it
+
+    flags = {name: value for name, value in given.items() if name != "config"}
+    try:
+        return (meta_settings if role == "meta" else broker_settings).resolve(flags, {}, given.get("config", ""))
+    except Mq9Error:
+        return None
+
+
+# --- Other commands ---------------------------------------------------------------------------------------------------
+
+
+def _prepare_command(volumes: Volumes, arguments: list[str]) -> None:
+    if len(arguments) > 1 and arguments[0] in _READERS:
+        arguments[1] = _named_directory(volumes, arguments[1])
+    # A command that needs the data or the token fails by itself. The others must work: they can be the remedy.
+    with suppress(Mq9Error, OSError):
+        directory = _directory_in_use(volumes, "broker")
+        if directory is None:
+            return
+        os.environ[VARIABLES["broker"]] = str(directory)
+        if (token := container_token.read(directory)) and container_token.is_for_own_server(arguments, os.environ):
+            os.environ["MQ9_TOKEN"] = token
+
+
+def _named_directory(volumes: Volumes, name: str) -> str:
+    """`/data` means the data in this volume, and a default directory without data means the directory in use."""
+    path = Path(name)
+    for role in VARIABLES:
+        if path == volumes.data or (path == volumes.default / role and not has_data(path, if_unreadable=True)):
+            directory = _directory_in_use(volumes, role)
+            if directory and directory.is_relative_to(volumes.data) and has_data(directory, if_unreadable=True):
+                return str(directory)
+    return name
+
+
+def _directory_in_use(volumes: Volumes, role: str) -> Path | None:
+    """The data directory that the server of this container has, or would get. None: this is not the image."""
+    value = os.environ.get(VARIABLES[role])
+    if value and (flags := container_token.flag_values(_server_arguments(role), "--data-dir")):
+        return Path(flags[-1])
+    if value == IMAGE_VALUES[role]:
+        return volumes.directory(role)
+    return Path(value) if value else None
+
+
+def _server_arguments(role: str) -> Sequence[str]:
+    """The arguments of the first process of the container, if it has this role."""
+    try:
+        words = os.fsdecode(Path("/proc/1/cmdline").read_bytes()).split("\0")
+    except OSError:
+        return ()
+    return words if next((_ROLES[word] for word in words if word in _ROLES), "") == role else ()
+
+
+def _print_token(volumes: Volumes) -> None:
+    directory = _directory_in_use(volumes, "broker")
+    token = (container_token.read(directory) if directory else "") or os.environ.get("MQ9_TOKEN")
+    if not token:
+        reason = "there is no generated token: `server` generates it when it starts without credentials and without MQ9_OPEN"
+        raise error("INVALID_REQUEST", reason=reason)
+    output.line(token)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,78 @@
+"""The token that the image generates for a server without credentials. It is a file in the data directory."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from mq9.cli.container_volumes import TOKEN_FILE
+from mq9.disk import sync_file
+from mq9.errors import error
+from mq9.settings import is_local, split_list, url_host
+from mq9.storage.directory import make_directory, sync_directory
+
+# The name while the server runs with other credentials, or with none. Commands then neither send nor print the token.
+_UNUSED_FILE: Final = f"{TOKEN_FILE}.unused"
+_CREDENTIAL_FLAGS: Final = ("--token", "--user", "--password", "--creds", "--context")
+_CREDENTIAL_VARIABLES: Final = ("MQ9_TOKEN", "MQ9_USER", "MQ9_PASSWORD", "MQ9_CREDS", "NATS_CREDS", "MQ9_CONTEXT")
+
+
+def read(directory: Path) -> str:
+    """The generated token that the server uses; empty if it uses none. Raises OSError."""
+    try:
+        return (directory / TOKEN_FILE).read_text(errors="replace").strip()
+    except FileNotFoundError:
+        return ""
+
+
+def read_or_create(directory: Path) -> str:
+    """The token, which stays the same for this directory. Raises OSError or an Mq9Error."""
+    path, draft = directory / TOKEN_FILE, directory / f"{TOKEN_FILE}.new"
+    if not path.exists():
+        make_directory(directory)
+        if (directory / _UNUSED_FILE).exists():
+            draft = directory / _UNUSED_FILE
+        else:
+            with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
+                file.write(f"{secrets.token_hex(32)}\n")
+                file.flush()
+                sync_file(file.fileno())
+        draft.replace(path)
+        sync_directory(directory)
+    if not (token := read(directory)):
+        raise error("INVALID_REQUEST", reason=f"{path} is empty. Delete it to get a new token, or set MQ9_TOKEN")
+    return token
+
+
+def set_aside(directory: Path) -> None:
+    """The server starts without the generated token. Keep it for a later start."""
+    with suppress(OSError):  # usually there is none
+        (directory / TOKEN_FILE).replace(directory / _UNUSED_FILE)
+
+
+def is_for_own_server(arguments: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Whether a command has no credentials, and connects to this container. No other server may get the token."""
+    from mq9.cli.connection import read_contexts  # noqa: PLC0415  # needs click, and most containers have no such token
+
+    if any(map(environ.get, _CREDENTIAL_VARIABLES)) or any(flag_values(arguments, flag) for flag in _CREDENTIAL_FLAGS):
+        return False
+    lists = [value for flag in ("--server", "-s", "--monitor") for value in flag_values(arguments, flag)]
+    lists += [environ.get(name, "") for name in ("MQ9_URL", "NATS_URL", "MQ9_MONITOR")]
+    urls = [url if "//" in url else f"//{url}" for text in lists for url in split_list(text)]
+    return all(is_local(url_host(url)) and "@" not in url for url in urls) if urls else not read_contexts().current
+
+
+def flag_values(arguments: Sequence[str], flag: str) -> list[str]:
+    """The values of an option, in the forms `--flag value`, `--flag=value` and `-fvalue`."""
+    prefix = f"{flag}=" if flag.startswith("--") else flag
+    values = []
+    for word, following in zip(arguments, [*arguments[1:], ""], strict=False):
+        if word == flag:
+            values.append(following)
+        elif word.startswith(prefix):
+            values.append(word.removeprefix(prefix))
+    return values
