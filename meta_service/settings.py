@@ -11,6 +11,7 @@ from typing import Any, Final
 from mq9 import limits
 from mq9.errors import error
 from mq9.settings import Ranges, host_port, is_local, load, require, setting
+from mq9.text_files import without_line_break
 
 ENV_PREFIX: Final = "MQ9_META_"
 API_PORT: Final = 9323
@@ -83,6 +84,8 @@ _RANGES: Ranges = {
 def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = "") -> MetaSettings:
     """The settings of a meta node: see `mq9.settings.load`."""
     settings = load(MetaSettings, ENV_PREFIX, _RANGES, flags, environ, config)
+    # The secret keeps its line break: all nodes read the same text, and older nodes use all of it.
+    settings = dataclasses.replace(settings, token=without_line_break(settings.token))
     tls = (settings.tls_cert, settings.tls_key, settings.tls_ca)
     session_s_min = max(1.5 * settings.lease_s, settings.lease_s + 4 * settings.barrier_s)
     require({

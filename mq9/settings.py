@@ -23,8 +23,9 @@ from mq9 import limits
 from mq9.errors import error
 from mq9.networks import parse_networks
 from mq9.peers import parse_peers
-from mq9.text_files import lines_of, read_text
+from mq9.text_files import lines_of, read_text, without_line_break
 
+NO_ADDRESS: Final = "none.invalid:4222"  # for --client-advertise none; brokers name no host in .invalid to their clients
 T = TypeVar("T")
 Ranges = Mapping[str, tuple[float, float]]  # the smallest and the largest value of a number, by the name of the setting
 
@@ -280,7 +281,7 @@ class Settings:
     peer_host: str = setting("127.0.0.1", "Address for other brokers. Except on localhost, it needs --cluster-token or TLS.")
     peer_port: int = setting(9324, "Port for other brokers; 0: any free port, which the ready line names.")
     peer_advertise: str = setting("", "host:port that other brokers connect to; default: --peer-host and --peer-port.")
-    client_advertise: str = setting("", "host:port that other brokers name to clients; default: --host and --port.")
+    client_advertise: str = setting("", "host:port that other brokers name to clients, or none; default: --host and --port.")
     zone: str = setting("", "Machines that can fail together, such as a rack. Replicas are placed in different zones.")
     weight: int = setting(100, "Share of the slots on this broker, relative to other brokers. 0: it only serves clients.")
     cluster_token: str = setting(
@@ -351,6 +352,12 @@ def env(name: str) -> str:
 def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = "") -> Settings:
     """The settings of a broker: see `load`."""
     settings = load(Settings, ENV_PREFIX, _RANGES, flags, environ, config)
+    settings = dataclasses.replace(
+        settings,
+        cluster_token=without_line_break(settings.cluster_token),
+        embedding_key=without_line_break(settings.embedding_key),
+        client_advertise=NO_ADDRESS if settings.client_advertise == "none" else settings.client_advertise,
+    )
     restored = Path(settings.data_dir, RESTORED_ACCESS_FILE)
     if not (settings.access_file or settings.node_id) and settings.storage == "lmdb" and isfile(restored):  # noqa: PTH113  # `Path.is_file` raises for a folder without permission
         settings = dataclasses.replace(settings, access_file=str(restored))
@@ -415,7 +422,7 @@ def check_cluster(settings: Settings) -> None:
         "--cluster-tls-cert, --cluster-tls-key and --cluster-tls-ca go together": all(tls) or not any(tls),
         "--meta must be host:port, comma-separated": all(_is_address(each) for each in meta_addresses(settings)),
         "--peer-advertise must be host:port": not settings.peer_advertise or _is_address(settings.peer_advertise),
-        "--client-advertise must be host:port": not settings.client_advertise or _is_address(settings.client_advertise),
+        "--client-advertise must be host:port, or none": not settings.client_advertise or _is_address(settings.client_advertise),
         f"--node-id and --zone have at most {limits.META_NAME_BYTES_MAX} bytes": name_bytes <= limits.META_NAME_BYTES_MAX,
         "--weight 0 needs --node-id and --meta: other brokers must store the messages": is_member or settings.weight > 0,
         "--first-broker must name a broker with storage, and this one has --weight 0": (

@@ -25,6 +25,7 @@ import grpc
 from mq9.certificates import ClusterTls, Renewed
 from mq9.errors import CODES, Mq9Error, error, from_reply
 from mq9.meta.rpc import CHANNEL_OPTIONS, CODE_KEY, LEADER_KEY, RPCS, SERVICE, serialize
+from mq9.text_files import without_line_break
 from mq9.v1 import meta_pb2 as meta
 
 T = TypeVar("T")
@@ -225,7 +226,7 @@ class MetaClient:
             await self._channels.pop(address).close()
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
-        return (("authorization", f"Bearer {self._access.token}"),) if self._access.token else ()
+        return (("authorization", f"Bearer {without_line_break(self._access.token)}"),) if self._access.token else ()
 
     def _stub(self, name: str, address: str) -> Any:
         certificates = self._access.certificates

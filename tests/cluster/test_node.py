@@ -219,7 +219,7 @@ async def test_websocket_clients_get_the_addresses_for_websockets(nodes: BrokerP
 
 @pytest.mark.slow
 async def test_clients_get_no_hidden_or_repeated_address(nodes: BrokerProcesses) -> None:
-    (a,) = await nodes.start("a", ws_port=0, client_advertise="none.invalid:4222")
+    (a,) = await nodes.start("a", ws_port=0, client_advertise="none")
     await nodes.start("b", "c", client_advertise="balancer.example:4222")
     await until("three brokers", in_thread(lambda: cluster(a)["brokers_alive"] == 3))
     reader, writer = await asyncio.open_connection("127.0.0.1", a.port)
@@ -373,3 +373,13 @@ async def test_paused_broker_returns_as_another_incarnation(nodes: BrokerProcess
     await until("a new session", in_thread(lambda: cluster(c)["incarnation"] > incarnation and cluster(c)["lease"]))
     await until("its links", in_thread(lambda: all(len(cluster(each)["peers_up"]) == 2 for each in (a, b, c))))
     await nodes.wait_until_served()
+
+
+@pytest.mark.slow
+async def test_cluster_token_may_end_with_a_line_break(tmp_path: Path) -> None:
+    async with MetaCluster(tmp_path / "meta", size=1, **SETTINGS, token="t0ken\n") as meta:
+        nodes = BrokerProcesses(meta, tmp_path)
+        brokers = [*await nodes.start("a", "b", cluster_token="t0ken\n"), *await nodes.start("c", cluster_token="t0ken")]
+        await nodes.wait_until_served()
+        for broker in brokers:
+            assert await asyncio.to_thread(broker.stop) == 0

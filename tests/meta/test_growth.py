@@ -26,7 +26,7 @@ def test_replicas_wait_for_brokers_and_min_in_sync_for_copies() -> None:
     world.run(rules.register, register("c"))
     assert next_step(world.view, THREE) == meta.Configure(replication_factor=3)
     world.run(rules.configure, meta.Configure(replication_factor=3))
-    world.run(rules.start_move, meta.StartMove(add=["b", "c"], **world.version()))
+    world.run(rules.start_move, meta.StartMove(add=["b", "c"], remove=[], **world.version()))
     world.alter("a", "a", "b")
     assert next_step(world.view, THREE) is None
     world.alter("a", "a", "b", "c")
