@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from broker_node.cluster.membership.broker_session import BrokerSession
+from broker_node.cluster.membership.first_broker import check_view
 from broker_node.cluster.membership.isolation import IsolationDetector
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.membership.readiness import Readiness
@@ -16,7 +17,7 @@ from broker_node.cluster.routing.audit_relay import ADD, AuditRelay
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.lag_reporter import LagReporter
 from mq9.access.principal import NO_ACTOR
-from mq9.errors import Mq9Error
+from mq9.errors import Mq9Error, UnavailableError
 from mq9.features import WITHOUT_STORAGE
 from mq9.limits import AUDIT_EVENTS_RELAYED_MAX
 from mq9.settings import Settings, resolve
@@ -54,6 +55,12 @@ def test_it_does_not_hide_data(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_bytes(b"x")
     with pytest.raises(Mq9Error, match="contains data"):
         empty_store(settings)
+
+
+def test_it_is_not_ready_while_it_waits_for_the_first_broker() -> None:
+    """A storing broker is ready meanwhile, so that its StatefulSet continues. This one would only get clients."""
+    with pytest.raises(UnavailableError, match="waits for its first broker, a"):
+        check_view(meta.Delta(), Settings(node_id="x", first_broker="a", weight=0))
 
 
 def test_it_waits_for_a_cluster_that_knows_weight_0() -> None:

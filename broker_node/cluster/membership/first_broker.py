@@ -55,10 +55,11 @@ def must_wait(view: meta.Delta, node: str, first: str) -> bool:
 
 
 def check_view(view: meta.Delta, settings: Settings) -> None:
-    """Raises Postponed while this broker `must_wait`."""
+    """Raises Postponed while this broker `must_wait`; without storage UNAVAILABLE, because no other broker needs it ready."""
     if must_wait(view, settings.node_id, settings.first_broker):
         first = next((broker.id for broker in view.brokers if broker.peer_address == CONVERTING), settings.first_broker)
-        raise Postponed(f"the cluster is new, and waits for its first broker, {first} (--first-broker)")
+        reason = f"the cluster is new, and waits for its first broker, {first} (--first-broker)"
+        raise Postponed(reason) if settings.weight else error("UNAVAILABLE", reason=reason)
 
 
 async def check_turn(client: MetaClient, settings: Settings) -> None:
