@@ -34,7 +34,7 @@ LABEL org.opencontainers.image.title="mq9" \
 # there, so that `--user` works. mq9 creates its directories and secrets only for their owner.
 RUN groupadd --system --gid 10001 mq9 \
     && useradd --system --uid 10001 --gid mq9 --no-create-home --home-dir /tmp --shell /usr/sbin/nologin mq9 \
-    && install --directory --owner mq9 --group mq9 --mode 1777 /data /var/lib/mq9 /run/mq9
+    && install --directory --owner mq9 --group mq9 --mode 1777 /data /var/lib/mq9 /var/lib/mq9-single /run/mq9
 COPY --from=build /opt/mq9 /opt/mq9
 COPY deploy/docker/entrypoint /usr/local/bin/mq9-entrypoint
 COPY deploy/docker/healthcheck /usr/local/bin/mq9-healthcheck

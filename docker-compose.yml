@@ -3,6 +3,8 @@
 # docker compose --profile single up         one broker without a cluster: nats://127.0.0.1:4222
 # docker compose --profile "*" down          remove the containers of all profiles
 #
+# From one broker to the cluster, with all data: `docker compose --profile single down`, then `docker compose up`.
+#
 # deploy/compose-mqtt.yml adds ports for MQTT clients.
 #
 # All ports are published only on localhost. Therefore clients need credentials only if you set MQ9_TOKEN, or MQ9_USER and
@@ -57,6 +59,7 @@ x-meta: &meta
 
 x-broker-environment: &broker-environment
   MQ9_META: meta1:9323,meta2:9323,meta3:9323
+  MQ9_FIRST_BROKER: broker1
   MQ9_PEER_HOST: 0.0.0.0
   MQ9_CLUSTER_TOKEN: ${MQ9_CLUSTER_TOKEN:-}
   MQ9_CLUSTER_TOKEN_FILE: /run/mq9/cluster-token
@@ -123,7 +126,8 @@ services:
       MQ9_MONITOR_ALLOWED_HOSTS: broker1
       MQ9_PEER_ADVERTISE: broker1:9324
       MQ9_CLIENT_ADVERTISE: 127.0.0.1:4222
-    volumes: ["keys:/run/mq9:ro", "broker1:/var/lib/mq9"]
+      MQ9_SERVER_DIR: /var/lib/mq9-single/broker  # a new cluster gets the data of the profile `single`
+    volumes: ["keys:/run/mq9:ro", "broker1:/var/lib/mq9", "single:/var/lib/mq9-single"]
     ports: ["127.0.0.1:4222:4222", "127.0.0.1:8222:8222"]
   broker2:
     <<: *broker

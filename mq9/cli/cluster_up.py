@@ -95,14 +95,14 @@ class _Cluster:
         flags = {"slots": slots, "replication-factor": min(3, nodes or 3), "min-in-sync": min(2, nodes or 2)}
         await local_cluster.run(
             self._files, [text for name, value in flags.items() for text in (f"--{name}", str(value))], restart=restart,
-            on_ready=self._print_ready, on_meta_ready=self._on_meta_ready, host=self._settings.host,
+            on_ready=self._print_ready, on_meta_ready=self._on_meta_ready,
             broker_flags={name: self._flags(number, name) for number, name in enumerate(self._files.brokers)},
         )  # fmt: skip
 
     def _flags(self, number: int, broker: str) -> list[str]:
-        """The flags of the broker with this number, from 0, beside those that workers have too."""
+        """The flags of the broker with this number, from 0, that depend on the settings."""
         settings, ports = self._settings, self._files.brokers[broker]
-        flags: dict[str, object] = {"monitor-host": settings.monitor_host}
+        flags: dict[str, object] = {"host": settings.host, "monitor-host": settings.monitor_host}
         flags |= {f"{purpose}-port": ports.get(purpose, -1) for purpose in ("ws", "kafka")}
         if settings.monitor_port < 0:
             flags["monitor-port"] = -1

@@ -141,18 +141,16 @@ async def run(
     *,
     on_ready: Callable[[Brokers], Awaitable[None]],
     restart: bool,
-    host: str = HOST,
     on_meta_ready: Callable[[], Awaitable[None]] = _do_nothing,
     broker_flags: Mapping[str, list[str]] | None = None,
 ) -> None:
     """Start the meta nodes and the brokers, call `on_ready`, and stop everything at SIGINT or SIGTERM.
 
-    Raises UNAVAILABLE if a process does not start. `meta_flags` are additional flags of the meta nodes, and `host` is the
-    address of the brokers for clients. `on_ready` may add and remove brokers; `on_meta_ready` runs before the brokers start.
-    `broker_flags` are additional flags, by the name of the broker.
+    Raises UNAVAILABLE if a process does not start. `meta_flags` are additional flags of the meta nodes, and `broker_flags`
+    those of each broker, by its name. `on_ready` may add and remove brokers; `on_meta_ready` runs before the brokers start.
     """
     metas = [SupervisedProcess(plan, restart=restart) for plan in meta_plans(files, meta_flags)]
-    brokers = {plan.name: SupervisedProcess(plan, restart=restart) for plan in broker_plans(files, host, broker_flags)}
+    brokers = {plan.name: SupervisedProcess(plan, restart=restart) for plan in broker_plans(files, HOST, broker_flags)}
     with anyio.CancelScope() as scope:
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, scope.cancel)

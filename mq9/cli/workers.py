@@ -131,7 +131,7 @@ class _Workers:
         async with self._client:
             await local_cluster.run(
                 self._files, _META_FLAGS, on_meta_ready=self._load_access, on_ready=self._on_ready, restart=True,
-                host=self._settings.host,
+                broker_flags={name: ["--host", self._settings.host] for name in self._files.brokers},
             )  # fmt: skip
 
     async def _load_access(self) -> None:

@@ -94,9 +94,9 @@ async def test_first_broker_gets_all_slots_and_the_users(client: MetaClient, tmp
     server_data.note_access_file(data, str(data / "users"))
     data = data.rename(tmp_path / "moved")
     messages = rows(data, Table.MESSAGE)
-    for _ in range(2):  # the second start changes nothing
-        await adopt(first(data), client)
-        view = await check_claimed(client, data)
+    await adopt(first(data), client)
+    await adopt(first(data), client)  # the second start changes nothing
+    view = await check_claimed(client, data)
     assert (view.config.access, rows(data, Table.MESSAGE)) == (USERS, messages)
     assert must_wait(view, "two", ""), "until the first broker runs"
     assert not must_wait(view, "one", "one")
@@ -153,7 +153,7 @@ async def test_broker_that_cannot_be_the_first_does_not_start(client: MetaClient
 
 async def test_cluster_with_data_or_other_slots_is_refused(tmp_path: Path) -> None:
     data = serve(tmp_path / "server", b"a")
-    numbers = {"slots": 4, "replication_factor": 1, "min_in_sync": 1}
+    numbers: dict[str, Any] = {"slots": 4, "replication_factor": 1, "min_in_sync": 1}
     async with MetaCluster(tmp_path, size=1, **numbers, **LONG_SESSIONS) as cluster, cluster.client() as client:
         await created(client)
         assert "has 4 slots" in await refusal(first(data), client)

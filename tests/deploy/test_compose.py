@@ -19,6 +19,7 @@ from meta_service.settings import FIELDS as META_FIELDS
 from meta_service.settings import parse_members
 from meta_service.settings import resolve as resolve_meta
 from mq9.settings import FIELDS, meta_addresses, resolve
+from tests.cli.conftest import Cli
 from tests.deploy.composition import (
     BROKERS,
     COMPOSE,
@@ -129,6 +130,7 @@ def test_members_of_the_cluster_are_healthy_with_their_data(plain: dict[str, dic
 
 def test_each_process_has_its_own_volume(plain: dict[str, dict[str, Any]]) -> None:
     volumes = [volume for name in (*METAS, *BROKERS, "single") for volume in plain[name]["volumes"] if "keys" not in volume]
+    volumes.remove("single:/var/lib/mq9-single")  # the first broker copies it
     assert len(set(volumes)) == 7
     assert {volume.partition(":")[2] for volume in volumes} == {"/var/lib/mq9"}
     assert {volume.partition(":")[0] for volume in volumes} < yaml.safe_load(COMPOSE.read_text())["volumes"].keys()
@@ -236,6 +238,20 @@ def test_three_brokers_with_certificates(composition: Composition) -> None:
     composition.use_certificates()
     composition.up()
     _exchange_message(composition, [f"nats://{composition.addresses[name]}:4222" for name in BROKERS])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_cluster_gets_the_data_of_the_single_broker(composition: Composition) -> None:
+    single = composition.spawn("single")
+    single.read_line()
+    Cli(f"nats://{composition.addresses['single']}:4222").ok("mailbox", "create", "orders")
+    assert single.stop() == 0
+    (composition.directory / "broker1-single").symlink_to("single")  # the second mount of the volume
+    composition.up()
+    Cli(f"nats://{composition.addresses['broker2']}:4222").ok("mailbox", "info", "orders", "--timeout", "60")
+    assert composition.spawn("single").wait(HEALTHY_S) == 1
+    assert "a cluster has copied the data" in single.log
 
 
 def _exchange_message(composition: Composition, urls: list[str]) -> None:
