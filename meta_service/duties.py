@@ -33,6 +33,7 @@ class Duties:
         self._clock = clock
         self._in_flight: set[asyncio.Future[pb.CommandResult]] = set()
         self._targets = Targets()
+        self._settled_rev = -1  # the revision of a view for which the controller has planned nothing
 
     async def run(self) -> None:
         """Do the duties until cancelled."""
@@ -61,13 +62,21 @@ class Duties:
             view, balancer, now_s = self._cache.view, self._sessions.balancer, self._clock.monotonic_s()
             commands = [
                 command
-                for command in controller.plan(view, self._targets)
+                for command in self._plan()
                 if not command.HasField("transfer")
                 or not balancer.hand_over(view.slots[command.transfer.slot], command.transfer.to, now_s)
             ]
             commands += [pb.MetaCommand(transfer=change) for change in balancer.update(view, now_s)]
             for command in commands[:PROPOSALS_PER_TURN_MAX]:
                 self._propose(command)
+
+    def _plan(self) -> list[pb.MetaCommand]:
+        """The commands of the controller. It reads every slot, so it runs again only if the view has changed or had work."""
+        if self._cache.changed_rev == self._settled_rev:
+            return []
+        commands = controller.plan(self._cache.view, self._targets)
+        self._settled_rev = -1 if commands else self._cache.changed_rev
+        return commands
 
     def _propose(self, command: pb.MetaCommand) -> None:
         """Propose a command. The view shows its effect; if it was too late, a later turn plans it again."""

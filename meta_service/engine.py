@@ -42,7 +42,7 @@ from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 
-TICK_S: Final = 0.02  # maximum delay of a timeout
+TICK_S: Final = 0.02  # between two turns of a node that does not know when its next step is due
 START_TIMEOUT_S: Final = 60.0
 
 
@@ -131,6 +131,8 @@ class Engine:
         self._pending: set[Future[Any]] = {self._port}
         self._stop_requested = asyncio.Event()
         self._is_turn_scheduled = False
+        self._timer: asyncio.TimerHandle | None = None  # for the next turn, unless a message or a proposal comes first
+        self._is_closed = False
         self._was_leader = False
         self._is_bootstrapping = False
         self._waiting_barriers: list[Barrier] = []
@@ -238,12 +240,13 @@ class Engine:
                     self._port.set_exception(failure)
                     return
                 self._port.set_result(port)
-                tasks.start_soon(self._tick)
+                self._turn()
                 await self._stop_requested.wait()
                 if self.raft.is_leader and self.options.peers and self.failure is None:
                     await self._hand_over()
                 tasks.cancel_scope.cancel()
         finally:
+            self._is_closed = True
             self.raft.fail_pending()
             self.raft.close()
             self.disk.close()
@@ -256,11 +259,6 @@ class Engine:
                 self._turn()
                 await anyio.sleep(0.005)
 
-    async def _tick(self) -> None:
-        while True:
-            self._turn()
-            await anyio.sleep(TICK_S)
-
     def _schedule_turn(self) -> None:
         """Run a turn after the callbacks that are ready now, so that all messages up to then share an
         fsync."""
@@ -270,8 +268,8 @@ class Engine:
 
     def _turn(self) -> None:
         self._is_turn_scheduled = False
-        if self.failure is not None:
-            return  # the memory may be ahead of the disk
+        if self.failure is not None or self._is_closed:
+            return  # after a failure, the memory may be ahead of the disk
         try:
             self._send_barrier_if_due()
             has_more = self.raft.tick()
@@ -282,6 +280,19 @@ class Engine:
         self._check_role()
         if has_more:
             self._schedule_turn()
+        else:
+            self._set_timer()
+
+    def _set_timer(self) -> None:
+        """Sleep until the next heartbeat, barrier or election is due. Turns in between would only use the processor."""
+        wait_s = self.raft.rest_s()
+        if wait_s is None:
+            wait_s = TICK_S
+        if self.raft.is_leader and self._sent_barriers is None:
+            wait_s = min(wait_s, self._barrier_due_s - time.monotonic())
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_later(wait_s, self._turn)
 
     def _fail(self, failure: BaseException) -> None:
         if self.failure is None:
@@ -371,7 +382,7 @@ class Engine:
         self._barrier_due_s = now_s + self.options.barrier_s
         self._sent_barriers, self._waiting_barriers = self._waiting_barriers, []
         command = pb.MetaCommand(version=1, barrier=pb.Barrier())
-        self.raft.propose(command.SerializeToString(), partial(self._on_barrier, now_s))
+        self.raft.propose(command.SerializeToString(), partial(self._on_barrier, now_s), is_quiet=True)
 
     def _on_barrier(self, proposed_s: float, result: pb.CommandResult | None, reason: int) -> None:
         barriers, self._sent_barriers = self._sent_barriers or [], None

@@ -75,7 +75,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self.journal = LmdbJournal(disk, machine.save)
         self._snapshots = Snapshots(disk, self.flush_state)
         self._peers = {name: Node(name) for name in peers}
-        self._proposals: deque[tuple[bytes, Done]] = deque()
+        self._proposals: deque[tuple[bytes, Done, bool]] = deque()
+        self._quiet_index = 0  # the last entry whose commit the peers need not learn at once
         self._replies: list[tuple[Node, Message]] = []  # they promise entries that are not on disk yet
         self._votes: set[str] = set()
         self._pre_votes: set[str] = set()
@@ -171,9 +172,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 
-    def propose(self, command: bytes, done: Done) -> None:
-        """Have a command committed and applied. A later `tick` calls `done`."""
-        self._proposals.append((REGULAR + command, done))
+    def propose(self, command: bytes, done: Done, *, is_quiet: bool = False) -> None:
+        """Have a command committed and applied. A later `tick` calls `done`. `is_quiet`: the command changes nothing, so the peers
+        learn of its commit only with the next message."""
+        self._proposals.append((REGULAR + command, done, is_quiet))
 
     def on_hello(self, peer: str, is_blank: bool, progress: Progress) -> None:
         """A peer has connected. Its messages follow."""
@@ -203,7 +205,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
     # --- One turn -----------------------------------------------------------------------------------------------------
 
     def tick(self) -> bool:
-        """Do the work that is due. Call it after messages, after a proposal, and every few milliseconds.
+        """Do the work that is due. Call it after messages, after a proposal, and after `rest_s`.
 
         In this order: make received entries durable, then acknowledge them; add proposals to the log; commit
         and apply the entries that a majority has; send entries; make the log durable while they are being
@@ -221,10 +223,20 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self._flush_and_reply()
         self.admission.update(self.leader, self.term, self._SyncObj__raftCommitIndex, monotonic())
         self._update_comparison()
+        if committed + 1 == self._quiet_index == self._SyncObj__raftCommitIndex:
+            committed += 1
         has_progress = bool(self._SyncObj__raftCommitIndex != committed or self.journal.last_index != last)
         if has_progress:
             self._SyncObj__newAppendEntriesTime = 0  # the next tick sends the commit index to the peers
         return has_progress and self.is_leader
+
+    def rest_s(self) -> float | None:
+        """How long `tick` has nothing to do without a message or a proposal. None: unknown, because this node joins or looks
+        for a leader; tick every few milliseconds."""
+        if self.is_leader:
+            return float(self._SyncObj__newAppendEntriesTime - monotonic())
+        left_s = float(self._SyncObj__raftElectionDeadline - monotonic())
+        return left_s if left_s > 0 and self._counts else None
 
     def _update_comparison(self) -> None:
         if self.is_leader or self.admission.has_caught_up:
@@ -251,12 +263,14 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802  # replaces PySyncObj's
         for _ in range(len(self._proposals)):
-            command, done = self._proposals.popleft()
+            command, done, is_quiet = self._proposals.popleft()
             if not self.is_leader:
                 done(None, FAIL_REASON.NOT_LEADER)
                 continue
             index = self.journal.last_index + 1
             self.journal.add(command, index, self.term)
+            if is_quiet:
+                self._quiet_index = index
             self._SyncObj__commandsWaitingCommit[index].append((self.term, done))
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> Any:  # noqa: N802  # replaces PySyncObj's

@@ -268,6 +268,31 @@ def test_a_reply_of_another_term_does_not_count(bench: Bench) -> None:
     assert results == [b"x"]
 
 
+@pytest.mark.parametrize("is_quiet", [False, True])
+def test_only_a_quiet_commit_is_not_announced(bench: Bench, is_quiet: bool) -> None:
+    def acknowledge() -> bool:
+        reply = {"type": "next_node_idx", "term": bench.node.term, "reset": False, "success": True}
+        bench.node.on_message("p1", {**reply, "next_node_idx": bench.node.journal.last_index + 1})
+        return bench.node.tick()
+
+    bench.lead()
+    assert acknowledge()  # the first entry of the term
+    results: list[Any] = []
+    bench.node.propose(b"x", lambda result, reason: results.append(result), is_quiet=is_quiet)
+    bench.node.tick()
+    assert acknowledge() is not is_quiet
+    assert results == [b"x"]
+
+
+def test_a_node_rests_until_its_next_step(bench: Bench) -> None:
+    bench.append(1, (1, 0), (1, b"a"))
+    assert bench.node.rest_s() <= TUNING.election_max_s
+    bench.node._SyncObj__raftElectionDeadline = 0
+    assert bench.node.rest_s() is None  # it looks for a leader
+    bench.lead()
+    assert bench.node.rest_s() <= TUNING.heartbeat_s
+
+
 def test_an_impossible_acknowledgement_stops_the_node(bench: Bench) -> None:
     bench.lead()
     message = {"type": "next_node_idx", "term": bench.node.term, "next_node_idx": 99, "reset": False, "success": True}
