@@ -47,6 +47,7 @@ _MAILBOX_TABLES: Final = (
 _TURN: Final = 100  # rows that are examined between two checks of the time
 _ROWS_PER_EXPIRED: Final = 2  # a scan reads this many rows in the time in which one is deleted
 _KEYS_PER_ROW: Final = 4  # a key is deleted this much faster than an expired message
+_SLOT_REST_S: Final = 1.0  # after a search in a slot has found nothing: a broker of a cluster has up to 256 of them
 
 
 class Reclaimer:
@@ -62,6 +63,7 @@ class Reclaimer:
         self.retention = retention
         self.running: set[StorageBackend] = set()  # backends whose last deletions are not durable, or not complete
         self.positions: dict[StorageBackend, bytes] = {}  # the changes for all EXPIRY rows before this key are staged
+        self.rests_until_s: dict[StorageBackend, float] = {}
         self.is_closed = False
         self.last_failure = ""
         self.reported_damage: set[str] = set()
@@ -93,12 +95,19 @@ class Reclaimer:
         """Whether there may be something to delete. A broker with many idle partitions asks this often."""
         if backend.crowded or not backend.is_writable or self.mailboxes.full_accounts or self.mailboxes.audit is not None:
             return True
-        keys = backend.store.keys
+        keys, clock = backend.store.keys, self.mailboxes.clock
+        now_s = clock.monotonic_s()
+        if now_s < self.rests_until_s.get(backend, now_s):
+            return False
         try:
-            expired = keys(Table.EXPIRY, *expired_range(backend.expiry_slot, self.mailboxes.clock.wall_ms()), 1)
-            return bool(expired or keys(Table.TRASH, *slot_range(backend.slot), 1))
+            expired = keys(Table.EXPIRY, *expired_range(backend.expiry_slot, clock.wall_ms()), 1)
+            if expired or keys(Table.TRASH, *slot_range(backend.slot), 1):
+                return True
         except StorageError:
             return True  # `_reclaim` reports it
+        if backend.slot is not None:
+            self.rests_until_s[backend] = now_s + _SLOT_REST_S
+        return False
 
     def _run(self, backend: StorageBackend) -> None:
         self.running.add(backend)
