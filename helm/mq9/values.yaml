@@ -198,6 +198,11 @@ backup:
   # the data. Another directory is a mount of broker.extraVolumes.
   directory: ""
 
+# Gives a new release the data of a backup (docs/backup.md). The credentials of the store are in broker.extraEnv.
+restore:
+  from: ""  # s3://BUCKET/PREFIX/TIME, or a directory in broker.extraVolumeMounts
+  loseData: false  # accept a backup with missing or damaged parts
+
 serviceAccount:
   create: true
   name: ""

@@ -39,7 +39,7 @@ ANYBODY = "anybody"
 ANYWHERE = "0.0.0.0"  # noqa: S104  # compared
 DISK_S = 5  # time to commit the staged data after the last client is closed
 TMP = {"name": "tmp", "mountPath": "/tmp"}  # noqa: S108  # the mount of an empty volume
-KNOWN = {*FIELDS, "drain_strict", "catch_up_wait_s"}  # the second one is for the command line
+KNOWN = {*FIELDS, "drain_strict"}  # the second one is for the command line
 pytestmark = BUILDS_TOOLS
 
 EXPOSED: dict[str, Any] = {

@@ -23,6 +23,38 @@ spec:
   {{- include "mq9.podSpec" $role | nindent 2 }}
   # The sum of the preStop pause, the wait for a replica that catches up, the lame duck mode, and the time for the last commits.
   terminationGracePeriodSeconds: {{ add .Values.broker.preStopSeconds (ceil $catchUp) (ceil $grace) (ceil $close) .Values.broker.shutdownMarginSeconds }}
+  {{- if and (dig "restore" "from" "" .Values.AsMap) (not $isStateless) }}
+  initContainers:
+    - name: restore
+      image: {{ include "mq9.image" . | quote }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      command: [python, -c, {{ .Files.Get "files/restore.py" | toJson }}]
+      args:
+        - {{ include "mq9.broker" . }}-0
+        - {{ .Values.restore.from | quote }}
+        {{- if .Values.restore.loseData }}
+        - --lose-data
+        {{- end }}
+      env:
+        {{- include "mq9.env" (dict "own" (include "mq9.brokerEnv" $role) "extra" $values.extraEnv) | nindent 8 }}
+      resources:
+        {{- toYaml $values.resources | nindent 8 }}
+      securityContext:
+        {{- include "mq9.containerSecurity" . | nindent 8 }}
+      volumeMounts:
+        - name: data
+          mountPath: /var/lib/mq9
+        - name: tmp
+          mountPath: /tmp
+        {{- if and (include "mq9.isCluster" .) .Values.tls.cluster.existingSecret }}
+        - name: cluster-tls
+          mountPath: /etc/mq9/cluster-tls
+          readOnly: true
+        {{- end }}
+        {{- with $values.extraVolumeMounts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  {{- end }}
   containers:
     - name: broker
       image: {{ include "mq9.image" . | quote }}

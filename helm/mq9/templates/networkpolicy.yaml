@@ -67,7 +67,7 @@ spec:
             matchLabels:
               {{- include "mq9.selector" $meta | nindent 14 }}
     {{- end }}
-    {{- if or .Values.broker.settings.archive .Values.backup.enabled }}
+    {{- if or .Values.broker.settings.archive .Values.backup.enabled (dig "restore" "from" "" .Values.AsMap) }}
     # The S3-compatible store can have any address.
     - ports:
         - port: {{ include "mq9.storePort" .Values.broker.extraEnv }}
