@@ -26,6 +26,8 @@ _OPTIONAL_PORTS: Final = {
     "mqtt_port": "mqtt", "mqtt_ws_port": "mqtt-ws", "ws_port": "ws", "kafka_port": "kafka", "metrics_port": "metrics",
 }  # fmt: skip  # the purpose in cluster.json, by the name of the setting
 _FIXED_PORTS: Final = {"monitor_port": "monitor", "peer_port": "peer"}  # each broker has one
+# Their variables are meant for one server, for example in the image. They must not move a cluster, or open it to the network.
+_NOT_FROM_VARIABLES: Final = ("host", "port", "monitor_host", "monitor_port", "metrics_port", "peer_port")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,8 @@ class Size:
 
 async def run(root: Path, size: Size, flags: Mapping[str, Any], config: str, *, restart: bool) -> None:
     """Run the cluster until SIGTERM or SIGINT. `flags` are settings of the brokers; None stands for a missing flag."""
+    for name in _NOT_FROM_VARIABLES:
+        os.environ.pop(env(name), None)
     settings = resolve({**flags, **_OWN}, os.environ, config)
     given = {name for name, field in FIELDS.items() if flags.get(name) is not None or getattr(settings, name) != field.default}
     ports = {name: getattr(settings, name) for name in ("port", *_OPTIONAL_PORTS, *_FIXED_PORTS) if name in given}
