@@ -173,8 +173,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def propose(self, command: bytes, done: Done, *, is_quiet: bool = False) -> None:
-        """Have a command committed and applied. A later `tick` calls `done`. `is_quiet`: the command changes nothing, so the peers
-        learn of its commit only with the next message."""
+        """Have a command committed and applied. A later `tick` calls `done`. `is_quiet`: the command changes nothing, so the
+        peers learn of its commit only with the next message."""
         self._proposals.append((REGULAR + command, done, is_quiet))
 
     def on_hello(self, peer: str, is_blank: bool, progress: Progress) -> None:

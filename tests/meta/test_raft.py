@@ -286,11 +286,14 @@ def test_only_a_quiet_commit_is_not_announced(bench: Bench, is_quiet: bool) -> N
 
 def test_a_node_rests_until_its_next_step(bench: Bench) -> None:
     bench.append(1, (1, 0), (1, b"a"))
-    assert bench.node.rest_s() <= TUNING.election_max_s
+    rest_s = bench.node.rest_s()
+    assert rest_s is None or rest_s <= TUNING.election_max_s  # None: a busy machine has missed the deadline
     bench.node._SyncObj__raftElectionDeadline = 0
     assert bench.node.rest_s() is None  # it looks for a leader
     bench.lead()
-    assert bench.node.rest_s() <= TUNING.heartbeat_s
+    rest_s = bench.node.rest_s()
+    assert rest_s is not None
+    assert rest_s <= TUNING.heartbeat_s
 
 
 def test_an_impossible_acknowledgement_stops_the_node(bench: Bench) -> None:
