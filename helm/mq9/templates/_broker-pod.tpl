@@ -325,7 +325,7 @@ spec:
 {{- $peers := list }}
 {{- range $name, $url := .peers }}
 {{- $peers = append $peers (printf "%s=%s" $name $url) }}
-{{- if and $url (not $.Values.federation.existingSecret) }}
+{{- if and $url (not $.root.Values.federation.existingSecret) }}
 {{- fail "a peer with an address needs federation.existingSecret" }}
 {{- end }}
 {{- end }}
