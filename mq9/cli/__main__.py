@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import io
 import os
+import signal
 import sys
 
 from mq9 import __version__, process_one
 from mq9.cli.secrets import restart_without_secrets
 
+SERVERS = ("server", "broker", "meta")
 OWN_PACKAGES = ("mq9", "broker_node", "meta_service")
 EXTRAS = {"a2a": "a2a", "mcp": "mcp", "uvicorn": "mcp"}  # of missing packages; all others belong to `server`
 
@@ -19,6 +21,8 @@ def main() -> None:
     if arguments == ["--version"]:
         print(f"mq9 {__version__}")  # noqa: T201  # the fastest answer: no import
         return
+    if arguments and arguments[0] in SERVERS and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # before `program.end_on_interrupt`, click would turn Ctrl-C into exit code 1
     process_one.hold_signals()
     restart_without_secrets(arguments)
     process_one.start_program()
