@@ -77,10 +77,10 @@ async def up(
     """
     if metas not in {None, 1, 3, 5}:
         raise click.UsageError("--meta must be 1, 3 or 5")
-    if detach:
-        sys.exit(_detach(data_dir))
     from mq9.cli import cluster_up  # noqa: PLC0415  # needs gRPC
 
+    if detach:
+        sys.exit(_detach(data_dir))
     flags = {"port": port, "mqtt_port": mqtt_port, "mqtt_ws_port": mqtt_ws_port, **settings}
     await cluster_up.run(data_dir, cluster_up.Size(nodes, metas, slots), flags, config, restart=restart)
 

@@ -21,7 +21,7 @@ IMAGE_VALUES: Final = {role: f"/var/lib/mq9/./{role}" for role in VARIABLES}
 TOKEN_FILE: Final = "client.token"  # noqa: S105  # the name of a file
 _NO_DATA: Final = ("lost+found", TOKEN_FILE)  # beginnings of names
 _DATA_FILES: Final = ("data.mdb", "cluster.json")  # of one process, and of workers
-_UNNAMED_VOLUME: Final = re.compile(r".*/[0-9a-f]{64}/_data")
+_UNNAMED_VOLUME: Final = re.compile(r"/[0-9a-f]{64}/_data$")
 
 
 def read_mounts() -> dict[Path, str]:
@@ -68,7 +68,7 @@ class Volumes:
                 f"{self.data} is not used, because {directory} contains data. "
                 f"To move the data, stop the container, and move this directory to {self.data / role}"
             )
-        if directory not in self.mounts and _UNNAMED_VOLUME.fullmatch(self.mounts.get(self.default, "")):
+        if directory not in self.mounts and _UNNAMED_VOLUME.search(self.mounts.get(self.default, "")):
             return f"the data is in a volume without a name, so a new container starts empty. To keep it: -v mq9-data:{self.data}"
         return ""
 

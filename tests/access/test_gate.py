@@ -100,6 +100,7 @@ HTTP: Final = {
     **dict.fromkeys(("/agents", "/search"), "the grant of DISCOVER: an ordinary connection with the credentials of the request"),
     "/jsz": "sums; names of streams only if they are public, or if clients need no credentials",
     "/historyz": "sums of all mailboxes",
+    "/{any:.*}": "only while the start waits: the reason",
     "/.well-known/ard.json": "the address of the search",
     "/console/connect": "an ordinary connection",
     **dict.fromkeys(("/console/", "/console/{name:[a-z]+[.][a-z]+}"), "a file"),

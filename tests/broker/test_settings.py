@@ -164,7 +164,7 @@ def test_cluster_member_listens_on_localhost_by_default() -> None:
         ({**MEMBER, "cluster_tls_cert": "c.pem"}, "go together"),
         ({**MEMBER, "storage": "memory"}, "--storage lmdb"),
         ({**MEMBER, "zone": "z" * 300}, "at most"),
-        ({**MEMBER, "weight": "0"}, "--weight"),
+        ({**MEMBER, "weight": "-1"}, "--weight"),
     ],
 )
 def test_contradicting_cluster_settings_are_rejected(values: dict[str, str], reason: str) -> None:

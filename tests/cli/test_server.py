@@ -208,7 +208,7 @@ def test_server_removes_secrets_from_its_environment(tmp_path: Path) -> None:
     (/proc shows its owner the initial environment.)"""
     program = (
         "import os, sys, broker_node.__main__ as node\n"
-        "node.run = lambda settings: print(settings.password, os.environ.get('MQ9_PASSWORD')) or 0\n"
+        "node.run = lambda settings, _: print(settings.password, os.environ.get('MQ9_PASSWORD')) or 0\n"
         "sys.argv = ['mq9', 'server']\n"
         "from mq9.cli.__main__ import main\n"
         "main()\n"
