@@ -22,7 +22,7 @@ def main() -> None:
         print(f"mq9 {__version__}")  # noqa: T201  # the fastest answer: no import
         return
     if arguments and arguments[0] in SERVERS and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # before `program.end_on_interrupt`, click would turn Ctrl-C into exit code 1
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # at once, because click would turn Ctrl-C into exit code 1
     process_one.hold_signals()
     restart_without_secrets(arguments)
     process_one.start_program()
