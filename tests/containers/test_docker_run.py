@@ -107,8 +107,8 @@ def test_generated_token_is_required_and_not_logged(single: Server) -> None:
 def test_unwritable_folder_names_a_remedy_that_works(single: Server) -> None:
     options = ("-v", f"{single.folder}:/data")
     log = single.refusal(*options)
-    assert "chown" in log
-    assert "--user" in log
+    assert "chown -R 10001:10001" in log
+    assert "--user" not in log  # root owns the folder, and the server should not run as root
     single.in_folder("chown 10001 /folder")
     single.start(*options)
     with single.clients().load("docker run: new container, folder of the host"):
