@@ -334,7 +334,7 @@ async def test_data_directory_cannot_join_or_leave_a_cluster(nodes: BrokerProces
         client.call(b"$mq9.AI.MAILBOX.CREATE", {})
     assert single.stop() == 0
     joining = nodes.make("x", data_dir=str(single.data_dir))
-    assert "that of a single broker" in str(await asyncio.to_thread(joining.start_error))
+    assert "set --first-broker x" in str(await asyncio.to_thread(joining.start_error))
     (member,) = await nodes.start("m")
     assert await asyncio.to_thread(member.stop) == 0
     leaving = ServerProcess(tmp_path / "leaving", data_dir=str(member.data_dir), embedding="none")
