@@ -91,7 +91,7 @@ def _add_settings(command: click.Command) -> None:
     for name in (name for name in FIELDS if name not in taken):
         kind, flag = type(FIELDS[name].default), name.replace("_", "-")
         flags = f"--{flag}/--no-{flag}" if kind is bool else f"--{flag}"
-        envvar = env(name) if name.endswith("_port") and kind is int else None  # also its default replaces the stored port
+        envvar = env(name) if name in {"ws_port", "kafka_port"} else None  # also its default replaces the stored port
         command.params.append(click.Option([name, flags], type=kind, default=None, envvar=envvar, hidden=True))
 
 
