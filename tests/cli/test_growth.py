@@ -204,7 +204,7 @@ def test_cluster_up_passes_settings_to_its_brokers(tmp_path: Path) -> None:
     (tmp_path / "mq9.toml").write_text("max_payload = 5000\nworkers = 4\nkafka_port = 0\n")
     options = {
         "data-dir": tmp_path / "data", "nodes": 2, "meta": 1, "slots": 4, "config": tmp_path / "mq9.toml", "ws-port": 0,
-        "tls-cert": certificate.cert, "tls-key": certificate.key, "access-file": tmp_path / "users",
+        "tls-cert": certificate.cert, "tls-key": certificate.key, "access-file": tmp_path / "users", "port": 0,
     }  # fmt: skip
     flags = [f"--{name}={value}" for name, value in options.items()]
     with started(tmp_path / "log", "cluster", "up", *flags, MQ9_HOST="127.0.0.2", MQ9_METRICS_PORT="0") as up:
