@@ -94,7 +94,8 @@ async def replaced(client: MetaClient, broker: str) -> None:
 def test_cluster_up_on_the_directory_of_a_server(original: Original, tmp_path: Path) -> None:
     """The command does not name the access file, and the first broker is gone before clients read."""
     data = shutil.copytree(original.data, tmp_path / "data")
-    with started(tmp_path / "log", "cluster", "up", "--data-dir", str(data), "--meta", "1", "--slots", "4", "--no-restart") as up:
+    flags = ("--data-dir", str(data), "--port", "0", "--meta", "1", "--slots", "4", "--no-restart")
+    with started(tmp_path / "log", "cluster", "up", *flags) as up:
         first, second, *_ = lines_until_ready(up)
         assert read(url_of(first)) == original.content
         asyncio.run(grown(meta_client(cluster_files.load(data))))
