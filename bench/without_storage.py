@@ -148,10 +148,10 @@ def measure(row: Row, seconds: float) -> None:
         fronts = start_fronts(Path(directory), stack, row.fronts)
         agents = stack.enter_context(closing(Agents(row.wait)))
         agents.connect(row.agents, [front.port for front in fronts] or cluster.ports)
-        time.sleep(SETTLE_S)
+        time.sleep(SETTLE_S)  # the cost of connecting is not part of the measurement
         groups = [cluster.pid(name) for name in cluster.names], [front.pid for front in fronts]
         before_s, from_s = [sum(map(cpu_s, pids)) for pids in groups], time.monotonic()
-        time.sleep(seconds)
+        time.sleep(seconds)  # the measured time at rest
         cells = []
         for pids, used_s in zip(groups, before_s, strict=True):
             share = (sum(map(cpu_s, pids)) - used_s) / (time.monotonic() - from_s)
