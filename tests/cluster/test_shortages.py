@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import signal
 import socket
-from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import pytest
 
 from broker_node.cluster.membership.shortages import Shortages
+from broker_node.cluster.replication.replicator import TICK_S
+from broker_node.mqtt.packets import V3, V5, ConnAck
 from mq9.cli.cluster_status import ClusterStatus
+from mq9.errors import Mq9Error
 from mq9.limits import FORWARD_RETRY_S, SHORTAGE_WAIT_S
 from mq9.meta.summary import summary
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.in_process_cluster import InProcessCluster
+from tests.cluster.single_replicator import SLOT, SingleReplicator
 from tests.cluster.test_forwarder import reply_to
 from tests.cluster.test_node import BrokerProcesses, in_thread, nodes, page
 from tests.cluster.test_readiness import Seen, cluster_of
@@ -72,9 +76,26 @@ def test_only_requests_of_short_slots_stop_waiting() -> None:
         assert reply_to(alice, replies[1])["is_new"]
 
 
-def mqtt_refusal(broker: ServerProcess) -> object:
+@pytest.mark.parametrize(
+    ("stopped", "for_s", "fails"), [("bc", SHORTAGE_WAIT_S, True), ("bc", 1, False), ("c", SHORTAGE_WAIT_S, False)]
+)
+def test_first_change_does_not_wait_for_brokers_that_are_off(stopped: str, for_s: float, fails: bool) -> None:
+    broker = SingleReplicator()
+    broker.start()
+    broker.tick(50)
+    broker.session.config = meta.ClusterConfig(min_in_sync=2)
+    for name in stopped:
+        broker.session.brokers[name].state = meta.FENCED
+    broker.tick(round(for_s / TICK_S) + 2)
+    outcomes: list[Mq9Error | None] = []
+    broker.served[SLOT].then(outcomes.append)
+    broker.tick(2)
+    assert [each and each.code for each in outcomes] == (["UNAVAILABLE"] if fails else [])
+
+
+def mqtt_refusal(broker: ServerProcess, version: int = V5) -> ConnAck:
     with RawDevice(broker.mqtt_port) as device:
-        return device.connect("device", session_expiry_s=60).connack
+        return device.connect("device", version=version, is_clean=False, session_expiry_s=60).connack
 
 
 async def until_all_say(broker: ServerProcess, text: str) -> None:
@@ -85,9 +106,12 @@ async def until_all_say(broker: ServerProcess, text: str) -> None:
         b"$mq9.AI.MAILBOX.CREATE": {"name": "another"},
         b"$JS.API.STREAM.CREATE.events": {"name": "events", "subjects": ["events"]},
     }
-    requests: list[Callable[[], object]] = [lambda each=each: client.call(*each) for each in calls.items()]  # type: ignore[misc]
-    for number, request in enumerate(requests):
-        await until(f"{text!r} in reply {number}", in_thread(lambda request=request: text in str(request())))  # type: ignore[misc]
+
+    def says(subject: bytes) -> bool:
+        return text in str(client.call(subject, calls[subject]))
+
+    for subject in calls:
+        await until(f"{text!r} in the reply to {subject!r}", in_thread(partial(says, subject)))
 
 
 @pytest.mark.slow
@@ -95,6 +119,8 @@ async def until_all_say(broker: ServerProcess, text: str) -> None:
 async def test_cluster_shrinks_safely_and_names_its_shortage(nodes: BrokerProcesses) -> None:
     (a,) = await nodes.start("a", mqtt_port=0)
     await until_all_say(a, f"{TOO_FEW}: a new cluster needs 3")
+    assert (await asyncio.to_thread(mqtt_refusal, a, V3)).reason == 3  # server unavailable; only the log can have a text
+    await until("the cause in the log", in_thread(lambda: f": 'unavailable: {TOO_FEW}" in a.log))
     assert TOO_FEW in str(await asyncio.to_thread(mqtt_refusal, a))
     b, c = await nodes.start("b", "c", catch_up_wait_s=600)
     await until("readiness", in_thread(lambda: all(page(each, IN_SYNC)[0] == 200 for each in (a, b, c))))

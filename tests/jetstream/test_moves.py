@@ -129,6 +129,17 @@ def test_a_pull_ends_if_no_broker_takes_over(cluster: Moves) -> None:
     assert statuses(got) == ["409 Leadership Change"]
 
 
+def test_a_pull_learns_that_too_few_brokers_run(cluster: Moves) -> None:
+    cluster.consumer(durable_name="C", ack_policy="none")
+    cluster.remove_leader(cluster.stream_slot)
+    cluster.announce(cluster.stream_slot)
+    cluster["b"].shortages[cluster.stream_slot] = "too few brokers"
+    got = cluster.pull("b", batch=1)
+    cluster.advance(0.2)
+    assert statuses(got) == ["409 Leadership Change"]
+    assert got[0].headers["mq9-reason"] == "unavailable: too few brokers"
+
+
 @pytest.mark.parametrize(("absent_s", "expected"), [(1, [1]), (20, [])])
 def test_a_pull_follows_its_client(cluster: Moves, absent_s: float, expected: list[int]) -> None:
     cluster.consumer(durable_name="C", ack_policy="none")

@@ -51,7 +51,7 @@ from broker_node.cluster.replication.slot_log import (
 )
 from broker_node.cluster.replication.snapshot import SnapshotTransfer
 from mq9.errors import StorageError
-from mq9.limits import REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHARED_ENTRY_BYTES_MAX, UNCOMMITTED_S_MAX
+from mq9.limits import REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHARED_ENTRY_BYTES_MAX, SHORTAGE_WAIT_S, UNCOMMITTED_S_MAX
 from mq9.storage.commit import Completion, complete
 from mq9.storage.interface import Batch, Table
 from mq9.v1 import meta_pb2 as meta
@@ -140,6 +140,7 @@ class Leader:
         self._isr_size = self._ver = 0
         self._has_eligible = False
         self._released_ver = 0  # the version of the slot in which this leader has asked to remove the eligible replicas
+        self._short_since_s = math.inf  # since when fewer replicas run than a commit needs
         self._update_replicas()
 
     def begin(self) -> None:
@@ -536,9 +537,10 @@ class Leader:
     # --- Time -----------------------------------------------------------------------------------------------------
 
     def tick(self) -> bool:
-        """Retry what had no result. Returns whether nothing could be committed for UNCOMMITTED_S_MAX."""
+        """Retry what had no result. Returns whether entries wait in vain: for UNCOMMITTED_S_MAX, or for brokers that are off."""
         now_s = self.host.now_s()
         if self._is_settled(now_s):
+            self._short_since_s = math.inf
             return False
         if self.pending_isr_change is not None and now_s - self.isr_change_sent_s >= ISR_RETRY_S:
             self._send_isr_change(self.pending_isr_change)
@@ -556,7 +558,10 @@ class Leader:
         self._shrink_isr(now_s)
         if self._has_eligible:
             self._advance()
-        return now_s - self._oldest_s(now_s) > UNCOMMITTED_S_MAX
+        running = 1 + sum(bool(self.host.registered_incarnation(node)) for node in self.replicas)
+        self._short_since_s = min(self._short_since_s, now_s) if running < self.host.min_in_sync() else math.inf
+        is_short = now_s >= self._short_since_s + SHORTAGE_WAIT_S  # from then on, the replies name this cause
+        return (is_short and bool(self.pending)) or now_s - self._oldest_s(now_s) > UNCOMMITTED_S_MAX
 
     def _is_settled(self, now_s: float) -> bool:
         """Whether there is nothing to retry, which is usual: all replicas are in sync, and no entry is late."""
