@@ -242,6 +242,15 @@ def test_way_out_for_a_server_beside_a_cluster(tmp_path: Path) -> None:
     assert directory_kinds.prepare_for_cluster(data, "", has_brokers=True)
 
 
+def test_cluster_up_leaves_a_backup_intact(tmp_path: Path) -> None:
+    backup = tmp_path / "backup"
+    Cli(None).ok("backup", str(serve(tmp_path / "data", b"a")), str(backup))
+    with pytest.raises(Mq9Error, match="is a backup"):
+        directory_kinds.prepare_for_cluster(backup, "", has_brokers=True)
+    Cli(None).ok("restore", "--merge", str(backup), str(tmp_path / "restored"))
+    assert directory_kinds.prepare_for_cluster(tmp_path / "restored", "", has_brokers=True)
+
+
 def test_server_runs_after_an_interrupted_cluster_up(tmp_path: Path) -> None:
     data = serve(tmp_path / "data", b"a")
     assert directory_kinds.prepare_for_cluster(data, "", has_brokers=True)

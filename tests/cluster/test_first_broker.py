@@ -212,6 +212,14 @@ async def test_cluster_with_data_warns_about_the_server(
     server_data.check_not_copied(source)
 
 
+async def test_backup_is_not_converted(client: MetaClient, tmp_path: Path) -> None:
+    data = serve(tmp_path / "backup", b"a")
+    (data / "backup.json").touch()
+    with pytest.raises(Mq9Error, match="is a backup"):
+        await adopt(first(data), client)
+    assert server_data.is_outside_cluster(data)
+
+
 async def test_one_replica_is_enough_until_slots_are_copied(client: MetaClient, tmp_path: Path) -> None:
     data = serve(tmp_path / "server", b"a")
     await adopt(first(data), client)

@@ -55,6 +55,7 @@ async def adopt(
         if _has_server_to_copy(settings) and not (Path(settings.server_dir) / server_data.COPIED_FILE).exists():
             _warn_not_copied(settings, "this broker already is a member of a cluster")
         return
+    server_data.check_no_backup(directory)
     if server_data.has_processes(directory):
         _check_first(settings)
         view = await first_broker.current_view(client)
