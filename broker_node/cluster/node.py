@@ -397,6 +397,10 @@ class ClusterNode:
         """The partition of a slot, if this broker serves it."""
         return self.router.partitions_here.get(slot)
 
+    def is_congested_to(self, node: str) -> bool:
+        """Whether too much waits on a link to this broker, whichever of the two has opened it."""
+        return any(link.node == node and link.is_congested for link in self._peer_statuses.received)
+
     def kafka_addresses(self) -> Mapping[str, str]:
         """The addresses of the brokers that serve Kafka clients, by name."""
         return {**self._peer_statuses.kafka_addresses(), self.node: self._peer_statuses.kafka_address}

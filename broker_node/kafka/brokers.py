@@ -14,12 +14,17 @@ from mq9.storage.layout import slot_of
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
+    from broker_node.cluster.membership.isolation import IsolationDetector
+    from broker_node.cluster.routing.mailbox_router import MailboxRouter
 
 NO_BROKER: Final = -1  # the number of the leader of a slot that has none
 
 
 class ClusterNode(Protocol):
-    """What this module uses of cluster/node.py."""
+    """What this package uses of cluster/node.py."""
+
+    router: MailboxRouter
+    isolation: IsolationDetector
 
     @property
     def node(self) -> str: ...
@@ -36,6 +41,10 @@ class ClusterNode(Protocol):
     def leader(self, slot: int) -> str: ...
 
     def partition(self, slot: int) -> Partition | None: ...
+
+    def shortage(self, slot: int) -> str: ...
+
+    def is_congested_to(self, node: str) -> bool: ...
 
     def kafka_addresses(self) -> Mapping[str, str]:
         """The addresses of all brokers for Kafka clients, by name. Brokers without this interface are not there."""
@@ -80,6 +89,10 @@ class Brokers:
             return self.number
         name = self._node.leader(slot)
         return number_of(name) if name in self._node.kafka_addresses() else NO_BROKER
+
+    def shortage(self, slot: int) -> str:
+        """Cause and remedy if too few brokers run for this slot; otherwise empty."""
+        return self._node.shortage(slot) if self._node is not None else ""
 
     def slot_of_group(self, group: str) -> int:
         """The leader of this slot coordinates the group and stores its offsets."""

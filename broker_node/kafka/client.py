@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from broker_node.client import Client
-from broker_node.cluster.routing.requests import NullClient
+from broker_node.cluster.routing.requests import NO_SLOT, NullClient
 from broker_node.commands.gate import admit
 from broker_node.commands.request import Request
 from broker_node.kafka.messages import GroupProtocol
@@ -38,18 +38,29 @@ _TOKEN: Final = re.compile(rb"~[\w-]+")
 _AUDIT: Final = b"$audit"  # what the grant to read the audit log names
 
 
+class ClientState(msgspec.Struct, array_like=True):
+    """What another broker needs to process a request of a client. Append fields with defaults, never reorder or remove."""
+
+    connection: int
+    address: str
+    identity: Identity
+    tokens: dict[str, str]
+    has_read_audit: bool
+
+
 class KafkaClient(NullClient):
     """One connected client. It reads mailboxes with the permissions of QUERY."""
 
     def __init__(self, broker: Broker, number: int, address: str) -> None:
         super().__init__()
         self.id = number
+        self.connection = number  # for a client of another broker, `id` changes with each request, and this does not
         self.address = address
         self.network = network_of(address)
         self.identity: Identity = ANONYMOUS
         self._broker = broker
         self._policy: object = None
-        self._has_read_audit = False
+        self.has_read_audit = False
         self._tokens: dict[str, str] = {}  # by group: the hash of the owner tokens of its topics
         self._reply: asyncio.Future[bytes] | None = None
 
@@ -63,6 +74,16 @@ class KafkaClient(NullClient):
         self.actor = Actor(identity.principal.name, identity.method, self.address)
         self._policy = control.policy
         self.access = control.access_of(identity, self.address)
+
+    def state(self, broker: int, group: str) -> ClientState:
+        """For a request that another broker processes. `broker`: the number of this one."""
+        tokens = {group: self._tokens[group]} if group in self._tokens else {}
+        return ClientState(broker << 32 ^ self.id, self.address, self.identity, tokens, self.has_read_audit)
+
+    def resume(self, state: ClientState) -> None:
+        """The client has authenticated at another broker."""
+        self.connection, self._tokens, self.has_read_audit = state.connection, state.tokens, state.has_read_audit
+        self.begin(state.identity)
 
     def is_current(self) -> bool:
         """Whether the credentials are still valid. Later decisions use the newest access document."""
@@ -97,8 +118,8 @@ class KafkaClient(NullClient):
 
     def on_audit_read(self) -> None:
         """The client reads the audit log. Only the first time is an event: else a client that follows the log never ends."""
-        if not self._has_read_audit and self._broker.audit is not None:
-            self._has_read_audit = True
+        if not self.has_read_audit and self._broker.audit is not None:
+            self.has_read_audit = True
             self._broker.audit.add(AuditEvent(self.actor, "AUDIT.READ", detail=_DETAIL))
 
     def on_mailbox_read(self, request: Request, partition: Partition, records: Sequence[Record]) -> None:
@@ -114,6 +135,13 @@ class KafkaClient(NullClient):
         return self.access is None or self.access.decide("receive", address.encode()).is_permitted
 
     # --- Mailboxes ------------------------------------------------------------------------------------------------
+
+    def slot_of(self, topic: str) -> int:
+        """The slot of the mailbox with this name, also if the client may not read it; NO_SLOT if the name is not valid."""
+        try:
+            return self._broker.cluster.find_partition(self._broker.route(_QUERY + topic.encode()).argument)[0]
+        except Mq9Error:
+            return NO_SLOT
 
     def query(self, topic: str) -> Request:
         """A QUERY of the mailbox with this name, which the client may read. Raises an Mq9Error if it may not."""

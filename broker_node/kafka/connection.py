@@ -75,15 +75,21 @@ class Connection:
                     self.is_open, identity = True, None
                     self._server.on_authenticated(self)
                     login.reschedule(None)
-                request = parse_request(await self._read())
+                frame = await self._read()
+                request = parse_request(frame)
                 if self.is_open and not self.client.is_current():
                     raise ProtocolError("the credentials are not valid any more")
                 if isinstance(request.body, SaslAuthenticateRequest):
                     identity = await self._log_in(request)
                 else:
                     self.is_replying = True
-                    await self._write(request, await self._process(request))
+                    await self._write(await self._reply(request, frame))
                     self.is_replying = False
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether one side has closed the connection."""
+        return self._reader.at_eof() or self._writer.is_closing()
 
     def abort(self) -> None:
         """Close now, without the bytes that wait."""
@@ -101,11 +107,10 @@ class Connection:
         async with asyncio.timeout(KAFKA_TRANSFER_S):
             return await self._reader.readexactly(size)
 
-    async def _write(self, request: Request, reply: tuple[Any, ...]) -> None:
+    async def _write(self, data: bytes) -> None:
         """Send a reply, and wait until the socket has accepted it."""
         if self._writer.is_closing():  # uvloop would raise RuntimeError
             raise ConnectionResetError
-        data = encode_reply(request, reply)
         self._server.hold(self, len(data))
         self._writer.write(data)
         async with asyncio.timeout(KAFKA_TRANSFER_S):
@@ -122,9 +127,9 @@ class Connection:
             await self._server.delay_error(self.client, hash((options.user, options.password, options.auth_token)))
             log.warning("a Kafka client from %s sent wrong credentials", self.client.address)
             failed = SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, "wrong credentials")
-            await self._write(request, failed)
+            await self._write(encode_reply(request, failed))
             raise ProtocolError("wrong credentials")
-        await self._write(request, SaslAuthenticateResponse(ErrorCode.NONE, None))
+        await self._write(encode_reply(request, SaslAuthenticateResponse(ErrorCode.NONE, None)))
         return identity
 
     async def _verify(self, options: ConnectOptions) -> Identity | None:
@@ -143,6 +148,12 @@ class Connection:
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
+    async def _reply(self, request: Request, frame: bytes) -> bytes:
+        """The encoded reply of this broker, or of another one with the same address."""
+        relay = self._server.relay
+        relayed = await relay.ask(self, request.body, frame) if relay is not None and self.is_open else None
+        return relayed or encode_reply(request, await self._process(request))
+
     async def _process(self, request: Request) -> tuple[Any, ...]:
         """The reply to a request."""
         body = request.body
@@ -154,34 +165,36 @@ class Connection:
             return SaslHandshakeResponse(ErrorCode.NONE if is_known else ErrorCode.UNSUPPORTED_SASL_MECHANISM, _MECHANISMS)
         if not self.is_open:
             raise ProtocolError("a request without authentication")
-        return await self._process_permitted(body)
+        return await process(self._server, self.client, body)
 
-    async def _process_permitted(self, body: Any) -> tuple[Any, ...]:  # one case for each request
-        topics, groups, client = self._server.topics, self._server.groups, self.client
-        match body:
-            case FetchRequest():
-                return await topics.fetch(client, body)
-            case MetadataRequest():
-                return await topics.metadata(client, body)
-            case ListOffsetsRequest():
-                return await topics.list_offsets(client, body)
-            case FindCoordinatorRequest():
-                return groups.find_coordinator(body)
-            case OffsetCommitRequest():
-                return await groups.commit_offsets(client, body)
-            case OffsetFetchRequest():
-                return groups.fetch_offsets(client, body)
-            case HeartbeatRequest():
-                return groups.heartbeat(client, body)
-            case JoinGroupRequest():
-                return await groups.join(client, body)
-            case SyncGroupRequest():
-                return await groups.sync(client, body)
-            case LeaveGroupRequest():
-                return groups.leave(client, body)
-            case ProduceRequest() if body.acks:
-                return produce(body)
-        raise ProtocolError("a message for a topic, which is read-only")  # with `acks=0`, there is no reply
+
+async def process(server: KafkaServer, client: KafkaClient, body: Any) -> tuple[Any, ...]:  # one case for each request
+    """The reply to a request of a client that has authenticated, here or at another broker."""
+    topics, groups = server.topics, server.groups
+    match body:
+        case FetchRequest():
+            return await topics.fetch(client, body)
+        case MetadataRequest():
+            return await topics.metadata(client, body)
+        case ListOffsetsRequest():
+            return await topics.list_offsets(client, body)
+        case FindCoordinatorRequest():
+            return groups.find_coordinator(body)
+        case OffsetCommitRequest():
+            return await groups.commit_offsets(client, body)
+        case OffsetFetchRequest():
+            return groups.fetch_offsets(client, body)
+        case HeartbeatRequest():
+            return groups.heartbeat(client, body)
+        case JoinGroupRequest():
+            return await groups.join(client, body)
+        case SyncGroupRequest():
+            return await groups.sync(client, body)
+        case LeaveGroupRequest():
+            return groups.leave(client, body)
+        case ProduceRequest() if body.acks:
+            return produce(body)
+    raise ProtocolError("a message for a topic, which is read-only")  # with `acks=0`, there is no reply
 
 
 def _parse_credentials(mechanism: str, credentials: bytes) -> ConnectOptions:

@@ -75,12 +75,14 @@ class GroupRequests:
                 partition.on_damaged(failure)
 
     def find_coordinator(self, request: FindCoordinatorRequest) -> FindCoordinatorResponse:
-        """The broker that coordinates a group."""
-        number = self._brokers.leader(self._brokers.slot_of_group(request.key)) if request.kind == _GROUP else NO_BROKER
+        """The broker that coordinates a group. No other reply about groups or topics has a text for the cause of an error."""
+        slot = self._brokers.slot_of_group(request.key)
+        shortage = self._brokers.shortage(slot)
+        number = self._brokers.leader(slot) if request.kind == _GROUP and not shortage else NO_BROKER
         for broker in self._brokers.addresses():
             if broker.node == number:
                 return FindCoordinatorResponse(ErrorCode.NONE, None, number, broker.host, broker.port)
-        return FindCoordinatorResponse(ErrorCode.COORDINATOR_NOT_AVAILABLE, None, NO_BROKER, "", -1)
+        return FindCoordinatorResponse(ErrorCode.COORDINATOR_NOT_AVAILABLE, shortage or None, NO_BROKER, "", -1)
 
     # --- Members --------------------------------------------------------------------------------------------------
 
@@ -92,7 +94,7 @@ class GroupRequests:
         except Mq9Error as failure:
             return JoinGroupResponse(_error_code(failure), member=request.member)
         name, is_first = (client.circle(request.group), request.group), not group.members
-        reply = self._groups.join(name, group, request, Owner(client.id, client.account.name))
+        reply = self._groups.join(name, group, request, Owner(client.connection, client.account.name))
         if is_first and not reply.done() and await _has_only_missing_topics(client, request) and not reply.done():
             group.end_first_wait()
         return await reply

@@ -17,6 +17,7 @@ from broker_node.kafka.client import KafkaClient
 from broker_node.kafka.codec import ProtocolError
 from broker_node.kafka.connection import Connection
 from broker_node.kafka.group_requests import GroupRequests
+from broker_node.kafka.relay import KafkaRelay
 from broker_node.kafka.topic_requests import TopicRequests
 from mq9.access.principal import Actor
 from mq9.limits import KAFKA_CONNECTIONS_MAX, KAFKA_MEMORY_SHARE
@@ -46,6 +47,7 @@ class KafkaServer:
         brokers = Brokers(broker, node, address)
         self.topics = TopicRequests(broker, brokers, clients.new_id)
         self.groups = GroupRequests(broker, brokers)
+        self.relay = KafkaRelay(self, brokers, node, clients.new_id) if node is not None else None
         self.is_closing = False
         self._clients = clients
         self._tls = tls
@@ -142,17 +144,21 @@ class KafkaServer:
             largest.abort()
 
     def tick(self) -> None:
-        """Check the deadlines of the groups."""
+        """Check the deadlines of the groups, and the requests between brokers."""
         self.groups.tick()
+        if self.relay is not None:
+            self.relay.tick()
 
     async def close(self, wait_s: float) -> None:
         """End all connections. Requests that are read get this time for their replies."""
         self.is_closing = True
-        if replying := [task for task, each in self.connections.items() if each is not None and each.is_replying]:
-            await asyncio.wait(replying, timeout=wait_s)
-        for task in self.connections:
+        relayed: list[asyncio.Task[object]] = list(self.relay.running) if self.relay is not None else []
+        replying = [task for task, each in self.connections.items() if each is not None and each.is_replying]
+        if replying or relayed:
+            await asyncio.wait([*replying, *relayed], timeout=wait_s)
+        for task in (*self.connections, *relayed):
             task.cancel()
-        await asyncio.gather(*self.connections, return_exceptions=True)
+        await asyncio.gather(*self.connections, *relayed, return_exceptions=True)
 
 
 class _NewSocket(asyncio.Protocol):
