@@ -13,8 +13,9 @@ from typing import Final
 import anyio
 
 from meta_service.change import View
-from meta_service.engine import ClusterDefaults, Engine, NotLeader, OutcomeUnknown
+from meta_service.engine import Engine, NotLeader, OutcomeUnknown
 from meta_service.sessions import Sessions
+from meta_service.settings import MetaSettings
 from meta_service.watch_cache import WatchCache
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
@@ -27,29 +28,31 @@ log = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.5
 
 
-def next_step(view: View, wanted: ClusterDefaults) -> meta.Configure | None:
+def next_step(view: View, settings: MetaSettings) -> meta.Configure | None:
     """The change of the configuration that is safe now, if there is one."""
-    config, slots = view.config, view.slots.values()
-    if not view.is_bootstrapped or (config.replication_factor, config.min_in_sync) == (
-        wanted.replication_factor,
-        wanted.min_in_sync,
-    ):
+    if not view.is_bootstrapped:
         return None
+    config, slots = view.config, view.slots.values()
+    replicas, in_sync = settings.replication_factor, settings.min_in_sync
     if not any(slot.replicas for slot in slots):  # no data yet: the cluster may wait for more brokers than it will get
-        return meta.Configure(replication_factor=wanted.replication_factor, min_in_sync=wanted.min_in_sync)
-    if config.replication_factor < wanted.replication_factor:
-        brokers = len(places_of(broker for broker in view.brokers.values() if broker.state != meta.FENCED))
-        return meta.Configure(replication_factor=wanted.replication_factor) if brokers >= wanted.replication_factor else None
-    if config.min_in_sync < wanted.min_in_sync and all(len(slot.isr) >= config.replication_factor for slot in slots):
-        return meta.Configure(min_in_sync=wanted.min_in_sync)
+        is_same = (config.replication_factor, config.min_in_sync) == (replicas, in_sync)
+        return None if is_same else meta.Configure(replication_factor=replicas, min_in_sync=in_sync)
+    brokers = len(places_of(broker for broker in view.brokers.values() if broker.state != meta.FENCED))
+    replicas = max(replicas, min(brokers, settings.replication_factor_max))
+    if config.replication_factor < replicas:
+        return meta.Configure(replication_factor=replicas) if brokers >= replicas else None
+    if config.replication_factor >= settings.replication_factor_max:
+        in_sync = max(in_sync, settings.min_in_sync_max)
+    if config.min_in_sync < in_sync and all(len(slot.isr) >= config.replication_factor for slot in slots):
+        return meta.Configure(min_in_sync=in_sync)
     return None
 
 
-async def raise_replication(engine: Engine, cache: WatchCache, sessions: Sessions, clock: Clock) -> None:
+async def raise_replication(engine: Engine, cache: WatchCache, sessions: Sessions, clock: Clock, settings: MetaSettings) -> None:
     """Propose the steps while this node leads, until cancelled."""
     while True:
         await anyio.sleep(INTERVAL_S)
-        if not sessions.is_leader or (step := next_step(cache.view, engine.options.defaults)) is None:
+        if not sessions.is_leader or (step := next_step(cache.view, settings)) is None:
             continue
         try:
             await asyncio.wrap_future(engine.propose(pb.MetaCommand(configure=step, now_ms=clock.real_ms())))

@@ -75,7 +75,7 @@ class Server:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(Duties(self.engine, self._cache, self._sessions, self._clock).run)
                 if self.settings.raise_replication:
-                    tasks.start_soon(raise_replication, self.engine, self._cache, self._sessions, self._clock)
+                    tasks.start_soon(raise_replication, self.engine, self._cache, self._sessions, self._clock, self.settings)
                 if self._certificates is not None:
                     tasks.start_soon(_watch, self._certificates)
                 await self._stop_requested.wait()

@@ -49,6 +49,10 @@ class MetaSettings:
     raise_replication: bool = setting(
         False, "Raise these two numbers in an existing cluster too, as soon as it has enough brokers. They never fall."
     )
+    replication_factor_max: int = setting(
+        0, "With --raise-replication: add a replica for each new broker, up to so many; 0: off."
+    )
+    min_in_sync_max: int = setting(0, "With --raise-replication: --min-in-sync at --replication-factor-max replicas.")
     heartbeat_s: float = setting(0.5, "Interval of the heartbeats of brokers.")
     lease_s: float = setting(2.5, "How long a broker may serve after it sent the last heartbeat that was answered.")
     session_s: float = setting(4.0, "Time after the last heartbeat when a broker is fenced. At least 1.5 x --lease-s.")
@@ -72,6 +76,7 @@ _RANGES: Ranges = {
     "slots": (1, limits.META_SLOTS_MAX),
     "replication_factor": (1, 16),
     "min_in_sync": (1, 16),
+    "replication_factor_max": (0, 16),
     "heartbeat_s": (0.01, 3600),
     "peer_wait_s": (0, 86_400),
     "barrier_s": (0.01, 60),
@@ -94,6 +99,9 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
         "--election-min-s must be over 3 x --raft-heartbeat-s": settings.election_min_s > 3 * settings.raft_heartbeat_s,
         "--election-max-s must be over --election-min-s": settings.election_max_s > settings.election_min_s,
         "--min-in-sync must not be over --replication-factor": settings.min_in_sync <= settings.replication_factor,
+        "--min-in-sync-max must not be over --replication-factor-max": (
+            settings.min_in_sync_max <= settings.replication_factor_max
+        ),
         "--log-entries-kept must be at most half of --log-entries-max": settings.log_entries_kept * 2 <= settings.log_entries_max,
         "--tls-cert, --tls-key and --tls-ca go together": all(tls) or not any(tls),
         f"the API on {settings.host} needs --token or --tls-cert": (

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from meta_service import rules
-from meta_service.engine import ClusterDefaults
 from meta_service.growth import next_step
+from meta_service.settings import MetaSettings
 from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import MetaCluster, bootstrapped, until
 from tests.meta.test_rules import World
 from tests.meta.test_state import register
 
-ONE, THREE = ClusterDefaults(1, 1, 1), ClusterDefaults(1, 3, 2)
+ONE, THREE = MetaSettings(replication_factor=1, min_in_sync=1), MetaSettings()
 
 
 def test_replicas_wait_for_brokers_and_min_in_sync_for_copies() -> None:
@@ -31,6 +31,25 @@ def test_replicas_wait_for_brokers_and_min_in_sync_for_copies() -> None:
     assert next_step(world.view, THREE) is None
     world.alter("a", "a", "b", "c")
     assert next_step(world.view, THREE) == meta.Configure(min_in_sync=2)
+
+
+def test_numbers_follow_the_brokers_up_to_the_limits() -> None:
+    settings = MetaSettings(replication_factor=1, min_in_sync=1, replication_factor_max=3, min_in_sync_max=2)
+    world = World(brokers=1)
+    world.run(rules.configure, meta.Configure(replication_factor=1, min_in_sync=1))
+    world.assign("a")
+    for names in ("ab", "abc"):
+        assert next_step(world.view, settings) is None
+        world.run(rules.register, register(names[-1]))
+        assert next_step(world.view, ONE) is None
+        assert next_step(world.view, settings) == meta.Configure(replication_factor=len(names))
+        world.run(rules.configure, meta.Configure(replication_factor=len(names)))
+        world.run(rules.start_move, meta.StartMove(add=[names[-1]], remove=[], **world.version()))
+        assert next_step(world.view, settings) is None
+        world.alter("a", *names)
+        world.run(rules.finish_move, meta.FinishMove(**world.version()))
+    world.run(rules.register, register("d"))
+    assert next_step(world.view, settings) == meta.Configure(min_in_sync=2)
 
 
 def test_numbers_fall_only_in_a_cluster_without_data() -> None:
