@@ -98,7 +98,7 @@ broker:
   kafka:
     enabled: false  # Kafka clients read mailboxes and the audit log (docs/kafka.md)
     port: 9092
-    # The address that each broker tells Kafka clients: pods, or HOST:PORT. With several brokers, HOST must contain $(POD_NAME).
+    # The address that each broker tells Kafka clients: pods, HOST:PORT of a load balancer, or HOST:PORT with $(POD_NAME).
     advertise: pods
   mqtt:
     enabled: false  # MQTT clients (docs/mqtt.md)

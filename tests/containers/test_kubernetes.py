@@ -17,7 +17,7 @@ from tests.containers.images import Image
 from tests.containers.release import BROKERS, META, SMALL, Release, Values, is_ready, restarts
 from tests.containers.results import KILLED_S, PLANNED_S, Results
 
-VALUES = {"broker": {"kafka": {"enabled": True}, "mqtt": {"enabled": True}}}
+VALUES = {"broker": {"kafka": {"enabled": True, "advertise": "mq9:9092"}, "mqtt": {"enabled": True}}}  # mq9 is the Service
 
 
 @pytest.fixture(scope="module")

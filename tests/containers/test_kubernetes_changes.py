@@ -50,9 +50,11 @@ def test_upgrade_from_an_earlier_image_and_chart(new_release: NewRelease, kubern
 def test_one_broker_grows_to_three(new_release: NewRelease) -> None:
     release = new_release("one")
     release.apply({"broker": {"replicas": 1}, "meta": {"replicas": 1}})
+    before = {pod["metadata"]["uid"] for pod in release.pods().values()}
     with release.clients().load("Kubernetes: 1 to 3 brokers", PLANNED_S):
         release.apply({"broker": {"replicas": 3}})
         _wait_for_three_copies(release)
+    assert before < {pod["metadata"]["uid"] for pod in release.pods().values()}
 
 
 def test_mode_single_becomes_a_cluster(new_release: NewRelease) -> None:

@@ -122,7 +122,7 @@ def test_cluster_has_all_resources_for_two_stateful_sets(charts: dict[str, list[
     kinds = sorted(each["kind"] for each in charts["defaults"])
     assert kinds == sorted(
         ["StatefulSet"] * 2 + ["Service"] * 3 + ["PodDisruptionBudget"] * 2 + ["NetworkPolicy"] * 2 + ["Secret"] * 2
-        + ["ServiceAccount", "Pod"]
+        + ["ServiceAccount", "Pod", "ConfigMap"]
     )  # fmt: skip
     assert [_set(charts["defaults"], role)["spec"]["replicas"] for role in ("meta", "broker")] == [3, 3]
 

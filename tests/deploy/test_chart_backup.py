@@ -58,7 +58,7 @@ def test_job_may_run_commands_only_in_the_pods_of_the_release(mode: str) -> None
         name for name in names if "-broker-" in name
     }
     assert ("--cluster" in container["args"]) == (mode == "cluster")
-    (program,) = of_kind(manifests, "ConfigMap")
+    (program,) = of_kind(manifests, "ConfigMap", "backup")
     assert program["data"]["backup.py"] == PROGRAM.read_text()
     assert {container["name"] for _, pod in pods(manifests) for container in pod["containers"]} >= {"broker"}
 

@@ -73,3 +73,8 @@ def test_pod_of_the_test_runs_where_the_brokers_run(tag: Any) -> None:
     assert (spec["imagePullSecrets"], spec["tolerations"]) == (secrets, tolerations)
     assert spec["containers"][0]["image"] == f"mq9:{tag}"
     assert spec["containers"][0]["resources"].keys() == {"requests", "limits"}
+
+
+def test_all_brokers_can_advertise_one_kafka_address() -> None:
+    manifests = rendered({"broker": {"kafka": {"enabled": True, "advertise": "mq9:9092"}}, "stateless": {"replicas": 1}})
+    assert {_settings(manifests, kind).kafka_advertise for kind in ("StatefulSet", "Deployment")} == {"mq9:9092"}

@@ -99,7 +99,7 @@ def test_alerts_and_dashboard_are_those_of_deploy() -> None:
     (rule,) = of_kind(manifests, "PrometheusRule")
     assert rule["spec"] == yaml.safe_load((ROOT / "deploy" / "alerts.yml").read_text())
     assert rule["metadata"]["labels"]["release"] == "prometheus"
-    (dashboard,) = of_kind(manifests, "ConfigMap")
+    (dashboard,) = of_kind(manifests, "ConfigMap", "broker")
     assert json.loads(dashboard["data"]["mq9.json"]) == json.loads((ROOT / "deploy" / "grafana-dashboard.json").read_text())
     assert dashboard["metadata"]["labels"]["grafana_dashboard"] == "1"
 

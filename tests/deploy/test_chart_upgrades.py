@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from meta_service.settings import MetaSettings
 from meta_service.settings import resolve as resolve_meta
 from mq9.v1 import meta_pb2 as meta
 from tests.deploy.composition import program_path
@@ -39,6 +40,13 @@ def _installed(values: Manifest, *, not_ready: str = "") -> list[Manifest]:
     return [*sets, *pods, *of_kind(manifests, "Secret")]
 
 
+def _meta_settings(manifests: list[Manifest], **flags: int) -> MetaSettings:
+    (container,) = of_kind(manifests, "StatefulSet", "meta")[0]["spec"]["template"]["spec"]["containers"]
+    (numbers,) = of_kind(manifests, "ConfigMap", "meta")
+    assert container["envFrom"] == [{"configMapRef": {"name": numbers["metadata"]["name"]}}]
+    return resolve_meta(flags, numbers["data"] | environment(container, "box-mq9-meta-0"))
+
+
 def _upgraded(objects: list[Manifest], values: Manifest) -> list[Manifest]:
     with kubernetes(objects) as address:
         return rendered(values, "--dry-run=server", "--is-upgrade", "--kube-apiserver", address)
@@ -60,11 +68,37 @@ def _upgraded(objects: list[Manifest], values: Manifest) -> list[Manifest]:
 )
 def test_replication_and_budgets_follow_the_size(values: Manifest, numbers: tuple[int, ...]) -> None:
     manifests = rendered(values)
-    (container,) = of_kind(manifests, "StatefulSet", "meta")[0]["spec"]["template"]["spec"]["containers"]
-    settings = resolve_meta({}, environment(container, "box-mq9-meta-0"))
+    settings = _meta_settings(manifests)
     budgets = [of_kind(manifests, "PodDisruptionBudget", role)[0]["spec"]["maxUnavailable"] for role in ("broker", "meta")]
     assert (settings.replication_factor, settings.min_in_sync, *budgets) == numbers
     assert settings.raise_replication
+
+
+@pytest.mark.parametrize(
+    ("values", "limits"),
+    [
+        ({}, (3, 2)),
+        ({"settings": {"min_in_sync": 1}}, (3, 1)),
+        ({"extraEnv": [{"name": "MQ9_META_REPLICATION_FACTOR", "value": "1"}]}, (1, 1)),
+        ({"extraEnv": [{"name": "MQ9_META_REPLICATION_FACTOR", "valueFrom": {"secretKeyRef": {"key": "a"}}}]}, (0, 0)),
+    ],
+)
+def test_number_of_brokers_changes_no_pod(values: Manifest, limits: tuple[int, int]) -> None:
+    charts = [rendered(_brokers(count) | {"meta": values, "stateless": {"replicas": 1}}) for count in (1, 2, 5)]
+    one, two, five = (
+        [each["spec"]["template"] for each in chart if each["kind"] in {"StatefulSet", "Deployment"}] for chart in charts
+    )
+    assert one == two == five
+    settings = _meta_settings(charts[0], replication_factor=1)
+    assert (settings.replication_factor_max, settings.min_in_sync_max) == limits
+
+
+@pytest.mark.parametrize("before", [_brokers(2), {"meta": {"settings": {"replication_factor": 2}}}])
+def test_checks_know_the_installed_replication(before: Manifest) -> None:
+    objects = _installed(before)
+    assert _upgraded(objects, _brokers(2))
+    with pytest.raises(RejectedError, match="has 2 replicas"):
+        _upgraded(objects, _brokers(1))
 
 
 @pytest.mark.parametrize(
@@ -75,7 +109,6 @@ def test_replication_and_budgets_follow_the_size(values: Manifest, numbers: tupl
         (SINGLE | {"stateless": {"replicas": 1}}, "need a cluster"),
         (_brokers(3, settings={"weight": 0}), "set stateless.replicas"),
         (_brokers(3, advertise="none", extraEnv=[{"name": "MQ9_CLIENT_ADVERTISE", "value": "a:1"}]), "the same address"),
-        (_brokers(3, kafka={"enabled": True, "advertise": "kafka.example.com:9092"}), "its own address"),
         ({"stateless": {"autoscaling": {"enabled": True, "minReplicas": 11}}}, "more than maxReplicas"),
         ({"stateless": {"autoscaling": {"enabled": True}, "resources": {}}}, "requests.cpu"),
     ],
@@ -125,6 +158,13 @@ def test_volumes_of_an_earlier_installation_count() -> None:
     for values in (SINGLE, {"meta": {"replicas": 1}}):
         with pytest.raises(RejectedError, match="remain from an earlier cluster"):
             _upgraded(claims, values)
+
+
+def test_volumes_of_brokers_count_without_their_pods() -> None:
+    claims = [_object("PersistentVolumeClaim", f"data-box-mq9-{name}") for name in ("meta-1", "broker-0", "broker-1")]
+    assert _upgraded(claims, _brokers(2))
+    with pytest.raises(RejectedError, match="has 2 replicas"):
+        _upgraded(claims, _brokers(1))
 
 
 @pytest.mark.parametrize("role", ["broker", "meta"])

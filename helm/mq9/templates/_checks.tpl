@@ -14,11 +14,6 @@
 {{- if eq (toString $settings.storage) "memory" }}
 {{- fail "a broker of a cluster needs a disk. Remove broker.settings.storage, or set mode=single" }}
 {{- end }}
-{{- $kafka := default "pods" $broker.kafka.advertise }}
-{{- $hasSeveral := or (gt (int $broker.replicas) 1) (include "mq9.hasStateless" .) }}
-{{- if and $broker.kafka.enabled $hasSeveral (ne $kafka "pods") (not (contains "$(POD_NAME)" $kafka)) }}
-{{- fail "Kafka clients must reach each broker under its own address. Put $(POD_NAME) into broker.kafka.advertise, for example $(POD_NAME).kafka.example.com:9092" }}
-{{- end }}
 {{- else if include "mq9.hasStateless" . }}
 {{- fail "brokers without storage need a cluster. Set mode=cluster, or stateless.replicas=0 without stateless.autoscaling" }}
 {{- end }}
@@ -57,6 +52,7 @@
 {{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $meta $number) }}
 {{- if and $claim (not $claim.metadata.deletionTimestamp) }}
 {{- $metas = index (list 1 3 3 5 5) $number }}
+{{- $copies = include "mq9.metaSetting" (dict "root" $ "name" "replication_factor") | default 3 | int }}
 {{- end }}
 {{- end }}
 {{- $remedy = printf "The volumes data-%s-N remain from an earlier cluster. If you do not need its data, delete them" $meta }}
@@ -71,8 +67,17 @@
 {{- end }}
 {{- $brokers := int (include "mq9.brokers" .) }}
 {{- $installed := dig "spec" "replicas" 0 $stateful | int }}
-{{- /* An earlier chart accepted fewer brokers than replicas. Such a release has no data, and may keep its size. */}}
-{{- if lt $brokers (min $copies $installed) }}
+{{- if not (or $installed $isSingle) }}
+{{- range $number := until $copies }}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" (include "mq9.broker" $) $number) }}
+{{- if and $claim (not $claim.metadata.deletionTimestamp) }}
+{{- $installed = add1 $number }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- /* A slot has at most one replica on each broker. */}}
+{{- $copies = min $copies $installed }}
+{{- if lt $brokers $copies }}
 {{- fail (printf "each slot of this release has %d replicas, so it needs as many brokers, but broker.replicas is %d. %s" $copies $brokers $remedy) }}
 {{- end }}
 {{- end }}

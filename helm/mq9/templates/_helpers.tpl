@@ -136,7 +136,7 @@ app.kubernetes.io/part-of: mq9
 {{/* The value of one variable; empty if it has none. Argument: (dict "env" [...] "name" "MQ9_..."). */}}
 {{- define "mq9.variable" -}}
 {{- range .env }}
-{{- if eq .name $.name }}{{ .value }}{{ end }}
+{{- if eq .name $.name }}{{ default "" .value }}{{ end }}
 {{- end }}
 {{- end }}
 

@@ -21,9 +21,11 @@ spec:
       image: {{ include "mq9.image" . | quote }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       args: [meta]
+      envFrom:
+        - configMapRef:
+            name: {{ include "mq9.fullname" . }}-replication
       env:
-        {{- $derived := dict "replication_factor" (include "mq9.replicationFactor" .) "min_in_sync" (include "mq9.minInSync" .) "raise_replication" true }}
-        {{- $settings := mergeOverwrite $derived (default dict .Values.meta.settings) }}
+        {{- $settings := mergeOverwrite (dict "raise_replication" true) (default dict .Values.meta.settings) }}
         {{- $own := print (include "mq9.metaEnv" .) (include "mq9.settings" (dict "prefix" "MQ9_META_" "settings" $settings)) }}
         {{- include "mq9.env" (dict "own" $own "extra" .Values.meta.extraEnv) | nindent 8 }}
       ports:
@@ -98,6 +100,20 @@ spec:
   value: {{ .Values.listenAddress | quote }}
 - name: MQ9_META_DATA_DIR
   value: /var/lib/mq9/meta
+{{- /* The limits are the numbers of this release with three brokers. The chart cannot read a number that has valueFrom. */}}
+{{- $isKnown := true }}
+{{- range .Values.meta.extraEnv }}
+{{- if and .valueFrom (has .name (list "MQ9_META_REPLICATION_FACTOR" "MQ9_META_MIN_IN_SYNC")) }}
+{{- $isKnown = false }}
+{{- end }}
+{{- end }}
+{{- if $isKnown }}
+{{- $grown := dict "Values" (dict "meta" .Values.meta "broker" (dict "replicas" 3)) }}
+- name: MQ9_META_REPLICATION_FACTOR_MAX
+  value: {{ include "mq9.replicationFactor" $grown | quote }}
+- name: MQ9_META_MIN_IN_SYNC_MAX
+  value: {{ include "mq9.minInSync" $grown | quote }}
+{{- end }}
 - name: MQ9_META_TOKEN
   valueFrom:
     secretKeyRef:
