@@ -1,9 +1,13 @@
 # docker compose up                          three meta nodes and three brokers: nats://127.0.0.1:4222, :4223, :4224
-# docker compose --profile prometheus up     the same, and Prometheus on http://127.0.0.1:9090
-# docker compose --profile single up         one broker without a cluster: nats://127.0.0.1:4222
-# docker compose --profile "*" down          remove the containers of all profiles
+# docker compose down                        remove the containers, and keep the data
 #
-# From one broker to the cluster, with all data: `docker compose --profile single down`, then `docker compose up`.
+# For other services, first change the profile in the file .env:
+# COMPOSE_PROFILES=prometheus                the cluster, and Prometheus on http://127.0.0.1:9090
+# COMPOSE_PROFILES=single                    one broker without a cluster: nats://127.0.0.1:4222
+#
+# `docker compose --profile NAME up` works too. Compose does not remember it, so end with `docker compose --profile "*" down`.
+#
+# From one broker to the cluster, with all data: `docker compose --profile single down`, then `up` with the profile `cluster`.
 #
 # deploy/compose-mqtt.yml adds ports for MQTT clients.
 #

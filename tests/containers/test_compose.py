@@ -26,9 +26,11 @@ class Project:
         self.host, self.results, self.image = host, results, image
         self.clients = on_host(host, results, image.name)
 
-    def compose(self, *arguments: str, version: str = "") -> str:
-        command = ("docker", "compose", "--project-name", PROJECT, "--project-directory", str(self.image.source))
-        return self.host.run("env", f"MQ9_VERSION={version or self.image.tag}", *command, *arguments)
+    def compose(self, *arguments: str, version: str = "", profile: str = "") -> str:
+        """With --project-name and without --file, `down` would ignore the file and its profiles, unlike that of a user."""
+        command = ("docker", "compose", "--project-name", PROJECT, "--file", str(self.image.source / "docker-compose.yml"))
+        variables = [f"MQ9_VERSION={version or self.image.tag}", *([f"COMPOSE_PROFILES={profile}"] if profile else [])]
+        return self.host.run("env", *variables, *command, *arguments)
 
     def left(self, kind: str, *options: str) -> list[str]:
         label = f"label=com.docker.compose.project={PROJECT}"
@@ -108,14 +110,13 @@ def test_down_keeps_only_the_data(running: Project, host: Host) -> None:
     override = host.work / "prometheus.json"
     service = {"image": running.image.name, "entrypoint": ["sleep", "infinity"], "init": True, "healthcheck": {"disable": True}}
     override.write_text(json.dumps({"services": {"prometheus": service}}))
-    files = ("--file", str(running.image.source / "docker-compose.yml"), "--file", str(override))
-    running.compose(*files, "--profile", "prometheus", "up", "--detach")
+    running.compose("--file", str(override), "up", "--detach", profile="prometheus")
     assert len(running.left("container")) == 7
     with running.clients.load("Compose: down, and up"):
-        running.compose("down")
+        running.compose("down", profile="prometheus")
         assert running.left("container", "--all") == running.left("network") == []
         running.up()
-    running.compose("down", "--volumes", "--timeout", "0")
+    running.compose("down", "--volumes", "--timeout", "0", profile="prometheus")
     assert running.left("volume") == []
 
 
