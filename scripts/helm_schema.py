@@ -28,7 +28,7 @@ BROKER_MANAGED: Final = frozenset({
 })  # fmt: skip
 META_MANAGED: Final = frozenset({
     "node", "members", "cluster", "host", "port", "raft_host", "raft_port", "monitor_host", "monitor_port", "data_dir",
-    "tls_cert", "tls_key", "tls_ca",
+    "tls_cert", "tls_key", "tls_ca", "replication_factor_max", "min_in_sync_max",
 })  # fmt: skip
 _TYPES: Final = {str: "string", int: "integer", float: "number", bool: "boolean"}
 

@@ -49,7 +49,7 @@ async def up(
         int | None, option("--nodes", "-n", type=click.IntRange(0, 16), help="Number of brokers; 3 for a new cluster.")
     ] = None,
     data_dir: DataDir = Path("mq9-cluster"),
-    metas: Annotated[int | None, option("--meta", help="Number of meta nodes: 1, 3 or 5; 3 for a new cluster.")] = None,
+    metas: Annotated[int, option("--meta", help="Number of meta nodes of a new cluster: 1, 3 or 5.")] = 3,
     port: Annotated[
         int | None, option(help="Port of the first broker; the others get the next ports. 0: free ports. 4222 for a new cluster.")
     ] = None,
@@ -75,14 +75,15 @@ async def up(
     The options and variables of `mq9 server` apply to all brokers, for example --access-file and --tls-cert. Each port
     is that of the first broker; the others get the next ports. Meta nodes read the variables MQ9_META_...
     """
-    if metas not in {None, 1, 3, 5}:
+    if metas not in {1, 3, 5}:
         raise click.UsageError("--meta must be 1, 3 or 5")
     from mq9.cli import cluster_up  # noqa: PLC0415  # needs gRPC
 
     if detach:
         sys.exit(_detach(data_dir))
     flags = {"port": port, "mqtt_port": mqtt_port, "mqtt_ws_port": mqtt_ws_port, **settings}
-    await cluster_up.run(data_dir, cluster_up.Size(nodes, metas, slots), flags, config, restart=restart)
+    has_metas = click.get_current_context().get_parameter_source("metas") != click.core.ParameterSource.DEFAULT
+    await cluster_up.run(data_dir, cluster_up.Size(nodes, metas if has_metas else None, slots), flags, config, restart=restart)
 
 
 def _add_settings(command: click.Command) -> None:

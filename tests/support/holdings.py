@@ -103,6 +103,7 @@ OF_CLIENTS: Final[Holdings] = {
     "MqttSessions": "_connections",
     "SlotSessions": "holders",
     "KafkaServer": "connections",
+    "KafkaRelay": "_asked running",
     "Federation": "_accepted",
     "Link": "_waiting _serving_bytes",
     "Peer": "_calls",
