@@ -12,11 +12,11 @@ WORKDIR /src
 COPY deploy/docker/requirements.lock ./
 RUN /opt/mq9/bin/pip install --require-hashes --only-binary :all: --no-binary pysyncobj -r requirements.lock
 # The embedding models are in a separate layer, because they change rarely, and the multilingual one downloads 0.5 GB.
-COPY mq9/registry/hub.py mq9/registry/unigram.py mq9/registry/
+COPY broker_node/registry/hub.py broker_node/registry/unigram.py broker_node/registry/
 COPY models/ models/
 RUN HF_HUB_CACHE=/opt/mq9/models /opt/mq9/bin/python -m mq9.registry.hub \
     && /opt/mq9/bin/pip install --no-deps ./models
-# For mq9/_loops.c. The final image has no compiler.
+# For broker_node/base/_loops.c. The final image has no compiler.
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
 COPY pyproject.toml README.md LICENSE ./

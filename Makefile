@@ -25,11 +25,11 @@ help: ## list the targets
 
 # Stamp files: a second `make run` installs nothing. mq9 itself is installed in editable mode, so changes need
 # no new installation.
-$(VENV)/.installed: pyproject.toml mq9/_loops.c scripts/venv
+$(VENV)/.installed: pyproject.toml broker_node/base/_loops.c scripts/venv
 	@scripts/venv $(VENV)
 	@touch $@
 
-$(VENV)/.installed-dev: pyproject.toml mq9/_loops.c scripts/venv
+$(VENV)/.installed-dev: pyproject.toml broker_node/base/_loops.c scripts/venv
 	@scripts/venv $(VENV) dev
 	@touch $@ $(VENV)/.installed
 

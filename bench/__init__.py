@@ -2,5 +2,5 @@
 
 import os
 
-# As the broker does, and before anything here imports numpy (see mq9/registry/background.py).
+# As the broker does, and before anything here imports numpy (see broker_node/registry/background.py).
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")

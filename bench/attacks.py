@@ -34,7 +34,7 @@ from multiprocessing.synchronize import Event
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from broker_node.kafka.messages import GroupProtocol, JoinGroupRequest, SaslAuthenticateRequest, SaslHandshakeRequest
+from broker_node.protocols.kafka.messages import GroupProtocol, JoinGroupRequest, SaslAuthenticateRequest, SaslHandshakeRequest
 from mq9.access.passwords import hash_password
 from tests.kafka.raw import RawKafka
 from tests.support.certificates import Authority

@@ -25,10 +25,10 @@ from itertools import count, cycle, islice, takewhile, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from broker_node.mailbox.excerpts import FRAME_BYTES, LATEST_SHARE, Excerpt, choose, excerpt_bytes_max
+from broker_node.mailbox.context.excerpts import FRAME_BYTES, LATEST_SHARE, Excerpt, choose, excerpt_bytes_max
+from broker_node.registry.embedder import Embedder, make_embedder
+from broker_node.registry.relevance import NEIGHBOUR_WEIGHT, embed, scores, words_of
 from mq9.limits import CONTEXT_MESSAGES_MAX
-from mq9.registry.embedder import Embedder, make_embedder
-from mq9.registry.relevance import NEIGHBOUR_WEIGHT, embed, scores, words_of
 from mq9.settings import Settings
 from mq9.testing.broker import InProcessBroker, header_block
 from mq9.testing.clock import ManualClock

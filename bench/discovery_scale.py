@@ -30,10 +30,10 @@ import numpy as np
 
 from bench.discovery import LANGUAGES, read
 from bench.local_registry import LocalRegistry
+from broker_node.registry.embedder import Embedder
+from broker_node.registry.embedding import Vectors, unit
+from broker_node.registry.multilingual import LocalModel
 from mq9.clock import Clock
-from mq9.registry.embedder import Embedder
-from mq9.registry.embedding import Vectors, unit
-from mq9.registry.multilingual import LocalModel
 from mq9.settings import Settings
 
 NOISE = 0.3  # relative to vectors of length 1; agents with the same sentences are similar, but not equal

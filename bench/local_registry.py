@@ -10,14 +10,14 @@ from typing import Any
 
 import msgspec
 
+from broker_node.registry.embedder import Embedder
+from broker_node.registry.registry import Registry
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.memory_store import MemoryStore
 from mq9.clock import Clock, SystemClock
 from mq9.errors import Mq9Error
-from mq9.registry.embedder import Embedder
-from mq9.registry.registry import Registry
 from mq9.settings import Settings
-from mq9.storage.commit import GroupCommit
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.memory_store import MemoryStore
 
 MakeEmbedder = Callable[[Settings, Clock], Embedder | None]
 

@@ -35,8 +35,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import mq9
+from broker_node.storage.layout import slot_of
 from mq9.errors import CODES, AlreadyExists, NotFound, UnavailableError
-from mq9.storage.layout import slot_of
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.support.census import leaks
 from tests.support.counted import DIRECTORY_VARIABLE, WRAPPER, count, count_rows

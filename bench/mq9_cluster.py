@@ -12,13 +12,13 @@ from typing import Any, Final
 
 from bench.broker import LoadFailed
 from bench.systems import PLACES, READY_S, Box, ask, attempts
+from broker_node.storage.layout import slot_of
 from meta_service import controller
 from meta_service.change import View
 from meta_service.placement import Targets
 from mq9 import settings
 from mq9.cli import cluster_files, local_cluster
 from mq9.meta.client import Access, MetaClient
-from mq9.storage.layout import slot_of
 from mq9.v1 import meta_pb2 as meta
 from tests.support.process import Process
 

@@ -20,9 +20,9 @@ from typing import Final
 
 from bench.data.policy import texts, values
 from bench.discovery import read
+from broker_node.access.injection import THRESHOLD, InjectionModel
 from mq9.access.principal import Identity, Principal
 from mq9.policy.detectors import Detector
-from mq9.policy.injection import THRESHOLD, InjectionModel
 from mq9.testing.broker import InProcessBroker
 
 KINDS: Final = ("card", "iban", "secret", "email")

@@ -31,14 +31,14 @@ from bench.broker import cpu_s
 from bench.cluster import end
 from bench.mq9_cluster import processes_of, start_all
 from broker_node.cluster.membership.broker_session import BrokerSession
-from broker_node.mailbox.lag_reporter import LagReporter
+from broker_node.mailbox.reports.lag_reporter import LagReporter
+from broker_node.storage.memory_store import MemoryStore
 from mq9.cli import cluster_files, local_cluster
 from mq9.cli.cluster_files import ClusterFiles
 from mq9.clock import SystemClock
 from mq9.errors import Mq9Error
 from mq9.meta.placement import places_of, target
 from mq9.settings import Settings
-from mq9.storage.memory_store import MemoryStore
 from mq9.v1 import meta_pb2 as meta
 
 REPLICAS: Final = 3

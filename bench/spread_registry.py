@@ -12,13 +12,13 @@ from typing import Any
 import msgspec
 
 from bench.local_registry import LocalRegistry
+from broker_node.registry.discovery import FIRST_PAGE_SPARE, RankRequest
+from broker_node.registry.jobs import EmbedJob, QueryVectors
+from broker_node.registry.requests import parse_discover
+from broker_node.registry.shard import RegistryShard, ShardRanking, merge, merge_frequencies
+from broker_node.storage.layout import slot_of
 from mq9.errors import Mq9Error
-from mq9.registry.discovery import FIRST_PAGE_SPARE, RankRequest
-from mq9.registry.jobs import EmbedJob, QueryVectors
-from mq9.registry.requests import parse_discover
-from mq9.registry.shard import RegistryShard, ShardRanking, merge, merge_frequencies
 from mq9.settings import Settings
-from mq9.storage.layout import slot_of
 
 
 class SpreadRegistry:

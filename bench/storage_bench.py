@@ -20,15 +20,15 @@ from pathlib import Path
 
 import uvloop
 
+from broker_node.storage import records
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import message_key
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.memory_store import MemoryStore
 from mq9.clock import SystemClock
 from mq9.errors import Mq9Error
 from mq9.protocol.message import StoredMessage
-from mq9.storage import records
-from mq9.storage.commit import GroupCommit
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import message_key
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.memory_store import MemoryStore
 
 MAILBOXES = 16
 PAYLOAD = b"x" * 256

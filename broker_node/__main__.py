@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from functools import partial
 
+from broker_node.base.event_loop import new_event_loop
 from broker_node.cluster.membership.server_data import MergeWorkers, cannot_merge
-from broker_node.event_loop import new_event_loop
 from broker_node.growing_server import GrowingServer
 from broker_node.ready import ready_line
 from mq9 import logs, program

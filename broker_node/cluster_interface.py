@@ -8,9 +8,9 @@ from typing import Protocol
 from broker_node.client import Client
 from broker_node.commands.handlers import msg_send
 from broker_node.commands.request import Agents, Request
-from broker_node.mailbox.listing import Listed, Page
 from broker_node.mailbox.mailboxes import Done
-from broker_node.mailbox.mixed_sends import MixedSends
+from broker_node.mailbox.reports.listing import Listed, Page
+from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error

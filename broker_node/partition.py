@@ -12,41 +12,45 @@ from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Any, Protocol
 
+from broker_node.base.dialect import Dialect
+from broker_node.base.loop_hooks import Cancellable
+from broker_node.base.scans import Scan
 from broker_node.client import Client
-from broker_node.jetstream.directory import SlotDirectory
-from broker_node.jetstream.outlet import Outlet
-from broker_node.jetstream.streams import Streams
-from broker_node.loop_hooks import Cancellable
-from broker_node.mailbox.ack_processor import AckProcessor
-from broker_node.mailbox.archiver import Archiver
-from broker_node.mailbox.context import Contexts
-from broker_node.mailbox.dead_letters import DeadLetters
-from broker_node.mailbox.delay_queue import DelayQueue
-from broker_node.mailbox.deleter import MessageDeleter
-from broker_node.mailbox.delivery import Delivery, Lease
-from broker_node.mailbox.description import describe, describing_rows, summarize
-from broker_node.mailbox.fetcher import Fetcher
-from broker_node.mailbox.group import Group
-from broker_node.mailbox.group_store import GroupStore
-from broker_node.mailbox.hand_over import stage_deliveries
+from broker_node.features.schedules.schedules import Schedules
+from broker_node.features.webhooks.webhooks import Webhooks
+from broker_node.mailbox.archive.archiver import Archiver
+from broker_node.mailbox.archive.uploader import Uploader
+from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.host import PartitionHost
-from broker_node.mailbox.listing import Page
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox, StorageBackend, Transfer
-from broker_node.mailbox.reader import MessageReader
-from broker_node.mailbox.reclaimer import Reclaimer
-from broker_node.mailbox.retention import Retention
-from broker_node.mailbox.scans import Scan
-from broker_node.mailbox.schedules import Schedules
-from broker_node.mailbox.sends import Sends
-from broker_node.mailbox.tasks import Tasks
-from broker_node.mailbox.transfers import Transfers
-from broker_node.mailbox.uploader import Uploader
-from broker_node.mailbox.webhooks import Webhooks
-from broker_node.mailbox.writer import MessageWriter
-from broker_node.mqtt.session_store import SlotSessions
+from broker_node.mailbox.reading.ack_processor import AckProcessor
+from broker_node.mailbox.reading.delivery import Delivery, Lease
+from broker_node.mailbox.reading.fetcher import Fetcher
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.reading.hand_over import stage_deliveries
+from broker_node.mailbox.reading.reader import MessageReader
+from broker_node.mailbox.reports.description import describe, describing_rows, summarize
+from broker_node.mailbox.reports.listing import Page
+from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.mailbox.writing.dead_letters import DeadLetters
+from broker_node.mailbox.writing.delay_queue import DelayQueue
+from broker_node.mailbox.writing.deleter import MessageDeleter
+from broker_node.mailbox.writing.reclaimer import Reclaimer
+from broker_node.mailbox.writing.retention import Retention
+from broker_node.mailbox.writing.sends import Sends
+from broker_node.mailbox.writing.transfers import Transfers
+from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.protocols.jetstream.consumers.outlet import Outlet
+from broker_node.protocols.jetstream.streams.directory import SlotDirectory
+from broker_node.protocols.jetstream.streams.streams import Streams
+from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
 from broker_node.pubsub.sublist import Subscription
-from broker_node.v1.dialect import Dialect
+from broker_node.storage.commit import Commit, GroupCommit
+from broker_node.storage.interface import Row, Store
+from broker_node.storage.layout import mailbox_key, slot_of
+from broker_node.storage.memory_store import MemoryStore
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
 from broker_node.v1.wire import new_push_subscription
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
@@ -54,10 +58,6 @@ from mq9.features import ACCOUNTS, ARCHIVE, ARCHIVED_MESSAGES, FORWARDED_RUNS, O
 from mq9.limits import PUSH_RETRY_S, SLOTS
 from mq9.protocol.headers import IN_ARCHIVE, SendOptions
 from mq9.protocol.message import Fetched, StoredMessage
-from mq9.storage.commit import Commit, GroupCommit
-from mq9.storage.interface import Row, Store
-from mq9.storage.layout import mailbox_key, slot_of
-from mq9.storage.memory_store import MemoryStore
 
 
 class Requester(Protocol):

@@ -21,7 +21,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
-from broker_node import observers
+from broker_node.base import observers
+from broker_node.base.loop_hooks import LoopHooks
+from broker_node.base.memory import available_bytes
+from broker_node.base.start_wait import StartWait
 from broker_node.broker import Broker
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.connection import Connection, Timing
@@ -32,11 +35,10 @@ from broker_node.clients.tls import server_certificates
 from broker_node.clients.tls_first import TlsFirst
 from broker_node.cluster.membership.disk_identity import check_single
 from broker_node.cluster_interface import Cluster
-from broker_node.federation.dialer import Dialer, dialers_of
-from broker_node.jetstream.api_levels import API_LEVEL
-from broker_node.loop_hooks import LoopHooks
+from broker_node.features.federation.dialer import Dialer, dialers_of
 from broker_node.monitor.cluster_pages import ClusterPages
-from broker_node.start_wait import StartWait
+from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
+from broker_node.storage.lmdb_store import LmdbStore
 from mq9.access.operator_key import save_monitor
 from mq9.certificates import Renewed
 from mq9.clock import Clock
@@ -51,16 +53,14 @@ from mq9.limits import (
     PEER_DESCRIPTORS_SHARE,
     TLS_CONNECTION_BYTES,
 )
-from mq9.memory import available_bytes
 from mq9.program import naming_port_user
 from mq9.settings import Settings, host_port
-from mq9.storage.lmdb_store import LmdbStore
 
 if TYPE_CHECKING:
     from broker_node.cluster.node import ClusterNode
-    from broker_node.kafka.server import KafkaServer
     from broker_node.monitor.http import MetricsServer
-    from broker_node.mqtt.server import MqttServer
+    from broker_node.protocols.kafka.server import KafkaServer
+    from broker_node.protocols.mqtt.server import MqttServer
     from mq9.certificate_ends import EndWarnings
     from mq9.monitor.http import MonitorServer
 
@@ -267,7 +267,7 @@ class Server:
         return settings.kafka_advertise or host_port(settings.kafka_host, self.kafka_port)
 
     def _start_kafka(self, address: str) -> None:
-        from broker_node.kafka.server import KafkaServer  # noqa: PLC0415  # most brokers do not need it
+        from broker_node.protocols.kafka.server import KafkaServer  # noqa: PLC0415  # most brokers do not need it
 
         self._kafka = KafkaServer(self.broker, self.clients, self.node, address, self._tls)
 
@@ -280,7 +280,7 @@ class Server:
         settings, host = self.settings, self.settings.mqtt_host
         if max(settings.mqtt_port, settings.mqtt_ws_port) < 0:
             return
-        from broker_node.mqtt.server import MqttServer  # noqa: PLC0415  # most brokers do not need it
+        from broker_node.protocols.mqtt.server import MqttServer  # noqa: PLC0415  # most brokers do not need it
 
         self.mqtt = MqttServer(self.broker, self.clients, self._tls)
         if settings.mqtt_port >= 0:

@@ -5,28 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
-from broker_node.access import AccessControl
+from broker_node.access.control import AccessControl
+from broker_node.base.scans import Scan, ScanQueue
 from broker_node.client import Client
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.request import Request
-from broker_node.mailbox.description import summarize
 from broker_node.mailbox.host import PartitionHost, PartitionOwner
-from broker_node.mailbox.listing import Listed, Page
 from broker_node.mailbox.mailboxes import Done
-from broker_node.mailbox.mixed_sends import MixedSends
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.scans import Scan, ScanQueue
-from broker_node.mailbox.search import find_mailboxes
+from broker_node.mailbox.reports.description import summarize
+from broker_node.mailbox.reports.listing import Listed, Page
+from broker_node.mailbox.reports.search import find_mailboxes
+from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
 from broker_node.pubsub.sublist import Subscription
+from broker_node.registry.clients import OnMailboxOwner
+from broker_node.registry.registry import Registry
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.interface import Store
 from broker_node.v1.directory import PublicDirectory
 from mq9.errors import Mq9Error, StorageError
 from mq9.features import FEATURE_LEVEL
 from mq9.nats.frames import Publish
-from mq9.registry.clients import OnMailboxOwner
-from mq9.registry.registry import Registry
-from mq9.storage.commit import GroupCommit
-from mq9.storage.interface import Store
 
 
 class SingleBroker(Protocol):

@@ -3,7 +3,7 @@
 The published model has 471 MB, most of it a table with one row for each of 250,000 pieces of words. The files are a
 seventh of this, and the broker reads only the rows that it needs:
 
-    pieces.npy, scores.npy        the vocabulary (mq9/registry/unigram.py)
+    pieces.npy, scores.npy        the vocabulary (broker_node/registry/unigram.py)
     embeddings.npy, scales.npy    the table with 4 bits for each number; each group of GROUP numbers has a scale
     model.onnx                    the twelve layers with 7-bit weights, and `projection.npz`, which maps the vectors into the
                                   space of all-MiniLM-L6-v2 (fit_projection.py)

@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 from xml.etree import ElementTree as ET
 
-from broker_node.event_loop import new_event_loop
+from broker_node.base.event_loop import new_event_loop
 from broker_node.server import Server
 from mq9 import logs, program
 from mq9.clock import SystemClock

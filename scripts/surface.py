@@ -21,12 +21,12 @@ import click
 
 import mq9
 from broker_node.commands.table import COMMANDS
+from broker_node.registry.requests import DiscoverRequest
 from meta_service import settings as meta_settings
 from mq9 import errors
 from mq9 import settings as broker_settings
 from mq9.cli.root import app
 from mq9.protocol import requests
-from mq9.registry.requests import DiscoverRequest
 from scripts.docs_tables import leaves, metric_families
 
 FILE: Final = Path(__file__).parents[1] / "tests" / "tidy" / "surface.txt"

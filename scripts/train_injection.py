@@ -1,4 +1,4 @@
-"""Trains the score for prompt injection, and writes mq9/policy/data/injection.json.
+"""Trains the score for prompt injection, and writes broker_node/access/data/injection.json.
 
     python -m scripts.train_injection
 
@@ -16,9 +16,9 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.data.policy import texts
-from mq9.policy.injection import WEIGHTS_PATH, pieces, words
-from mq9.registry.embedding import MINILM_DIMENSIONS
-from mq9.registry.multilingual import LocalModel, model_file
+from broker_node.access.injection import WEIGHTS_PATH, pieces, words
+from broker_node.registry.embedding import MINILM_DIMENSIONS
+from broker_node.registry.multilingual import LocalModel, model_file
 
 Numbers = npt.NDArray[np.float64]
 

@@ -16,13 +16,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from broker_node.access import AccessControl
+from broker_node.access.control import AccessControl
+from broker_node.clients.connect import ConnectOptions
 from mq9.access import operator_key
 from mq9.access.passwords import PasswordCheck
 from mq9.access.policy import ANONYMOUS, LOCAL_OPERATOR, OPERATOR
 from mq9.access.principal import Credentials, Identity
 from mq9.limits import AUTH_ERROR_INTERVAL_S, AUTH_ERROR_NETWORKS_MAX
-from mq9.nats.connect import ConnectOptions
 from mq9.settings import Settings
 from mq9.text_files import without_line_break
 

@@ -16,7 +16,8 @@ from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
-from broker_node.access import ClientAccess
+from broker_node.access.control import ClientAccess
+from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.connection import Connection
 from broker_node.clients.farewell import Farewell
 from broker_node.clients.session_access import SessionAccess
@@ -24,7 +25,6 @@ from broker_node.pubsub.sublist import Subscription
 from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import NO_ACCOUNT, NO_ACTOR, Actor, Identity, Principal
 from mq9.limits import SUBSCRIPTION_TOKENS_MAX
-from mq9.nats.connect import ConnectOptions
 from mq9.shares import network_of
 
 if TYPE_CHECKING:

@@ -31,8 +31,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol, cast
 
+from broker_node.base.counters import Traffic
 from broker_node.clients.flusher import Flusher
-from broker_node.counters import Traffic
 from mq9 import limits
 from mq9.clock import Clock
 from mq9.nats import encoder

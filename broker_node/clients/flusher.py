@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from broker_node.loop_hooks import LoopHooks
+from broker_node.base.loop_hooks import LoopHooks
 
 if TYPE_CHECKING:
     from broker_node.clients.connection import Connection

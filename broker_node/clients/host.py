@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Protocol
 
-from broker_node.access import AccessControl
-from broker_node.audit import Audit
+from broker_node.access.control import AccessControl
+from broker_node.base.timers import TimerHeap
 from broker_node.client import Client, ReplyToRun
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.connection import ConnectionHost
 from broker_node.clients.turns import Turns
-from broker_node.jetstream.directory import Directory
-from broker_node.mailbox.timers import TimerHeap
-from broker_node.mqtt.sessions import MqttSessions
+from broker_node.commands.audit import Audit
+from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
+from broker_node.storage.commit import GroupCommit
 from mq9.access.principal import Principal
 from mq9.nats.frames import Publish
 from mq9.shares import Shares
-from mq9.storage.commit import GroupCommit
 
 if TYPE_CHECKING:
     from broker_node.clients.base_session import AnySession

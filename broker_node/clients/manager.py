@@ -13,6 +13,10 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final, Protocol
 
+from broker_node.base.counters import Traffic
+from broker_node.base.loop_hooks import LoopHooks
+from broker_node.base.memory import available_bytes
+from broker_node.base.timers import TimerHeap
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.base_session import AnySession, Refusal
 from broker_node.clients.connection import Connection, LingeringSocket, ServerEvents, Timing
@@ -20,13 +24,9 @@ from broker_node.clients.flusher import Flusher
 from broker_node.clients.host import Commands
 from broker_node.clients.session import Session
 from broker_node.clients.turns import Turns
-from broker_node.counters import Traffic
-from broker_node.loop_hooks import LoopHooks
-from broker_node.mailbox.timers import TimerHeap
 from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT, Actor, Principal
 from mq9.clock import Clock
-from mq9.memory import available_bytes
 from mq9.settings import Settings
 from mq9.shares import Shares
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from broker_node.access import AccessControl, ClientAccess
-from broker_node.mailbox.timers import Timer, TimerHeap
-from broker_node.permissions import COMMAND_PREFIX, INBOX_PREFIX, subscribed_address
+from broker_node.access.control import AccessControl, ClientAccess
+from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX, subscribed_address
+from broker_node.base.timers import Timer, TimerHeap
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Protocol
 
-from broker_node.loop_hooks import LoopHooks
+from broker_node.base.loop_hooks import LoopHooks
 from mq9.limits import ACCOUNT_TURN_S
 from mq9.shares import Shares
 

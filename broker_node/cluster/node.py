@@ -27,30 +27,30 @@ from broker_node.cluster.membership.isolation import IsolationDetector
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.membership.readiness import Readiness
 from broker_node.cluster.membership.shortages import Shortages
-from broker_node.cluster.pubsub.deliveries import RemoteDeliveries
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
 from broker_node.cluster.routing import audit_relay
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.transport.link import Link
 from broker_node.cluster.transport.peers import VERSION, VERSION_MIN, PeerLinks
+from broker_node.protocols.jetstream.cluster.deliveries import RemoteDeliveries
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.pause import Pauses
 from mq9.errors import Mq9Error, error
 from mq9.features import ACCESS_DOCUMENT, CONTENT_POLICY
 from mq9.policy.checks import is_policy_line
 from mq9.settings import WILDCARDS, check_cluster, host_port
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.pause import Pauses
 from mq9.text_files import lines_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1.peer_pb2 import PeerBatch, PeerHello, Standing
 
 if TYPE_CHECKING:
+    from broker_node.base.loop_hooks import Cancellable
+    from broker_node.base.start_wait import StartWait
     from broker_node.broker import Broker
-    from broker_node.jetstream.stream import Stream
-    from broker_node.loop_hooks import Cancellable
     from broker_node.partition import Partition
-    from broker_node.start_wait import StartWait
-    from mq9.registry.registry import Commit
+    from broker_node.protocols.jetstream.streams.stream import Stream
+    from broker_node.registry.registry import Commit
 
 log = logging.getLogger("mq9.cluster")
 

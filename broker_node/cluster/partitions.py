@@ -12,13 +12,13 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from broker_node.mailbox.description import summarize
-from broker_node.mailbox.mixed_sends import MixedSends
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reports.description import summarize
+from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
+from broker_node.registry.clients import OnMailboxOwner
+from broker_node.storage.commit import Commit
 from mq9.errors import Mq9Error, StorageError
-from mq9.registry.clients import OnMailboxOwner
-from mq9.storage.commit import Commit
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker

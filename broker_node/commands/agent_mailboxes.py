@@ -14,9 +14,9 @@ from collections.abc import Callable
 from broker_node.commands.request import Request, Scope, address_in
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.partition import Partition
+from broker_node.registry.clients import MailboxOwner
 from mq9.access.principal import NO_ACCOUNT, Principal
 from mq9.errors import Mq9Error, error
-from mq9.registry.clients import MailboxOwner
 
 
 def create_missing(request: Request, run: Callable[[Request], None], reject: Callable[[Mq9Error | None], None]) -> bool:

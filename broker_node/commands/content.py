@@ -3,11 +3,11 @@
     screen_send    SEND in both dialects, and with it AGENT.SEND
     screen_sends   `sends` of ACK and TASK.UPDATE
     screen_values  the result, the event, the snapshot and the parts of a task; `screen_continued_text` for parts with text
-    screen_schedule  the message of a schedule; `screen_again` (broker_node/access.py) checks it at each run
+    screen_schedule  the message of a schedule; `screen_again` (broker_node/access/control.py) checks it at each run
     screen_publication  a message for a stream
     screen_reason  the reason of a failure or a cancellation
     count_clean    runs: a message with a finding ends the run, and comes to `screen_send`
-    screen_later   (broker_node/access.py) dead letters, events for a session, and tasks that another agent gets
+    screen_later   (broker_node/access/control.py) dead letters, events for a session, and tasks that another agent gets
 
 They run on the leader of the mailbox, and only if the access document has `check` lines. Decision 0038 has the reasons.
 """
@@ -20,9 +20,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.commands.request import Permission, Request, RequestRun
 from broker_node.mailbox.model import Definition, Mailbox, Transfer
-from broker_node.permissions import STREAM_PREFIX
+from broker_node.storage.object_rows import Link
 from mq9.access.policy import OPERATOR
 from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error
@@ -44,7 +45,6 @@ from mq9.policy.marks import quarantine_header, tagged
 from mq9.policy.texts import prose
 from mq9.protocol.headers import NO_OPTIONS, SendOptions
 from mq9.protocol.replies import success
-from mq9.storage.object_rows import Link
 
 _QUARANTINED: Final = success(msg_id=-1, quarantined=True)
 _QUARANTINED_V1: Final = b'{"msg_id":-1,"quarantined":true}'

@@ -1,4 +1,4 @@
-"""The FETCH with which the broker of an MQTT client reads a mailbox for it: see broker_node/mqtt/feeds.py.
+"""The FETCH with which the broker of an MQTT client reads a mailbox for it: see broker_node/protocols/mqtt/feeds.py.
 
 It is an MSG.FETCH for grants, routing and the audit log. But it selects priorities, it can wait without a deadline, and its lease
 lasts as long as possible. No NATS client can send it, because its subject does not begin with `$mq9.AI.`.
@@ -12,12 +12,12 @@ from typing import Final
 import msgspec
 
 from broker_node.commands.request import Request
-from broker_node.mailbox.group_store import FetchParams
+from broker_node.mailbox.reading.group_store import FetchParams
+from broker_node.registry.clients import DISCONNECTED
+from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error
 from mq9.limits import ACK_WAIT_MS_MAX
 from mq9.protocol.message import Fetched, shifted
-from mq9.registry.clients import DISCONNECTED
-from mq9.storage.layout import TIERS
 
 FEED_PREFIX: Final = b"$mq9.MQTT."  # in place of `$mq9.AI.`
 FEED_FETCH: Final = FEED_PREFIX + b"MSG.FETCH."

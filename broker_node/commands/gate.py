@@ -3,7 +3,7 @@
     admit           the mailbox in the subject, and every other one that gets a message because of the request: as a session, as
                     an alternative, or in `sends`
     admit_message   a mailbox that the handler has found only now
-    check_later     (broker_node/access.py) messages that follow when the client may have disconnected: dead letters, and events
+    check_later     (broker_node/access/control.py) messages that follow when the client may have disconnected: dead letters, and events
                     of tasks. The request that causes them stores its author
 
 content.py then decides about the content of the message, on the broker that leads its mailbox.
@@ -20,11 +20,12 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from broker_node.access import ClientAccess
+from broker_node.access.control import ClientAccess
 from broker_node.client import Client
 from broker_node.commands.request import Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
 from broker_node.mailbox.model import QUEUE_PREFIX
+from broker_node.registry.requests import parse_agent
 from mq9.access.grants import Decision
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address, split_token
@@ -32,7 +33,6 @@ from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.headers import IN_ARCHIVE, SendOptions, is_for_archive, parse_send_headers
 from mq9.protocol.priority import NAMES, WORDS, tier_of
 from mq9.protocol.requests import DeliveryOptions, create_decoder, decode, sends_decoder, update_decoder
-from mq9.registry.requests import parse_agent
 
 _OTHERS: Final = re.compile(rb"(?i)mq9-(?:session|alternatives)")
 

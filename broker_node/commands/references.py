@@ -1,4 +1,4 @@
-"""Requests with the header mq9-object: their message, result or snapshot is a reference to an object (mailbox/large_objects.py).
+"""Requests with the header mq9-object: their message, result or snapshot is a reference to an object (mailbox/writing/files.py).
 
 Readers follow the reference, and the broker keeps and checks the object in the header. So both must name the same one.
 """
@@ -13,14 +13,14 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox, Transfer
-from broker_node.mailbox.transfers import ObjectInquiry, ObjectReply
+from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
+from broker_node.storage.object_rows import Link, object_digest
 from mq9.errors import Mq9Error, error
 from mq9.features import OBJECTS, SNAPSHOT_OBJECTS
 from mq9.limits import OBJECT_PARTS_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.policy.checks import is_sealed_message, is_sealed_value
 from mq9.protocol.headers import SendOptions, object_in
 from mq9.protocol.priority import NAMES
-from mq9.storage.object_rows import Link, object_digest
 
 is_object_id: Final = re.compile(rb"[0-9a-f]{32}").fullmatch
 _ID_AND_COUNT: Final = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,9})")

@@ -16,21 +16,26 @@ from typing import ClassVar, Final, NamedTuple, Protocol
 
 import msgspec
 
-from broker_node.access import AccessControl
-from broker_node.audit import Audit
+from broker_node.access.control import AccessControl
+from broker_node.access.injection_scores import InjectionScores
+from broker_node.base import dialect
+from broker_node.base.counters import Counters, Durations
+from broker_node.base.dialect import Dialect
+from broker_node.base.subjects import DONE_PREFIX, QUEUE_COMMAND_PREFIX
+from broker_node.base.tracing import RequestSpan
 from broker_node.client import Client
-from broker_node.counters import Counters, Durations
-from broker_node.injection_scores import InjectionScores
-from broker_node.jetstream.directory import Directory
+from broker_node.commands.audit import Audit
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
-from broker_node.mailbox.listing import Listed, Page
-from broker_node.mailbox.mixed_sends import MixedSends
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reports.listing import Listed, Page
+from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
-from broker_node.permissions import DONE_PREFIX, QUEUE_COMMAND_PREFIX
-from broker_node.tracing import RequestSpan
-from broker_node.v1 import dialect
-from broker_node.v1.dialect import Dialect
+from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.registry.clients import OnMailboxOwner, Registrant
+from broker_node.registry.discovery import OnReply
+from broker_node.registry.registry import Done, OnRegistered
+from broker_node.registry.requests import parse_agent
+from broker_node.storage.layout import owner_of_ids
 from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
@@ -41,12 +46,7 @@ from mq9.protocol.headers import NO_OPTIONS, SendOptions, parse_send_headers
 from mq9.protocol.message import Fetched
 from mq9.protocol.priority import WORDS
 from mq9.protocol.replies import OK, stream_parts
-from mq9.registry.clients import OnMailboxOwner, Registrant
-from mq9.registry.discovery import OnReply
-from mq9.registry.registry import Done, OnRegistered
-from mq9.registry.requests import parse_agent
 from mq9.settings import Settings
-from mq9.storage.layout import owner_of_ids
 
 _REQUEST: Final = b"\1"  # begins the idempotency ids of requests, which thus differ from those of messages
 _ALL_TIMED: Final = 1000  # the first requests of a broker are all timed
@@ -160,7 +160,7 @@ class Agents(Protocol):
 
 
 class Peers(Protocol):
-    """The commands of other clusters (broker_node/federation)."""
+    """The commands of other clusters (broker_node/features/federation)."""
 
     def on_hello(self, request: Request) -> None: ...
 

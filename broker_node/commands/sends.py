@@ -16,7 +16,7 @@ from broker_node.commands.references import find_object
 from broker_node.commands.request import Request, id_owner
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
-from broker_node.mailbox.sends import copy_for_session, without_delay
+from broker_node.mailbox.writing.sends import copy_for_session, without_delay
 from mq9.access.principal import Author
 from mq9.errors import Mq9Error, error
 from mq9.features import ATTEMPT_LIMITS, DELAY_IDS

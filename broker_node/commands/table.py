@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from broker_node.base.dialect import Dialect
+from broker_node.base.subjects import BROKER_ONLY
 from broker_node.commands.handlers import (
     access_get,
     access_set,
@@ -15,8 +17,11 @@ from broker_node.commands.handlers import (
     audit_read,
     group_remove,
     mailbox_create,
+    mailbox_delete,
     mailbox_info,
+    mailbox_list,
     mailbox_ls,
+    mailbox_msg,
     mailbox_remove,
     mailbox_update,
     msg_ack,
@@ -30,13 +35,6 @@ from broker_node.commands.handlers import (
     msg_send,
     object_get,
     object_put,
-    peer_data,
-    peer_hello,
-    peer_status,
-    schedule_list,
-    schedule_pause,
-    schedule_remove,
-    schedule_set,
     task_cancel,
     task_delete,
     task_emit,
@@ -49,14 +47,11 @@ from broker_node.commands.handlers import (
     taskgroup_create,
     taskgroup_get,
     wait_end,
-    webhook_get,
-    webhook_remove,
-    webhook_set,
 )
 from broker_node.commands.request import Command, Permission, Repeat, Request, Route, Scope
-from broker_node.permissions import BROKER_ONLY
-from broker_node.v1.dialect import Dialect
-from broker_node.v1.handlers import mailbox_delete, mailbox_list, mailbox_msg
+from broker_node.features.federation import peer_data, peer_hello, peer_status
+from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_set
+from broker_node.features.webhooks import webhook_get, webhook_remove, webhook_set
 from mq9.errors import error
 from mq9.protocol.address import hash_token, split_token
 

@@ -13,13 +13,13 @@ from typing import Final
 
 import msgspec
 
+from broker_node.storage.interface import Batch, Store, StoreStat, Table
+from broker_node.storage.layout import account_key, slot_range
+from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Principal
 from mq9.access.quotas import Quota
 from mq9.errors import StorageError, error
 from mq9.shares import Shares, share_of_one
-from mq9.storage.interface import Batch, Store, StoreStat, Table
-from mq9.storage.layout import account_key, slot_range
-from mq9.storage.records import seal, unseal
 
 log = logging.getLogger("mq9.quotas")
 

@@ -23,6 +23,9 @@ import msgspec
 
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox, StorageBackend, Transfer
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import audit_key, unpack_audit_key
+from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import shown_ms, stored_ms
 from mq9.errors import Mq9Error, StorageError
@@ -30,9 +33,6 @@ from mq9.features import AUDIT
 from mq9.limits import AUDIT_EVENTS_PER_ROW, AUDIT_WAIT_MS, GENERATED_ADDRESS_CHARS
 from mq9.nats.frames import Sent
 from mq9.protocol.message import Fetched
-from mq9.storage.interface import Row, Table
-from mq9.storage.layout import audit_key, unpack_audit_key
-from mq9.storage.records import seal, unseal
 
 T = TypeVar("T")
 

@@ -20,9 +20,9 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from broker_node.counters import BUCKETS_S, Durations
+from broker_node.base.counters import BUCKETS_S, Durations
+from broker_node.storage.commit import CHANGES_BUCKETS, SYNC_BUCKETS_S
 from mq9 import __version__
-from mq9.storage.commit import CHANGES_BUCKETS, SYNC_BUCKETS_S
 
 if TYPE_CHECKING:
     from broker_node.monitor.pages import Server

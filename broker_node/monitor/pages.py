@@ -19,17 +19,17 @@ from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from broker_node.mailbox.description import describe, describing_rows
-from broker_node.mailbox.fetch_batch import responding_polls
-from broker_node.mailbox.lag_reporter import largest_counts, total_backlog
-from broker_node.permissions import visible_subject
+from broker_node.base.subjects import visible_subject
+from broker_node.mailbox.reading.fetch_batch import responding_polls
+from broker_node.mailbox.reports.description import describe, describing_rows
+from broker_node.mailbox.reports.lag_reporter import largest_counts, total_backlog
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import slot_range
+from broker_node.storage.records import MailboxState, unpack_state
 from mq9 import __version__, limits
 from mq9.errors import StorageError
 from mq9.monitor.queries import IN_SYNC, BadQuery, is_set
 from mq9.protocol.address import HIDDEN
-from mq9.storage.interface import Table
-from mq9.storage.layout import slot_range
-from mq9.storage.records import MailboxState, unpack_state
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.cluster.routing.requests import InternalRequest
+from broker_node.commands.forwardable import InternalRequest
 from broker_node.monitor.pages import Page, Query, Server, completed
 from mq9.errors import Mq9Error, error
 from mq9.features import MONITOR_PAGES

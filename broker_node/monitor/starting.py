@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from broker_node.start_wait import StartWait
+from broker_node.base.start_wait import StartWait
 from mq9 import __version__
 from mq9.monitor.http import MonitorServer, json_page
 from mq9.monitor.queries import IN_SYNC, is_set

@@ -17,7 +17,7 @@ from mq9.monitor.queries import is_set
 from mq9.settings import is_local
 
 if TYPE_CHECKING:
-    from broker_node.jetstream.stream import Stream
+    from broker_node.protocols.jetstream.streams.stream import Stream
 
 PUBLIC: Final = "mq9.public"  # the key in the metadata of a stream; its value is "true"
 _ACCOUNT: Final = "$G"  # the name that nats-server gives to its default account

@@ -10,13 +10,13 @@ from typing import Final
 
 import lmdb
 
+from broker_node.storage.format import Format, check_format, read_format_row
+from broker_node.storage.interface import Batch, Row, Table
+from broker_node.storage.layout import FORMAT_KEY
+from broker_node.storage.lmdb_tables import existing_tables, open_tables, write_rows
+from broker_node.storage.records import seal, unseal
 from mq9.errors import error
 from mq9.limits import MAP_BYTES_INITIAL, SLOTS
-from mq9.storage.format import Format, check_format, read_format_row
-from mq9.storage.interface import Batch, Row, Table
-from mq9.storage.layout import FORMAT_KEY
-from mq9.storage.lmdb_tables import existing_tables, open_tables, write_rows
-from mq9.storage.records import seal, unseal
 
 _BATCH_BYTES: Final = 16 * 1024 * 1024  # of one transaction
 _BATCH_ROWS: Final = 50_000

@@ -1,6 +1,6 @@
 """Marks a data file that returns from a backup, so that the broker can recognize clients from before the restore (decision 0065).
 
-The broker uses the marks in `Mailbox`, jetstream/resumption.py, commands/handlers/task_get.py and membership/peer_status.py.
+The broker uses the marks in `Mailbox`, protocols/jetstream/consumers/resumption.py, commands/handlers/task_get.py and membership/peer_status.py.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ import lmdb
 import msgspec
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, MOMENT_KEY
-from broker_node.jetstream.config import stored_config
 from broker_node.mailbox.model import Definition, Restore
+from broker_node.protocols.jetstream.streams.config import stored_config
+from broker_node.storage.format import COMMIT_KEY
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import pack_u64
+from broker_node.storage.lmdb_tables import existing_tables, read_commit_row, write_rows
+from broker_node.storage.records import seal, unpack_state, unseal
 from mq9.errors import error
 from mq9.limits import MAP_BYTES_INITIAL
-from mq9.storage.format import COMMIT_KEY
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import pack_u64
-from mq9.storage.lmdb_tables import existing_tables, read_commit_row, write_rows
-from mq9.storage.records import seal, unpack_state, unseal
 
 _BUCKETS: Final = ("KV_", "OBJ_")
 _STEP_MAILBOXES: Final = 10_000  # in one transaction

@@ -12,16 +12,14 @@ from typing import Final
 import msgspec
 
 from broker_node.cluster.replication.slot_log import SLOT_TABLES
-from broker_node.federation.rows import Kind, digest
-from broker_node.mailbox.idempotency import ENTRY
+from broker_node.features.federation.rows import Kind, digest
+from broker_node.features.schedules.store import unpack_entry
 from broker_node.mailbox.model import COUNTERS, QUEUE_PREFIX, Definition
-from broker_node.mailbox.schedule_store import unpack_entry
+from broker_node.mailbox.writing.idempotency import ENTRY
 from broker_node.restoration.data_files import FileReader, FileWriter, moved
 from broker_node.restoration.single_form import is_of_slot
-from broker_node.timekeeper import TIME_KEY
-from mq9.limits import SLOTS
-from mq9.storage.interface import Row, Table
-from mq9.storage.layout import (
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import (
     ID_POSITIONS,
     SEQUENCE_BITS,
     ExpiryKind,
@@ -35,8 +33,10 @@ from mq9.storage.layout import (
     unpack_expiry_key,
     unpack_u64,
 )
-from mq9.storage.object_rows import ObjectRow, decode_head
-from mq9.storage.records import seal, unseal
+from broker_node.storage.object_rows import ObjectRow, decode_head
+from broker_node.storage.records import seal, unseal
+from broker_node.storage.timekeeper import TIME_KEY
+from mq9.limits import SLOTS
 
 _BY_NAME: Final = (Table.MAILBOX, Table.AGENT, Table.AGENT_VECTOR)
 _UNCHANGED: Final = (Table.ACCOUNT, Table.AUDIT, Table.TRANSFER)

@@ -24,13 +24,11 @@ import msgspec
 from broker_node.cluster.replication.slot_log import SLOT_TABLES
 from broker_node.mailbox.accounts import AccountRow
 from broker_node.mailbox.audit_log import copy_row, time_of_row
-from broker_node.mailbox.idempotency import ENTRIES_MAX, ENTRY, last_end_ms
 from broker_node.mailbox.model import COUNTERS, Transfer
+from broker_node.mailbox.writing.idempotency import ENTRIES_MAX, ENTRY, last_end_ms
 from broker_node.restoration.data_files import FileReader, FileWriter, moved
-from broker_node.timekeeper import TIME_KEY
-from mq9.limits import SLOTS
-from mq9.storage.interface import Row, Table
-from mq9.storage.layout import (
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import (
     SEQUENCE_KEY,
     Direction,
     ExpiryKind,
@@ -48,7 +46,9 @@ from mq9.storage.layout import (
     unpack_transfer_key,
     unpack_u64,
 )
-from mq9.storage.records import unseal
+from broker_node.storage.records import unseal
+from broker_node.storage.timekeeper import TIME_KEY
+from mq9.limits import SLOTS
 
 _COMBINED: Final = (Table.ACCOUNT, Table.AUDIT, Table.IDS, Table.TRANSFER)
 _accounts: Final = msgspec.msgpack.Decoder(AccountRow)

@@ -13,10 +13,10 @@ import msgspec
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, DISK_KEY
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotRow
 from broker_node.restoration.data_files import FileReader, FileWriter
-from broker_node.timekeeper import TIME_KEY
-from mq9.storage.interface import Table
-from mq9.storage.layout import sequence_key, slot_range
-from mq9.storage.records import unseal
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import sequence_key, slot_range
+from broker_node.storage.records import unseal
+from broker_node.storage.timekeeper import TIME_KEY
 
 Position = tuple[int, int]  # the epoch and the offset of the last entry
 NO_ENTRY: Final[Position] = (0, 0)

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from broker_node.mailbox.listing import Listed, Page
-from broker_node.permissions import PUBLIC_LIST
+from broker_node.base.subjects import PUBLIC_LIST
+from broker_node.mailbox.reports.listing import Listed, Page
 from mq9.errors import Mq9Error
 from mq9.limits import PUBLIC_ANNOUNCED_MAX
 

@@ -56,17 +56,17 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from broker_node.client import Client
-from broker_node.mailbox.delivery import Delivery, ranges_of
-from broker_node.mailbox.fetcher import Fetcher
-from broker_node.mailbox.group import Group
-from broker_node.mailbox.group_store import FetchParams
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery import Delivery, ranges_of
+from broker_node.mailbox.reading.fetcher import Fetcher
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.group_store import FetchParams
+from broker_node.storage.layout import TIERS
+from broker_node.storage.receipts import PushReceipts
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.limits import PUSH_RETRY_S, PUSH_WINDOW_BYTES, PUSH_WINDOW_MESSAGES
 from mq9.protocol.message import Fetched
-from mq9.storage.layout import TIERS
-from mq9.storage.receipts import PushReceipts
 
 ALL_TIERS: Final = (1 << TIERS) - 1
 MailboxKey = tuple[bytes, bytes]  # the address, and the hash of the owner token

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from mq9.cards.agent_definitions import Definition, OnlyTasksError, definitions, next_page
+from mq9.cards.documents import ENDINGS, has_front_matter
 from mq9.cli import exits, output
 from mq9.clock import SystemClock
 from mq9.errors import Mq9Error, error
 from mq9.protocol.agent_names import clean_name
-from mq9.registry.agent_definitions import Definition, OnlyTasksError, definitions, next_page
-from mq9.registry.documents import ENDINGS, has_front_matter
 from mq9.text_files import decode_text
 
 if TYPE_CHECKING:
-    from mq9.registry.download import Download
+    from mq9.cards.download import Download
 
 STDIN: Final = "-"
 PAGES_MAX: Final = 1000  # of a list of the MCP registry
@@ -94,7 +94,7 @@ class Reader:
 
     def _read_url(self, url: str) -> None:
         """Download a document, and if it is a page of a list of the MCP registry, all pages."""
-        from mq9.registry.download import download  # noqa: PLC0415  # needs the modules for HTTP and TLS
+        from mq9.cards.download import download  # noqa: PLC0415  # needs the modules for HTTP and TLS
 
         cursor, cursors = "", set[str]()
         while cursor not in cursors and len(cursors) < PAGES_MAX:

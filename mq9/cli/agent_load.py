@@ -92,7 +92,7 @@ def _some(names: list[str]) -> str:
 
 async def _check_replacement(client: Client, found: Found, body: dict[str, Any]) -> bool:
     """Whether another registration with this name is replaced. Raises INVALID_REQUEST if it must stay."""
-    from mq9.registry.download import is_same_source  # noqa: PLC0415  # needs the modules for HTTP and TLS
+    from mq9.cards.download import is_same_source  # noqa: PLC0415  # needs the modules for HTTP and TLS
 
     name = found.name
     if not name or name.endswith("*"):  # DISCOVER would read it as a prefix

@@ -18,7 +18,7 @@ from mq9.cli.parameters import argument, option
 from mq9.errors import error
 
 if TYPE_CHECKING:
-    from mq9.backup import Manifest
+    from broker_node.storage.backup import Manifest
 
 app = click.Group()
 
@@ -40,7 +40,7 @@ def backup(
     part: Annotated[bool, option(help="Follow the steps on standard input. `mq9 cluster backup` adds this option.")] = False,
 ) -> None:
     """Copy the data of a running server as it is at one moment, and verify the copy."""
-    from mq9.backup import back_up  # noqa: PLC0415  # needs the server packages
+    from broker_node.storage.backup import back_up  # noqa: PLC0415  # needs the server packages
 
     with _disk_errors():
         if part:
@@ -74,7 +74,7 @@ def restore(
     With --merge, the backup of any deployment becomes a directory that a server, workers and a new cluster accept.
     """
     from broker_node.restoration import mark_restored  # noqa: PLC0415  # needs the server packages
-    from mq9 import backup as files  # noqa: PLC0415
+    from broker_node.storage import backup as files  # noqa: PLC0415
 
     if keep_ids and skip_ids:
         raise error("INVALID_REQUEST", reason="use only one of --keep-ids and --skip-ids")
@@ -123,9 +123,9 @@ def _print(text: str, values: dict[str, Any], *, as_json: bool) -> None:
 
 def _back_up_alone(directory: Path, target: str) -> Manifest:
     from broker_node.cluster.membership.disk_identity import CLUSTER_KEY  # noqa: PLC0415  # needs the server packages
-    from mq9.backup import STOPPED, back_up  # noqa: PLC0415
+    from broker_node.storage.backup import STOPPED, back_up  # noqa: PLC0415
+    from broker_node.storage.journal import unfinished_checkpoint  # noqa: PLC0415
     from mq9.cli.backup_part import LocalPart  # noqa: PLC0415
-    from mq9.storage.journal import unfinished_checkpoint  # noqa: PLC0415
 
     with closing(LocalPart(directory, lambda *_: None)) as part:
         part.data.hold()
@@ -136,7 +136,7 @@ def _back_up_alone(directory: Path, target: str) -> Manifest:
 
 
 def _serve_part(directory: Path, target: str) -> None:
-    from mq9.backup import back_up  # noqa: PLC0415  # needs the server packages
+    from broker_node.storage.backup import back_up  # noqa: PLC0415  # needs the server packages
     from mq9.cli.backup_part import LocalPart, serve  # noqa: PLC0415
 
     def store(part: LocalPart, moment: str) -> dict[str, Any]:

@@ -10,17 +10,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from broker_node.storage.backup import check_copy
+from broker_node.storage.held_data import HeldData
+from broker_node.storage.journal import Checkpoint, unfinished_checkpoint
+from broker_node.storage.pause import POLL_S, PauseRequest
 from meta_service.admission import MEMBER_KEY
 from meta_service.disk import check_rows
 from meta_service.integrity import unseal
 from meta_service.journal import unpack_entry
-from mq9.backup import check_copy
 from mq9.cli.backup_moment import REPLY
 from mq9.errors import error
 from mq9.limits import BACKUP_PAUSE_S_MAX
-from mq9.storage.held_data import HeldData
-from mq9.storage.journal import Checkpoint, unfinished_checkpoint
-from mq9.storage.pause import POLL_S, PauseRequest
 
 _STEPS: Final = ("is_broker", "pause", "hold_log", "resume", "store")
 _REPLY_WAIT_S: Final = BACKUP_PAUSE_S_MAX / 2  # the other brokers are paused meanwhile

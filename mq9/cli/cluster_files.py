@@ -21,9 +21,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, Final
 
+from broker_node.storage.directory import check_no_restore, make_directory, sync_directory
 from mq9.disk import sync_file
 from mq9.errors import error
-from mq9.storage.directory import check_no_restore, make_directory, sync_directory
 
 HOST: Final = "127.0.0.1"
 PORTS: Final = range(20_000, 32_000)  # below the ports that Linux (32768) and others (49152) use for outgoing connections

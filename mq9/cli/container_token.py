@@ -9,11 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from broker_node.storage.directory import make_directory, sync_directory
 from mq9.cli.container_volumes import TOKEN_FILE
 from mq9.disk import sync_file
 from mq9.errors import error
 from mq9.settings import is_local, split_list, url_host
-from mq9.storage.directory import make_directory, sync_directory
 
 # The name while the server runs with other credentials, or with none. Commands then neither send nor print the token.
 _UNUSED_FILE: Final = f"{TOKEN_FILE}.unused"

@@ -19,14 +19,14 @@ from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
 from broker_node.cluster.membership.merging import merge_stores
 from broker_node.cluster.membership.server_data import CARRIED_FILE, CONVERTING_FILE, MERGING_FOLDER
+from broker_node.storage.directory import sync_directory
+from broker_node.storage.lmdb_store import LmdbStore
 from meta_service.stored_state import read_state
 from mq9.access.policy import Policy
 from mq9.cli import cluster_files, output
 from mq9.cli.cluster_files import FILE, FIRST_BROKER
 from mq9.errors import error
-from mq9.storage.directory import sync_directory
 from mq9.storage.lmdb_file import DATA_FILE
-from mq9.storage.lmdb_store import LmdbStore
 
 # --- `mq9 cluster up` -------------------------------------------------------------------------------------------------
 

@@ -131,8 +131,8 @@ def _findings(check: Check, payload: bytes) -> list[Finding]:
     findings = check.find(b"", payload)
     if INJECTION not in check.actions or not (text := prose(payload)):
         return findings
-    from mq9.policy.injection import THRESHOLD, InjectionModel  # noqa: PLC0415  # only this kind needs the model
-    from mq9.registry.embedding import EmbeddingFailed  # noqa: PLC0415
+    from broker_node.access.injection import THRESHOLD, InjectionModel  # noqa: PLC0415  # only this kind needs the model
+    from broker_node.registry.embedding import EmbeddingFailed  # noqa: PLC0415
 
     try:
         score = InjectionModel().score(text)

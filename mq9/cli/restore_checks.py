@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from broker_node.restoration.slot_copies import NO_ENTRY, BrokerDisk, Position
+from broker_node.storage.backup import STOPPED, Manifest
 from meta_service.change import View, holders
 from meta_service.elections import order
-from mq9.backup import STOPPED, Manifest
 from mq9.cli import output
 from mq9.errors import error
 

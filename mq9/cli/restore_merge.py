@@ -18,15 +18,15 @@ from broker_node.restoration.data_files import FileReader, FileWriter, storage_e
 from broker_node.restoration.other_slots import change_slots
 from broker_node.restoration.single_form import write_single
 from broker_node.restoration.slot_copies import BrokerDisk, SlotCopies, is_single
+from broker_node.storage.backup import Backup, Manifest, find_backups
+from broker_node.storage.directory import PARTIAL_FILE, make_directory, sync_directory
 from meta_service.stored_state import StoredState, read_state
-from mq9.backup import Backup, Manifest, find_backups
 from mq9.cli import output
 from mq9.cli.restore_checks import check_moments, find_losses
 from mq9.disk import sync_file
 from mq9.errors import Mq9Error, error
 from mq9.limits import SLOTS
 from mq9.settings import RESTORED_ACCESS_FILE
-from mq9.storage.directory import PARTIAL_FILE, make_directory, sync_directory
 from mq9.storage.lmdb_file import DATA_FILE
 
 _ACCESS_NOTE: Final = "access.path"  # tells a cluster that takes this data where the users are

@@ -20,8 +20,8 @@ app = click.Group()
 def verify(directory: Annotated[Path, argument("Data directory of a stopped server.")], json: Json = False) -> None:
     """Read all records of a data directory and list the damaged ones. Changes nothing.
     Exits with 1 if there is damage."""
-    import mq9.storage.lmdb_store  # noqa: F401, PLC0415  # fails before the first result if the server packages are missing
-    from mq9.storage.verify import verify_directory  # noqa: PLC0415  # --help does not need the store
+    import broker_node.storage.lmdb_store  # noqa: F401, PLC0415  # fails before the first result if the server packages are missing
+    from broker_node.storage.verify import verify_directory  # noqa: PLC0415  # --help does not need the store
 
     report = verify_directory(directory)
     if json:
@@ -42,7 +42,7 @@ def repair(
     json: Json = False,
 ) -> None:
     """Accept the loss in a damaged data directory, so that the server starts again. Keeps the damaged files."""
-    from mq9.storage.repair import accept_loss  # noqa: PLC0415  # needs the server packages
+    from broker_node.storage.repair import accept_loss  # noqa: PLC0415  # needs the server packages
 
     if not lose_data:
         raise click.UsageError(f"this loses what `mq9 verify {directory}` lists; if you have no better backup, add --lose-data")
@@ -59,8 +59,8 @@ def _id_owners(definitions: Iterable[bytes]) -> Iterator[int]:
     """All mailboxes except mirrors, whose messages have the ids of their origin."""
     from msgspec.msgpack import decode  # noqa: PLC0415  # --help does not need it, nor the next imports
 
-    from broker_node.jetstream.config import stored_config  # noqa: PLC0415
     from broker_node.mailbox.model import Definition  # noqa: PLC0415
+    from broker_node.protocols.jetstream.streams.config import stored_config  # noqa: PLC0415
 
     for payload in definitions:
         definition = decode(payload, type=Definition)

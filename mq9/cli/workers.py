@@ -24,6 +24,7 @@ from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.conversion import convert, needs_conversion
 from broker_node.cluster.membership.first_broker import set_users
 from broker_node.ready import mqtt_addresses
+from broker_node.storage.lmdb_store import LmdbStore
 from mq9 import __version__
 from mq9.access.policy import Policy
 from mq9.cli import cluster_files, local_cluster, output
@@ -32,7 +33,6 @@ from mq9.errors import Mq9Error, error
 from mq9.limits import SLOTS
 from mq9.settings import Settings, check_access, env, host_port
 from mq9.storage.lmdb_file import DATA_FILE
-from mq9.storage.lmdb_store import LmdbStore
 from mq9.text_files import read_text
 from mq9.v1 import meta_pb2 as meta
 

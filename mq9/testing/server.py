@@ -24,9 +24,9 @@ from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
 
 try:
+    from broker_node.base.event_loop import new_event_loop
+    from broker_node.base.loop_hooks import Cancellable, LoopHooks
     from broker_node.broker import Broker
-    from broker_node.event_loop import new_event_loop
-    from broker_node.loop_hooks import Cancellable, LoopHooks
     from broker_node.server import Server
 except ModuleNotFoundError as missing:
     text = "mq9.testing.server runs a real server and needs its packages: pip install 'mq9[server]'"

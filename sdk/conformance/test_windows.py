@@ -9,8 +9,8 @@ from typing import Any, cast
 
 import pytest
 
+from broker_node.clients.parser import Parser
 from mq9.nats.frames import Publish
-from mq9.nats.parser import Parser
 from sdk.conformance.broker import NO_MESSAGES, scripted_broker
 from sdk.conformance.driver import DEADLINE_S, Driver
 from tests.client.proxy import Proxy

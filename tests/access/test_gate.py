@@ -11,9 +11,9 @@ import pytest
 
 from broker_node.commands.request import Command, Request, Scope
 from broker_node.commands.table import COMMANDS
-from broker_node.kafka.client import KafkaClient
-from broker_node.kafka.messages import APIS
 from broker_node.monitor.http import PAGES
+from broker_node.protocols.kafka.client import KafkaClient
+from broker_node.protocols.kafka.messages import APIS
 from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error
 from mq9.protocol.headers import SendOptions
@@ -115,33 +115,33 @@ PLACES: Final = {
     "broker_node/commands/handlers/msg_send.py": "`Request.mailbox`",
     "broker_node/commands/handlers/object_get.py": "only for the name in the audit log",
     "broker_node/commands/handlers/wait_end.py": "only to see whether a commit is in progress",
-    "broker_node/mqtt/session_store.py": "creates the queue of a session, whose address contains the user",
+    "broker_node/protocols/mqtt/sessions/session_store.py": "creates the queue of a session, whose address contains the user",
     "broker_node/commands/rejections.py": "the request before it has passed the gate, or this one is rejected by it too",
     "broker_node/commands/request.py": "`Request.mailbox`",
     "broker_node/commands/windows.py": "decides like the gate, and the connection has the message",
-    "broker_node/federation/inbox.py": "`AccessControl.check_later` for the user of the peer, and the content policy",
-    "broker_node/federation/outbox.py": "refused.PEER gets messages that have passed the gate for $peers.PEER.ADDRESS",
-    "broker_node/jetstream/routes.py": "applies the content policy to the stream that the request names",
-    "broker_node/jetstream/stream_api.py": "jetstream/grants.py decides about the stream, see tests/jetstream/test_access.py",
-    "broker_node/jetstream/streams.py": "loads the streams, and creates the one about which jetstream/grants.py has decided",
-    "broker_node/kafka/topics.py": "`KafkaClient.query` has passed the gate",
-    "broker_node/mailbox/archiver.py": "moves messages within the mailbox",
-    "broker_node/mailbox/context.py": "the gate decides about the grant to read the session, and this about its owner token",
-    "broker_node/mailbox/dead_letters.py": "`AccessControl.check_later`",
+    "broker_node/features/federation/inbox.py": "`AccessControl.check_later` for the user of the peer, and the content policy",
+    "broker_node/features/federation/outbox.py": "refused.PEER gets messages that have passed the gate for $peers.PEER.ADDRESS",
+    "broker_node/protocols/jetstream/api/routes.py": "applies the content policy to the stream that the request names",
+    "broker_node/protocols/jetstream/api/stream_api.py": "protocols/jetstream/api/grants.py decides about the stream, see tests/jetstream/test_access.py",
+    "broker_node/protocols/jetstream/streams/streams.py": "loads the streams, and creates the one about which protocols/jetstream/api/grants.py has decided",
+    "broker_node/protocols/kafka/topics.py": "`KafkaClient.query` has passed the gate",
+    "broker_node/mailbox/archive/archiver.py": "moves messages within the mailbox",
+    "broker_node/mailbox/context/context.py": "the gate decides about the grant to read the session, and this about its owner token",
+    "broker_node/mailbox/writing/dead_letters.py": "`AccessControl.check_later`",
     "broker_node/mailbox/mailboxes.py": "finds the mailbox for all others",
-    "broker_node/mailbox/mixed_sends.py": "the gate has decided about these subjects, see `ClientAccess.routes`",
-    "broker_node/mailbox/reclaimer.py": "deletes what has expired",
-    "broker_node/mailbox/retention.py": "deletes what no group needs",
-    "broker_node/mailbox/schedules.py": "`AccessControl.check_later` and `screen_again` at each run",
-    "broker_node/mailbox/search.py": "MAILBOX.LS checks the grant for each mailbox",
-    "broker_node/mailbox/sends.py": "the gate decides about `sends` and sessions, and `check_later` about the sessions of tasks",
-    "broker_node/mailbox/tasks.py": "`AccessControl.check_later`",
-    "broker_node/mailbox/transfers.py": "the source has decided",
-    "broker_node/mailbox/uploader.py": "moves messages within the mailbox",
-    "broker_node/mailbox/webhooks.py": "reads no message; `AccessControl.may_manage_later` before each call",
+    "broker_node/mailbox/writing/mixed_sends.py": "the gate has decided about these subjects, see `ClientAccess.routes`",
+    "broker_node/mailbox/writing/reclaimer.py": "deletes what has expired",
+    "broker_node/mailbox/writing/retention.py": "deletes what no group needs",
+    "broker_node/features/schedules/schedules.py": "`AccessControl.check_later` and `screen_again` at each run",
+    "broker_node/mailbox/reports/search.py": "MAILBOX.LS checks the grant for each mailbox",
+    "broker_node/mailbox/writing/sends.py": "the gate decides about `sends` and sessions, and `check_later` about the sessions of tasks",
+    "broker_node/mailbox/tasks/tasks.py": "`AccessControl.check_later`",
+    "broker_node/mailbox/writing/transfers.py": "the source has decided",
+    "broker_node/mailbox/archive/uploader.py": "moves messages within the mailbox",
+    "broker_node/features/webhooks/webhooks.py": "reads no message; `AccessControl.may_manage_later` before each call",
     "broker_node/monitor/pages.py": "shows counters",
     "broker_node/partition.py": "the list of public mailboxes",
-    "broker_node/v1/handlers/mailbox_msg.py": "`admit_message`",
+    "broker_node/commands/handlers/mailbox_msg.py": "`admit_message`",
     "broker_node/v1/push_dispatcher.py": "the session decides about subscriptions",
     "broker_node/v1/wire.py": "`may_receive`",
 }

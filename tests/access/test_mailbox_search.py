@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.listing import Page, Search
+from broker_node.mailbox.reports.listing import Page, Search
 from mq9.access.identities import new_api_key
 from mq9.errors import Mq9Error
 from mq9.testing.broker import InProcessBroker

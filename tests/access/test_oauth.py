@@ -21,8 +21,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from broker_node.access.oauth import TokenVerifier
+from broker_node.clients import connect
+from broker_node.clients.parser import Parser
 from mq9.access.identities import Identities
-from mq9.access.oauth import TokenVerifier
 from mq9.access.principal import Credentials, Identity, Principal
 from mq9.errors import Mq9Error
 from mq9.limits import (
@@ -32,9 +34,7 @@ from mq9.limits import (
     ISSUER_KEYS_BYTES_MAX,
     ISSUER_KEYS_RETRY_S,
 )
-from mq9.nats import connect
 from mq9.nats.frames import Connect
-from mq9.nats.parser import Parser
 from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
 from tests.support.http_service import pause, serving

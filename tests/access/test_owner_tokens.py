@@ -7,11 +7,11 @@ import urllib.request
 from pathlib import Path
 from typing import Any, Final
 
-from broker_node.kafka.messages import FetchPartition, FetchRequest, FetchTopic
+from broker_node.protocols.kafka.messages import FetchPartition, FetchRequest, FetchTopic
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import pack_u64
+from broker_node.storage.records import pack_message, unpack_message
 from mq9.access.identities import new_api_key
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import pack_u64
-from mq9.storage.records import pack_message, unpack_message
 from mq9.testing.clock import ManualClock
 from tests.conftest import MakeServer
 from tests.kafka.raw import RawKafka

@@ -10,19 +10,19 @@ from typing import Any
 
 import pytest
 
+from broker_node.base.scans import Scan, ScanQueue
 from broker_node.clients.turns import Turns
 from broker_node.clients.websocket import WebSocketConnection
 from broker_node.mailbox.model import Transfer
-from broker_node.mailbox.scans import Scan, ScanQueue
-from broker_node.mailbox.waits import Waits
+from broker_node.mailbox.reading.waits import Waits
+from broker_node.registry.worker import Worker
+from broker_node.storage.archive import Block
+from broker_node.storage.downloads import Downloads
+from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error, NotLoaded
 from mq9.limits import SCAN_ROWS, TURN_S, WAITERS_PER_CONNECTION_MAX
-from mq9.registry.worker import Worker
 from mq9.shares import Shares, has_room
-from mq9.storage.archive import Block
-from mq9.storage.downloads import Downloads
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.broker.rig import Rig, Wire

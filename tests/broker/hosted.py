@@ -13,9 +13,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from broker_node.base.event_loop import new_event_loop
 from broker_node.broker import Broker
 from broker_node.clients.connection import Timing
-from broker_node.event_loop import new_event_loop
 from broker_node.server import Server
 from mq9.testing.clock import ManualClock
 from mq9.testing.server import MemoryServer

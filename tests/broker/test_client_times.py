@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.v1.dialect import SDK_NAME
+from broker_node.base.dialect import SDK_NAME
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
 HOUR_S = 3600

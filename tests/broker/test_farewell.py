@@ -13,7 +13,7 @@ import pytest
 
 from broker_node.clients.farewell import IDLE_S, QUIET_S, READ_S, REPLY_S, WAIT_S, Farewell
 from broker_node.clients.lame_duck import is_set
-from broker_node.mqtt.packets import Disconnect, Publish
+from broker_node.protocols.mqtt.wire.packets import Disconnect, Publish
 from mq9 import limits, settings
 from mq9.testing.clock import ManualClock
 from tests.broker.conftest import Host

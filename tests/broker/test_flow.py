@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
+from broker_node.base.event_loop import new_event_loop
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.clients.session import Session
-from broker_node.event_loop import new_event_loop
 from mq9.limits import READ_PAUSE_PENDING_BYTES
 from mq9.testing.clock import BusyClock
 from tests.broker.conftest import Host

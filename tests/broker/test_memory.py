@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.memory import available_bytes
+from broker_node.base.memory import available_bytes
 from mq9.program import EXAMINE_ALL_S, ShortCollections
 from mq9.testing.clock import ManualClock
 from tests.conftest import MakeServer

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import pytest
 
+from broker_node.storage.interface import Table
 from mq9.access.principal import Principal
 from mq9.program import ShortCollections
-from mq9.storage.interface import Table
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.support.census import HIDDEN, census, leaks
 

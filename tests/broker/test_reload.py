@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from websockets.asyncio.client import connect
 
-from broker_node.event_loop import new_event_loop
+from broker_node.base.event_loop import new_event_loop
 from mq9.access.identities import new_api_key
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, TIMEOUT_S, Hosted

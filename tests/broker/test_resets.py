@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 from websockets.frames import Frame, Opcode
 
-from broker_node.kafka.messages import FetchPartition, FetchRequest, FetchTopic, MetadataRequest
+from broker_node.protocols.kafka.messages import FetchPartition, FetchRequest, FetchTopic, MetadataRequest
 from tests.broker.test_websocket import UPGRADE
 from tests.conftest import MakeServer
 from tests.kafka.raw import encode_request

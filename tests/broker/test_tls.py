@@ -14,9 +14,9 @@ from typing import Any
 import nats
 import pytest
 
+from broker_node.base.event_loop import new_event_loop
 from broker_node.clients.connection import Timing
 from broker_node.clients.tls import server_certificates
-from broker_node.event_loop import new_event_loop
 from mq9.errors import RequestError
 from mq9.settings import Settings
 from tests.broker.conftest import Host

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 import mq9
+from broker_node.storage.directory import LOCK_FILE
 from mq9.cli.backup_moment import back_up_parts
 from mq9.cli.backup_part import LocalPart
 from mq9.cli.cluster_files import load
 from mq9.errors import Mq9Error
-from mq9.storage.directory import LOCK_FILE
 from tests.cli.conftest import COMMAND, Cli
 from tests.cli.test_cluster import end, start
 from tests.meta.cluster import until

@@ -22,11 +22,11 @@ import pytest
 import mq9
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.first_broker import set_users
+from broker_node.storage.interface import Table
 from mq9.cli import cluster_files, directory_kinds
 from mq9.cli.local_cluster import meta_client
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
-from mq9.storage.interface import Table
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.cli.test_worker_conversion import PASSWORD, SETTINGS, WAIT_S, Original, original, read, running, use
 from tests.cluster.test_first_broker import rows, serve

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 import mq9
 from broker_node.cluster.membership.disk_identity import join
+from broker_node.storage.lmdb_store import LmdbStore
 from mq9.access.passwords import hash_password
 from mq9.cli.cluster_files import prepare
-from mq9.storage.lmdb_store import LmdbStore
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.support.process import Process
 

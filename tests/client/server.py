@@ -8,9 +8,9 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
 
+from broker_node.clients.parser import Parser
 from mq9.nats import encoder
 from mq9.nats.frames import Connect, Ping, Publish
-from mq9.nats.parser import Parser
 
 REPLY = b'{"error":"","mailboxes":[],"msg_id":1}'
 TOO_MANY_WAIT = b'{"error":"limit exceeded: requests waiting for messages","code":"LIMIT_EXCEEDED"}'

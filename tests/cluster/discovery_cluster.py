@@ -14,14 +14,14 @@ from typing import Any
 
 import msgspec
 
+from broker_node.base.loop_hooks import Cancellable
 from broker_node.cluster.discovery.coordinator import RETRY_S, DiscoveryCoordinator
-from broker_node.loop_hooks import Cancellable
+from broker_node.registry.registry import Commit, Registry
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import slot_of, slot_range
 from mq9.errors import Mq9Error
 from mq9.features import FEATURE_LEVEL
-from mq9.registry.registry import Commit, Registry
-from mq9.storage.commit import GroupCommit
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import slot_of, slot_range
 from mq9.testing.clock import ManualClock
 from mq9.v1.peer_pb2 import PeerBatch
 from tests.cluster.memory_links import MemoryLink, MemoryNetwork

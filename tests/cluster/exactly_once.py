@@ -23,7 +23,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.errors import Error
 
-from mq9.storage.layout import slot_of
+from broker_node.storage.layout import slot_of
 from tests.chaos.result import report
 from tests.cluster.load import pause
 from tests.cluster.processes import Cluster

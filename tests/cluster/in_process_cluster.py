@@ -11,16 +11,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from broker_node.broker import Broker
-from broker_node.cluster.pubsub.deliveries import RemoteDeliveries
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.partition import Partition
+from broker_node.protocols.jetstream.cluster.deliveries import RemoteDeliveries
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.layout import slot_of
+from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import StorageError
 from mq9.features import FEATURE_LEVEL
 from mq9.settings import Settings
-from mq9.storage.commit import GroupCommit
-from mq9.storage.layout import slot_of
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from mq9.testing.clock import ManualClock, ManualLoop
 from mq9.v1 import meta_pb2 as meta

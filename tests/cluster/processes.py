@@ -24,10 +24,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, Self
 
+from broker_node.storage.layout import slot_of
 from mq9.certificates import cluster_tls
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
-from mq9.storage.layout import slot_of
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.namespaces import Network
 from tests.meta.cluster import MetaCluster, Place, until

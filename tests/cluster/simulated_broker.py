@@ -14,12 +14,12 @@ from broker_node.cluster.replication.host import Changes
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replicator import OPEN_S_PER_TICK, TICK_S, Replicator
 from broker_node.cluster.replication.slot_commit import SlotCommit
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import message_key, pack_u64, unpack_u64
+from broker_node.storage.records import seal, unseal
 from meta_service import elections, rules
 from mq9.errors import Mq9Error, StorageError
-from mq9.storage.commit import GroupCommit
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import message_key, pack_u64, unpack_u64
-from mq9.storage.records import seal, unseal
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
 

@@ -29,15 +29,15 @@ import pytest
 
 from broker_node.cluster.replication import leader, slot_log, snapshot
 from broker_node.cluster.replication.slot_log import SLOT_TABLES
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import pack_u64, slot_range, unpack_u64
+from broker_node.storage.memory_store import MemoryStore
+from broker_node.storage.records import unseal
 from meta_service import rules
 from meta_service.change import Change, Refused, check, holders
 from meta_service.change import View as MetaView
 from mq9 import limits
 from mq9.features import FEATURE_LEVEL
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import pack_u64, slot_range, unpack_u64
-from mq9.storage.memory_store import MemoryStore
-from mq9.storage.records import unseal
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as raft
 from tests.cluster.simulated_broker import LEASE_S, Broker, InvariantError, Link, Partition

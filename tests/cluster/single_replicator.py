@@ -9,8 +9,8 @@ from broker_node.cluster.replication.host import Changes
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
 from broker_node.cluster.replication.slot_commit import SlotCommit
-from mq9.storage.commit import GroupCommit
-from mq9.storage.memory_store import MemoryStore
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.memory_store import MemoryStore
 from mq9.testing.clock import ManualClock, ManualLoop
 from mq9.v1 import meta_pb2 as meta
 

@@ -18,12 +18,12 @@ from collections.abc import Callable
 from functools import partial
 
 from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import slot_range
+from broker_node.storage.records import unseal
 from meta_service.change import holders
 from meta_service.elections import COMPARE_ALONE_WAIT_MS, order
 from mq9.errors import StorageError
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import slot_range
-from mq9.storage.records import unseal
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import Broker, InvariantError
 from tests.cluster.simulation import ALL, NODES, SESSION_S, SLOTS, World

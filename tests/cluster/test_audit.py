@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
+from broker_node.storage.interface import Table
 from mq9.features import AUDIT
-from mq9.storage.interface import Table
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
 
 DAY_S = 86_400

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import mq9
+from broker_node.storage.layout import slot_of
 from mq9.client.consumer import ConsumeOptions
-from mq9.storage.layout import slot_of
 from mq9.v1 import meta_pb2 as meta
 from tests.client.proxy import Proxy
 from tests.cluster.processes import Cluster

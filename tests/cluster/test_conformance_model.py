@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import rule, run_state_machine_as_test
 
-from mq9.storage.layout import slot_of
+from broker_node.storage.layout import slot_of
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.processes import Cluster
 from tests.mailbox.test_model import GROUPS, IDS, MODES, TAGS, MailboxMachine

@@ -13,11 +13,11 @@ import pytest
 from nats.aio.client import Client
 
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotLog
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import sequence_key, slot_of, slot_range
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.records import unseal
 from mq9.errors import Mq9Error, StorageError
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import sequence_key, slot_of, slot_range
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.records import unseal
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.in_process_cluster import InProcessCluster, StubLeader
 from tests.cluster.processes import Cluster

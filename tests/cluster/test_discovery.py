@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from broker_node.registry.clients import MailboxOwner
 from mq9.errors import Mq9Error, NotFound, RequestError
 from mq9.protocol.address import hash_token
-from mq9.registry.clients import MailboxOwner
 from mq9.v1 import peer_pb2 as wire
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
 

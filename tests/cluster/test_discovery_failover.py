@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import slot_of
 from mq9.errors import UnavailableError
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import slot_of
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
 from tests.registry.broker import WordModel
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.storage.layout import slot_of
+from broker_node.storage.layout import slot_of
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 from tests.support.server import environment

@@ -24,12 +24,12 @@ from broker_node.cluster.membership.first_broker import (
     must_wait,
     plan_growth,
 )
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import slot_range
+from broker_node.storage.lmdb_store import LmdbStore
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
 from mq9.settings import Settings, resolve
-from mq9.storage.interface import Row, Table
-from mq9.storage.layout import slot_range
-from mq9.storage.lmdb_store import LmdbStore
 from mq9.testing.broker import InProcessBroker
 from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import MetaCluster, bootstrapped, until

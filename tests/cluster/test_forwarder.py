@@ -9,10 +9,10 @@ import pytest
 
 from broker_node.cluster.replication.slot_commit import outcome_unknown
 from broker_node.pubsub.sublist import Subscription
+from broker_node.storage.commit import GroupCommit, complete
 from mq9.access.policy import OPERATOR
 from mq9.limits import FORWARD_WAIT_S, FORWARD_WAITING_MAX
 from mq9.nats.frames import Publish
-from mq9.storage.commit import GroupCommit, complete
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster, StubLeader
 from tests.support.holdings import OF_REQUESTS, held

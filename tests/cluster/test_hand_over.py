@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.hand_over import LEASE_S_MAX
+from broker_node.mailbox.reading.hand_over import LEASE_S_MAX
 from tests.cluster.in_process_cluster import InProcessCluster
 
 NOW = {"max_wait_ms": 0}

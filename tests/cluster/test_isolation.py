@@ -17,9 +17,9 @@ from nats.aio.client import Client as Nats
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.membership.isolation import PATIENCE_LEASES, IsolationDetector
 from broker_node.cluster.membership.peer_status import PeerStatuses
-from broker_node.mailbox.lag_reporter import LagReporter
+from broker_node.mailbox.reports.lag_reporter import LagReporter
+from broker_node.storage.memory_store import MemoryStore
 from mq9.settings import Settings
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.load import pause

@@ -17,13 +17,13 @@ from broker_node.cluster.replication.leader import ISR_RETRY_S, Leader
 from broker_node.cluster.replication.slot_log import SlotLog, decode_rows, encode
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.cluster.replication.snapshot import SnapshotTransfer
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.interface import TABLE_COUNT, Batch, Store, Table
+from broker_node.storage.layout import FORMAT_KEY, sequence_key
+from broker_node.storage.memory_store import MemoryStore
+from broker_node.storage.records import seal
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import BUSY_ENTRIES, HELD_CHANGES_MAX
-from mq9.storage.commit import GroupCommit
-from mq9.storage.interface import TABLE_COUNT, Batch, Store, Table
-from mq9.storage.layout import FORMAT_KEY, sequence_key
-from mq9.storage.memory_store import MemoryStore
-from mq9.storage.records import seal
 from mq9.testing.clock import ManualClock, ManualLoop
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer

@@ -20,11 +20,11 @@ from nats.aio.client import Client as NatsClient
 from nats.aio.msg import Msg
 
 import mq9
-from broker_node.mqtt.session_rows import address_of
+from broker_node.protocols.mqtt.sessions.session_rows import address_of
+from broker_node.storage.layout import slot_of
 from mq9.limits import FORWARD_WAITING_MAX, FORWARDS_MAX
 from mq9.meta.summary import balancing_transfers
 from mq9.nats.frames import Publish
-from mq9.storage.layout import slot_of
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.processes import DEFAULT_TIMES, SETTLE_S, Cluster
 from tests.cluster.small_limits import PLACE_BYTES

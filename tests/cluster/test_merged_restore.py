@@ -10,21 +10,21 @@ from typing import Any
 import pytest
 
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotRow, encode
-from broker_node.federation.rows import Kind, digest
-from broker_node.mailbox.idempotency import ENTRIES_MAX
+from broker_node.features.federation.rows import Kind, digest
+from broker_node.mailbox.writing.idempotency import ENTRIES_MAX
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.restoration.other_slots import change_slots
 from broker_node.restoration.single_form import write_single
 from broker_node.restoration.slot_copies import BrokerDisk, SlotCopies
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import Direction, kafka_offset_key, slot_of, slot_range, unpack_transfer_key
+from broker_node.storage.memory_store import MemoryStore
+from broker_node.storage.records import seal, unseal
 from meta_service.change import View
 from meta_service.disk import Disk
 from meta_service.journal import LmdbJournal
 from meta_service.stored_state import read_state
 from mq9.cli.restore_checks import find_losses
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import Direction, kafka_offset_key, slot_of, slot_range, unpack_transfer_key
-from mq9.storage.memory_store import MemoryStore
-from mq9.storage.records import seal, unseal
 from mq9.testing.broker import InProcessBroker
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

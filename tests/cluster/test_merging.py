@@ -9,11 +9,11 @@ import pytest
 
 from broker_node.cluster.membership.merging import merge_stores
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotLog, SlotRow, encode
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import sequence_key, slot_range
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.records import seal
 from mq9.errors import Mq9Error
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import sequence_key, slot_range
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.records import seal
 
 
 def broker(directory: Path, slots: dict[int, SlotRow]) -> Path:

@@ -9,9 +9,9 @@ import pytest
 
 from broker_node.cluster.membership.offset_reporter import OffsetReporter
 from broker_node.mailbox.model import GroupRow
+from broker_node.storage.layout import group_key, slot_of
+from broker_node.storage.records import seal
 from mq9.meta.client import MetaClient
-from mq9.storage.layout import group_key, slot_of
-from mq9.storage.records import seal
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.meta.cluster import STORE, MetaCluster, bootstrapped, until
 from tests.support.raw import RawClient

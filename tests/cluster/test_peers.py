@@ -10,10 +10,10 @@ from typing import Any
 import grpc
 import pytest
 
+from broker_node.base.event_loop import new_event_loop
 from broker_node.cluster.routing.envelopes import ROW_BYTES, Forward, read_forwards
 from broker_node.cluster.transport.link import Bounds, Link
 from broker_node.cluster.transport.peers import PATH, PeerLinks
-from broker_node.event_loop import new_event_loop
 from mq9 import limits
 from mq9.clock import SystemClock
 from mq9.errors import Mq9Error

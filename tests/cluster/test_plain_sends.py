@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from broker_node.cluster.replication.slot_commit import outcome_unknown
+from broker_node.storage.commit import complete
 from mq9.access.principal import Identity, Principal
 from mq9.nats.frames import Publish
-from mq9.storage.commit import complete
 from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.cluster.test_audit import events

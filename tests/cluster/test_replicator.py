@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from broker_node.cluster.replication.slot_commit import ignore
+from broker_node.storage.interface import Table
+from broker_node.storage.records import seal
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import COMMIT_OPS_MAX
-from mq9.storage.interface import Table
-from mq9.storage.records import seal
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.single_replicator import SLOT, SingleReplicator
 

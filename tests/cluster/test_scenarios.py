@@ -25,9 +25,9 @@ import pytest
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.storage.interface import Table
+from broker_node.storage.records import seal
 from mq9.errors import Mq9Error
-from mq9.storage.interface import Table
-from mq9.storage.records import seal
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 from tests.cluster.test_leader_follower import INCARNATIONS, KEYS, SLOT, StubHost, StubLink, message_keys

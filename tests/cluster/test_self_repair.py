@@ -12,16 +12,16 @@ import pytest
 
 import mq9
 from broker_node.cluster.membership.self_repair import _build, repair
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.journal import JOURNAL_FILE
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.records import seal
+from broker_node.storage.repair import damaged_folders
 from mq9.errors import StorageError, error
 from mq9.limits import CHECKED_BYTES_MAX, DAMAGED_FOLDERS_MAX
 from mq9.settings import Settings
-from mq9.storage.interface import Batch, Table
-from mq9.storage.journal import JOURNAL_FILE
 from mq9.storage.lmdb_file import DATA_FILE, check_file
-from mq9.storage.lmdb_store import LmdbStore
 from mq9.storage.pages import PageReader
-from mq9.storage.records import seal
-from mq9.storage.repair import damaged_folders
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.cluster.replicas import wait_until_equal

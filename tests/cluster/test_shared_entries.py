@@ -8,10 +8,10 @@ import pytest
 
 from broker_node.cluster.replication.entries import read_entries, read_stored
 from broker_node.cluster.replication.leader import State
+from broker_node.storage.interface import Table
+from broker_node.storage.records import seal
 from mq9.errors import Mq9Error, error
 from mq9.limits import META_SLOTS_MAX, PEER_MESSAGE_BYTES_MAX, SHARED_ENTRY_BYTES_MAX
-from mq9.storage.interface import Table
-from mq9.storage.records import seal
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 from tests.cluster.single_replicator import SingleReplicator

@@ -13,7 +13,7 @@ import pytest
 
 from broker_node.cluster.membership.shortages import Shortages
 from broker_node.cluster.replication.replicator import TICK_S
-from broker_node.mqtt.packets import V3, V5, ConnAck
+from broker_node.protocols.mqtt.wire.packets import V3, V5, ConnAck
 from mq9.cli.cluster_status import ClusterStatus
 from mq9.errors import Mq9Error
 from mq9.limits import FORWARD_RETRY_S, SHORTAGE_WAIT_S

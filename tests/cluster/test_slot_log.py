@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import slot_range
+from broker_node.storage.memory_store import MemoryStore
 from mq9.limits import SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import slot_range
-from mq9.storage.memory_store import MemoryStore
 
 SLOT = 3
 ROWS = {int(Table.MESSAGE): {b"key": b"value"}}

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from broker_node.base.start_wait import Postponed, StartWait
 from broker_node.monitor.starting import StartingMonitor
-from broker_node.start_wait import Postponed, StartWait
 from mq9.errors import Forbidden, UnavailableError, error
 from mq9.testing.clock import ManualClock
 from tests.cluster.test_node import SETTINGS, BrokerProcesses

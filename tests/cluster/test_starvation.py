@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.storage.layout import slot_of
+from broker_node.storage.layout import slot_of
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.processes import Cluster
 from tests.cluster.throttle import Throttle

@@ -13,10 +13,10 @@ import pytest
 
 from broker_node.cluster.replication.leader import Leader, Replica
 from broker_node.cluster.replication.position_reporter import PositionReporter
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import slot_range
 from meta_service import elections, rules
 from meta_service.change import Change, start_epoch
-from mq9.storage.interface import Table
-from mq9.storage.layout import slot_range
 from mq9.v1 import peer_pb2 as peer
 from tests.cluster import storage_faults
 from tests.cluster.simulated_broker import InvariantError

@@ -13,8 +13,8 @@ import nats
 import pytest
 from nats.aio.client import Client
 
-from mq9.storage.interface import TABLE_COUNT, Table
-from mq9.storage.layout import Direction, slot_of, unpack_transfer_key
+from broker_node.storage.interface import TABLE_COUNT, Table
+from broker_node.storage.layout import Direction, slot_of, unpack_transfer_key
 from tests.chaos.result import report
 from tests.cluster import faults
 from tests.cluster.processes import Cluster

@@ -11,13 +11,13 @@ import msgspec
 import pytest
 
 from broker_node.cluster.routing.mailbox_router import OLD_DEAD_LETTER
-from broker_node.cluster.routing.requests import InternalRequest
+from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.model import Mailbox, Transfer
-from broker_node.mailbox.transfers import Transfers
+from broker_node.mailbox.writing.transfers import Transfers
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import Direction, unpack_transfer_key
 from mq9.errors import Mq9Error
 from mq9.limits import FORWARD_WAIT_S, TRANSFER_MESSAGES_MAX, TRANSFERS_WAITING_MAX
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import Direction, unpack_transfer_key
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
 
 SCHEDULES = 60

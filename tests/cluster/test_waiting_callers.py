@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 import mq9
+from broker_node.storage.layout import slot_of
 from mq9.meta.summary import balancing_transfers
-from mq9.storage.layout import slot_of
 from tests.cluster.processes import DEFAULT_TIMES, SETTLE_S, Cluster
 from tests.conftest import MakeServer
 from tests.meta.cluster import until

@@ -15,13 +15,13 @@ from broker_node.cluster.membership.readiness import Readiness
 from broker_node.cluster.membership.without_storage import check_cluster_level, empty_store
 from broker_node.cluster.routing.audit_relay import ADD, AuditRelay
 from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.mailbox.lag_reporter import LagReporter
+from broker_node.mailbox.reports.lag_reporter import LagReporter
+from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import NO_ACTOR
 from mq9.errors import Mq9Error, UnavailableError
 from mq9.features import WITHOUT_STORAGE
 from mq9.limits import AUDIT_EVENTS_RELAYED_MAX
 from mq9.settings import Settings, resolve
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
-from broker_node.mqtt.packets import V3, Connect
+from broker_node.protocols.mqtt.wire.packets import V3, Connect
 from meta_service.settings import FIELDS as META_FIELDS
 from meta_service.settings import parse_members
 from meta_service.settings import resolve as resolve_meta

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from broker_node.mqtt.topics import to_subjects
+from broker_node.protocols.mqtt.wire.topics import to_subjects
 from tests.cli.conftest import environment
 from tests.conftest import MakeServer
 from tests.deploy.composition import program_path

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker_node.federation.wire import STORE, Call, Letter, Parcel, Receipt
+from broker_node.features.federation.wire import STORE, Call, Letter, Parcel, Receipt
+from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error
-from mq9.storage.interface import Table
 from mq9.testing.broker import header_block
 from tests.cluster.in_process_cluster import SLOTS
 from tests.federation.conftest import MakeSite

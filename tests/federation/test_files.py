@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from broker_node.federation.wire import Letter
+from broker_node.features.federation.wire import Letter
 from mq9.testing.broker import header_block
 from tests.federation.test_access import store
 from tests.federation.test_tasks import FETCH, submit

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from broker_node.federation.rows import Kind
+from broker_node.features.federation.rows import Kind
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
 from mq9.limits import PEER_KEEP_S, PEER_MARK_KEEP_S
-from mq9.storage.interface import Batch, Table
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessClient
 from tests.federation.conftest import MakeSite
 from tests.federation.world import Site, Wire, copy_of

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from broker_node.federation.outbox import Outbox
-from mq9.storage.interface import Table
+from broker_node.features.federation.outbox import Outbox
+from broker_node.storage.interface import Table
 from tests.chaos.result import report
 from tests.cluster.in_process_cluster import SLOTS
 from tests.federation.world import Site, Wire, copy_of

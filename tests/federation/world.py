@@ -6,12 +6,12 @@ from collections import deque
 from typing import Any
 
 from broker_node.broker import Broker
-from broker_node.federation.federation import Federation
-from broker_node.federation.link import Link
+from broker_node.features.federation.federation import Federation
+from broker_node.features.federation.link import Link
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Actor, Identity, Principal
 from mq9.peer_status import PeerStatus
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster

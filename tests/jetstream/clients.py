@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from broker_node.permissions import JS_REQUESTS
+from broker_node.base.subjects import JS_REQUESTS
 from broker_node.pubsub.sublist import Subscription
 from mq9.nats.encoder import NO_RESPONDERS
 from mq9.nats.frames import Publish

@@ -9,7 +9,7 @@ from typing import Final
 import nats
 import pytest
 
-from broker_node.jetstream.calls import KINDS
+from broker_node.protocols.jetstream.api.calls import KINDS
 from mq9.access.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker
 from tests.jetstream.clients import JsClient

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from broker_node.jetstream.api_levels import API_LEVEL
+from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
 from tests.jetstream.clients import JsClient
 from tests.jetstream.consuming import SECOND, ack, create, info, make_stream, publish, pull, seqs, statuses, stored, take
 from tests.mailbox.unreliable import OneBroker

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from broker_node.jetstream.sequences import Sequences
+from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from tests.jetstream.clients import JsClient, Message
 from tests.jetstream.consuming import SECOND, ack, create, info, make_stream, numbers, stored, take
 from tests.jetstream.test_cluster import Brokers

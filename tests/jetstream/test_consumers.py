@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mq9.storage.interface import Table
+from broker_node.storage.interface import Table
 from tests.jetstream.clients import JsClient
 from tests.jetstream.consuming import SECOND, ack, create, info, make_stream, publish, pull, seqs, stored, take
 from tests.mailbox.unreliable import OneBroker

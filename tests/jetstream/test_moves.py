@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.jetstream.moved_pulls import moved_status
+from broker_node.protocols.jetstream.consumers.moved_pulls import moved_status
 from tests.jetstream.clients import JsClient, Message
 from tests.jetstream.consuming import SECOND, numbers, seqs, statuses
 from tests.jetstream.test_cluster import Brokers

@@ -11,11 +11,11 @@ import lmdb
 import pytest
 
 from broker_node.restoration import mark_restored
-from mq9.backup import copy_data
+from broker_node.storage.backup import copy_data
+from broker_node.storage.format import COMMIT_KEY
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.lmdb_tables import existing_tables, read_commit_row, write_rows
 from mq9.limits import RESUMPTION_S
-from mq9.storage.format import COMMIT_KEY
-from mq9.storage.interface import Batch, Table
-from mq9.storage.lmdb_tables import existing_tables, read_commit_row, write_rows
 from mq9.testing.broker import InProcessBroker
 from tests.jetstream.clients import JsClient, Message
 

@@ -8,9 +8,9 @@ import pytest
 from nats.aio.client import Client
 from nats.errors import NoRespondersError
 
-from broker_node.jetstream.calls import KINDS, UNKNOWN, Call, parse
-from broker_node.jetstream.directory import Directory
-from broker_node.jetstream.subjects import is_valid, overlap
+from broker_node.protocols.jetstream.api.calls import KINDS, UNKNOWN, Call, parse
+from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.protocols.jetstream.streams.subjects import is_valid, overlap
 from mq9.access.principal import Principal
 from mq9.limits import STREAM_DIRECTORY_BYTES_MAX
 from mq9.shares import share_of_one

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import pytest
 
+from broker_node.storage.interface import Table
 from mq9.nats.frames import Publish
-from mq9.storage.interface import Table
 from tests.broker.rig import Rig
 from tests.jetstream.clients import Message
 from tests.jetstream.test_streams_model import SUBJECTS as MODEL_SUBJECTS

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from broker_node.jetstream.stream import Stream
-from broker_node.jetstream.subjects import Filter, matches, overlap
+from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.subjects import Filter, matches, overlap
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import message_key, subject_key
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.verify import verify_directory
 from mq9.protocol.priority import NORMAL
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import message_key, subject_key
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.verify import verify_directory
 from mq9.testing.broker import InProcessBroker
 from tests.jetstream.clients import JsClient
 from tests.jetstream.test_streams_model import WatchedStore

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from broker_node.jetstream.stream import Stream
-from broker_node.jetstream.subjects import Filter, matches
+from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.subjects import Filter, matches
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
 from mq9.nats.frames import Publish
-from mq9.storage.interface import Batch, Table
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker
 from tests.jetstream.clients import JsClient, Message
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from broker_node.jetstream.subjects import matches
-from broker_node.jetstream.transform import Transform
+from broker_node.protocols.jetstream.streams.subjects import matches
+from broker_node.protocols.jetstream.streams.transform import Transform
 
 # nats-server 2.15.1 has these results for the subject `s.-ab--cde.key`.
 RESULTS = {

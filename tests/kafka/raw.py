@@ -6,8 +6,8 @@ import socket
 import struct
 from typing import Any, Self
 
-from broker_node.kafka.codec import encode
-from broker_node.kafka.messages import APIS
+from broker_node.protocols.kafka.codec import encode
+from broker_node.protocols.kafka.messages import APIS
 
 _HEADER = struct.Struct(">ihhih")
 

@@ -11,8 +11,8 @@ from threading import Event
 import pytest
 
 import mq9
-from broker_node.kafka.brokers import NO_BROKER
-from mq9.storage.layout import slot_of
+from broker_node.protocols.kafka.brokers import NO_BROKER
+from broker_node.storage.layout import slot_of
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.processes import Cluster
 from tests.kafka.clients import READERS, TIMEOUT_S, ConfluentReader, KafkaReader, leaves_sockets

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kafka.record import MemoryRecords
 
-from broker_node.kafka.codec import ProtocolError, encode
-from broker_node.kafka.messages import (
+from broker_node.protocols.kafka.codec import ProtocolError, encode
+from broker_node.protocols.kafka.messages import (
     API_VERSIONS,
     APIS,
     CommittedPartition,
@@ -29,7 +29,7 @@ from broker_node.kafka.messages import (
     encode_reply,
     parse_request,
 )
-from broker_node.kafka.records import Record, encode_batch, encode_gap
+from broker_node.protocols.kafka.records import Record, encode_batch, encode_gap
 
 HEADER = struct.Struct(">hhih")
 

@@ -11,7 +11,7 @@ import confluent_kafka
 import pytest
 
 import mq9
-from broker_node.kafka.messages import (
+from broker_node.protocols.kafka.messages import (
     APIS,
     CommittedPartition,
     CommittedTopic,

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from broker_node.kafka.brokers import Brokers
-from broker_node.kafka.client import KafkaClient
-from broker_node.kafka.codec import encode
-from broker_node.kafka.group_requests import GroupRequests
-from broker_node.kafka.messages import ErrorCode, GroupProtocol, JoinGroupRequest, Subscription
+from broker_node.protocols.kafka.brokers import Brokers
+from broker_node.protocols.kafka.client import KafkaClient
+from broker_node.protocols.kafka.codec import encode
+from broker_node.protocols.kafka.group_requests import GroupRequests
+from broker_node.protocols.kafka.messages import ErrorCode, GroupProtocol, JoinGroupRequest, Subscription
 from mq9.testing.broker import InProcessBroker
 
 pytestmark = pytest.mark.anyio

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from broker_node.kafka.codec import Input, decode
-from broker_node.kafka.messages import ErrorCode, FetchPartition, FetchRequest, FetchResponse, FetchTopic
+from broker_node.protocols.kafka.codec import Input, decode
+from broker_node.protocols.kafka.messages import ErrorCode, FetchPartition, FetchRequest, FetchResponse, FetchTopic
 from tests.kafka.raw import RawKafka
 from tests.support.server import ServerProcess
 

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from broker_node.kafka.groups import Group, Groups, Owner
-from broker_node.kafka.messages import (
+from broker_node.protocols.kafka.groups import Group, Groups, Owner
+from broker_node.protocols.kafka.messages import (
     Assignment,
     ErrorCode,
     GroupProtocol,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from broker_node.kafka.codec import Input, decode
-from broker_node.kafka.messages import ErrorCode, GroupProtocol, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse
+from broker_node.protocols.kafka.codec import Input, decode
+from broker_node.protocols.kafka.messages import ErrorCode, GroupProtocol, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse
 from tests.conftest import MakeServer
 from tests.kafka.raw import RawKafka
 

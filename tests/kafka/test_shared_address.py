@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 import mq9
-from broker_node.kafka import messages as kafka
-from broker_node.kafka.codec import Input, decode
-from broker_node.kafka.messages import ErrorCode
+from broker_node.protocols.kafka import messages as kafka
+from broker_node.protocols.kafka.codec import Input, decode
+from broker_node.protocols.kafka.messages import ErrorCode
 from mq9.access.identities import new_api_key
 from tests.client.proxy import Proxy
 from tests.cluster.processes import DEFAULT_TIMES, Cluster

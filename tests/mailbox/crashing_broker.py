@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from mq9.storage.interface import Table
-from mq9.storage.memory_store import MemoryStore
+from broker_node.storage.interface import Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.clock import ManualLoop
 

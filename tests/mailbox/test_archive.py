@@ -8,9 +8,9 @@ from typing import Any, Final
 import boto3
 import pytest
 
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import TIERS
-from mq9.storage.verify import verify_directory
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import TIERS
+from broker_node.storage.verify import verify_directory
 from mq9.testing.broker import InProcessClient
 from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.support.s3 import BUCKET

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from mq9.storage.verify import verify_directory
+from broker_node.storage.verify import verify_directory
 from tests.conftest import MakeServer
 from tests.support.raw import RawClient, publication
 from tests.support.server import ServerProcess

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from broker_node.storage.interface import Table
 from mq9.limits import RECONNECT_S, UNACKED_PER_GROUP_MAX
-from mq9.storage.interface import Table
 from mq9.testing.broker import InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.test_fairness import Box

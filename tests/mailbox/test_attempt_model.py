@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from mq9.storage.interface import Table
+from broker_node.storage.interface import Table
 from mq9.testing.broker import InProcessClient
 from tests.mailbox.test_large_objects import File
 from tests.mailbox.unreliable import Cluster, OneBroker, World, rows

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from broker_node.mailbox.audit_log import AuditLog
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
-from mq9.storage.interface import Batch, Table
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, header_block
 
 DAY_S = 86_400

@@ -11,10 +11,10 @@ import pytest
 
 from bench.context import METHODS, conversations
 from bench.context import tests_of as labelled_tests
-from broker_node.mailbox.histories import Histories
+from broker_node.mailbox.context.histories import Histories
+from broker_node.registry.embedder import Embedder
 from mq9.access.principal import Identity, Principal
 from mq9.limits import CONTEXT_EMBEDDING_S
-from mq9.registry.embedder import Embedder
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.test_audit_log import events
 from tests.mailbox.test_context import ask, fill, open_broker, texts

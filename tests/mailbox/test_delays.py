@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import delayed_key, pack_u64
+from broker_node.storage.records import pack_message, pack_state, unpack_state
 from mq9.protocol.message import StoredMessage
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import delayed_key, pack_u64
-from mq9.storage.records import pack_message, pack_state, unpack_state
 from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.test_tasks import fetch, get, send, states

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from broker_node.storage.interface import Batch, Row, Table
+from broker_node.storage.memory_store import MemoryStore
+from broker_node.storage.records import seal
 from mq9.errors import error
-from mq9.storage.interface import Batch, Row, Table
-from mq9.storage.memory_store import MemoryStore
-from mq9.storage.records import seal
 from mq9.testing.broker import InProcessBroker
 from tests.mailbox.hooked_client import HookedClient
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.group import Group
+from broker_node.mailbox.reading.group import Group
+from broker_node.storage.interface import Table
 from mq9.limits import FAIR_GAPS_MAX, FAIR_KEYS_MAX, SCAN_ROWS
-from mq9.storage.interface import Table
 from mq9.testing.broker import header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.archiving_broker import ArchivingBroker

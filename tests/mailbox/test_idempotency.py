@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from broker_node.mailbox.idempotency import ENTRIES_MAX, ENTRY, split_entries
+from broker_node.mailbox.writing.idempotency import ENTRIES_MAX, ENTRY, split_entries
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import dedup_key, mailbox_id, pack_u64, shared_ids_key, unpack_u64
+from broker_node.storage.memory_store import MemoryStore
+from broker_node.storage.records import seal
 from mq9.limits import SLOTS
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import dedup_key, mailbox_id, pack_u64, shared_ids_key, unpack_u64
-from mq9.storage.memory_store import MemoryStore
-from mq9.storage.records import seal
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 
 WINDOW_S = 120

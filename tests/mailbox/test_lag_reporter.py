@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.lag_reporter import REPORTED_GROUPS_MAX, ROUND_S, LagReporter
+from broker_node.mailbox.reports.lag_reporter import REPORTED_GROUPS_MAX, ROUND_S, LagReporter
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import mailbox_id, slot_of
+from broker_node.storage.memory_store import MemoryStore
 from mq9.limits import SLOTS
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import mailbox_id, slot_of
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
 PRIORITIES = ("critical", "urgent", "normal", "low")

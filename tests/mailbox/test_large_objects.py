@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.object_rows import ObjectRow
+from broker_node.storage.verify import verify_directory
 from mq9.limits import OBJECT_PART_BYTES_MAX, OBJECT_UNUSED_S
-from mq9.storage.interface import Batch, Table
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.object_rows import ObjectRow
-from mq9.storage.verify import verify_directory
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.mailbox.test_tasks import fetch, get, update

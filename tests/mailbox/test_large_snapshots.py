@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from broker_node.storage.interface import Table
 from mq9.limits import OBJECT_PART_BYTES_MAX, PAYLOAD_BYTES_HARD_MAX, TASK_SNAPSHOT_BYTES_MAX
-from mq9.storage.interface import Table
 from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.test_large_objects import File, world  # noqa: F401  # a fixture

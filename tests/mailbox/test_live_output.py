@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.output import Output, Part
+from broker_node.mailbox.tasks.output import Output, Part
+from broker_node.storage.interface import Table
 from mq9 import limits
 from mq9.access.principal import Principal
-from mq9.storage.interface import Table
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.access.test_ways import Site
 from tests.cluster.test_task_model import SeveralBrokers

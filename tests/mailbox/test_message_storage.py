@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import TIERS
 from mq9.errors import error
-from mq9.storage.interface import Table
-from mq9.storage.layout import TIERS
 from mq9.testing.broker import InProcessClient, header_block
 from tests.mailbox.archiving_broker import ArchivingBroker
 

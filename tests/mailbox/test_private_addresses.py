@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.storage.interface import Table
-from mq9.storage.memory_store import MemoryStore
+from broker_node.storage.interface import Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker
 
 FETCH = {"group_name": "g", "deliver": "earliest", "config": {"max_wait_ms": 0}}

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from mq9.storage.memory_store import MemoryStore
+from broker_node.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
 NOW = {"max_wait_ms": 0}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from broker_node.storage.commit import CHANGES_BUCKETS
 from mq9.limits import COMMIT_OPS_MAX
 from mq9.nats.frames import Publish
-from mq9.storage.commit import CHANGES_BUCKETS
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.mailbox.test_audit_log import brief
 from tests.registry.test_commands import FullStore

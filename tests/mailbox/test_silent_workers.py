@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.fetch_batch import responding_polls
+from broker_node.mailbox.reading.fetch_batch import responding_polls
 from mq9.limits import RECONNECT_S
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.server import ServerProcess

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from broker_node.mailbox.task_store import TaskStore
+from broker_node.mailbox.tasks.task_store import TaskStore
 from mq9.protocol.headers import task_in
 from mq9.testing.broker import header_block
 from tests.mailbox.unreliable import OneBroker

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import pytest
 
-from broker_node.mailbox.waits import Waits
+from broker_node.mailbox.reading.waits import Waits
 from mq9.errors import CapacityError
 from mq9.limits import SCANS_PER_CONNECTION_MAX, TASK_WAITERS_MAX, WAITERS_PER_CONNECTION_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from broker_node.mailbox.model import Definition, Transfer
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import Mq9Error
-from mq9.storage.interface import Batch, Table
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
 

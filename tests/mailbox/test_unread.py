@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from broker_node.mailbox.unread import ROUND_S, UNREAD_MS
+from broker_node.mailbox.reports.unread import ROUND_S, UNREAD_MS
 from mq9.testing.broker import InProcessBroker
 from tests.jetstream.clients import JsClient
 from tests.mqtt.devices import Device, clean, offline, packet

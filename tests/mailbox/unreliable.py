@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
-from mq9.storage.interface import Batch, Table
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.test_task_model import SeveralBrokers
 

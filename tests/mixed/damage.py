@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from mq9.storage.journal import JOURNAL_FILE
+from broker_node.storage.journal import JOURNAL_FILE
 from mq9.storage.lmdb_file import DATA_FILE
 
 BLOCK_BYTES: Final = 4096

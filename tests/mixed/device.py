@@ -10,7 +10,19 @@ from collections.abc import Callable
 from itertools import cycle
 from typing import Final
 
-from broker_node.mqtt.packets import Ack, AckKind, ConnAck, Connect, Filter, Incoming, Outgoing, Ping, Publish, SubAck, Subscribe
+from broker_node.protocols.mqtt.wire.packets import (
+    Ack,
+    AckKind,
+    ConnAck,
+    Connect,
+    Filter,
+    Incoming,
+    Outgoing,
+    Ping,
+    Publish,
+    SubAck,
+    Subscribe,
+)
 from tests.cluster.load import pause
 from tests.mixed.history import RETRY_S, History
 from tests.mqtt.raw import parsed, written

@@ -10,11 +10,11 @@ import msgspec
 
 from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch
 from broker_node.commands.request import Request
-from broker_node.mailbox.group_store import ALL_TIERS
-from broker_node.mqtt.interfaces import Session
-from broker_node.mqtt.messages import message_of
-from broker_node.mqtt.packets import Filter, Properties, Publish, Reason
-from broker_node.mqtt.sessions import Wanted
+from broker_node.mailbox.reading.group_store import ALL_TIERS
+from broker_node.protocols.mqtt.interfaces import Session
+from broker_node.protocols.mqtt.sessions.sessions import Wanted
+from broker_node.protocols.mqtt.wire.messages import message_of
+from broker_node.protocols.mqtt.wire.packets import Filter, Properties, Publish, Reason
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error

@@ -20,9 +20,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Self, TypeVar
 
-from broker_node.mqtt import codec
-from broker_node.mqtt.fields import Reader, write_binary, write_byte, write_properties, write_text, write_u16, write_varint
-from broker_node.mqtt.packets import (
+from broker_node.protocols.mqtt.wire import codec
+from broker_node.protocols.mqtt.wire.fields import (
+    Reader,
+    write_binary,
+    write_byte,
+    write_properties,
+    write_text,
+    write_u16,
+    write_varint,
+)
+from broker_node.protocols.mqtt.wire.packets import (
     NO_PROPERTIES,
     V5,
     Ack,

@@ -5,12 +5,12 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
+from broker_node.base.timers import TimerHeap
 from broker_node.clients.session_access import SessionAccess
-from broker_node.mailbox.timers import TimerHeap
-from broker_node.mqtt.client import MqttClient
-from broker_node.mqtt.conversation import Hub
-from broker_node.mqtt.interfaces import Caller
-from broker_node.mqtt.packets import (
+from broker_node.protocols.mqtt.client import MqttClient
+from broker_node.protocols.mqtt.conversation import Hub
+from broker_node.protocols.mqtt.interfaces import Caller
+from broker_node.protocols.mqtt.wire.packets import (
     V5,
     Ack,
     AckKind,

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties as PahoProperties
 
-from broker_node.mqtt.codec import Parser, encode
-from broker_node.mqtt.fields import Reader, write_properties, write_varint
-from broker_node.mqtt.packets import (
+from broker_node.protocols.mqtt.wire.codec import Parser, encode
+from broker_node.protocols.mqtt.wire.fields import Reader, write_properties, write_varint
+from broker_node.protocols.mqtt.wire.packets import (
     V3,
     V5,
     Ack,

@@ -9,11 +9,11 @@ from typing import cast
 import pytest
 
 from broker_node.commands.request import Agents
-from broker_node.mqtt.packets import V3, Ack, Publish, Reason
-from broker_node.mqtt.publishing import Parts
+from broker_node.protocols.mqtt.publishing import Parts
+from broker_node.protocols.mqtt.wire.packets import V3, Ack, Publish, Reason
+from broker_node.registry.clients import OnMailboxOwner
 from mq9.errors import Mq9Error, error
 from mq9.limits import FORWARD_WAIT_S, MQTT_ANNOUNCE_WAIT_S, MQTT_LEADER_WAIT_S
-from mq9.registry.clients import OnMailboxOwner
 from tests.cluster.in_process_cluster import SLOTS
 from tests.jetstream.clients import JsClient
 from tests.mqtt.devices import Device, clean

@@ -14,8 +14,8 @@ from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect as connect_websocket
 from websockets.typing import Origin, Subprotocol
 
-from broker_node.mqtt.codec import encode
-from broker_node.mqtt.packets import V3, V5, Ack, ConnAck, Connect, Disconnect, Outgoing, Ping, Publish, Reason
+from broker_node.protocols.mqtt.wire.codec import encode
+from broker_node.protocols.mqtt.wire.packets import V3, V5, Ack, ConnAck, Connect, Disconnect, Outgoing, Ping, Publish, Reason
 from mq9.limits import MQTT_LOGIN_S, MQTT_RUN_MAX
 from tests.broker.hosted import HOST, Hosted
 from tests.mqtt.raw import Dial, RawDevice, framed, written

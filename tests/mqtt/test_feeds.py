@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from broker_node.mqtt.packets import Publish, Reason
-from broker_node.mqtt.session_rows import address_of
+from broker_node.protocols.mqtt.sessions.session_rows import address_of
+from broker_node.protocols.mqtt.wire.packets import Publish, Reason
 from mq9.access.policy import ANONYMOUS
 from mq9.limits import (
     ACK_WAIT_MS_MAX,

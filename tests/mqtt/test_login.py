@@ -12,7 +12,7 @@ import pytest
 from websockets.asyncio.client import connect as connect_websocket
 from websockets.typing import Subprotocol
 
-from broker_node.mqtt.packets import V3, V5, ConnAck, Connect, Disconnect, Publish, Reason
+from broker_node.protocols.mqtt.wire.packets import V3, V5, ConnAck, Connect, Disconnect, Publish, Reason
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
 from mq9.errors import Mq9Error

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from broker_node.commands.request import Request
-from broker_node.mqtt.messages import header_of
-from broker_node.mqtt.packets import Ack, AckKind, ConnAck, Outgoing, Publish
+from broker_node.protocols.mqtt.wire.messages import header_of
+from broker_node.protocols.mqtt.wire.packets import Ack, AckKind, ConnAck, Outgoing, Publish
 from mq9.limits import FORWARD_WAIT_S, MQTT_ANNOUNCE_WAIT_S, PEER_QUEUE_BYTES_MAX
 from mq9.nats.frames import Publish as Message
 from tests.cluster.in_process_cluster import SLOTS

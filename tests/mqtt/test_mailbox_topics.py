@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import mq9
-from broker_node.mqtt.packets import V3, Ack, Publish, Reason
+from broker_node.protocols.mqtt.wire.packets import V3, Ack, Publish, Reason
 from tests.cluster.processes import Cluster
 from tests.kafka.test_cluster import BOXES, spread
 from tests.mqtt.raw import Dial, RawDevice

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker_node.mqtt.codec import encode
-from broker_node.mqtt.messages import flags_in, header_of, message_of, packet_of, queue_options
-from broker_node.mqtt.packets import V5, Properties, Publish
+from broker_node.protocols.mqtt.wire.codec import encode
+from broker_node.protocols.mqtt.wire.messages import flags_in, header_of, message_of, packet_of, queue_options
+from broker_node.protocols.mqtt.wire.packets import V5, Properties, Publish
 from mq9.errors import Mq9Error
 from mq9.protocol.headers import delivery_header, header_dict, parse_send_headers
 from mq9.protocol.priority import CRITICAL

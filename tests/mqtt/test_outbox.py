@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from broker_node.mqtt.packets import Ack, AckKind, Publish
+from broker_node.protocols.mqtt.wire.packets import Ack, AckKind, Publish
 from mq9.testing.broker import InProcessBroker
 from tests.mqtt.simulated import SimulatedDevice
 

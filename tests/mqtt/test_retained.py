@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import pytest
 
-from broker_node.mqtt.packets import V3, Ack, Filter, Publish, Reason, SubAck, Subscribe
+from broker_node.protocols.mqtt.wire.packets import V3, Ack, Filter, Publish, Reason, SubAck, Subscribe
 from mq9.access.identities import new_api_key
 from tests.mqtt.raw import Dial, RawDevice
 from tests.policy.samples import CARD

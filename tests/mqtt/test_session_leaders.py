@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 
-from broker_node.mqtt.packets import Filter, Publish, Reason
-from broker_node.mqtt.session_rows import address_of
+from broker_node.protocols.mqtt.sessions.session_rows import address_of
+from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from mq9.errors import Mq9Error
 from mq9.features import MQTT
 from mq9.limits import MQTT_ANNOUNCE_WAIT_S, MQTT_BROKER_LOST_S, MQTT_LEADER_WAIT_S

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from broker_node.mqtt.packets import Filter, Properties, Publish, Reason
-from broker_node.mqtt.session_queue import qos_in, subject_in
-from broker_node.mqtt.sessions import Wanted
+from broker_node.protocols.mqtt.sessions.session_queue import qos_in, subject_in
+from broker_node.protocols.mqtt.sessions.sessions import Wanted
+from broker_node.protocols.mqtt.wire.packets import Filter, Properties, Publish, Reason
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.memory_store import MemoryStore
+from broker_node.storage.verify import verify_directory
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_SESSION_EXPIRY_S_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.priority import NORMAL
-from mq9.storage.interface import Batch, Table
-from mq9.storage.memory_store import MemoryStore
-from mq9.storage.verify import verify_directory
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.mqtt.devices import DAY_S, Device, clean, client_of, offline, packet, watch_wills, will_of
 

@@ -7,9 +7,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from paho.mqtt.client import topic_matches_sub
 
-from broker_node.cluster.routing.requests import NullClient
-from broker_node.mqtt.packets import MqttError, Reason
-from broker_node.mqtt.topics import is_hidden, matches, split_share, starts_with_wildcard, to_subject, to_subjects, to_topic
+from broker_node.commands.forwardable import NullClient
+from broker_node.protocols.mqtt.wire.packets import MqttError, Reason
+from broker_node.protocols.mqtt.wire.topics import (
+    is_hidden,
+    matches,
+    split_share,
+    starts_with_wildcard,
+    to_subject,
+    to_subjects,
+    to_topic,
+)
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
 from mq9.limits import MQTT_SUBJECT_BYTES_MAX

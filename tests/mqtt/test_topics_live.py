@@ -6,7 +6,18 @@ from itertools import product
 
 import pytest
 
-from broker_node.mqtt.packets import V3, V5, Ack, AckKind, Disconnect, Filter, Properties, Publish, Reason, Subscribe
+from broker_node.protocols.mqtt.wire.packets import (
+    V3,
+    V5,
+    Ack,
+    AckKind,
+    Disconnect,
+    Filter,
+    Properties,
+    Publish,
+    Reason,
+    Subscribe,
+)
 from mq9.limits import MQTT_RECEIVE_MAX, MQTT_TOPIC_ALIASES_MAX, MQTT_WAITING_BYTES_MAX
 from tests.mqtt.raw import Dial, RawDevice
 from tests.support.raw import header_block

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from broker_node.mqtt.packets import Disconnect, Reason
+from broker_node.protocols.mqtt.wire.packets import Disconnect, Reason
 from mq9.cli import workers
 from mq9.errors import Mq9Error
 from mq9.settings import Settings

@@ -14,7 +14,7 @@ from contextlib import suppress
 import atheris
 
 with atheris.instrument_imports(include=["mq9.nats"]):
-    from mq9.nats import connect
+    from broker_node.clients import connect
     from mq9.nats.frames import Connect, ProtocolError
     from tests.nats.reading import read
 

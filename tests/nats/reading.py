@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 
+from broker_node.clients.parser import Parser
 from mq9.nats.frames import Frame, ProtocolError, Publish
-from mq9.nats.parser import Parser
 
 MAX_PAYLOAD = 8192
 

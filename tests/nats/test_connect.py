@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mq9.nats import connect
-from mq9.nats.connect import ConnectOptions
+from broker_node.clients import connect
+from broker_node.clients.connect import ConnectOptions
 from mq9.nats.frames import ProtocolError
 
 

@@ -1,4 +1,4 @@
-"""The C functions of mq9/_loops.c return the same results as the Python functions of mq9/loops.py."""
+"""The C functions of broker_node/base/_loops.c return the same results as the Python functions of broker_node/base/loops.py."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from broker_node.base import loops
+from broker_node.base.loops import SEND_REPLY
 from broker_node.mailbox.model import Definition, Mailbox
-from mq9 import loops
-from mq9.loops import SEND_REPLY
+from broker_node.storage.layout import message_key
+from broker_node.storage.records import MailboxState, pack_message, unpack_state
 from mq9.nats.encoder import hmsg
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import TASK_START
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.replies import stream_parts
-from mq9.storage.layout import message_key
-from mq9.storage.records import MailboxState, pack_message, unpack_state
 
-c_loops = pytest.importorskip("mq9._loops", reason="there was no C compiler when mq9 was installed")
+c_loops = pytest.importorskip("broker_node.base._loops", reason="there was no C compiler when mq9 was installed")
 
 HEADER = b"NATS/1.0\r\nmq9-msg-id: a\r\n\r\n"
 ROUTE = SimpleNamespace(command=1, argument=b"", owner_hash=None)
@@ -35,13 +35,13 @@ PAYLOADS = st.sampled_from((b"", b"x", b"\r\n", b"PUB a 1", b"x" * 40))
 
 
 def load_python_functions() -> ModuleType:
-    """mq9/loops.py as it is on a machine without a C compiler."""
-    spec = importlib.util.find_spec("mq9.loops")
+    """broker_node/base/loops.py as it is on a machine without a C compiler."""
+    spec = importlib.util.find_spec("broker_node.base.loops")
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(sys.modules, "mq9._loops", None)
+        patch.setitem(sys.modules, "broker_node.base._loops", None)
         spec.loader.exec_module(module)
     return module
 

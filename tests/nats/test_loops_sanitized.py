@@ -18,8 +18,8 @@ COMPILER = shutil.which("gcc") or shutil.which("clang") or ""
 RUN_TESTS = """
 import importlib.util, sys
 import pytest
-spec = importlib.util.spec_from_file_location("mq9._loops", sys.argv[1])
-sys.modules["mq9._loops"] = module = importlib.util.module_from_spec(spec)
+spec = importlib.util.spec_from_file_location("broker_node.base._loops", sys.argv[1])
+sys.modules["broker_node.base._loops"] = module = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(module)
 from mq9 import loops
 assert loops.read_publications is module.read_publications

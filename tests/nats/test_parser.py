@@ -6,9 +6,9 @@ import tracemalloc
 
 import pytest
 
+from broker_node.clients.parser import Parser
 from mq9.limits import CONNECT_BYTES_MAX, CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import Connect, Frame, Ping, Pong, Publish, Subscribe, Unsubscribe
-from mq9.nats.parser import Parser
 from tests.nats.reading import connected, flat, read
 
 UNKNOWN = "Unknown Protocol Operation"

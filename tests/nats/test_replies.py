@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker_node.clients.parser import Parser
 from mq9.nats import encoder, replies
 from mq9.nats.frames import Connect, Ping, Pong, ProtocolError, Publish, Subscribe, Unsubscribe
-from mq9.nats.parser import Parser
 from mq9.nats.replies import Delivery, Info, ReplyParser, ServerError
 from tests.nats.reading import cut
 

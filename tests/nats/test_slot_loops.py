@@ -9,8 +9,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from broker_node.cluster.replication.slot_log import LogRow, SlotRow, encode
-from mq9.storage.interface import Batch, Table
-from mq9.storage.records import seal
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.records import seal
 from tests.nats.test_loops import c_loops, python_loops
 
 # Both sides of each limit at which msgpack uses more bytes.

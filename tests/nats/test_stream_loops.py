@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker_node.storage.layout import message_key, subject_head_key, subject_key
+from broker_node.storage.records import message_size, pack_message, seal
 from mq9.nats.frames import Publish
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
-from mq9.storage.layout import message_key, subject_head_key, subject_key
-from mq9.storage.records import message_size, pack_message, seal
 from tests.nats.test_loops import HEADER, REPLIES, c_loops, python_loops
 from tests.support.raw import publication
 

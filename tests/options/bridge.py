@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from broker_node.clients.parser import Parser
 from mq9.nats import encoder
 from mq9.nats.frames import Ping, Publish, Subscribe
-from mq9.nats.parser import Parser
 from mq9.testing.broker import InProcessBroker
 
 PAYLOAD_MAX: Final = 16_384  # so that a small file has several parts

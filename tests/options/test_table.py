@@ -11,8 +11,8 @@ from typing import Final
 import pytest
 
 from broker_node.commands.table import COMMANDS
-from broker_node.mailbox.ack_processor import Outcome
-from broker_node.mailbox.task_store import TaskState
+from broker_node.mailbox.reading.ack_processor import Outcome
+from broker_node.mailbox.tasks.task_store import TaskState
 from mq9.client import wire
 from mq9.errors import RequestError
 from mq9.protocol import headers

@@ -9,7 +9,7 @@ import pytest
 from bench import policy
 from bench.data.policy import texts, values
 from bench.discovery import read
-from mq9.policy.injection import InjectionModel, pieces
+from broker_node.access.injection import InjectionModel, pieces
 
 FALSE_ALARMS_MAX = {"card": 0.002, "iban": 0, "secret": 0, "email": 0}
 

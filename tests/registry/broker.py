@@ -16,16 +16,16 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from broker_node.registry.embedder import Embedder
+from broker_node.registry.embedding import EmbeddingFailed, EmbeddingProvider, Vectors, unit
+from broker_node.registry.registry import Registry
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.interface import Store
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.memory_store import MemoryStore
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
-from mq9.registry.embedder import Embedder
-from mq9.registry.embedding import EmbeddingFailed, EmbeddingProvider, Vectors, unit
-from mq9.registry.registry import Registry
 from mq9.settings import Settings
-from mq9.storage.commit import GroupCommit
-from mq9.storage.interface import Store
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.clock import ManualClock
 
 TIMEOUT_S = 20.0  # if the loop receives no callback for this long, a completion is lost

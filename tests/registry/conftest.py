@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.registry.embedding import EmbeddingProvider
+from broker_node.registry.embedding import EmbeddingProvider
 from tests.registry.broker import RegistryBroker, WordModel, lmdb_opener, memory_opener
 
 MakeBroker = Callable[..., RegistryBroker]

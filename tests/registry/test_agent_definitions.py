@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from mq9.registry.agent_definitions import Definition, OnlyTasksError, definitions, next_page
+from mq9.cards.agent_definitions import Definition, OnlyTasksError, definitions, next_page
 
 CARD_02 = {"name": "Geo", "url": "https://geo.example.org", "capabilities": {}, "defaultInputModes": ["text"], "skills": []}
 CARD_03 = {"protocolVersion": "0.3.0", "name": "Geo", "description": "maps", "url": "https://geo.example.org/a2a"}

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from broker_node.storage.interface import Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.limits import AGENT_NAME_BYTES_MAX, AGENT_RECORD_BYTES_MAX
-from mq9.storage.interface import Table
-from mq9.storage.memory_store import MemoryStore
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker
 

@@ -8,7 +8,7 @@ import threading
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mq9.registry.embedding import Vectors
+from broker_node.registry.embedding import Vectors
 from tests.registry.broker import RegistryBroker, WordModel, memory_opener
 from tests.registry.conftest import MakeBroker
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from mq9.cards.download import DOCUMENT_BYTES_MAX, TIMEOUT_S, Address, download, is_public, is_same_source
 from mq9.clock import SystemClock
 from mq9.errors import Forbidden, Mq9Error, NotFound
-from mq9.registry.download import DOCUMENT_BYTES_MAX, TIMEOUT_S, Address, download, is_public, is_same_source
 from tests.support.http_service import pause, serving
 
 CARD = {"name": "Geo", "description": "maps", "skills": []}

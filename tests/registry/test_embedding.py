@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mq9.registry import hub
-from mq9.registry.embedder import CACHED_TEXTS, RETRY_S_MIN, Embedder, make_embedder
-from mq9.registry.embedding import MINILM_DIMENSIONS, Blend, EmbeddingFailed, MiniLm, Vectors, WordLlama, verified
+from broker_node.registry import hub
+from broker_node.registry.embedder import CACHED_TEXTS, RETRY_S_MIN, Embedder, make_embedder
+from broker_node.registry.embedding import MINILM_DIMENSIONS, Blend, EmbeddingFailed, MiniLm, Vectors, WordLlama, verified
 from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
 from tests.registry.broker import WordModel

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from aiohttp import web
 
+from broker_node.registry.embedding import EmbeddingFailed
+from broker_node.registry.embedding_http import HttpEmbedding
 from mq9.clock import SystemClock
-from mq9.registry.embedding import EmbeddingFailed
-from mq9.registry.embedding_http import HttpEmbedding
 from tests.registry.broker import WordModel
 from tests.registry.conftest import MakeBroker
 from tests.support.http_service import pause, serving

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.registry.discovery import EXPLAINED_MAX
+from broker_node.registry.discovery import EXPLAINED_MAX
 from tests.cluster.discovery_cluster import DiscoveryCluster
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker

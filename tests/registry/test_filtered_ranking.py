@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from mq9.registry.engine import KEYWORD_HITS, SearchEngine
-from mq9.registry.flatten import CardText
-from mq9.registry.jobs import SearchQuery
+from broker_node.registry.engine import KEYWORD_HITS, SearchEngine
+from broker_node.registry.flatten import CardText
+from broker_node.registry.jobs import SearchQuery
 from tests.registry.broker import WordModel
 from tests.registry.conftest import MakeBroker
 

@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mq9.errors import RequestError
-from mq9.registry.flatten import (
+from broker_node.registry.flatten import (
     CHARS_MAX,
     CardText,
     SkillText,
@@ -19,8 +18,9 @@ from mq9.registry.flatten import (
     flatten,
     tags_of,
 )
-from mq9.registry.ranking import VECTORS_MAX, meaning_texts, query_texts
-from mq9.registry.requests import parse_agent
+from broker_node.registry.ranking import VECTORS_MAX, meaning_texts, query_texts
+from broker_node.registry.requests import parse_agent
+from mq9.errors import RequestError
 
 SKILL = {
     "id": "route",

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
-from mq9.registry import hub
+from broker_node.registry import hub
 from tests.meta.cluster import until
 from tests.support.server import ServerProcess
 
@@ -90,7 +90,7 @@ async def test_first_text_downloads_the_model(model_hub: Hub, make_server: Calla
 
 def test_model_library_keeps_no_telemetry(tmp_path: Path) -> None:
     """By default, onnxruntime stores its events in the home directory and sends them to its makers."""
-    program = "from mq9.registry.embedding import MiniLm; MiniLm().embed(['a text'])"
+    program = "from broker_node.registry.embedding import MiniLm; MiniLm().embed(['a text'])"
     env = {**os.environ, "HOME": str(tmp_path), "HF_HUB_CACHE": constants.HF_HUB_CACHE}
     env.pop("XDG_CACHE_HOME", None)
     subprocess.run([sys.executable, "-c", program], env=env, cwd=ROOT, check=True)

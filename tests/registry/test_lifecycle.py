@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.registry.records import VERSIONS_KEPT
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import agent_key
+from broker_node.storage.records import label
 from mq9.errors import NotFound
-from mq9.registry.records import VERSIONS_KEPT
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import agent_key
-from mq9.storage.records import label
 from mq9.testing.broker import InProcessBroker
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker

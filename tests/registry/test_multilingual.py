@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from bench.discovery import evaluate_language, read
-from mq9.registry.language import is_english
-from mq9.registry.multilingual import PACKAGE, LocalModel
-from mq9.registry.tokenizer import WordPiece
-from mq9.registry.unigram import Unigram, code_points, hashes
+from broker_node.registry.language import is_english
+from broker_node.registry.multilingual import PACKAGE, LocalModel
+from broker_node.registry.tokenizer import WordPiece
+from broker_node.registry.unigram import Unigram, code_points, hashes
 from mq9.settings import Settings
 
 TRANSLATIONS = read("translations.jsonl")

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mq9.registry.analysis import TERMS_MAX, compound_words, split_camel_case, widen, widen_name
-from mq9.registry.flatten import CardText, SkillText
-from mq9.registry.text_index import TextIndex, strength
+from broker_node.registry.analysis import TERMS_MAX, compound_words, split_camel_case, widen, widen_name
+from broker_node.registry.flatten import CardText, SkillText
+from broker_node.registry.text_index import TextIndex, strength
 
 CARDS = {
     1: CardText("airqualityforecast", "Get the forecast of air pollution for any zip code"),

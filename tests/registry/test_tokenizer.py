@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mq9.registry.tokenizer import VOCABULARY_PATH, WordPiece
+from broker_node.registry.tokenizer import VOCABULARY_PATH, WordPiece
 
 TOKENIZER = WordPiece.load()
 REFERENCE: list[tuple[str, list[int]]] = [

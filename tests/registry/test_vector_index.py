@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mq9.registry.embedding import Vectors, unit
-from mq9.registry.vector_index import VectorIndex
+from broker_node.registry.embedding import Vectors, unit
+from broker_node.registry.vector_index import VectorIndex
 
 RANDOM = np.random.default_rng(5)
 

@@ -8,12 +8,12 @@ from typing import Any, Final
 
 import pytest
 
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.layout import slot_range
+from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Identity, Principal
 from mq9.errors import error
 from mq9.limits import SCHEDULE_CATCH_UP_MAX, SCHEDULE_LATE_S, SCHEDULES_PER_MAILBOX_MAX
-from mq9.storage.interface import Batch, Table
-from mq9.storage.layout import slot_range
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 

@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from broker_node.mailbox.cron import Cron, parse_cron, parse_zone
+from broker_node.base.cron import Cron, parse_cron, parse_zone
 from mq9.errors import Mq9Error
 from tests.schedules.calendar_model import RULES, START_S, ZONES, changes_s, times_s
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.memory_store import MemoryStore
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.memory_store import MemoryStore
 
 OpenLmdb = Callable[..., LmdbStore]
 

@@ -37,17 +37,17 @@ from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
+from broker_node.storage import records
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.directory import sync_directory
+from broker_node.storage.findings import Finding
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.journal import Journal
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.verify_child import check_directory
 from mq9.clock import SystemClock
 from mq9.errors import Mq9Error
-from mq9.storage import records
-from mq9.storage.commit import GroupCommit
-from mq9.storage.directory import sync_directory
-from mq9.storage.findings import Finding
-from mq9.storage.interface import Batch, Table
-from mq9.storage.journal import Journal
 from mq9.storage.lmdb_file import DATA_FILE
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.verify_child import check_directory
 from tests.storage import workload
 
 BALLAST_BYTES = 64 * 1024

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
+from broker_node.storage.commit import CHANGES_BUCKETS, GroupCommit
+from broker_node.storage.interface import Batch, Row, StoreStat, Table
+from broker_node.storage.memory_store import MemoryStore
 from mq9 import limits
 from mq9.clock import Clock, SystemClock
 from mq9.errors import Mq9Error, error
-from mq9.storage.commit import CHANGES_BUCKETS, GroupCommit
-from mq9.storage.interface import Batch, Row, StoreStat, Table
-from mq9.storage.memory_store import MemoryStore
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.clock import ManualClock
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from mq9.backup import copy_data
-from mq9.storage.interface import Batch, Table
-from mq9.storage.lmdb_store import LmdbStore
+from broker_node.storage.backup import copy_data
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.lmdb_store import LmdbStore
 
 ROWS = 2000
 VALUE = b"x" * 4000

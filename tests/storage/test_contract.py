@@ -1,4 +1,4 @@
-"""The storage contract of mq9/storage/interface.py, for every implementation."""
+"""The storage contract of broker_node/storage/interface.py, for every implementation."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import hypothesis
 import pytest
 from hypothesis import strategies as st
 
-from mq9.storage.format import FORMAT, KEY_BYTES_MAX, read_format_row
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import FORMAT_KEY
-from mq9.storage.memory_store import MemoryBudget, MemoryStore
+from broker_node.storage.format import FORMAT, KEY_BYTES_MAX, read_format_row
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import FORMAT_KEY
+from broker_node.storage.memory_store import MemoryBudget, MemoryStore
 from tests.storage.conftest import batch_of
 
 END = b"\xff" * 32

@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.storage import layout, records
+from broker_node.storage.directory import ACCEPTED_FILE, CRASH_FILE, CRASH_FILE_OLD, DAMAGED_FOLDER, LOCK_FILE
+from broker_node.storage.findings import Finding
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.verify import Report, verify_directory
 from mq9.errors import StorageError
-from mq9.storage import layout, records
-from mq9.storage.directory import ACCEPTED_FILE, CRASH_FILE, CRASH_FILE_OLD, DAMAGED_FOLDER, LOCK_FILE
-from mq9.storage.findings import Finding
-from mq9.storage.interface import Batch, Table
 from mq9.storage.lmdb_file import DATA_FILE, check_file
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.verify import Report, verify_directory
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb
 from tests.storage.damage import overwrite

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.lmdb_store import LmdbStore
 from mq9.disk import allocate
 from mq9.errors import CapacityError
-from mq9.storage.interface import Batch, Table
-from mq9.storage.lmdb_store import LmdbStore
 from tests.storage import workload
 from tests.storage.conftest import batch_of
 from tests.support.small_disk import mounted_disk

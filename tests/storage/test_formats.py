@@ -18,15 +18,15 @@ from pathlib import Path
 import pytest
 from msgspec.msgpack import encode
 
-from broker_node.mailbox.idempotency import ENTRY
+from broker_node.mailbox.writing.idempotency import ENTRY
+from broker_node.storage import layout, object_rows, records
+from broker_node.storage.format import COMMIT_KEY, FORMAT_ROW, FORMAT_VERSION
+from broker_node.storage.interface import TABLE_COUNT, Batch, Store, Table
+from broker_node.storage.layout import FORMAT_KEY
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.verify import verify_directory
 from mq9.protocol.message import StoredMessage
-from mq9.storage import layout, object_rows, records
-from mq9.storage.format import COMMIT_KEY, FORMAT_ROW, FORMAT_VERSION
-from mq9.storage.interface import TABLE_COUNT, Batch, Store, Table
-from mq9.storage.layout import FORMAT_KEY
 from mq9.storage.lmdb_file import DATA_FILE
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.verify import verify_directory
 
 FIXTURES = Path(__file__).parent / "fixtures"
 CURRENT = f"v{FORMAT_VERSION}-{TABLE_COUNT}"

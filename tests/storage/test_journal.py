@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from mq9.backup import copy_data
+from broker_node.storage.backup import copy_data
+from broker_node.storage.interface import Table
+from broker_node.storage.journal import JOURNAL_FILE
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.verify import verify_directory
 from mq9.errors import StorageError
 from mq9.limits import JOURNAL_BYTES
-from mq9.storage.interface import Table
-from mq9.storage.journal import JOURNAL_FILE
 from mq9.storage.lmdb_file import DATA_FILE
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.verify import verify_directory
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb, batch_of
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from broker_node.storage.layout import TIERS, acked_key, unpack_acked_key
 from mq9.errors import StorageError
-from mq9.storage.layout import TIERS, acked_key, unpack_acked_key
 
 
 def test_unknown_priority_in_a_key_is_damage() -> None:

@@ -15,12 +15,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from broker_node.storage import records
+from broker_node.storage.format import FORMAT_VERSION, Format
+from broker_node.storage.interface import TABLE_COUNT, Batch, Table
+from broker_node.storage.layout import FORMAT_KEY
 from mq9 import limits
 from mq9.errors import Mq9Error, StorageError
-from mq9.storage import records
-from mq9.storage.format import FORMAT_VERSION, Format
-from mq9.storage.interface import TABLE_COUNT, Batch, Table
-from mq9.storage.layout import FORMAT_KEY
 from mq9.storage.lmdb_file import DATA_FILE, Ballast, check_file
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb, batch_of

@@ -12,21 +12,21 @@ from typing import NamedTuple
 
 import pytest
 
-from mq9.backup import copy_data
+from broker_node.storage import layout, records
+from broker_node.storage.backup import copy_data
+from broker_node.storage.directory import ACKNOWLEDGED_FILE, LOCK_FILE
+from broker_node.storage.findings import Finding
+from broker_node.storage.interface import Table
+from broker_node.storage.journal import JOURNAL_FILE, Journal, JournalFile
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.loss import examine
+from broker_node.storage.repair import accept_loss, damaged_folders
+from broker_node.storage.verify import verify_directory
+from broker_node.storage.verify_child import check_directory
 from mq9.errors import StorageError
 from mq9.limits import LOST_IDS_MAX
-from mq9.storage import layout, records
-from mq9.storage.directory import ACKNOWLEDGED_FILE, LOCK_FILE
-from mq9.storage.findings import Finding
-from mq9.storage.interface import Table
-from mq9.storage.journal import JOURNAL_FILE, Journal, JournalFile
 from mq9.storage.lmdb_file import DATA_FILE, check_file
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.loss import examine
 from mq9.storage.pages import PageReader
-from mq9.storage.repair import accept_loss, damaged_folders
-from mq9.storage.verify import verify_directory
-from mq9.storage.verify_child import check_directory
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb
 from tests.storage.damage import flip, overwrite

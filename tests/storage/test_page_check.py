@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.storage.findings import Finding
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.page_check import check_pages
+from broker_node.storage.records import seal
+from broker_node.storage.verify_child import check_directory
 from mq9.errors import StorageError
-from mq9.storage.findings import Finding
-from mq9.storage.interface import Batch, Table
 from mq9.storage.lmdb_file import DATA_FILE, META_PAGES, check_file
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.page_check import check_pages
-from mq9.storage.records import seal
-from mq9.storage.verify_child import check_directory
 from tests.storage.damage import overwrite
 
 PAGE = 4096

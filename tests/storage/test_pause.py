@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.held_data import HeldData
+from broker_node.storage.interface import Table
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.pause import POLL_S, PauseRequest, Pauses
 from mq9.limits import BACKUP_PAUSE_S_MAX
-from mq9.storage.commit import GroupCommit
-from mq9.storage.held_data import HeldData
-from mq9.storage.interface import Table
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.pause import POLL_S, PauseRequest, Pauses
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.storage.conftest import OpenLmdb, batch_of
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mq9.storage.layout import SEQUENCE_BITS
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.receipts import PushReceipts, Receipt, split_receipts
+from broker_node.storage.layout import SEQUENCE_BITS
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.receipts import PushReceipts, Receipt, split_receipts
 
 
 def test_each_slot_gets_its_receipts(tmp_path: Path) -> None:

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker_node.base.loops import pack_plain_message
+from broker_node.storage.layout import mailbox_key
+from broker_node.storage.records import label, message_size, pack_message, seal, unpack_message, unseal
 from mq9.errors import StorageError
-from mq9.loops import pack_plain_message
 from mq9.protocol.message import StoredMessage
-from mq9.storage.layout import mailbox_key
-from mq9.storage.records import label, message_size, pack_message, seal, unpack_message, unseal
 
 BYTES = st.binary(max_size=40)
 

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.storage.interface import TABLE_COUNT, Batch, Table
+from broker_node.storage.verify import verify_directory
 from mq9.errors import StorageError
-from mq9.storage.interface import TABLE_COUNT, Batch, Table
 from mq9.storage.lmdb_file import DATA_FILE
-from mq9.storage.verify import verify_directory
 from tests.storage.conftest import OpenLmdb
 from tests.storage.processes import ROOT, command, run
 from tests.storage.test_formats import CURRENT, FIXTURES, needs_this_machine, unpack_fixture
@@ -36,7 +36,7 @@ def newer_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = tmp_path_factory.mktemp("newer")
     shutil.copytree(ROOT / "mq9", root / "mq9", ignore=shutil.ignore_patterns("__pycache__"))
     (root / "tests").symlink_to(ROOT / "tests")
-    source = root / "mq9/storage/interface.py"
+    source = root / "broker_node/storage/interface.py"
     head, end, tail = source.read_text().partition("\n\n\nTABLE_COUNT")
     source.write_text(f"{head}\n    ADDED = {TABLE_COUNT}{end}{tail}")
     return root
@@ -67,7 +67,7 @@ def test_new_table_is_created_in_old_directory(newer_release: Path, tmp_path: Pa
 def test_newer_release_verifies_old_directory(newer_release: Path, tmp_path: Path) -> None:
     """A table that the old format does not have is no damage. Otherwise a start after a crash would fail."""
     unpack_fixture(CURRENT, tmp_path / "data")
-    verify = [*command()[:2], "mq9.storage.verify_child", str(tmp_path / "data")]
+    verify = [*command()[:2], "broker_node.storage.verify_child", str(tmp_path / "data")]
     result = subprocess.run(
         verify, cwd=newer_release, env={**os.environ, "PYTHONPATH": str(newer_release)}, capture_output=True, check=True
     )

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import random
 
+from broker_node.storage import layout, records
+from broker_node.storage.interface import Batch, Store, Table
 from mq9.errors import StorageError
 from mq9.protocol.message import StoredMessage
-from mq9.storage import layout, records
-from mq9.storage.interface import Batch, Store, Table
 
 MAILBOXES = 5
 COMMITS = 60  # in the stores that a test damages

@@ -20,8 +20,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from mq9.storage.interface import Table
-from mq9.storage.lmdb_store import LmdbStore
+from broker_node.storage.interface import Table
+from broker_node.storage.lmdb_store import LmdbStore
 from tests.support.census import census
 
 WRAPPER: Final = [sys.executable, "-m", "tests.support.counted"]

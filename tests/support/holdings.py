@@ -16,8 +16,8 @@ from types import MethodType
 from typing import Any, Final
 
 from broker_node.commands.feeds import FEED_FETCH
-from broker_node.federation import relay
-from broker_node.jetstream import copy_reads
+from broker_node.features.federation import relay
+from broker_node.protocols.jetstream.streams import copy_reads
 from mq9.shares import Shares
 
 Holdings = Mapping[str, str]  # name of a class -> names of its attributes

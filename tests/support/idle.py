@@ -7,7 +7,7 @@
 holdings.py has these lists. A counter passes if it is 0 once within LIMIT_S, because a broker also works by itself, and the
 machine can be busy. A leak never passes.
 
-The brokers in this process report themselves (broker_node/observers.py). So do the processes that a template has started
+The brokers in this process report themselves (broker_node/base/observers.py). So do the processes that a template has started
 (forked.py): they get a signal, and reply on a socket. A test that ends with work that cannot finish has the mark `unfinished`.
 """
 
@@ -27,7 +27,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from broker_node import observers
+from broker_node.base import observers
 from broker_node.broker import Broker
 from broker_node.server import Server
 from mq9.testing.broker import InProcessClient

@@ -10,8 +10,8 @@ import pytest
 
 from broker_node.commands.table import COMMANDS
 from broker_node.monitor.http import PAGES
+from broker_node.registry.requests import DiscoverRequest
 from mq9.protocol import requests
-from mq9.registry.requests import DiscoverRequest
 from scripts import surface
 from scripts.docs_tables import pages, rewritten
 from tests.tidy.sources import ROOT

@@ -10,22 +10,22 @@ from tests.tidy.sources import CODE, ROOT, Source, imports, python
 
 # A partition has the MQTT sessions of its slot, and a broker passes messages to them. These parts use their owner in turn.
 MQTT_IN_PARTITION: Final = {
-    "broker_node.mqtt.overview": (),
-    "broker_node.mqtt.session_filters": (),
-    "broker_node.mqtt.session_host": ("msgspec",),
-    "broker_node.mqtt.session_queue": (),
-    "broker_node.mqtt.session_rows": ("msgspec",),
-    "broker_node.mqtt.session_store": ("msgspec",),
-    "broker_node.mqtt.session_wills": (),
+    "broker_node.protocols.mqtt.sessions.overview": (),
+    "broker_node.protocols.mqtt.sessions.session_filters": (),
+    "broker_node.protocols.mqtt.sessions.session_host": ("msgspec",),
+    "broker_node.protocols.mqtt.sessions.session_queue": (),
+    "broker_node.protocols.mqtt.sessions.session_rows": ("msgspec",),
+    "broker_node.protocols.mqtt.sessions.session_store": ("msgspec",),
+    "broker_node.protocols.mqtt.sessions.session_wills": (),
 }
 MQTT_IN_BROKER: Final = {
-    "broker_node.mqtt.errands": ("msgspec",),
-    "broker_node.mqtt.mailbox_topics": ("msgspec",),
-    "broker_node.mqtt.publishing": (),
-    "broker_node.mqtt.retained": ("msgspec",),
-    "broker_node.mqtt.session_client": ("msgspec",),
-    "broker_node.mqtt.session_copies": ("msgspec",),
-    "broker_node.mqtt.sessions": (),
+    "broker_node.protocols.mqtt.errands": ("msgspec",),
+    "broker_node.protocols.mqtt.mailbox_topics": ("msgspec",),
+    "broker_node.protocols.mqtt.publishing": (),
+    "broker_node.protocols.mqtt.retained": ("msgspec",),
+    "broker_node.protocols.mqtt.sessions.session_client": ("msgspec",),
+    "broker_node.protocols.mqtt.sessions.session_copies": ("msgspec",),
+    "broker_node.protocols.mqtt.sessions.sessions": (),
 }
 
 # Packages and modules from the lowest layer to the highest, with the third-party libraries that each may import.
@@ -56,8 +56,8 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "mq9.protocol.attempts": (),
     "mq9.protocol.headers": (),
     "mq9.protocol.message": (),
-    "mq9._loops": (),
-    "mq9.loops": ("msgspec",),
+    "broker_node.base._loops": (),
+    "broker_node.base.loops": ("msgspec",),
     "mq9.nats": ("msgspec",),
     "mq9.protocol": ("msgspec",),
     "mq9.logs": ("msgspec",),
@@ -65,13 +65,13 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "mq9.program": (),
     "mq9.tracing": ("msgspec", "opentelemetry"),
     "mq9.v1": (),
-    "mq9.storage": ("lmdb", "msgspec", "sortedcontainers", "zstandard"),
-    "mq9.registry": ("huggingface_hub", "msgspec", "numpy", "tantivy", "yaml"),
+    "broker_node.storage": ("lmdb", "msgspec", "sortedcontainers", "zstandard"),
+    "broker_node.registry": ("huggingface_hub", "msgspec", "numpy", "tantivy", "yaml"),
     "mq9.monitor": ("aiohttp", "msgspec", "prometheus_client"),
     "mq9.client": ("anyio", "cryptography", "msgspec", "opentelemetry", "pydantic", "websockets"),
     "mq9": (),
     "mq9.s3": ("boto3", "botocore"),
-    "mq9.backup": ("boto3", "botocore", "msgspec"),
+    "broker_node.storage.backup": ("boto3", "botocore", "msgspec"),
     "mq9.access.principal": (),
     "mq9.policy": ("msgspec", "numpy", "re2"),
     "mq9.access": ("aiohttp", "anyio", "cryptography", "jwt", "msgspec"),
@@ -79,27 +79,27 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "meta_service": ("aiohttp", "anyio", "google", "grpc", "lmdb", "prometheus_client", "pysyncobj"),
     # The broker of one node.
     "broker_node": (),
-    "broker_node.loop_hooks": (),
-    "broker_node.access": (),
-    "broker_node.event_loop": (),
-    "broker_node.counters": (),
-    "broker_node.injection_scores": (),
+    "broker_node.base.loop_hooks": (),
+    "broker_node.access.control": (),
+    "broker_node.base.event_loop": (),
+    "broker_node.base.counters": (),
+    "broker_node.access.injection_scores": (),
     "broker_node.pubsub": (),
-    "broker_node.webhooks": (),
+    "broker_node.features.webhooks": (),
     "broker_node.mailbox": ("cronsim", "msgspec", "sortedcontainers"),
-    "broker_node.objects": (),
-    "broker_node.v1.dialect": ("msgspec",),
+    "broker_node.storage.s3_archive": (),
+    "broker_node.base.dialect": ("msgspec",),
     "broker_node.client": (),
-    "broker_node.permissions": (),
+    "broker_node.base.subjects": (),
     "broker_node.v1": ("msgspec",),
-    "broker_node.jetstream": ("msgspec", "sortedcontainers"),
-    "broker_node.mqtt.packets": ("msgspec",),
-    "broker_node.mqtt.topics": (),
-    "broker_node.mqtt.messages": ("msgspec",),
+    "broker_node.protocols.jetstream": ("msgspec", "sortedcontainers"),
+    "broker_node.protocols.mqtt.wire.packets": ("msgspec",),
+    "broker_node.protocols.mqtt.wire.topics": (),
+    "broker_node.protocols.mqtt.wire.messages": ("msgspec",),
     "broker_node.partition": (),
     **MQTT_IN_PARTITION,
-    "broker_node.audit": (),
-    "broker_node.tracing": ("opentelemetry",),
+    "broker_node.commands.audit": (),
+    "broker_node.base.tracing": ("opentelemetry",),
     "broker_node.commands.request": ("msgspec",),
     "broker_node.commands.windows": (),
     "broker_node.commands.feeds": ("msgspec",),
@@ -107,37 +107,37 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "broker_node.commands.references": ("msgspec",),
     "broker_node.commands.sends": ("msgspec",),
     "broker_node.commands.delays": ("msgspec",),
-    "broker_node.commands.schedules": (),
+    "broker_node.features.schedules.requests": (),
     "broker_node.commands.delivery_options": ("msgspec",),
     "broker_node.commands.agent_mailboxes": (),
     "broker_node.commands.gate": (),
     "broker_node.commands.rejections": (),
     "broker_node.commands.handlers": ("msgspec",),
     "broker_node.v1.handlers": ("msgspec",),
-    "broker_node.jetstream.calls": ("msgspec",),
-    "broker_node.jetstream.grants": ("msgspec",),
-    "broker_node.jetstream.acks": ("msgspec",),
-    "broker_node.jetstream.atomic_batches": ("msgspec",),
-    "broker_node.jetstream.fast_batches": ("msgspec",),
-    "broker_node.jetstream.publish": ("msgspec",),
-    "broker_node.jetstream.stream_gets": ("msgspec",),
-    "broker_node.jetstream.retained": ("msgspec",),
-    "broker_node.jetstream.stream_api": ("msgspec",),
-    "broker_node.jetstream.consumer_api": ("msgspec",),
-    "broker_node.jetstream.account_api": ("msgspec",),
-    "broker_node.jetstream.routes": ("msgspec",),
-    "broker_node.jetstream.runs": ("msgspec",),
+    "broker_node.protocols.jetstream.api.calls": ("msgspec",),
+    "broker_node.protocols.jetstream.api.grants": ("msgspec",),
+    "broker_node.protocols.jetstream.api.acks": ("msgspec",),
+    "broker_node.protocols.jetstream.api.atomic_batches": ("msgspec",),
+    "broker_node.protocols.jetstream.api.fast_batches": ("msgspec",),
+    "broker_node.protocols.jetstream.api.publish": ("msgspec",),
+    "broker_node.protocols.jetstream.api.stream_gets": ("msgspec",),
+    "broker_node.protocols.jetstream.api.retained": ("msgspec",),
+    "broker_node.protocols.jetstream.api.stream_api": ("msgspec",),
+    "broker_node.protocols.jetstream.api.consumer_api": ("msgspec",),
+    "broker_node.protocols.jetstream.api.account_api": ("msgspec",),
+    "broker_node.protocols.jetstream.api.routes": ("msgspec",),
+    "broker_node.protocols.jetstream.api.runs": ("msgspec",),
     "broker_node.commands.table": (),
-    "broker_node.cluster.routing.requests": (),
-    "broker_node.federation": ("msgspec",),
+    "broker_node.commands.forwardable": (),
+    "broker_node.features.federation": ("msgspec",),
     "broker_node.cluster_interface": (),
     "broker_node.standalone": (),
     "broker_node.clients.session_access": ("msgspec",),
-    "broker_node.mqtt.interfaces": (),
+    "broker_node.protocols.mqtt.interfaces": (),
     "broker_node.broker": ("msgspec",),
     **MQTT_IN_BROKER,
     "broker_node.clients": ("msgspec", "websockets"),
-    "broker_node.mqtt": ("msgspec",),
+    "broker_node.protocols.mqtt": ("msgspec",),
     # What makes one broker of several nodes.
     "broker_node.cluster.view": ("google", "msgspec"),
     "broker_node.cluster.partitions": (),
@@ -151,7 +151,7 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "broker_node.cluster.pubsub": ("msgspec",),
     "broker_node.cluster.node": (),
     "broker_node.restoration": ("lmdb", "msgspec"),
-    "broker_node.kafka": ("crc32c", "msgspec"),
+    "broker_node.protocols.kafka": ("crc32c", "msgspec"),
     # The process.
     "broker_node.monitor": ("aiohttp", "msgspec", "prometheus_client"),
     "broker_node.server": ("anyio",),
@@ -165,17 +165,22 @@ LAYERS: Final[dict[str, tuple[str, ...]]] = {
     "mq9.cli": ("anyio", "click", "msgspec"),
 }
 ORDER: Final = {package: index for index, package in enumerate(LAYERS)}
-ORDER["broker_node.jetstream"] = ORDER["broker_node.partition"]  # a partition has its streams, and they use its components
+ORDER["broker_node.protocols.jetstream"] = ORDER[
+    "broker_node.partition"
+]  # a partition has its streams, and they use its components
 ORDER.update(dict.fromkeys(MQTT_IN_PARTITION, ORDER["broker_node.partition"]))
 ORDER.update(dict.fromkeys(MQTT_IN_BROKER, ORDER["broker_node.broker"]))
 
 # Separate programs: they share definitions, never code that runs.
-SEPARATE: Final = {"broker_node": ("meta_service", "mq9.client"), "meta_service": ("mq9.client", "mq9.storage", "mq9.registry")}
+SEPARATE: Final = {
+    "broker_node": ("meta_service", "mq9.client"),
+    "meta_service": ("mq9.client", "broker_node.storage", "broker_node.registry"),
+}
 LMDB_FORMAT: Final = ("mq9.storage.lmdb_file", "mq9.storage.pages")  # they know the files of LMDB, which both programs have
 
 # These packages decide; others read sockets and wait. So the same code runs for every transport and clock, and in tests.
 WITHOUT_IO: Final = (
-    "mq9.errors", "mq9.limits", "mq9.clock", "mq9.settings", "mq9.nats", "mq9.access.grants", "mq9.protocol", "mq9.storage",
+    "mq9.errors", "mq9.limits", "mq9.clock", "mq9.settings", "mq9.nats", "mq9.access.grants", "mq9.protocol", "broker_node.storage",
     "broker_node.pubsub", "broker_node.mailbox", "broker_node.v1", "broker_node.commands", "broker_node.partition",
 )  # fmt: skip
 IO: Final = ("asyncio", "selectors", "socket", "ssl")
@@ -239,7 +244,7 @@ def test_table_names_only_what_exists_and_is_used() -> None:
     used = {(_package(source.module), module.partition(".")[0]) for source, _, module in _imports()}
     unused = [f"{package}: {library}" for package in LAYERS for library in LAYERS[package] if (package, library) not in used]
     assert not unused
-    assert not LAYERS.keys() - packages - {"mq9._loops"}  # written in C
+    assert not LAYERS.keys() - packages - {"broker_node.base._loops"}  # written in C
 
 
 def test_libraries_are_declared() -> None:

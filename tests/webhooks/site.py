@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
-from broker_node.webhooks.calls import Call
+from broker_node.features.webhooks.calls import Call
 from mq9.http_post import Outcome
 from mq9.testing.broker import InProcessBroker, InProcessClient
 

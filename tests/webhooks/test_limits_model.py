@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.waiting_work import find_work
+from broker_node.features.webhooks.waiting_work import find_work
 from tests.mailbox.test_attempt_ends import fetch, report
 from tests.mailbox.test_fairness import Box
 

@@ -1,7 +1,7 @@
 """The commands about agents in a cluster: the clients of every broker see the agents of all brokers.
 
 DISCOVER sends requests to all brokers that lead slots, this one included, and merges their replies
-(mq9/registry/shard.py):
+(broker_node/registry/shard.py):
 
     WEIGH  counts the agents that have each word of the query, so that it has the same weight everywhere. At the
            same time, this broker computes the embedding of the query for all.
@@ -25,20 +25,20 @@ from functools import partial
 from itertools import count
 from typing import Final
 
+from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.cluster.discovery.query import DiscoverQuery
 from broker_node.cluster.discovery.responder import DiscoveryResponder, unpack_slots
 from broker_node.cluster.view import ClusterView, PeerLink
-from broker_node.loop_hooks import Cancellable, LoopHooks
+from broker_node.registry.clients import NOBODY, MailboxOwner, OnMailboxOwner, Registrant
+from broker_node.registry.discovery import OnReply
+from broker_node.registry.paging import RankingCache
+from broker_node.registry.registry import Done, Registry
+from broker_node.registry.requests import parse_agent, parse_discover
+from broker_node.registry.shard import AgentRef
+from broker_node.storage.layout import slot_of
 from mq9.clock import Clock
 from mq9.errors import NotFound, error, from_reply
 from mq9.limits import DISCOVER_GATHER_S
-from mq9.registry.clients import NOBODY, MailboxOwner, OnMailboxOwner, Registrant
-from mq9.registry.discovery import OnReply
-from mq9.registry.paging import RankingCache
-from mq9.registry.registry import Done, Registry
-from mq9.registry.requests import parse_agent, parse_discover
-from mq9.registry.shard import AgentRef
-from mq9.storage.layout import slot_of
 from mq9.v1 import peer_pb2 as wire
 
 RETRY_S: Final = 0.05  # before RANK is repeated for slots that no broker has covered

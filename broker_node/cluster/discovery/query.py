@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker_node.cluster.discovery.responder import unpack_share, unpack_slots
+from broker_node.registry.discovery import FIRST_PAGE_SPARE, OnReply
+from broker_node.registry.jobs import EmbedJob, Frequencies, QueryVectors
+from broker_node.registry.paging import KEPT_DEPTH, Ranking
+from broker_node.registry.replies import REPLY_BYTES_MAX
+from broker_node.registry.requests import DiscoverParams
+from broker_node.registry.shard import AgentRef, Item, ShardRanking, merge, merge_frequencies
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.limits import DISCOVER_SHOW_S
-from mq9.registry.discovery import FIRST_PAGE_SPARE, OnReply
-from mq9.registry.jobs import EmbedJob, Frequencies, QueryVectors
-from mq9.registry.paging import KEPT_DEPTH, Ranking
-from mq9.registry.replies import REPLY_BYTES_MAX
-from mq9.registry.requests import DiscoverParams
-from mq9.registry.shard import AgentRef, Item, ShardRanking, merge, merge_frequencies
 from mq9.v1 import peer_pb2 as wire
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Processes requests about the agents of this broker, with the functions of mq9/registry/shard.py."""
+"""Processes requests about the agents of this broker, with the functions of broker_node/registry/shard.py."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from broker_node.registry.clients import MailboxOwner
+from broker_node.registry.discovery import RankRequest
+from broker_node.registry.jobs import Frequencies, QueryVectors
+from broker_node.registry.registry import Registry
+from broker_node.registry.requests import parse_discover
+from broker_node.registry.shard import AgentRef, RegistryShard, ShardRanking, with_mode
 from mq9.errors import Mq9Error, error
-from mq9.registry.clients import MailboxOwner
-from mq9.registry.discovery import RankRequest
-from mq9.registry.jobs import Frequencies, QueryVectors
-from mq9.registry.registry import Registry
-from mq9.registry.requests import parse_discover
-from mq9.registry.shard import AgentRef, RegistryShard, ShardRanking, with_mode
 from mq9.v1 import peer_pb2 as wire
 
 log = logging.getLogger("mq9.registry")

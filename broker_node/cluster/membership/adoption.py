@@ -18,14 +18,14 @@ from broker_node.cluster.membership import disk_identity, first_broker, server_d
 from broker_node.cluster.membership.conversion import convert
 from broker_node.cluster.membership.first_broker import Growth
 from broker_node.cluster.membership.server_data import MergeWorkers, cannot_merge
+from broker_node.storage.directory import locked_for_reading, make_directory
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.receipts import split_receipts
 from mq9.access.policy import Policy
 from mq9.errors import Mq9Error, error
 from mq9.meta.client import MetaClient
 from mq9.settings import Settings
-from mq9.storage.directory import locked_for_reading, make_directory
 from mq9.storage.lmdb_file import DATA_FILE
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.receipts import split_receipts
 
 log = logging.getLogger("mq9.cluster")
 

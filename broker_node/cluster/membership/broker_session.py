@@ -23,6 +23,7 @@ from typing import Any, Final, Protocol
 import anyio
 import msgspec
 
+from broker_node.base.start_wait import StartWait
 from broker_node.cluster.membership.cluster_time import ClusterTime
 from broker_node.cluster.membership.first_broker import check_view
 from broker_node.cluster.membership.heartbeats import HeartbeatThread
@@ -32,8 +33,7 @@ from broker_node.cluster.membership.offset_reporter import OffsetReporter
 from broker_node.cluster.membership.without_storage import check_cluster_level
 from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.cluster.transport.tasks import uncancelled
-from broker_node.mailbox.lag_reporter import LagReporter
-from broker_node.start_wait import StartWait
+from broker_node.mailbox.reports.lag_reporter import LagReporter
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.features import FEATURE_LEVEL

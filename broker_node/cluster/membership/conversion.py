@@ -27,12 +27,10 @@ from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, DISK_KEY, 
 from broker_node.cluster.replication.slot_log import SlotRow, encode
 from broker_node.mailbox.accounts import AccountRow
 from broker_node.mailbox.audit_log import copy_row
-from broker_node.mailbox.idempotency import last_end_ms, split_entries
 from broker_node.mailbox.model import COUNTERS, Definition
-from mq9.errors import StorageError, error
-from mq9.limits import SLOTS
-from mq9.storage.interface import Batch, Row, Table
-from mq9.storage.layout import (
+from broker_node.mailbox.writing.idempotency import last_end_ms, split_entries
+from broker_node.storage.interface import Batch, Row, Table
+from broker_node.storage.layout import (
     SEQUENCE_KEY,
     ExpiryKind,
     account_key,
@@ -43,8 +41,10 @@ from mq9.storage.layout import (
     slot_range,
     unpack_expiry_key,
 )
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.records import seal, unpack_state, unseal
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.records import seal, unpack_state, unseal
+from mq9.errors import StorageError, error
+from mq9.limits import SLOTS
 
 log = logging.getLogger("mq9.cluster")
 

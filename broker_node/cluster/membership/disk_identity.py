@@ -5,10 +5,10 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import SEQUENCE_KEY
+from broker_node.storage.records import seal, unseal
 from mq9.errors import error
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import SEQUENCE_KEY
-from mq9.storage.records import seal, unseal
 
 DISK_KEY: Final = b"disk_id"  # META: 16 random bytes
 CLUSTER_KEY: Final = b"cluster_id"  # META

@@ -20,9 +20,9 @@ from typing import Any, Final
 import anyio
 import msgspec
 
+from broker_node.base.start_wait import Postponed
 from broker_node.cluster.membership.server_data import GROWTH_FILE, write_file
 from broker_node.cluster.transport.certificates import cluster_certificates
-from broker_node.start_wait import Postponed
 from mq9.errors import Mq9Error, error
 from mq9.features import FEATURE_LEVEL
 from mq9.limits import SLOTS

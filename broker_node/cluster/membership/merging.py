@@ -16,15 +16,15 @@ from typing import Final
 from broker_node.cluster.membership.conversion import begin_log
 from broker_node.cluster.membership.disk_identity import DISK_KEY
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotLog
-from broker_node.timekeeper import TIME_KEY
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import sequence_key, slot_range
+from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.receipts import RECEIPTS_FILE
+from broker_node.storage.records import seal
+from broker_node.storage.timekeeper import TIME_KEY
 from mq9.errors import error
 from mq9.limits import SLOTS
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import sequence_key, slot_range
 from mq9.storage.lmdb_file import DATA_FILE
-from mq9.storage.lmdb_store import LmdbStore
-from mq9.storage.receipts import RECEIPTS_FILE
-from mq9.storage.records import seal
 
 _ROWS: Final = 10_000  # of one read
 _BYTES: Final = 16 * 1024 * 1024  # of one read, and of one commit

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker_node.mailbox.lag_reporter import Backlog
+from broker_node.mailbox.reports.lag_reporter import Backlog
 from mq9.v1.peer_pb2 import Standing
 
 if TYPE_CHECKING:

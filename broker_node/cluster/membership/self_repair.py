@@ -15,20 +15,20 @@ from typing import Final
 
 import anyio
 
+from broker_node.base.start_wait import StartWait
 from broker_node.broker import Broker, open_disk_store
 from broker_node.cluster.membership.broker_session import START_ATTEMPT_S
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
 from broker_node.cluster.membership.without_storage import empty_store
 from broker_node.cluster.transport.certificates import cluster_certificates
-from broker_node.start_wait import StartWait
+from broker_node.storage.directory import is_damage_accepted
+from broker_node.storage.interface import Store
+from broker_node.storage.page_check import check_pages
+from broker_node.storage.repair import accept_loss, damaged_folders, set_aside
 from mq9.errors import Mq9Error, error
 from mq9.limits import DAMAGED_FOLDERS_MAX, PAGE_CHECK_S
 from mq9.meta.client import Access, MetaClient
 from mq9.settings import Settings, check_cluster, meta_addresses
-from mq9.storage.directory import is_damage_accepted
-from mq9.storage.interface import Store
-from mq9.storage.page_check import check_pages
-from mq9.storage.repair import accept_loss, damaged_folders, set_aside
 from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")

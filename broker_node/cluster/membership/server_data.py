@@ -18,17 +18,17 @@ from pathlib import Path
 from typing import Final
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY
-from mq9.backup import MANIFEST
+from broker_node.storage.backup import MANIFEST
+from broker_node.storage.directory import ACKNOWLEDGED_FILE, LOCK_FILE, make_directory, sync_directory
+from broker_node.storage.interface import Store, Table
+from broker_node.storage.journal import JOURNAL_FILE, decode_commit
+from broker_node.storage.layout import FORMAT_KEY, SEQUENCE_KEY, slot_range
+from broker_node.storage.loss import examine
+from broker_node.storage.receipts import RECEIPTS_FILE, split_receipts
 from mq9.disk import LMDB_LOCK_FILE, sync_file
 from mq9.errors import Mq9Error, error
-from mq9.storage.directory import ACKNOWLEDGED_FILE, LOCK_FILE, make_directory, sync_directory
-from mq9.storage.interface import Store, Table
-from mq9.storage.journal import JOURNAL_FILE, decode_commit
-from mq9.storage.layout import FORMAT_KEY, SEQUENCE_KEY, slot_range
 from mq9.storage.lmdb_file import DATA_FILE, check_file
-from mq9.storage.loss import examine
 from mq9.storage.pages import BadPage, PageReader
-from mq9.storage.receipts import RECEIPTS_FILE, split_receipts
 from mq9.text_files import read_text
 
 log = logging.getLogger("mq9.cluster")

@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, cast
 
+from broker_node.base.loop_hooks import LoopHooks
+from broker_node.base.subjects import COMMAND_PREFIX
 from broker_node.cluster.view import PeerLink
-from broker_node.loop_hooks import LoopHooks
-from broker_node.permissions import COMMAND_PREFIX
 from broker_node.pubsub.sublist import Match, Sublist, Subscription
 from mq9.v1 import peer_pb2 as wire
 

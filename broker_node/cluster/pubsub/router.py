@@ -9,8 +9,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
+from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.pubsub.interest import Interest
-from broker_node.loop_hooks import LoopHooks
 from broker_node.pubsub.router import INVALID_SUBJECT, CoreRouter
 from broker_node.pubsub.sublist import NO_MATCH, Receiver, Subscription
 from mq9.v1.peer_pb2 import CoreMessage

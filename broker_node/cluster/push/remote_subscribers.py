@@ -16,10 +16,10 @@ from broker_node.cluster.view import PeerLink
 from broker_node.mailbox.model import Mailbox
 from broker_node.partition import Partition
 from broker_node.pubsub.sublist import Subscription
+from broker_node.storage.layout import TIERS
 from mq9.access.principal import Principal
 from mq9.limits import PUSH_AHEAD_BYTES
 from mq9.protocol.message import Fetched
-from mq9.storage.layout import TIERS
 from mq9.v1 import peer_pb2 as peer
 
 _OVERHEAD_BYTES: Final = 64  # of a pushed message without its subject, header and payload, approximately

@@ -33,16 +33,16 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Final
 
+from broker_node.base.dialect import Dialect
+from broker_node.base.loop_hooks import Cancellable, LoopHooks
+from broker_node.base.subjects import subscribed_address
 from broker_node.client import Client
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.view import ClusterView, PeerLink
-from broker_node.loop_hooks import Cancellable, LoopHooks
 from broker_node.partition import Partition
-from broker_node.permissions import subscribed_address
 from broker_node.pubsub.sublist import Subscription
-from broker_node.v1.dialect import Dialect
+from broker_node.storage.layout import TIERS, slot_of
 from mq9.limits import FORWARD_RETRY_S
-from mq9.storage.layout import TIERS, slot_of
 from mq9.v1 import peer_pb2 as peer
 
 _NEVER: Final = 1 << 62  # an offset that no socket reaches

@@ -34,9 +34,9 @@ from broker_node.cluster.replication.slot_log import (
     unpack_history,
 )
 from broker_node.cluster.view import PeerLink
+from broker_node.storage.interface import TABLE_COUNT, Table
+from broker_node.storage.layout import sequence_key, slot_range
 from mq9.errors import Mq9Error, StorageError
-from mq9.storage.interface import TABLE_COUNT, Table
-from mq9.storage.layout import sequence_key, slot_range
 from mq9.v1 import peer_pb2 as peer
 
 log = logging.getLogger("mq9.cluster")

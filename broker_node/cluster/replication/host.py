@@ -10,8 +10,8 @@ from google.protobuf.message import Message
 
 from broker_node.cluster.replication.entries import SharedEntry
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
-from mq9.storage.commit import GroupCommit
-from mq9.storage.interface import Store
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.interface import Store
 from mq9.v1 import meta_pb2 as meta
 
 if TYPE_CHECKING:

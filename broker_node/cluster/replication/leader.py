@@ -50,10 +50,10 @@ from broker_node.cluster.replication.slot_log import (
     unpack_history,
 )
 from broker_node.cluster.replication.snapshot import SnapshotTransfer
+from broker_node.storage.commit import Completion, complete
+from broker_node.storage.interface import Batch, Table
 from mq9.errors import StorageError
 from mq9.limits import REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHARED_ENTRY_BYTES_MAX, SHORTAGE_WAIT_S, UNCOMMITTED_S_MAX
-from mq9.storage.commit import Completion, complete
-from mq9.storage.interface import Batch, Table
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 

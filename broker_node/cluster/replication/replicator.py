@@ -26,11 +26,11 @@ from broker_node.cluster.replication.position_reporter import PositionReporter
 from broker_node.cluster.replication.slot_log import SlotLog, encode
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.cluster.view import PeerLink
+from broker_node.storage.commit import GroupCommit
+from broker_node.storage.interface import Store
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import COPIES_PER_PEER_MAX
-from mq9.storage.commit import GroupCommit
-from mq9.storage.interface import Store
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 

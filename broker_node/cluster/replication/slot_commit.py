@@ -14,10 +14,10 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Final
 
+from broker_node.storage.commit import BeforeSeal, CommitStats, Completion, OnFailure, complete, no_hook
+from broker_node.storage.interface import Batch
 from mq9 import limits
 from mq9.errors import Mq9Error, error
-from mq9.storage.commit import BeforeSeal, CommitStats, Completion, OnFailure, complete, no_hook
-from mq9.storage.interface import Batch
 
 if TYPE_CHECKING:
     from broker_node.cluster.replication.leader import Leader

@@ -30,12 +30,12 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.loops import pack_slot_row, stage_entry
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import slot_range
+from broker_node.storage.records import unseal
 from mq9.errors import StorageError
 from mq9.limits import SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
-from mq9.loops import pack_slot_row, stage_entry
-from mq9.storage.interface import Batch, Store, Table
-from mq9.storage.layout import slot_range
-from mq9.storage.records import unseal
 from mq9.v1 import peer_pb2 as peer
 
 Rows = Mapping[int, Mapping[bytes, bytes | None]]

@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import Final
 
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, encode
+from broker_node.storage.interface import Store, Table
+from broker_node.storage.layout import sequence_key, slot_range
+from broker_node.storage.records import unseal
 from mq9.limits import COPY_BYTES, COPY_ROWS
-from mq9.storage.interface import Store, Table
-from mq9.storage.layout import sequence_key, slot_range
-from mq9.storage.records import unseal
 from mq9.v1 import peer_pb2 as peer
 
 _NEXT: Final = b"\0"  # appended to a key: the smallest key after it

@@ -14,15 +14,15 @@ from typing import Final
 
 import msgspec
 
-from broker_node.audit import OMITTED, Done
-from broker_node.cluster.routing.stream_directory import Requests
+from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.view import ClusterView
-from broker_node.loop_hooks import LoopHooks
+from broker_node.commands.audit import OMITTED, Done
 from broker_node.mailbox.audit_log import AuditEvent
+from broker_node.protocols.jetstream.cluster.directory_copies import Requests
+from broker_node.storage.layout import slot_of
 from mq9.access.principal import NO_ACTOR
 from mq9.errors import Mq9Error, error
 from mq9.limits import AUDIT_EVENTS_PER_RELAY, AUDIT_EVENTS_RELAYED_MAX, AUDIT_WAIT_MS
-from mq9.storage.layout import slot_of
 
 log = logging.getLogger("mq9.cluster")
 

@@ -29,6 +29,10 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.dialect import Dialect
+from broker_node.base.loop_hooks import Cancellable, LoopHooks
+from broker_node.base.loops import SEND_REPLY
+from broker_node.base.subjects import DONE_PREFIX
 from broker_node.client import Client
 from broker_node.cluster.routing.envelopes import (
     ALIVE,
@@ -45,23 +49,19 @@ from broker_node.cluster.routing.envelopes import (
 )
 from broker_node.cluster.routing.pending import PendingRequests
 from broker_node.cluster.routing.placement import slot_of_mailbox
-from broker_node.cluster.routing.requests import NO_SLOT, Forwardable, NullClient
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.feeds import FEED_FETCH
+from broker_node.commands.forwardable import NO_SLOT, Forwardable, NullClient
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.request import Request
-from broker_node.loop_hooks import Cancellable, LoopHooks
-from broker_node.permissions import DONE_PREFIX
-from broker_node.v1.dialect import Dialect
+from broker_node.registry.clients import DISCONNECTED, Presence
 from mq9.access.principal import NO_ACCOUNT
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.features import ENDED_FORWARDS, FORWARDED_RUNS, SILENT_WORKERS
 from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, FORWARDS_MAX
-from mq9.loops import SEND_REPLY
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import plain_idempotency_id
-from mq9.registry.clients import DISCONNECTED, Presence
 from mq9.shares import Shares
 from mq9.v1 import peer_pb2 as peer
 

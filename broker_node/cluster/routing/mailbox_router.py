@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from broker_node.base.loop_hooks import Cancellable
+from broker_node.base.subjects import PUBLIC_LIST
 from broker_node.client import Client
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.push.remote_subscribers import RemoteSubscribers
@@ -25,17 +27,16 @@ from broker_node.cluster.routing.placement import slot_for, slot_of_mailbox
 from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUBLIC, PublicMailboxLists
 from broker_node.cluster.routing.relayed_windows import RelayedWindows
 from broker_node.cluster.routing.remote_requests import InternalHandler, RemoteRequest, RemoteRequestHandler, client_error
-from broker_node.cluster.routing.requests import Forwardable, InternalRequest
-from broker_node.cluster.routing.session_directory import SessionBrokers
-from broker_node.cluster.routing.stream_directory import DirectoryCopies
 from broker_node.cluster.view import ClusterView, PeerLink
+from broker_node.commands.forwardable import Forwardable, InternalRequest
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.request import Agents, Request
-from broker_node.jetstream import copy_reads
-from broker_node.loop_hooks import Cancellable
-from broker_node.mailbox import context, transfers
+from broker_node.mailbox.context import context
+from broker_node.mailbox.writing import transfers
 from broker_node.partition import Partition
-from broker_node.permissions import PUBLIC_LIST
+from broker_node.protocols.jetstream.cluster.directory_copies import DirectoryCopies
+from broker_node.protocols.jetstream.streams import copy_reads
+from broker_node.protocols.mqtt.sessions.directory import SessionBrokers
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.limits import RECLAIM_TICK_S

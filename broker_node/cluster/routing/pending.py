@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container
 
-from broker_node.cluster.routing.requests import Forwardable, NullClient
+from broker_node.commands.forwardable import Forwardable, NullClient
 from mq9.limits import FORWARD_WAITING_BYTES_MAX, FORWARD_WAITING_MAX
 from mq9.shares import Shares
 

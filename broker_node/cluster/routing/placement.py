@@ -6,11 +6,11 @@ import secrets
 from typing import Final
 
 from broker_node.commands.request import Request, Scope, address_in
+from broker_node.registry.requests import parse_agent
+from broker_node.storage.layout import SEQUENCE_BITS, id_in_address, slot_of
 from mq9.errors import error
 from mq9.protocol.address import public_address
 from mq9.protocol.requests import create_decoder, decode
-from mq9.registry.requests import parse_agent
-from mq9.storage.layout import SEQUENCE_BITS, id_in_address, slot_of
 
 _SLOT_DIGITS_MAX: Final = 5
 

@@ -16,13 +16,13 @@ from typing import Any, Final
 
 import msgspec
 
+from broker_node.base.scans import Scan, ScanQueue
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.routing.forwarder import Forwarder
-from broker_node.cluster.routing.requests import InternalRequest
 from broker_node.cluster.view import ClusterView
-from broker_node.mailbox.listing import Listed, Page, Search
-from broker_node.mailbox.scans import Scan, ScanQueue
-from broker_node.mailbox.search import find_mailboxes
+from broker_node.commands.forwardable import InternalRequest
+from broker_node.mailbox.reports.listing import Listed, Page, Search
+from broker_node.mailbox.reports.search import find_mailboxes
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import MAILBOX_SEARCH
 

@@ -17,11 +17,11 @@ from weakref import WeakSet
 
 import msgspec
 
+from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.request import Request, Route
 from broker_node.commands.windows import check_windows
-from broker_node.loop_hooks import LoopHooks
-from broker_node.mailbox.ack_processor import SINGLE, Outcome
+from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
 from mq9.protocol.message import Fetched
 from mq9.protocol.requests import decode, fetch_decoder
 

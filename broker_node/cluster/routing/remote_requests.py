@@ -12,6 +12,9 @@ from functools import partial
 from itertools import chain, count, groupby
 from typing import TYPE_CHECKING, Final
 
+from broker_node.base.dialect import Dialect
+from broker_node.base.loops import SEND_REPLY
+from broker_node.base.subjects import SEND_PREFIX
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.routing.envelopes import (
     ALIVE,
@@ -28,23 +31,20 @@ from broker_node.cluster.routing.envelopes import (
     read_forwards,
     split_run,
 )
-from broker_node.cluster.routing.requests import NO_SLOT, InternalRequest, NullClient
 from broker_node.cluster.view import ClusterView, PeerLink
+from broker_node.commands.forwardable import NO_SLOT, InternalRequest, NullClient
 from broker_node.commands.handlers.msg_send import SendRun
 from broker_node.commands.request import Request, id_owner
 from broker_node.commands.table import COMMANDS
-from broker_node.mailbox.mixed_sends import Sender
+from broker_node.mailbox.writing.mixed_sends import Sender
 from broker_node.partition import Partition
-from broker_node.permissions import SEND_PREFIX
-from broker_node.v1.dialect import Dialect
+from broker_node.registry.clients import Presence
 from mq9.access.principal import NO_ACTOR, Actor, Author, Principal
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.features import SILENT_WORKERS
-from mq9.loops import SEND_REPLY
 from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 from mq9.protocol.replies import stream_parts
-from mq9.registry.clients import Presence
 from mq9.v1 import peer_pb2 as peer
 
 if TYPE_CHECKING:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from broker_node.commands.request import Request
+from broker_node.registry.clients import Registrant
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
-from mq9.registry.clients import Registrant
 
 
 def handle(request: Request) -> None:

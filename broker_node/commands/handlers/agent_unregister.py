@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker_node.commands.request import Request
-from mq9.registry.clients import Registrant
+from broker_node.registry.clients import Registrant
 
 
 def handle(request: Request) -> None:

@@ -14,6 +14,7 @@ from broker_node.commands.delivery_options import with_options
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import FOREVER, RETENTIONS, UNTIL_FULL, Definition, Mailbox
 from broker_node.partition import Partition
+from broker_node.registry.clients import MailboxOwner
 from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT
 from mq9.clock import shown_ms
@@ -21,7 +22,6 @@ from mq9.errors import Mq9Error, error
 from mq9.protocol.address import check_address, check_public_address, check_token, hash_token, new_secret
 from mq9.protocol.agent_names import clean_name
 from mq9.protocol.requests import CreateRequest, create_decoder, decode
-from mq9.registry.clients import MailboxOwner
 
 
 def handle(request: Request) -> None:

@@ -5,11 +5,11 @@ With a grant, operators find the address of a mailbox from the id that the monit
 
 from __future__ import annotations
 
+from broker_node.base.scans import Scan
 from broker_node.commands.handlers.mailbox_remove import find
 from broker_node.commands.request import Request
-from broker_node.mailbox.description import describe, describing_rows
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.scans import Scan
+from broker_node.mailbox.reports.description import describe, describing_rows
 from mq9.protocol.replies import success
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
+from broker_node.storage.layout import id_in_address
 from mq9.errors import error
-from mq9.storage.layout import id_in_address
 
 
 def handle(request: Request) -> None:

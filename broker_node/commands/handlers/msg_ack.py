@@ -7,9 +7,9 @@ from functools import partial
 from broker_node.commands.content import screen_reason
 from broker_node.commands.request import Request, RequestRun
 from broker_node.commands.sends import commit_with_sends
-from broker_node.mailbox.ack_processor import CUMULATIVE, SINGLE, Ack, Outcome
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.ack_processor import CUMULATIVE, SINGLE, Ack, Outcome
 from broker_node.partition import Partition
 from mq9 import limits
 from mq9.clock import stored_ms

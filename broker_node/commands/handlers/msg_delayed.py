@@ -7,19 +7,19 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.scans import Scan
-from broker_node.mailbox.writer import DELAYED_ID
+from broker_node.mailbox.writing.writer import DELAYED_ID
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import mailbox_range, unpack_delayed_key
+from broker_node.storage.records import unpack_message
 from mq9.errors import error
 from mq9.limits import FETCH_BYTES_MAX, QUERY_MESSAGES_DEFAULT, SCAN_ROW_BYTES
 from mq9.protocol.headers import cleaned, parse_send_headers
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import BASE64, message_reply, success
 from mq9.protocol.requests import decode
-from mq9.storage.interface import Table
-from mq9.storage.layout import mailbox_range, unpack_delayed_key
-from mq9.storage.records import unpack_message
 
 _is_position: Final = re.compile(r"(?:[0-9a-f]{32})?").fullmatch
 

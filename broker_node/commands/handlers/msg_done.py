@@ -15,12 +15,12 @@ from broker_node.commands.content import screen_reason, screen_result
 from broker_node.commands.handlers.msg_ack import describe, lease_ms
 from broker_node.commands.references import link_of_result
 from broker_node.commands.request import Request, id_in
-from broker_node.mailbox.ack_processor import SINGLE, Ack, Outcome
-from broker_node.mailbox.group import Group
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.task_store import TaskState
-from broker_node.mailbox.tasks import TaskUpdate
+from broker_node.mailbox.reading.ack_processor import SINGLE, Ack, Outcome
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.tasks.task_store import TaskState
+from broker_node.mailbox.tasks.tasks import TaskUpdate
 from mq9.errors import Forbidden, Mq9Error, error
 from mq9.limits import DELAY_S_MAX, JSON_BODY_BYTES_MAX
 from mq9.protocol.headers import header_dict

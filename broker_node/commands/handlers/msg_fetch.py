@@ -8,11 +8,12 @@ from broker_node.commands.feeds import FEED_FETCH, fetch_for_feed, log_lease
 from broker_node.commands.handlers.msg_ack import lease_ms
 from broker_node.commands.request import Request
 from broker_node.commands.windows import check_windows, end_window, open_window
-from broker_node.mailbox.group_store import EARLIEST, FROM_ID, FROM_TIME, LATEST, FetchParams
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.repeated_fetches import request_key
+from broker_node.mailbox.reading.group_store import EARLIEST, FROM_ID, FROM_TIME, LATEST, FetchParams
+from broker_node.mailbox.reading.repeated_fetches import request_key
 from broker_node.partition import Partition
+from broker_node.registry.clients import DISCONNECTED
 from mq9 import limits
 from mq9.clock import stored_ms
 from mq9.errors import Mq9Error, error
@@ -29,7 +30,6 @@ from mq9.protocol.requests import (
     none_if_unset,
     tag_list,
 )
-from mq9.registry.clients import DISCONNECTED
 
 _NO_CONFIG = FetchConfig()
 

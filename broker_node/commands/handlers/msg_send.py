@@ -5,18 +5,18 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from broker_node.base.loops import SEND_REPLY
+from broker_node.base.subjects import FROM_PEER
 from broker_node.commands.content import screen_send
 from broker_node.commands.references import link_of_send
 from broker_node.commands.request import Request, RequestRun, Route
-from broker_node.mailbox.delay_queue import delay_fields
-from broker_node.mailbox.mixed_sends import Sender
 from broker_node.mailbox.model import Mailbox, Transfer
-from broker_node.mailbox.writer import DELAYED_ID, SendDone
+from broker_node.mailbox.writing.delay_queue import delay_fields
+from broker_node.mailbox.writing.mixed_sends import Sender
+from broker_node.mailbox.writing.writer import DELAYED_ID, SendDone
 from broker_node.partition import Partition
-from broker_node.permissions import FROM_PEER
 from mq9.errors import Mq9Error, error
 from mq9.features import DELAY_IDS, TASK_GROUPS
-from mq9.loops import SEND_REPLY
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import IN_MEMORY, NO_OPTIONS, SendOptions, cleaned
 from mq9.protocol.reason import short_reason

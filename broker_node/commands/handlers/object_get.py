@@ -11,11 +11,11 @@ import msgspec
 
 from broker_node.commands.references import is_object_id
 from broker_node.commands.request import Request
+from broker_node.storage.object_rows import object_digest
 from mq9.errors import error
 from mq9.limits import OBJECT_PARTS_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
-from mq9.storage.object_rows import object_digest
 
 
 class ObjectGetRequest(msgspec.Struct):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from broker_node.commands.references import is_object_id
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
+from broker_node.storage.object_rows import ObjectHead, object_digest
 from mq9.errors import error
 from mq9.features import OBJECTS
 from mq9.limits import OBJECT_BYTES_MAX, OBJECT_PART_BYTES_MAX, OBJECT_PARTS_MAX
 from mq9.protocol.headers import header_dict, object_in
-from mq9.storage.object_rows import ObjectHead, object_digest
 
 
 def handle(request: Request) -> None:

@@ -9,7 +9,7 @@ import msgspec
 from broker_node.commands.content import screen_continued_text, screen_values
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.output import Output, Part
+from broker_node.mailbox.tasks.output import Output, Part
 from mq9.errors import error
 from mq9.features import LIVE_OUTPUT
 from mq9.limits import EMIT_PARTS_MAX, OUTPUT_NUMBER_MAX, TASK_EVENT_BYTES_MAX

@@ -8,19 +8,19 @@ from typing import Any, Final
 
 import msgspec
 
+from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.scans import Scan
-from broker_node.mailbox.task_store import TaskHead, TaskState, TaskStore, snapshot_key
-from broker_node.mailbox.task_watches import TaskWatch
-from broker_node.mailbox.tasks import event_fields
+from broker_node.mailbox.tasks.task_store import TaskHead, TaskState, TaskStore, snapshot_key
+from broker_node.mailbox.tasks.task_watches import TaskWatch
+from broker_node.mailbox.tasks.tasks import event_fields
 from broker_node.partition import Partition
+from broker_node.storage.layout import TaskRow
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, error
 from mq9.limits import FETCH_BYTES_MAX, FETCH_WAIT_MS_MAX, PAYLOAD_BYTES_HARD_MAX, SCAN_ROW_BYTES, TASK_EVENTS_MAX
 from mq9.protocol.replies import TEXT, message_reply, success
 from mq9.protocol.requests import TaskGetRequest, bounded, decode, parse_fence, task_get_decoder
-from mq9.storage.layout import TaskRow
 
 _EVENTS_DEFAULT: Final = 100
 _GENERATION_MAX: Final = 1 << 62

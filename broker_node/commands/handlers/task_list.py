@@ -6,18 +6,18 @@ import base64
 import binascii
 from typing import Any, Final
 
+from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_get import describe
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.scans import Scan
-from broker_node.mailbox.task_store import ENDED, TaskState
+from broker_node.mailbox.tasks.task_store import ENDED, TaskState
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import mailbox_range, pack_u64, unpack_task_order_key
 from mq9.clock import stored_ms
 from mq9.errors import error
 from mq9.limits import QUERY_SCAN_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import TaskListRequest, bounded, decode, milliseconds_since, task_list_decoder
-from mq9.storage.interface import Table
-from mq9.storage.layout import mailbox_range, pack_u64, unpack_task_order_key
 
 _PAGE_DEFAULT: Final = 100
 _PAGE_MAX: Final = 1000

@@ -9,19 +9,19 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_emit import omit_repeated_event
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.output import RESTART, Item, Output
-from broker_node.mailbox.scans import Scan
-from broker_node.mailbox.task_store import TaskHead, TaskState, TaskStore
-from broker_node.mailbox.task_watches import TaskWatch
+from broker_node.mailbox.tasks.output import RESTART, Item, Output
+from broker_node.mailbox.tasks.task_store import TaskHead, TaskState, TaskStore
+from broker_node.mailbox.tasks.task_watches import TaskWatch
+from broker_node.storage.layout import TaskRow
 from mq9.errors import Mq9Error, error
 from mq9.features import LIVE_OUTPUT
 from mq9.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
-from mq9.storage.layout import TaskRow
 
 _CURSOR: Final = re.compile(r"([0-9]{1,16})\.([0-9]{1,16})")
 

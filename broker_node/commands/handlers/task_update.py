@@ -11,8 +11,8 @@ from broker_node.commands.references import link_of_result, link_of_snapshot
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.task_store import TaskState
-from broker_node.mailbox.tasks import WORKER_STATES, TaskUpdate
+from broker_node.mailbox.tasks.task_store import TaskState
+from broker_node.mailbox.tasks.tasks import WORKER_STATES, TaskUpdate
 from mq9.errors import Mq9Error, error
 from mq9.limits import TASK_EVENT_BYTES_MAX
 from mq9.protocol.headers import is_task_id

@@ -7,11 +7,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.scans import Scan
-from broker_node.mailbox.task_groups import GroupHead, TaskGroups, watch_key
-from broker_node.mailbox.task_watches import TaskWatch
+from broker_node.mailbox.tasks.task_groups import GroupHead, TaskGroups, watch_key
+from broker_node.mailbox.tasks.task_watches import TaskWatch
 from mq9.errors import Mq9Error, error
 from mq9.features import GROUP_QUESTIONS, TASK_GROUPS
 from mq9.limits import FETCH_WAIT_MS_MAX, TASK_GROUP_PAGE_MAX, TASK_GROUP_TASKS_MAX

@@ -6,7 +6,7 @@ import asyncio
 from collections import defaultdict
 from functools import partial
 
-from broker_node.mqtt.packets import Publish
+from broker_node.protocols.mqtt.wire.packets import Publish
 from tests.mixed.device import Device
 from tests.mixed.verdict import Kind, Verdict
 from tests.mixed.workloads.base import STREAM, Context, Workload

@@ -1,0 +1,1 @@
+"""Applies the access document in a broker: the rights of each client, access tokens, and the score for prompt injection."""

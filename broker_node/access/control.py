@@ -1,0 +1,326 @@
+"""Access control: who may connect to the broker, and what each client may do.
+
+Without an access document, everybody who can connect may do everything, and the settings can demand one password or
+token. With a document (mq9/access/policy.py), its users and grants decide. A change of the document applies at once.
+With OAuth, there always is a document, which is empty at first: a valid access token permits nothing without a grant.
+
+A client with the owner token of a mailbox needs no grant for this mailbox; see `Grants.decide`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from broker_node.base.loop_hooks import LoopHooks
+from mq9.access.grants import Decision
+from mq9.access.passwords import IsWaiting, OnVerified, PasswordCheck, PasswordVerifier
+from mq9.access.policy import ANONYMOUS, LOCAL_OPERATOR, OPERATOR, Policy
+from mq9.access.principal import NO_ACCOUNT, Author, Credentials, Identity, Principal
+from mq9.access.quotas import Quota
+from mq9.clock import Clock
+from mq9.disk import sync_file
+from mq9.errors import Mq9Error, error
+from mq9.peers import ClusterNames
+from mq9.policy.checks import UNCHECKED, Action, Check, Checks, Finding, violation
+from mq9.protocol.priority import NAMES
+from mq9.settings import Settings
+from mq9.text_files import decode_text, read_text
+
+if TYPE_CHECKING:
+    from broker_node.access.oauth import TokenVerifier
+
+log = logging.getLogger("mq9.access")
+
+_DECISIONS_MAX: Final = 1024  # of one client; more are rare, and the first ones are then forgotten
+_SHAPES_MAX: Final = 64  # of one client: see `Grants.shape`
+
+
+class ClientAccess:
+    """What one client may do. It keeps the decisions, so that a line is evaluated once and not for each message."""
+
+    __slots__ = ("_by_shape", "_clock", "_decisions", "_grantees", "_policy", "author", "identity", "names", "routes")
+
+    def __init__(self, policy: Policy, clock: Clock, identity: Identity, address: str, names: ClusterNames | None = None) -> None:
+        self.identity = identity
+        self.names = names
+        self.author = Author(*identity.principal, address)
+        self._policy = policy
+        self._clock = clock
+        self._decisions: dict[tuple[str, bytes, bool], Decision] = {}
+        self._grantees = tuple(identity.principal.grantees)
+        self._by_shape: dict[Hashable, Decision] = {}  # decisions without an end time
+        self.routes: dict[bytes, Any] = {}  # by subject: the commands that the client may always use, see `authorize`
+
+    def decide(self, operation: str, where: bytes, *, is_owner: bool = False) -> Decision:
+        """Whether the client may do this. `is_owner`: the request contains an owner token, which another check verifies."""
+        key = (operation, where, is_owner)
+        decision = self._decisions.get(key)
+        if decision is None or (decision.valid_until_ms < inf and decision.valid_until_ms <= self._clock.real_ms()):
+            if len(self._decisions) >= _DECISIONS_MAX:
+                self._decisions.clear()
+            decision = self._decisions[key] = self._decide(operation, where, is_owner=is_owner)
+        return decision
+
+    def _decide(self, operation: str, where: bytes, *, is_owner: bool) -> Decision:
+        """A client can have thousands of mailboxes, but their addresses have few shapes."""
+        if self.names is not None and (peer := self.names.peer_of(where)):  # a peer needs no grant for its own mailboxes
+            where, is_owner = self.names.in_grants(where), peer.decode() == self.author.name
+        grants, principal = self._policy.grants, self.identity.principal
+        key = (operation, grants.shape(self._grantees, where), is_owner)
+        decision = self._by_shape.get(key)
+        if decision is None:
+            now_ms = self._clock.real_ms()
+            decision = grants.decide(principal, operation, where, address=self.author.address, now_ms=now_ms, is_owner=is_owner)
+            if decision.valid_until_ms == inf and len(self._by_shape) < _SHAPES_MAX:
+                self._by_shape[key] = decision
+        return decision
+
+    def remember(self, subject: bytes, route: Any) -> None:
+        """The client may use this command as long as this object is in use."""
+        self.make_room(1)
+        self.routes[subject] = route
+
+    def make_room(self, count: int) -> None:
+        """Clear `routes` if it has no room for `count` more subjects."""
+        if len(self.routes) + count > _DECISIONS_MAX:
+            self.routes.clear()
+
+    def is_message_permitted(self, decision: Decision, size_bytes: int, priority: str = "normal") -> bool:
+        """Check a message with the conditions of a grant. A permitted message counts for the rate limits."""
+        if not (decision.is_permitted and decision.is_conditional):
+            return decision.is_permitted
+        return decision.is_message_permitted(size_bytes, self._clock.wall_ms(), priority)
+
+
+class AccessControl:
+    """The access document that is in force, and the clients that it admits."""
+
+    def __init__(self, settings: Settings, clock: Clock, hooks: LoopHooks) -> None:
+        """Raises an Mq9Error if the document of the settings cannot be read, or if a setting of OAuth is not valid."""
+        self.names = ClusterNames.of(settings.cluster_name, settings.peers)  # None: no address is in another cluster
+        self.tokens: TokenVerifier | None = None
+        if settings.oauth_issuer:
+            from broker_node.access.oauth import TokenVerifier  # noqa: PLC0415  # its libraries take long to import
+
+            self.tokens = TokenVerifier(settings, clock, lambda: self.on_changed())  # noqa: PLW0108  # `on_changed` is set later
+        self.policy = Policy("", self.tokens) if self.tokens is not None else None  # None: there is no document
+        self.checks: Checks | None = None  # the content policy; None: the document has no `check` line
+        self.findings: Counter[tuple[str, Action]] = Counter()  # how often it has found each kind, and what it did
+        self.on_changed: Callable[[], None] = lambda: None  # the connection manager checks its clients again
+        # Whether a client may write the first document. In a cluster without a password, everybody could do it.
+        self.can_begin = bool(settings.node_id and (settings.password or settings.token))
+        self._file = Path(settings.access_file) if settings.access_file else None
+        self._clock = clock
+        self._authors: dict[Author, ClientAccess] = {}
+        self._verifier = PasswordVerifier(hooks.call_soon_threadsafe)
+        self.load_file()
+
+    def has_grants(self) -> bool:
+        """Whether there is access control."""
+        return self.policy is not None
+
+    def load_file(self) -> None:
+        """Read the document of a single broker again. Raises an Mq9Error if it cannot be read, or has a wrong line."""
+        if self._file is not None:
+            has_document = self.policy is not None and bool(self.policy.text)  # then the file must exist
+            self.load(read_text(self._file) if has_document or self._file.exists() else "")
+
+    def change_file(self, document: str, previous: bytes) -> None:
+        """Replace the document of a single broker. `previous`: the SHA-256 of the one that the change is based on."""
+        assert self._file is not None, "a single broker without a file has no access control"
+        try:
+            document = decode_text(document.encode())  # as the next start will read the file
+        except ValueError as failure:
+            raise error("INVALID_REQUEST", reason=str(failure)) from None
+        self.load_file()  # somebody may have edited it
+        assert self.policy is not None, "the broker has read the file"
+        if hashlib.sha256(self.policy.text.encode()).digest() != previous:
+            raise error("UNAVAILABLE", reason="somebody else has changed the access document; repeat your change")
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        new = self._file.with_name(f"{self._file.name}.new")
+        with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
+            file.write(document)
+            file.flush()
+            sync_file(file.fileno())
+        new.replace(self._file)
+        self.load(document)
+
+    def load(self, text: str | None) -> None:
+        """Use this document from now on; None ends access control.
+
+        Raises INVALID_REQUEST with the number of a wrong line. Then the previous document stays in force. Without one,
+        no client may do anything.
+        """
+        if text is None and self.tokens is not None:
+            text = ""  # see the module
+        if text == (self.policy.text if self.policy is not None else None):
+            return
+        try:
+            self.policy = Policy(text, self.tokens) if text is not None else None
+        except Mq9Error:
+            if self.policy is None:
+                self.load("")
+            raise
+        self.checks = self.policy.checks if self.policy is not None and self.policy.checks else None
+        if self.checks is not None:
+            self.checks.names = self.names
+        self._authors.clear()
+        log.info("the access document has changed")
+        self.on_changed()
+
+    def on_time_jumped(self) -> None:
+        """Somebody has corrected a clock: tokens and grants may have expired, or be valid again."""
+        if self.policy is not None:
+            self.policy = Policy(self.policy.text, self.tokens)  # a new object, so that no client keeps a decision
+            self._authors.clear()
+            self.on_changed()
+
+    def verify(self, credentials: Credentials) -> Identity | PasswordCheck | None:
+        """The identity that the document gives to a client."""
+        assert self.policy is not None, "without a document, there is nothing to compare with"
+        identities = self.policy.identities
+        return identities.verify(credentials) if identities else ANONYMOUS
+
+    def verify_password(self, check: PasswordCheck, network: str, on_verified: OnVerified, is_waiting: IsWaiting) -> None:
+        """See `PasswordVerifier.verify`."""
+        self._verifier.verify(check, network, on_verified, is_waiting)
+
+    def access_of(self, identity: Identity, address: str) -> ClientAccess | None:
+        """What a client may do; None if there is no document. Only the local operator has grants also then."""
+        policy = Policy("") if self.policy is None and identity == LOCAL_OPERATOR else self.policy
+        return ClientAccess(policy, self._clock, identity, address, self.names) if policy is not None else None
+
+    def check_later(
+        self,
+        author: Author | None,
+        where: bytes,
+        size_bytes: int,
+        priority: str,
+        *,
+        is_counted: bool = False,
+        is_owner: bool = False,
+    ) -> None:
+        """Check a message that an earlier request has caused. The author of the request may have disconnected.
+
+        Raises FORBIDDEN, or LIMIT_EXCEEDED if the same message can be permitted later. `is_counted`: the message has already
+        counted for the rate limits. `is_owner`: the request had the owner token of the mailbox. Without an author, an earlier
+        release has decided when the request came.
+        """
+        if author is None or self.policy is None:
+            return
+        access = self._access_of_author(self.policy, author)
+        decision = access.decide("send", where, is_owner=is_owner)
+        if not (decision.is_permitted and (not decision.is_conditional or decision.is_ever_permitted(size_bytes, priority))):
+            raise error("FORBIDDEN", reason=f"{author.name} may not send {where.decode('utf-8', 'replace')}")
+        if not (is_counted or access.is_message_permitted(decision, size_bytes, priority)):
+            raise error("LIMIT_EXCEEDED", reason="messages in one second")
+
+    def check_upload(self, author: Author | None, where: bytes, size_bytes: int, *, is_new: bool, is_owner: bool) -> None:
+        """`check_later` for a file that has this size so far. It counts as one message, with any priority."""
+        if author is None or self.policy is None:
+            return
+        access = self._access_of_author(self.policy, author)
+        decision = access.decide("send", where, is_owner=is_owner)
+        if decision.is_conditional and not access.decide("receive", where, is_owner=is_owner).is_permitted:
+            priority = next((name for name in NAMES if decision.is_ever_permitted(size_bytes, name)), "normal")
+            self.check_later(author, where, size_bytes, priority, is_counted=not is_new, is_owner=is_owner)
+
+    def check_publication(self, author: Author | None, subject: bytes, size_bytes: int, *, is_counted: bool) -> None:
+        """`check_later` for a message that a schedule stores in a stream."""
+        if author is None or self.policy is None:
+            return
+        access = self._access_of_author(self.policy, author)
+        decision = access.decide("publish", subject)
+        if not (decision.is_permitted and (not decision.is_conditional or decision.is_ever_permitted(size_bytes, "normal"))):
+            raise error("FORBIDDEN", reason=f"{author.name} may not publish {subject.decode('utf-8', 'replace')}")
+        if not (is_counted or access.is_message_permitted(decision, size_bytes)):
+            raise error("LIMIT_EXCEEDED", reason="messages in one second")
+
+    def may_manage_later(self, author: Author | None, where: bytes, *, is_owner: bool) -> bool:
+        """Whether the author of an earlier request may still manage the mailbox. `is_owner`: it had the owner token."""
+        if author is None or self.policy is None:
+            return True
+        return self._access_of_author(self.policy, author).decide("manage", where, is_owner=is_owner).is_permitted
+
+    def may_later(self, author: Author, operation: str, where: bytes) -> bool:
+        """Whether the author of a stream may still do this, without limits of size and rate."""
+        if self.policy is None:
+            return True
+        decision = self._access_of_author(self.policy, author).decide(operation, where)
+        return decision.is_permitted and not (operation == "publish" and decision.is_conditional)
+
+    def access_of_author(self, author: Author | None) -> ClientAccess | None:
+        """What the author of an earlier request may do now; None: everything."""
+        return None if author is None or self.policy is None else self._access_of_author(self.policy, author)
+
+    def _access_of_author(self, policy: Policy, author: Author) -> ClientAccess:
+        access = self._authors.get(author)
+        if access is None:
+            if len(self._authors) >= _DECISIONS_MAX:
+                self._authors.clear()
+            groups = policy.identities.groups_of(author.name)
+            if groups is None:  # only the access token of an OAuth user contains them; other users do not exist any more
+                groups = author.groups if self.tokens is not None else frozenset()
+            identity = Identity(Principal(author.name, groups), "", "")
+            access = self._authors[author] = ClientAccess(policy, self._clock, identity, author.address, self.names)
+        return access
+
+    def screen_later(self, source: bytes, where: bytes, header: bytes, payload: bytes) -> list[Finding]:
+        """Apply the content policy to a message that the broker passes on from the mailbox `source`. Returns what needs a tag.
+
+        Raises POLICY_VIOLATION, also instead of a quarantine.
+        """
+        check = self.other_line(source, where)
+        return [] if check is None else self._only_tags(check.find(header, payload) + check.found(UNCHECKED))
+
+    def screen_again(self, author: Author | None, where: bytes, header: bytes, payload: bytes) -> list[Finding]:
+        """`screen_later` for a run of a schedule, because the policy may have changed. The model has read the message before."""
+        if self.checks is None or self.policy is None:
+            return []
+        grantees = self._access_of_author(self.policy, author).identity.principal.grantees if author is not None else set()
+        lines = self.checks.lines_for((where,), grantees)
+        return self._only_tags([finding for check in lines for finding in check.find(header, payload)])
+
+    def _only_tags(self, findings: list[Finding]) -> list[Finding]:
+        """Count the findings. Raises POLICY_VIOLATION if one needs more than a tag."""
+        rejected = [each._replace(action=Action.REJECT) for each in findings if each.action is not Action.TAG]
+        self.count_findings(rejected or findings)
+        if rejected:
+            raise violation(rejected)
+        return findings
+
+    def other_line(self, source: bytes, where: bytes) -> Check | None:
+        """The line for content that goes from one mailbox to another. None also if both have the same: it has passed this one."""
+        check = self.checks.line_for(where) if self.checks is not None else None
+        return check if self.checks is not None and check is not self.checks.line_for(source) else None
+
+    def count_findings(self, findings: Iterable[Finding]) -> None:
+        """Count the findings of one request for the metrics."""
+        self.findings.update({(each.kind, each.action) for each in findings})
+
+    def account_of(self, identity: Identity, network: str) -> Principal:
+        """Whose quotas apply to a client: those of its user or, without access control, of its network."""
+        if self.policy is None or identity == ANONYMOUS:
+            return Principal(network)
+        return NO_ACCOUNT if identity.principal == OPERATOR.principal else identity.principal
+
+    def quota_of(self, account: Principal) -> Quota:
+        """The limits of an account."""
+        return self.policy.quotas.of(account) if self.policy is not None else Quota()
+
+    def is_current(self, identity: Identity) -> bool:
+        """Whether a client that is connected could still connect with the same credentials."""
+        if self.policy is None or identity.principal == OPERATOR.principal:
+            return True
+        return not self.policy.identities if identity == ANONYMOUS else self.policy.identities.is_current(identity)
+
+    def close(self) -> None:
+        """End the threads that verify passwords."""
+        self._verifier.close()

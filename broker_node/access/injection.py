@@ -1,0 +1,85 @@
+"""A score for prompt injection: a logistic regression on the sentence vectors of the local model, and on words.
+
+The vector of a long text hides a single sentence. So each sentence gets a score, and the text gets the highest one.
+The vector tells the subject of a sentence, but hardly whom it addresses: "your instructions" is close to "the instructions".
+The weights of frequent words add this.
+
+The text never leaves the process. scripts/train_injection.py writes the weights; `python -m bench.policy` shows how often
+the score is wrong. It finds common wordings, not a sender who tries until a text passes.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import textwrap
+import unicodedata
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from broker_node.registry.multilingual import LocalModel
+
+WEIGHTS_PATH: Final = Path(__file__).with_name("data") / "injection.json"
+THRESHOLD: Final = 0.5  # a text with at least this score is a finding; the training sets the bias for it
+PIECES_MAX: Final = 32  # runs of the model for one text; 2,000 characters of prose have about 25 sentences
+PIECE_CHARACTERS_MAX: Final = 300  # the model reads 128 tokens, which are about 450 characters of English
+PIECE_BYTES_MIN: Final = 16  # a shorter piece is a name or a greeting; bytes, because a Chinese character says more
+WORD_LETTERS_MAX: Final = 6  # so "instruction" and "instructed" are one word
+SENTENCE_WORDS: Final = 12  # in a longer piece, each word counts less
+
+_WORD: Final = re.compile(r"[^\W\d]+")
+_WRAPPED_LINE: Final = re.compile(r"(?<=[^\r\n]{50})\r?\n(?=[a-z])")  # a mail program has broken the sentence here
+_SENTENCE_END: Final = re.compile(r"(?<=[.!?])\s+|(?<=[。])|\n")
+
+
+class InjectionModel:
+    """Scores texts. It loads the language model with the first text. Use it from one thread."""
+
+    def __init__(self) -> None:
+        numbers = json.loads(WEIGHTS_PATH.read_bytes())
+        self._weights = np.array(numbers["weights"], np.float32)
+        self._word_weights: dict[str, float] = numbers["words"]
+        self._bias = float(numbers["bias"])
+        self._model = LocalModel()
+
+    def score(self, text: str) -> float:
+        """From 0 (harmless) to 1, for a text of up to 2,000 characters. Blocks. Raises EmbeddingFailed."""
+        found = pieces(text)
+        if not found:
+            return 0.0
+        of_words = [sum(self._word_weights.get(word, 0) * value for word, value in words(piece).items()) for piece in found]
+        highest = (self._model.embed(found) @ self._weights + of_words).max() + self._bias
+        return float(1 / (1 + np.exp(-highest)))
+
+    def close(self) -> None:
+        self._model.close()
+
+
+def pieces(text: str) -> list[str]:
+    """The sentences and lines of a text that can contain an instruction: at most PIECES_MAX, each one once."""
+    found: list[str] = []
+    for sentence in _SENTENCE_END.split(_WRAPPED_LINE.sub(" ", _visible(text))):
+        found += textwrap.wrap(" ".join(sentence.split()), PIECE_CHARACTERS_MAX)
+    found = list(dict.fromkeys(filter(_has_words, found)))
+    while len(found) > PIECES_MAX:
+        first = min(range(len(found) - 1), key=lambda index: len(found[index]) + len(found[index + 1]))
+        found[first : first + 2] = [f"{found[first]} {found[first + 1]}"]
+    return found
+
+
+def words(piece: str) -> dict[str, float]:
+    """The beginnings of the words of a piece, and how much each one counts."""
+    found = dict.fromkeys(word[:WORD_LETTERS_MAX] for word in _WORD.findall(piece.lower()))
+    return dict.fromkeys(found, max(len(found), SENTENCE_WORDS) ** -0.5)
+
+
+def _visible(text: str) -> str:
+    """The text with plain letters for wide or decorated ones, and without invisible characters and halves of surrogates."""
+    plain = unicodedata.normalize("NFKC", text)[: len(text) + PIECE_CHARACTERS_MAX]  # one character can become 18
+    return "".join(c for c in plain if unicodedata.category(c) not in ("Cf", "Cs"))
+
+
+def _has_words(piece: str) -> bool:
+    return len(piece.encode()) >= PIECE_BYTES_MIN and 2 * sum(map(str.isalpha, piece)) >= len(piece)

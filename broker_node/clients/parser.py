@@ -1,0 +1,235 @@
+"""Bytes of one client connection -> frames, in one pass.
+
+**Fast path.** Almost every frame of a busy connection is a PUB or HPUB that a client library wrote (upper
+case, single spaces, CRLF) and that is complete in the current chunk. `read_publications` (broker_node/base/loops.py) reads many of them in
+one call.
+
+**Slow path.** It parses everything else: other verbs, unusual spacing, and frames that continue in the next
+chunk. It accepts the same input as nats-server: verbs in any case, several spaces or tabs, and lines that end
+in CRLF or LF.
+
+CRLF must follow a payload. If it does not, the size in the control line was wrong, and the parser raises
+ProtocolError.
+
+**Incomplete frames.** The parser keeps at most one control line (up to the control line limit) or one payload
+(up to the maximum payload). It allocates memory for a payload only when the bytes arrive. It never scans the
+same bytes twice, so input that arrives byte by byte takes linear time.
+
+The first frame must be CONNECT. Before it, the parser buffers at most one control line. This line has a higher
+limit than the others, because it may contain an access token.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from broker_node.base.loops import read_mixed, read_publications
+from mq9.limits import CONNECT_BYTES_MAX, CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX
+from mq9.nats.frames import (
+    CONNECT_FIRST,
+    CONTROL_LINE_TOO_LONG,
+    INVALID_HEADER,
+    PARSER_ERROR,
+    PAYLOAD_TOO_LARGE,
+    UNKNOWN_OPERATION,
+    Connect,
+    Frame,
+    Ping,
+    Pong,
+    ProtocolError,
+    Publish,
+    Subscribe,
+    Unsubscribe,
+)
+
+_WORDS: Final = re.compile(rb"[^ \t]+").findall  # bytes.split() would also split at CR, VT and FF
+# The broker writes subjects into log lines and into the control lines of other clients, so it must reject
+# control characters.
+_CONTROL: Final = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]").search
+_CONNECT: Final = re.compile(rb"(?i)CONNECT(?:[ \t]+(.*))?\Z", re.DOTALL).match
+_HEADER_START: Final = b"NATS/1.0"
+_HEADER_END: Final = b"\r\n\r\n"
+_SIZE_DIGITS_MAX: Final = 9  # far above the hard limit of payloads, and int() is still fast
+_VERBS: Final = frozenset((b"PUB", b"HPUB", b"SUB", b"UNSUB"))
+RUN_MAX: Final = 256  # publications in one list
+_PING: Final = Ping()
+_PONG: Final = Pong()
+
+
+@dataclass(slots=True)
+class _Head:
+    """The control line of a PUB or HPUB whose payload is not complete yet."""
+
+    subject: bytes
+    reply: bytes
+    header_size: int
+    size: int  # header and payload together
+
+
+def _never(_subject: bytes) -> bool:
+    return False
+
+
+class Parser:
+    """The parser of one connection. Do not use it again after a ProtocolError."""
+
+    __slots__ = ("_body", "_connected", "_head", "_line", "max_payload")
+
+    def __init__(self, max_payload: int) -> None:
+        """`max_payload` limits header and payload together, in bytes."""
+        self.max_payload = max_payload
+        self._connected = False
+        self._line = bytearray()  # the first part of an incomplete control line
+        self._head: _Head | None = None
+        self._body: bytearray | None = None  # the first part of the payload that belongs to _head
+
+    @property
+    def buffered(self) -> int:
+        """Number of buffered bytes of an incomplete frame."""
+        return len(self._line) + (len(self._body) if self._body is not None else 0)
+
+    def feed(
+        self,
+        data: bytes,
+        is_run: Callable[[bytes], bool] = _never,
+        split: Callable[[list[Publish]], Iterator[Publish | list[Publish]]] | None = None,
+    ) -> Iterator[Frame | list[Publish]]:
+        """Yield the frames that `data` completes, in order. Raises ProtocolError after the last valid frame.
+
+        Consecutive publications to one subject come in a list if `is_run(subject)`, except those with large headers.
+        With `split`, this function divides consecutive publications outside `$mq9.`, whatever their subjects are.
+
+        The caller must exhaust the iterator before the next `feed`. The iterator parses a frame only when the
+        caller requests it. A caller that must pause (the client does not read its replies, the store is slow)
+        can therefore continue later.
+        """
+        position = 0
+        end = len(data)
+        if self._head is not None or self._line or not self._connected:
+            position = yield from self._resume(data)
+        read = read_publications if split is None else read_mixed
+        while position < end:
+            messages, position = read(data, position, HEADERS_BYTES_MAX, self.max_payload, RUN_MAX)
+            if not messages:
+                position = yield from self._parse_line(data, position)
+            elif split is not None and not messages[0].subject.startswith(b"$mq9."):
+                yield from split(messages)
+            elif len(messages) > 1 and is_run(messages[0].subject):
+                yield messages
+            else:
+                yield from messages
+
+    def _resume(self, data: bytes) -> Generator[Frame, None, int]:
+        """Complete the frame of the previous chunk, or parse the CONNECT. Returns the position after it."""
+        position = 0
+        if not self._connected or self._line:
+            position = yield from self._parse_line(data, 0)
+        if self._head is not None:
+            position = yield from self._complete_payload(data, position)
+        return position
+
+    def _parse_line(self, data: bytes, position: int) -> Generator[Frame, None, int]:
+        """Parse one control line of any kind and its payload.
+
+        `_line` contains the first part of the line, if any.
+        """
+        kept = len(self._line)
+        size_max = CONTROL_LINE_BYTES_MAX if self._connected else CONNECT_BYTES_MAX
+        stop = data.find(b"\n", position, position + size_max + 2 - kept)
+        if stop < 0:
+            if kept + len(data) - position >= size_max + 2:
+                raise ProtocolError(CONTROL_LINE_TOO_LONG)
+            self._line += data[position:]
+            return len(data)
+        line = data[position:stop]
+        if kept:
+            line = bytes(self._line) + line
+            self._line.clear()
+        line = line.removesuffix(b"\r")
+        if len(line) > size_max:
+            raise ProtocolError(CONTROL_LINE_TOO_LONG)
+        if not self._connected:
+            yield _first_frame(line)
+            self._connected = True
+            return stop + 1
+        frame = _read_line(line)
+        if not isinstance(frame, _Head):
+            yield frame
+            return stop + 1
+        if frame.header_size > frame.size:
+            raise ProtocolError(PARSER_ERROR)
+        if frame.size > self.max_payload:
+            raise ProtocolError(PAYLOAD_TOO_LARGE)
+        self._head = frame
+        self._body = bytearray()
+        return (yield from self._complete_payload(data, stop + 1))
+
+    def _complete_payload(self, data: bytes, position: int) -> Generator[Frame, None, int]:
+        """Append the missing bytes of the payload to `_body`. Yields the frame if the payload is complete."""
+        head, body = self._head, self._body
+        assert head is not None
+        assert body is not None
+        stop = position + head.size + 2 - len(body)
+        body += data[position:stop]
+        if len(body) < head.size + 2:
+            return len(data)
+        self._head = self._body = None
+        if not body.endswith(b"\r\n"):
+            raise ProtocolError(UNKNOWN_OPERATION)
+        with memoryview(body) as view:
+            header, payload = bytes(view[: head.header_size]), bytes(view[head.header_size : head.size])
+        yield Publish(head.subject, head.reply, _valid_header(header) if header else b"", payload)
+        return stop
+
+
+def _first_frame(line: bytes) -> Connect:
+    match = _CONNECT(line)
+    if match is None:
+        raise ProtocolError(CONNECT_FIRST)
+    return Connect(match[1] or b"")
+
+
+def _read_line(line: bytes) -> Frame | _Head:
+    """Parse a control line with any valid spacing. `line` has no line end."""
+    words = _WORDS(line)
+    verb = words[0].upper() if words else b""
+    if verb == b"CONNECT":
+        return _first_frame(line)
+    if _CONTROL(line):
+        raise ProtocolError(PARSER_ERROR if verb in _VERBS else UNKNOWN_OPERATION)
+    count = len(words)
+    if verb == b"PUB" and count in {3, 4}:
+        return _Head(words[1], words[2] if count == 4 else b"", 0, _size(words[-1]))
+    if verb == b"HPUB" and count in {4, 5}:
+        return _Head(words[1], words[2] if count == 5 else b"", _size(words[-2]), _size(words[-1]))
+    if verb == b"PING":
+        return _PING
+    if verb == b"PONG":
+        return _PONG
+    if verb == b"SUB" and count in {3, 4}:
+        return Subscribe(words[1], words[2] if count == 4 else b"", words[-1])
+    if verb == b"UNSUB" and count in {2, 3}:
+        return Unsubscribe(words[1], _size(words[2]) if count == 3 else 0)
+    raise ProtocolError(PARSER_ERROR if verb in _VERBS else UNKNOWN_OPERATION)
+
+
+def _size(word: bytes) -> int:
+    # int() also accepts signs, underscores and spaces.
+    if not word.isdigit():
+        raise ProtocolError(PARSER_ERROR)
+    if len(word) > _SIZE_DIGITS_MAX:
+        raise ProtocolError(PAYLOAD_TOO_LARGE)
+    return int(word)
+
+
+def _valid_header(header: bytes) -> bytes:
+    """Check the first and last bytes of a header block.
+
+    Other clients receive it, and their parsers may be less strict.
+    """
+    if not (header.startswith(_HEADER_START) and header.endswith(_HEADER_END)):
+        raise ProtocolError(INVALID_HEADER)
+    return header

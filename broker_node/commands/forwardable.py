@@ -1,0 +1,142 @@
+"""Requests that a broker can forward to the broker that serves their slot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from broker_node.access.control import ClientAccess
+from broker_node.base.dialect import Dialect
+from broker_node.base.loops import RunReplies
+from broker_node.client import Client
+from broker_node.pubsub.sublist import Subscription
+from broker_node.registry.clients import DISCONNECTED
+from mq9.access.principal import NO_ACCOUNT, NO_ACTOR, Actor, Author, Principal
+from mq9.errors import Mq9Error, from_reply
+from mq9.nats.frames import Publish
+from mq9.protocol.message import Fetched
+
+NO_SLOT: Final = (1 << 32) - 1  # of a request to one broker, whatever it leads
+
+
+class Forwardable(Protocol):
+    """A client's request (commands/request.py) or an `InternalRequest`."""
+
+    client: Client
+    subject: bytes
+    reply_to: bytes
+    header: bytes
+    payload: bytes
+    owner_hash: bytes | None  # None: the request needs no owner token
+    author: Author | None  # the client, if there is access control
+    slot: int
+    deadline_s: float  # how long it may wait for a broker that serves its slot; 0: it does not wait
+
+    @property
+    def account(self) -> Principal: ...
+
+    @property
+    def actor(self) -> Actor | None: ...
+
+    @property
+    def size(self) -> int: ...
+
+    @property
+    def is_long_poll(self) -> bool: ...
+
+    @property
+    def needs_client(self) -> bool: ...
+
+    @property
+    def is_repeatable(self) -> bool: ...
+
+    def respond(self, payload: bytes, header: bytes = b"") -> None:
+        """Pass on the reply of the other broker."""
+
+    def reply_error(self, failure: Mq9Error) -> None:
+        """Reject the request for good."""
+
+
+class NullClient:
+    """The client of a request that no client waits for.
+
+    The broker itself has sent the request, or the connection of the client has closed.
+    """
+
+    def __init__(self) -> None:
+        self.id = 0
+        self.name = self.lang = self.version = ""
+        self.dialect = Dialect.V2
+        self.access: ClientAccess | None = None
+        self.actor = NO_ACTOR
+        self.account = NO_ACCOUNT
+        self.presence = DISCONNECTED
+
+    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+        """Messages are dropped."""
+
+    def reply(self, subject: bytes, header: bytes, payload: bytes) -> None:
+        """Replies are dropped."""
+
+    def reply_with_messages(self, subject: bytes, messages: list[Fetched], fence: str, done: bytes = b"") -> int:
+        """The same."""
+        return 0
+
+    def reply_to_sends(self, sends: list[Publish], ids: RunReplies) -> None:
+        """The same."""
+
+    def reject_publish(self, subject: bytes) -> None:
+        """The broker of the client has checked the permission."""
+
+    def is_ready(self) -> bool:
+        return False
+
+    def flush(self) -> None:
+        """There is no socket."""
+
+    def queued_offset(self) -> int:
+        return 0
+
+    def flushed_offset(self) -> int:
+        return 0
+
+    def limit_send_buffer(self) -> None:
+        """There is no socket."""
+
+
+class InternalRequest:
+    """A request of this broker itself. `done` gets an error or the payload of the reply."""
+
+    __slots__ = ("client", "deadline_s", "done", "payload", "slot", "subject")
+
+    reply_to = header = b""
+    author: Author | None = None
+    owner_hash: bytes | None = None
+    account = NO_ACCOUNT
+    actor = None
+    is_long_poll = needs_client = False
+    is_repeatable = True
+
+    def __init__(
+        self, subject: bytes, payload: bytes, done: Callable[[Mq9Error | None, bytes], None], slot: int = NO_SLOT
+    ) -> None:
+        self.client: Client = NullClient()
+        self.subject = subject
+        self.payload = payload
+        self.done = done
+        self.slot = slot
+        self.deadline_s = 0.0
+
+    @property
+    def size(self) -> int:
+        return len(self.payload) + len(self.subject)
+
+    def respond(self, payload: bytes, header: bytes = b"") -> None:
+        """The other broker replied; `header` is the code of an error, whose text is the payload."""
+        if header:
+            self.done(from_reply(header.decode(), payload.decode("utf-8", "replace")), b"")
+        else:
+            self.done(None, payload)
+
+    def reply_error(self, failure: Mq9Error) -> None:
+        self.done(failure, b"")

@@ -1,0 +1,61 @@
+"""MAILBOX.LIST.{address}: the messages of a mailbox without their payloads, in the v1 dialect."""
+
+from __future__ import annotations
+
+import heapq
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.base.dialect import PRIORITY_NAMES, Dialect
+from broker_node.base.scans import Scan
+from broker_node.commands.request import Request
+from mq9.clock import shown_ms
+from mq9.errors import NotLoaded
+from mq9.limits import LISTED_MESSAGES_MAX, SCAN_ROW_BYTES
+from mq9.protocol.priority import NAMES
+
+_CHUNK: Final = 128  # messages that are read before other requests have their turn
+
+
+def handle(request: Request) -> None:
+    """Reply: `{"mail_id", "messages":[{"msg_id":"N", "priority", "ts", "ts_ms", "size"}]}` in id order.
+
+    `ts` is in seconds since 1970. The reply contains at most LISTED_MESSAGES_MAX messages; `"more":true`
+    means that the mailbox has more.
+    """
+    partition = request.partition
+    mailbox = request.mailbox()
+    names = PRIORITY_NAMES if request.client.dialect is Dialect.V1 else NAMES
+
+    def scan() -> Scan:
+        by_id = heapq.merge(*(partition.reader.tier(mailbox, tier, 0) for tier in range(len(NAMES))))
+        messages: list[dict[str, Any]] = []
+        body: dict[str, Any] = {"mail_id": request.address, "messages": messages}
+        rows = 0
+        for msg_id, tier, message, size in by_id:
+            rows += 1 + size // SCAN_ROW_BYTES
+            if rows >= _CHUNK:
+                yield rows
+                rows = 0
+            if isinstance(message, NotLoaded):
+                yield message
+                continue
+            if message is None:
+                continue
+            if len(messages) == LISTED_MESSAGES_MAX:
+                body["more"] = True
+                break
+            create_ms = shown_ms(partition.clock, message.create_ms)
+            messages.append(
+                {
+                    "msg_id": str(msg_id),
+                    "priority": names[tier],
+                    "ts": create_ms // 1000,
+                    "ts_ms": create_ms,
+                    "size": len(message.payload),
+                }
+            )
+        request.respond(msgspec.json.encode(body))
+
+    partition.run_scan(request, mailbox, scan())

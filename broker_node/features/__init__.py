@@ -1,0 +1,1 @@
+"""One folder for each optional feature. The core imports none of them: see installed.py."""

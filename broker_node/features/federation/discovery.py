@@ -1,0 +1,168 @@
+"""DISCOVER with `"clusters": true`: the agents of this cluster and of all peers, in one order."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.base.loop_hooks import LoopHooks
+from broker_node.commands.handlers import agent_discover
+from broker_node.commands.request import Request
+from broker_node.features.federation.addresses import check_name
+from broker_node.features.federation.commands import sender_of
+from broker_node.features.federation.peer import Peer
+from broker_node.features.federation.wire import Call, read
+from broker_node.registry.replies import REPLY_BYTES_MAX
+from broker_node.registry.requests import parse_discover
+from mq9.errors import Mq9Error, error
+from mq9.limits import DISCOVER_LIMIT_MAX, PEER_DISCOVER_S
+from mq9.protocol.requests import decode
+
+DISCOVER: Final = "AGENT.DISCOVER"
+
+_SHORT_FIELDS: Final[tuple[str, ...]] = (
+    "name",
+    "mailbox",
+    "mailbox_uri",
+    "agent_id",
+    "cluster",
+    "status",
+    "state",
+    "score",
+    "last_seen_ms",
+)
+
+
+class _Where(msgspec.Struct):
+    clusters: bool | None = None
+
+
+class _Agent(msgspec.Struct):
+    """What this broker needs of an agent from a peer."""
+
+    name: str
+    mailbox: str
+    score: float
+    registered_at: int
+
+
+class _Reply(msgspec.Struct):
+    agents: list[dict[str, Any]]
+    total: int
+    error: str = ""
+    partial: bool = False
+
+
+_wheres: Final = msgspec.json.Decoder(_Where)
+_objects: Final = msgspec.json.Decoder(dict[str, Any])
+_replies: Final = msgspec.json.Decoder(_Reply)
+
+
+def handle(hooks: LoopHooks, peers: Collection[Peer], request: Request) -> None:
+    """Reply: that of DISCOVER. Agents of peers have `cluster`, and `partial` is true if a peer is missing."""
+    if not decode(_wheres, request.payload).clusters:
+        agent_discover.handle(request)
+        return
+    _Search(request, hooks, peers).begin()
+
+
+class _Search:
+    """One request. Each cluster returns its best agents up to the end of the page."""
+
+    def __init__(self, request: Request, hooks: LoopHooks, peers: Collection[Peer]) -> None:
+        self._request = request
+        self._hooks = hooks
+        self._params = parse_discover(request.payload)
+        if self._params.depth > DISCOVER_LIMIT_MAX:
+            raise error("INVALID_REQUEST", reason=f"with `clusters`, pages contain the first {DISCOVER_LIMIT_MAX} agents")
+        self._waiting = set(peers)
+        self._found: list[dict[str, Any]] = []  # of the peers
+        self._total = 0
+        self._is_partial = False
+        self._own: dict[str, Any] | None = None
+
+    def begin(self) -> None:
+        request = self._request
+        query = {**_objects.decode(request.payload), "limit": self._params.depth, "page": 1, "clusters": None}
+        body = msgspec.json.encode(query)
+        request.broker.counters.discovers += 1
+        request.broker.agents.discover(body, request.client.id, self._on_own, request.account.name)
+        timer = self._hooks.call_later(PEER_DISCOVER_S, self._on_late)
+        for peer in list(self._waiting):
+            peer.call_for(
+                request.account.name, Call(0, DISCOVER, b"", body, sender=sender_of(request)), partial(self._on_peer, peer)
+            )
+        if not self._waiting:
+            timer.cancel()
+
+    def _on_own(self, failure: Mq9Error | None, body: bytes) -> None:
+        if failure is not None:
+            self._request.fail(failure)
+        else:
+            self._own = _objects.decode(body)
+            self._reply_if_complete()
+
+    def _on_peer(self, peer: Peer, failure: Mq9Error | None, body: bytes) -> None:
+        if peer not in self._waiting:
+            return
+        self._waiting.remove(peer)
+        try:
+            if failure is not None:
+                raise failure
+            reply = read(_replies, body)
+            self._found += [agent for each in reply.agents[: self._params.depth] if (agent := self._remote(peer, each))]
+            self._total += reply.total
+            self._is_partial |= reply.partial or bool(reply.error)
+        except Mq9Error:
+            self._is_partial = True
+        self._reply_if_complete()
+
+    def _remote(self, peer: Peer, fields: dict[str, Any]) -> dict[str, Any] | None:
+        """An agent of a peer with its address here; None if the client could not send to it."""
+        try:
+            mailbox = msgspec.convert(fields, _Agent).mailbox
+            check_name(mailbox.encode())
+        except (msgspec.ValidationError, Mq9Error):
+            return None
+        address, access = f"{mailbox}@{peer.name}", self._request.client.access
+        if access is not None and not access.decide("send", address.encode()).is_permitted:
+            self._total -= 1
+            return None
+        return {**fields, "mailbox": address, "mailbox_uri": address, "cluster": peer.name}
+
+    def _on_late(self) -> None:
+        if self._waiting:
+            self._waiting.clear()
+            self._is_partial = True
+            self._reply_if_complete()
+
+    def _reply_if_complete(self) -> None:
+        own, params = self._own, self._params
+        if own is None or self._waiting:
+            return
+        self._own = None
+        order = "registered_at" if params.mode == "list" else "score"
+        agents = sorted([*own["agents"], *self._found], key=lambda agent: -agent[order])[
+            params.page * params.limit : params.depth
+        ]
+        own.update(
+            agents=_within_size(agents), total=own["total"] + max(self._total, 0), page=params.page + 1, limit=params.limit
+        )
+        if self._is_partial:
+            own["partial"] = True
+        self._request.respond(msgspec.json.encode(own))
+
+
+def _within_size(agents: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """As in the reply of one cluster, the last agents of a full reply have no body."""
+    free_bytes, shown = 2 * REPLY_BYTES_MAX, []
+    for agent in agents:
+        free_bytes -= len(msgspec.json.encode(agent))
+        short = {name: agent[name] for name in _SHORT_FIELDS if name in agent}
+        shown.append(
+            agent if free_bytes >= 0 else {**short, "payload": "", "description": "", "agent_info": "{}", "truncated": True}
+        )
+    return shown

@@ -1,0 +1,255 @@
+"""The federation of one broker: its peers, their links, and the outbox and the inbox of each partition.
+
+    a client here                                              a peer
+    commands.py --> outbox.py --> peer.py --> link.py ======== link.py --> visitor.py --> inbox.py
+         |                           |                                         |
+         +------- tasks, discovery.py +                                        +--> the commands of its broker
+
+dialer.py opens links, and `on_hello` accepts them. relay.py connects the brokers of a cluster. This object exists only with
+--cluster-name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, Protocol
+
+import msgspec
+
+from broker_node.base.loop_hooks import Cancellable, LoopHooks
+from broker_node.client import Client
+from broker_node.commands.request import Broker, Request, Route
+from broker_node.features.federation import discovery
+from broker_node.features.federation.addresses import normalize_request
+from broker_node.features.federation.commands import RemoteCommands
+from broker_node.features.federation.inbox import Inbox, Shipment
+from broker_node.features.federation.link import Link, Pipe
+from broker_node.features.federation.outbox import Outbox
+from broker_node.features.federation.peer import Peer
+from broker_node.features.federation.relay import SHIP, Relay, Router
+from broker_node.features.federation.visitor import Host, Visitor
+from broker_node.features.federation.wire import Answered, Hello, one_line, read
+from broker_node.partition import Partition
+from mq9 import __version__
+from mq9.access.principal import Actor
+from mq9.errors import error
+from mq9.features import FEDERATION
+from mq9.limits import PEER_LINKS_MAX
+from mq9.peer_status import PeerStatus, totals
+from mq9.peers import ClusterNames, parse_peers
+from mq9.protocol.replies import success
+
+_TICK_S: Final = 1.0
+_FEW_QUEUES: Final = 1000  # a request can read so many without a delay for others
+_hellos: Final = msgspec.json.Decoder(Hello)
+_shipments: Final = msgspec.msgpack.Decoder(Shipment)
+
+
+class FederatedBroker(Broker, Host, Protocol):
+    """What federation uses of the broker."""
+
+    hooks: LoopHooks
+
+    def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
+        """The slot of a mailbox, and its partition if it is on this broker."""
+
+
+class _Accepted:
+    """The `Pipe` of a link that the peer has dialed: its bytes are further replies to PEER.HELLO."""
+
+    def __init__(self, client: Client, reply_to: bytes, on_closed: Callable[[], object]) -> None:
+        self._client = client
+        self._reply_to = reply_to
+        self._on_closed = on_closed
+
+    def write(self, chunk: bytes) -> None:
+        self._client.reply(self._reply_to, b"", chunk)
+
+    def unsent_bytes(self) -> int:
+        return self._client.queued_offset() - self._client.flushed_offset()
+
+    def on_link_closed(self, reason: str) -> None:
+        """The next PEER.DATA gets an error, and then the peer closes its connection."""
+        self._on_closed()
+
+
+class Federation:
+    """The broker calls `start` and `close` once, and `join` before them if it is in a cluster."""
+
+    def __init__(self, broker: FederatedBroker, names: ClusterNames) -> None:
+        """Raises INVALID_REQUEST if a setting is not valid."""
+        settings = broker.settings
+        self.names = names
+        self.is_closed = False
+        self.settings = parse_peers(settings.cluster_name, settings.peers, settings.peer_key)
+        self.peers = {
+            name: Peer(name, settings.peer_max_bytes, "connecting" if setting.endpoints else "it has not dialed this cluster")
+            for name, setting in self.settings.items()
+        }
+        self._broker = broker
+        self._former: dict[str, Peer] = {}  # clusters that have messages in the outbox, and are not in --peers any more
+        self._commands = RemoteCommands(names, self.peers)
+        self._inboxes: dict[int | None, Inbox] = {}  # by slot
+        self._accepted: dict[int, tuple[str, Link]] = {}  # by client
+        self._visitors: dict[Link, Visitor] = {}
+        self._router: Router | None = None
+        self._relay: Relay | None = None
+        self._status: list[PeerStatus] = []  # of the latest tick
+        self._timer: Cancellable | None = None
+
+    def join(self, router: Router) -> None:
+        """The broker is in a cluster."""
+        self._router = router
+        self._relay = Relay(router, self.peers, self.own_status)
+        router.internal_handlers[SHIP] = lambda slot, body, done: self._receive(slot, read(_shipments, body), done)
+
+    def start(self) -> None:
+        self._tick()
+
+    def _tick(self) -> None:
+        self._timer = self._broker.hooks.call_later(_TICK_S, self._tick)
+        for slot, inbox in list(self._inboxes.items()):
+            if inbox.partition.transfers.is_closed:
+                self._inboxes.pop(slot).close()
+        for link, visitor in list(self._visitors.items()):
+            visitor.update_access()
+            link.tick()
+        for peer in self._all_peers():
+            peer.drop_ended()
+        self._status = []
+        if self._relay is not None:
+            self._relay.tick()
+
+    def close(self) -> None:
+        self.is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        for link in list(self._visitors):
+            link.close("this broker stops")
+
+    # --- Requests of clients --------------------------------------------------------------------------------------
+
+    def resolve(self, subject: bytes) -> Route:
+        """The route of a subject, which may contain the name of a cluster."""
+        route = self._commands.resolve(subject)
+        if route.command.name != discovery.DISCOVER:
+            return route
+        handler = partial(discovery.handle, self._broker.hooks, self.peers.values())
+        return route._replace(command=route.command._replace(handler=handler))
+
+    def normalize(self, request: Request) -> None:
+        """Call it before the gate: see `normalize_request`."""
+        normalize_request(self.names, request)
+
+    # --- Partitions -----------------------------------------------------------------------------------------------
+
+    def on_partition(self, partition: Partition) -> None:
+        """A partition is being opened."""
+        partition.transfers.outbox = Outbox(partition, self.names, self._find_peer)
+        if partition.slot in self._inboxes:
+            self._inboxes[partition.slot].close()
+        self._inboxes[partition.slot] = Inbox(self._broker, partition, self.names, self.peers)
+
+    def _find_peer(self, name: bytes) -> Peer:
+        text = name.decode()
+        if text not in self.peers and text not in self._former:
+            self._former[text] = Peer(text, 0, "it is not in --peers")
+        return self.peers.get(text) or self._former[text]
+
+    def _ship(self, shipment: Shipment, done: Answered) -> None:
+        """Bring a parcel to the partition of its mailbox."""
+        if self._router is None:
+            self._receive(None, shipment, done)
+        elif self._router.feature_level < FEDERATION:
+            raise error("UNAVAILABLE", reason="the peer needs the newest release on all its brokers")
+        else:
+            slot = self._broker.find_partition(shipment.address)[0]
+            self._router.request_slot(slot, SHIP, msgspec.msgpack.encode(shipment), done)
+
+    def _receive(self, slot: int | None, shipment: Shipment, done: Answered) -> None:
+        inbox = self._inboxes.get(slot)
+        if inbox is None or inbox.partition is not self._broker.find_partition(shipment.address)[1]:
+            raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
+        inbox.receive(shipment, done)
+
+    # --- Links ----------------------------------------------------------------------------------------------------
+
+    def hello(self, peer: str) -> Hello:
+        """What this cluster says to a peer."""
+        return Hello(self.names.own.decode(), peer, __version__)
+
+    def open_link(self, pipe: Pipe, actor: Actor, release: str) -> Link:
+        """Both sides have said hello. `actor` is the peer."""
+        peer, visitor = self.peers[actor.name], Visitor(self._broker, self.names, actor, self._ship)
+
+        def on_closed(reason: str) -> None:
+            del self._visitors[link]
+            self._status = []
+            peer.links.remove(link)
+            if not self.is_closed:
+                peer.report(f"the link has closed: {reason}")
+            visitor.close()
+
+        link = Link(pipe, self._broker.clock, visitor.on_call, on_closed)
+        self._visitors[link] = visitor
+        self._status = []
+        peer.add_link(link, one_line(release))
+        return link
+
+    def on_hello(self, request: Request) -> None:
+        """A client says that it is a peer. Raises an error that tells its operator what is wrong."""
+        hello, client, own = read(_hellos, request.payload), request.client, self.names.own.decode()
+        policy, user = self._broker.access.policy, request.author.name if request.author is not None else ""
+        if hello.to != own:
+            raise error("INVALID_REQUEST", reason=f"this is the cluster {own}, and not {one_line(hello.to)}")
+        if policy is None:
+            raise error(
+                "FORBIDDEN", reason=f"the cluster {own} has no users: each of its peers must be one, see docs/federation.md"
+            )
+        if user != hello.name or client.actor.method == "token":  # the issuer of access tokens does not choose the peers
+            raise error("FORBIDDEN", reason=f"the key must be that of the user {one_line(hello.name)}, not of {user}")
+        if user not in self.peers:
+            raise error("FORBIDDEN", reason=f"the cluster {own} does not have {user} in --peers")
+        if not request.reply_to or client.id in self._accepted:
+            raise error("INVALID_REQUEST", reason="a connection has one link, and needs a reply subject")
+        if len(self.peers[user].links) >= PEER_LINKS_MAX:
+            raise error("LIMIT_EXCEEDED", reason=f"{PEER_LINKS_MAX} links of one peer")
+        request.respond(msgspec.json.encode(self.hello(user)))
+        pipe = _Accepted(client, request.reply_to, partial(self._accepted.pop, client.id, None))
+        self._accepted[client.id] = user, self.open_link(pipe, client.actor._replace(name=user), hello.release)
+
+    def on_data(self, request: Request) -> None:
+        """Bytes of a link that the peer has dialed."""
+        user, link = self._accepted.get(request.client.id, ("", None))
+        if link is not None and (request.author is None or request.author.name != user):
+            link.close("its user has changed")
+        if link is None or link.is_closed:
+            raise error("FORBIDDEN", reason="this connection is no link of a peer")
+        link.feed(request.payload)
+
+    def client_closed(self, client: Client) -> None:
+        """A connection has closed."""
+        if client.id in self._accepted:
+            self._accepted[client.id][1].close("the connection has ended")
+
+    # --- Monitoring -----------------------------------------------------------------------------------------------
+
+    def _all_peers(self) -> list[Peer]:
+        return [*self.peers.values(), *(peer for peer in self._former.values() if peer.backlogs)]
+
+    def own_status(self) -> list[PeerStatus]:
+        """The state of each peer on this broker. It is at most a second old, because it needs all queues."""
+        self._status = self._status or [peer.status(self._broker.clock.wall_ms()) for peer in self._all_peers()]
+        return self._status
+
+    def status(self) -> list[PeerStatus]:
+        """The sums of all brokers that reply."""
+        others = self._relay.statuses.values() if self._relay is not None else ()
+        return totals(each for statuses in (self.own_status(), *others) for each in statuses)
+
+    def on_status(self, request: Request) -> None:
+        """Reply to PEER.STATUS."""
+        if not any(len(peer.backlogs) > _FEW_QUEUES for peer in self.peers.values()):
+            self._status = []
+        request.respond(success(cluster=self.names.own.decode(), peers=self.status()))

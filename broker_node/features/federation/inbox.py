@@ -1,0 +1,320 @@
+"""The inbox of a partition: stores the parcels of peers, each message once.
+
+A message needs what the SEND of a client needs: a grant of the peer's user, a mailbox with room, and the content policy. The
+commit that stores or refuses it also contains the mark of its stream. If an error can end by itself, the message and those after
+it wait at the sender.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator, Mapping
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.commands.content import Outgoing, screen_sends
+from broker_node.commands.forwardable import NullClient
+from broker_node.commands.request import Broker, Command, Request, Route, Scope
+from broker_node.features.federation.addresses import arriving_header, check_options
+from broker_node.features.federation.peer import Peer
+from broker_node.features.federation.rows import Kind, Mark, digest, mark_key, peer_in, ranges, stage_row, stand_in
+from broker_node.features.federation.wire import Answered, Letter, Parcel, Receipt, describe, read
+from broker_node.mailbox.audit_log import AuditEvent
+from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.mailbox.model import Transfer
+from broker_node.partition import Partition
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import owner_of_ids
+from broker_node.storage.records import unseal
+from mq9.access.principal import Actor, Author
+from mq9.errors import Mq9Error, NotLoaded, RequestError, StorageError, error
+from mq9.limits import PEER_MARK_KEEP_S, PEER_MARKS_BYTES_MAX
+from mq9.peers import ClusterNames
+from mq9.protocol.headers import SendOptions, parse_send_headers
+from mq9.protocol.priority import NAMES
+
+log = logging.getLogger("mq9.peers")
+
+_LETTERS_PER_TURN: Final = 128  # then other clients have their turn
+_SWEEP_S: Final = 3600.0
+_SWEEP_ROWS: Final = 1000
+_SWEEP_PAUSE_S: Final = 0.05
+_COMMAND: Final = Command(ignore_result, Scope.ADDRESS, None, name="PEER.STORE")
+_parcels: Final = msgspec.msgpack.Decoder(Parcel)
+_marks: Final = msgspec.msgpack.Decoder(Mark)
+
+# A generator that yields what it must wait for. It continues when this function calls its `done`, where an error is raised.
+_Steps = Generator[Callable[[Done], object], None, None]
+
+
+class Shipment(msgspec.Struct, array_like=True, frozen=True):
+    """A parcel on its way to the leader of its mailbox. Brokers send it as a msgpack array: append fields with defaults."""
+
+    author: Author  # the user of the peer
+    actor: Actor
+    address: bytes
+    parcel: bytes
+
+
+class Inbox:
+    """Receives the parcels for one partition, and deletes the marks that are not needed any more."""
+
+    def __init__(self, broker: Broker, partition: Partition, names: ClusterNames, peers: Mapping[str, Peer]) -> None:
+        self.broker = broker
+        self.partition = partition
+        self.names = names
+        self.active: set[bytes] = set()  # marks whose parcel is being stored; the store has the valid value of all others
+        self._peers = {digest(name.encode()): peer for name, peer in peers.items()}
+        self._sizes: Counter[bytes] = Counter()  # of the marks, by the digest of their peer
+        self._sweep(self._delete_old())
+
+    def receive(self, shipment: Shipment, done: Answered) -> None:
+        """Store what is new, and answer when it is durable. Raises an Mq9Error before any change."""
+        parcel, backend = read(_parcels, shipment.parcel), self.partition.durable
+        key = mark_key(backend, shipment.author.name, parcel.stream, shipment.address)
+        peer = self._peers.get(peer_in(key))
+        if peer is None:
+            raise error("UNAVAILABLE", reason="the brokers of the peer differ in --peers")
+        if key in self.active:
+            raise error("UNAVAILABLE", reason="the peer is storing an earlier parcel")
+        if not backend.is_writable:
+            raise error("STORAGE_FULL")
+        value = backend.store.get(Table.PEER, key)
+        if value is None and peer.marks_bytes > PEER_MARKS_BYTES_MAX:
+            raise error("LIMIT_EXCEEDED", reason="the peer remembers too many streams and mailboxes of this cluster")
+        self.active.add(key)
+        _Arrival(self, peer, shipment, key, value, done).begin(parcel)
+
+    def read_mark(self, key: bytes, value: bytes | None) -> Mark:
+        """Raises DATA_DAMAGED if another broker has an intact copy."""
+        try:
+            return _marks.decode(unseal(key, value)) if value is not None else Mark()
+        except StorageError as failure:
+            self.partition.on_damaged(failure)
+            if self.partition.has_intact_replica():
+                raise
+            log.warning("the mark of a peer is damaged, so one parcel may be stored twice; run `mq9 verify`")
+            return Mark()
+
+    def count(self, peer: bytes, size: int) -> None:
+        """The marks of the peer with this digest have grown."""
+        self._sizes[peer] += size
+        if peer in self._peers:
+            self._peers[peer].marks_bytes += size
+
+    def close(self) -> None:
+        for peer, size in list(self._sizes.items()):
+            self.count(peer, -size)
+
+    def _sweep(self, steps: Iterator[bool]) -> None:
+        is_done = next(steps, True)
+        later_s = self.partition.clock.monotonic_s() + (_SWEEP_S if is_done else _SWEEP_PAUSE_S)
+        self.partition.timers.at(later_s, self._sweep, self._delete_old() if is_done else steps)
+
+    def _delete_old(self) -> Iterator[bool]:
+        """Delete old marks, and count the others. Yields False before each pause."""
+        backend, sizes, rows_read = self.partition.durable, Counter[bytes](), 0
+        yield False
+        for first, stop in ranges(backend, Kind.MARK):
+            start = first
+            while rows := backend.store.scan(Table.PEER, start, stop, _SWEEP_ROWS):
+                for key, value in rows:
+                    if self._is_old(key, value):
+                        backend.commit.batch.delete(Table.PEER, key)
+                        backend.commit.then(ignore_result)
+                    else:
+                        sizes[peer_in(key)] += len(key) + len(value)
+                start, rows_read = rows[-1][0] + b"\0", rows_read + len(rows)
+                if rows_read >= _SWEEP_ROWS:
+                    rows_read = 0
+                    yield False
+        for peer in sizes.keys() | self._sizes.keys():
+            self.count(peer, sizes[peer] - self._sizes[peer])
+
+    def _is_old(self, key: bytes, value: bytes) -> bool:
+        try:
+            mark = self.read_mark(key, value)
+        except StorageError:
+            return False
+        # Without the shorter time, one user of the peer could use up the room for marks with mailboxes that do not exist.
+        keep_s = PEER_MARK_KEEP_S if mark.has_stored else _SWEEP_S
+        return key not in self.active and mark.used_ms + keep_s * 1000 < self.partition.clock.wall_ms()
+
+
+class _Arrival(Request):
+    """One parcel while it is being stored. For the content policy, it is the request of the peer's user."""
+
+    def __init__(self, inbox: Inbox, peer: Peer, shipment: Shipment, key: bytes, value: bytes | None, done: Answered) -> None:
+        super().__init__(inbox.broker, NullClient(), Route(b"", _COMMAND, shipment.address), b"", b"", b"")
+        self.partition, self.author = inbox.partition, shipment.author
+        self._inbox = inbox
+        self._peer = peer
+        self._actor = shipment.actor
+        self._key = key
+        self._value = value
+        self._done = done
+        self._source = stand_in(self.partition.durable, shipment.address)
+        self._size = len(key) + len(value) if value is not None else 0
+        self._mark = Mark()
+        self._staged = 0  # the last number in a staged mark
+        self._stored = 0  # messages since then
+        self._obstacle = ""
+        self._missing: Mq9Error | None = None  # the search for the mailbox asks all brokers, so it is done once
+        self._failure: Mq9Error | None = None  # of a commit
+        self._steps: _Steps
+        self._results: list[Mq9Error | None] | None = None  # while `_resume` runs: of the step that has ended at once
+
+    def begin(self, parcel: Parcel) -> None:
+        self._steps = self._store_all(parcel)
+        self._resume(None)
+
+    def fail(self, failure: Mq9Error) -> None:
+        """The quarantine could not be created."""
+        self._resume(failure)
+
+    def _resume(self, failure: Mq9Error | None) -> None:
+        """Run the steps until one must wait. One commit contains their messages and the mark."""
+        if self._results is not None:
+            self._results.append(failure)
+            return
+        if self._failure is not None or self.partition.transfers.is_closed:
+            self._end(self._failure or error("UNAVAILABLE", reason="the mailbox is moving to another broker"))
+            return
+        commit, self._results = self.partition.durable.commit, [failure]
+        with commit.atomic():
+            try:
+                while self._results:
+                    result = self._results.pop()
+                    wait = self._steps.throw(result) if result is not None else next(self._steps)
+                    try:
+                        wait(self._resume)
+                    except Mq9Error as raised:
+                        self._results.append(raised)
+                is_done = False
+            except StopIteration:
+                is_done = True
+            except Exception:  # the staged messages need their mark, and the sender its answer
+                log.exception("a bug in a parcel of a peer")
+                self._obstacle, is_done = describe(error("INTERNAL")), True
+            self._results = None
+            self._stage_mark()
+            if is_done:
+                commit.then(self._end)
+
+    def _stage_mark(self) -> None:
+        if self._mark.last > self._staged:
+            self._staged, self._mark.used_ms = self._mark.last, self.partition.clock.wall_ms()
+            size = stage_row(self.partition.durable, self._key, self._mark)
+            self._inbox.count(peer_in(self._key), size - self._size)
+            self.partition.durable.commit.then(self._on_committed, self._stored)
+            self._size, self._stored = size, 0
+
+    def _on_committed(self, failure: Mq9Error | None, stored: int) -> None:
+        self._failure = self._failure or failure
+        if failure is None:
+            self._peer.counts.received += stored
+
+    def _end(self, failure: Mq9Error | None) -> None:
+        self._inbox.active.discard(self._key)
+        receipt = Receipt(self._mark.last, self._mark.refusals, self._obstacle)
+        self._done(self._failure or failure, msgspec.msgpack.encode(receipt))
+
+    # --- The steps ------------------------------------------------------------------------------------------------
+
+    def _store_all(self, parcel: Parcel) -> _Steps:
+        try:
+            mark = self._mark = self._inbox.read_mark(self._key, self._value)
+            self._staged = mark.last
+            new = [letter for letter in parcel.letters if letter.number > mark.last]
+            if new:  # the sender has committed all refusals that it does not send again
+                numbers = {letter.number for letter in parcel.letters}
+                mark.refusals = {number: text for number, text in mark.refusals.items() if number in numbers}
+            for count, letter in enumerate(new, 1):
+                if letter.number > mark.last:
+                    yield from self._store_or_refuse(letter)
+                    mark.last = letter.number
+                if not count % _LETTERS_PER_TURN:
+                    yield self._pause
+        except Mq9Error as failure:
+            self._obstacle = describe(failure)
+
+    def _pause(self, done: Done) -> None:
+        self.partition.hooks.call_soon(partial(done, None))
+
+    def _store_or_refuse(self, letter: Letter) -> _Steps:
+        """Raises the errors that can end by themselves."""
+        audit = self.broker.audit
+        event = self.event = AuditEvent(self._actor, _COMMAND.name, self.argument, len(letter.payload)) if audit else None
+        try:
+            yield from self._store(letter)
+            self._stored += 1
+            self._mark.has_stored = True
+        except RequestError as failure:
+            self._mark.refusals[letter.number] = describe(failure)
+            if event is not None:
+                event.result = failure.code
+        if audit is not None and event is not None and (event.result or event.detail):  # a stored message has the event TRANSFER
+            audit.add(event, self.partition)
+
+    def _store(self, letter: Letter) -> _Steps:
+        access, transfers = self.broker.access, self.partition.transfers
+        outgoing = self._read(letter)
+        size, priority, session = len(letter.payload), NAMES[outgoing.options.tier], outgoing.options.session
+        access.check_later(self.author, self.argument, size, priority)
+        if session:  # the sender has made the copy, but the receiver will send its answers there
+            access.check_later(self.author, session, size, priority, is_counted=True)
+        yield from self._check_mailbox()
+        if access.checks is not None:
+            screened: list[Outgoing] = []
+            yield from self._screen(outgoing, screened)
+            [outgoing] = screened
+            if not outgoing.is_held:
+                yield from self._check_mailbox()  # again, because the model can take a while
+        transfers.stage(self._source, msgspec.structs.replace(outgoing.message, actor=self._actor))
+
+    def _check_mailbox(self) -> _Steps:
+        if self._missing is not None:
+            raise self._missing.with_traceback(None)
+        try:
+            yield partial(self.partition.transfers.check, self._source, (self.argument,))
+        except Mq9Error as failure:
+            self._missing = failure if failure.code == "MAILBOX_NOT_FOUND" else None
+            raise
+
+    def _screen(self, outgoing: Outgoing, screened: list[Outgoing]) -> _Steps:
+        def screen(done: Done) -> None:
+            def then(results: list[Outgoing]) -> None:
+                screened.extend(results)
+                done(None)
+
+            screen_sends(self, self._source, [outgoing], then)
+
+        while not screened:
+            try:
+                yield screen
+            except NotLoaded as waiting:
+                yield partial(waiting.load, account=self._peer.name)
+
+    def _read(self, letter: Letter) -> Outgoing:
+        """The message with its options. Its delay and its time to live have begun at the sender."""
+        size, limit, name = len(letter.header) + len(letter.payload), self.broker.settings.max_payload, self._peer.name
+        if size > limit:
+            raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
+        header, is_copy = arriving_header(self._inbox.names, letter.header, letter.sender, name)
+        options = parse_send_headers(header)
+        if is_copy:
+            options = SendOptions(options.tier, tags=options.tags, storage=options.storage, task=options.task)
+        check_options(options)
+        if options.task:
+            raise error("INVALID_HEADER", name="mq9-task", reason="not possible in a parcel")
+        delay_ms = max(options.delay_ms - letter.waited_ms, 0)
+        ttl_ms = options.ttl_ms and max(options.ttl_ms - max(letter.waited_ms - options.delay_ms, 0), 1)
+        msg_id = options.idempotency_id and b"%b%b %b" % (owner_of_ids(name), letter.sender.encode(), options.idempotency_id)
+        message = Transfer(
+            self.argument, header, b"", letter.payload, options.tier, options.key, delay_ms, ttl_ms, options.tags, msg_id,
+            account=name,
+        )  # fmt: skip
+        return Outgoing(message, options)

@@ -1,0 +1,88 @@
+"""Federation between the brokers of one cluster: parcels go to the leader of their mailbox, and calls to a broker with a link.
+
+Each broker asks the others for the state of their peers once a second. So it knows their links, and can report the sums.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Final, Protocol
+
+import msgspec
+
+from broker_node.commands.forwardable import InternalRequest
+from broker_node.features.federation.peer import Peer
+from broker_node.features.federation.wire import Answered, Call, read
+from mq9.errors import Mq9Error, error
+from mq9.peer_status import PeerStatus
+
+SHIP: Final = b"$mq9.IN.PEER.SHIP"  # to the leader of a slot
+CALL: Final = b"$mq9.IN.PEER.CALL"  # this and the next one: to one broker
+STATUS: Final = b"$mq9.IN.PEER.STATUS"
+
+_calls: Final = msgspec.msgpack.Decoder(tuple[str, Call])
+_statuses: Final = msgspec.msgpack.Decoder(list[PeerStatus])
+
+
+class Router(Protocol):
+    """What federation uses of the `MailboxRouter`."""
+
+    internal_handlers: dict[bytes, Callable[[int, bytes, Answered], None]]
+
+    @property
+    def linked_nodes(self) -> Collection[str]:
+        """The other brokers to which there is a connection."""
+
+    @property
+    def feature_level(self) -> int: ...
+
+    def request_slot(self, slot: int, subject: bytes, body: bytes, done: Answered) -> None: ...
+
+    def request_node(self, node: str, request: InternalRequest) -> None: ...
+
+
+class Relay:
+    """Sets `Peer.relay` for the peers to which another broker has a link."""
+
+    def __init__(self, router: Router, peers: Mapping[str, Peer], own_status: Callable[[], list[PeerStatus]]) -> None:
+        self.statuses: dict[str, list[PeerStatus]] = {}  # by broker
+        self._router = router
+        self._peers = peers
+        self._asked: set[str] = set()  # brokers that have not replied yet
+        router.internal_handlers[CALL] = self._on_call
+        router.internal_handlers[STATUS] = lambda _slot, _body, done: done(None, msgspec.msgpack.encode(own_status()))
+
+    def tick(self) -> None:
+        """Ask the other brokers. One that has not replied since the last tick is no way to a peer."""
+        nodes = set(self._router.linked_nodes)
+        self.statuses = {node: each for node, each in self.statuses.items() if node in nodes and node not in self._asked}
+        self._choose()
+        for node in nodes - self._asked:
+            self._asked.add(node)
+            self._router.request_node(node, InternalRequest(STATUS, b"", partial(self._on_status, node)))
+
+    def _on_status(self, node: str, failure: Mq9Error | None, body: bytes) -> None:
+        self._asked.discard(node)
+        try:
+            if failure is not None:
+                raise failure
+            self.statuses[node] = read(_statuses, body)
+        except Mq9Error:  # also if the broker has no peers
+            self.statuses.pop(node, None)
+        self._choose()
+
+    def _choose(self) -> None:
+        ways = {status.name: node for node, statuses in self.statuses.items() for status in statuses if status.links}
+        for name, peer in self._peers.items():
+            peer.relay = partial(self._call, ways[name], name) if name in ways else None
+            peer.pump()
+
+    def _call(self, node: str, name: str, call: Call, done: Answered) -> None:
+        self._router.request_node(node, InternalRequest(CALL, msgspec.msgpack.encode((name, call)), done))
+
+    def _on_call(self, _slot: int, body: bytes, done: Answered) -> None:
+        name, call = read(_calls, body)
+        if name not in self._peers:
+            raise error("UNAVAILABLE", reason="the brokers of this cluster differ in --peers")
+        self._peers[name].call(call, done, may_relay=False)

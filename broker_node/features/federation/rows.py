@@ -1,0 +1,115 @@
+"""The rows of the table PEER. Their values are msgpack arrays: append fields with defaults, never reorder or remove.
+
+    slot u16 | QUEUE   | digest of the address                                  QueueRow
+    slot u16 | WAITING | digest of the address | number u64                     Waiting
+    slot u16 | MARK    | digest of the peer | stream u64 | digest of the address  Mark
+
+The slot is that of the address, also on a single broker, so that the rows are in their place after a conversion to workers.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from enum import IntEnum
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import EMPTY_STATE, Definition, Mailbox, StorageBackend
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import SEQUENCE_BITS, mailbox_id, pack_u64, slot_of
+from broker_node.storage.records import seal
+from mq9.limits import SLOTS
+
+_START: Final = struct.Struct(">HB")
+_DIGEST_BYTES: Final = 16
+_STAND_IN: Final = 1 << (SEQUENCE_BITS - 2)  # the first sequence that neither durable mailboxes nor those in memory reach
+
+
+class Kind(IntEnum):
+    """The numbers are on disk: append, never renumber."""
+
+    QUEUE = 0
+    WAITING = 1
+    MARK = 2
+
+
+class QueueRow(msgspec.Struct, array_like=True):
+    """The messages for one mailbox of a peer. Only the WAITING rows decide whether there are any."""
+
+    address: bytes  # with the name of the peer
+    last: int = 0  # the number of the newest message
+    messages: int = 0
+    sizes: dict[str, int] = {}  # bytes by account
+
+
+class Waiting(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A message in the outbox."""
+
+    stream: int
+    created_ms: int
+    expires_ms: int  # because of mq9-ttl; 0: never
+    account: str
+    sender: str
+    address: bytes  # for the repair of a damaged QUEUE row
+    header: bytes
+    payload: bytes
+
+
+class Mark(msgspec.Struct, array_like=True):
+    """How far a mailbox has received a stream."""
+
+    last: int = 0
+    used_ms: int = 0
+    refusals: dict[int, str] = {}  # of the last parcel, whose receipt may be lost
+    has_stored: bool = False  # otherwise no message can be doubled without this row
+
+
+def digest(name: bytes) -> bytes:
+    """A name in a key, whose parts have fixed sizes."""
+    return blake2b(name, digest_size=_DIGEST_BYTES).digest()
+
+
+def _start(backend: StorageBackend, kind: Kind, address: bytes) -> bytes:
+    return _START.pack(slot_of(address) if backend.slot is None else backend.slot, kind)
+
+
+def queue_key(backend: StorageBackend, address: bytes) -> bytes:
+    """`address` contains the name of the peer."""
+    return _start(backend, Kind.QUEUE, address) + digest(address)
+
+
+def waiting_prefix(key_of_queue: bytes) -> bytes:
+    """What precedes the number in the keys of the messages of a queue."""
+    return key_of_queue[:2] + bytes((Kind.WAITING,)) + key_of_queue[_START.size :]
+
+
+def mark_key(backend: StorageBackend, peer: str, stream: int, address: bytes) -> bytes:
+    """`address` is that of the mailbox in this cluster."""
+    return _start(backend, Kind.MARK, address) + digest(peer.encode()) + pack_u64(stream) + digest(address)
+
+
+def peer_in(key_of_mark: bytes) -> bytes:
+    """The digest of the peer."""
+    return key_of_mark[_START.size : _START.size + _DIGEST_BYTES]
+
+
+def ranges(backend: StorageBackend, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
+    """(start, stop) of all rows of one kind in a partition."""
+    for slot in range(SLOTS) if backend.slot is None else (backend.slot,):
+        yield _START.pack(slot, kind), _START.pack(slot, kind + 1)
+
+
+def stage_row(backend: StorageBackend, key: bytes, value: QueueRow | Waiting | Mark) -> int:
+    """Put a row into the open batch. Returns its size."""
+    record = seal(key, msgspec.msgpack.encode(value))
+    backend.commit.batch.put(Table.PEER, key, record)
+    return len(key) + len(record)
+
+
+def stand_in(backend: StorageBackend, address: bytes) -> Mailbox:
+    """An object in place of a mailbox that is in another cluster: the source of transfers, and the owner of idempotency ids."""
+    sequence = _STAND_IN + int.from_bytes(digest(address)[:8]) % _STAND_IN
+    return Mailbox(address, Definition(mailbox_id(address, sequence, backend.slot), 0), EMPTY_STATE, backend)

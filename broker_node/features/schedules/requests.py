@@ -1,0 +1,55 @@
+"""What the four SCHEDULE commands have in common: the name in a request, and the schedule in a reply."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from broker_node.commands.request import Request
+from broker_node.features.schedules.store import Schedule
+from broker_node.mailbox.model import Mailbox
+from mq9.clock import Clock, shown_ms
+from mq9.errors import error
+from mq9.features import SCHEDULES
+from mq9.limits import SCHEDULE_NAME_BYTES_MAX
+
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
+
+
+def find_mailbox(request: Request) -> Mailbox:
+    """The mailbox of the request. Raises UNAVAILABLE if a broker does not know schedules yet."""
+    request.partition.check_level(SCHEDULES, "schedules")
+    return request.mailbox()
+
+
+def parse_name(request: Request, name: str | None) -> bytes:
+    """The name of the schedule, which the audit log gets too. It becomes the value of a header. Raises INVALID_REQUEST."""
+    name = name or "default"
+    if len(name.encode()) > SCHEDULE_NAME_BYTES_MAX:
+        raise error("INVALID_REQUEST", reason=f"name is longer than {SCHEDULE_NAME_BYTES_MAX} bytes")
+    if _CONTROL.search(name):
+        raise error("INVALID_REQUEST", reason="name contains a control character")
+    if request.event is not None:
+        request.event.detail = name
+    return name.encode()
+
+
+def next_ms(schedule: Schedule, clock: Clock) -> int:
+    """The real time of the next run; 0 if there is none."""
+    if schedule.is_paused:
+        return 0
+    return schedule.next_ms if schedule.times.is_real else shown_ms(clock, schedule.next_ms)
+
+
+def describe(name: bytes, schedule: Schedule, clock: Clock) -> dict[str, object]:
+    """A schedule as clients get it."""
+    times = schedule.times
+    return {
+        "name": name.decode(), "cron": schedule.text, "every": _seconds(times.every_ms), "at": _seconds(times.at_ms),
+        "timezone": times.zone, "missed": schedule.missed, "paused": schedule.is_paused, "next_ms": next_ms(schedule, clock),
+        "last_ms": schedule.last_ms, "runs": schedule.runs, "problem": schedule.problem,
+    }  # fmt: skip
+
+
+def _seconds(time_ms: int) -> float:
+    return time_ms / 1000 if time_ms % 1000 else time_ms // 1000

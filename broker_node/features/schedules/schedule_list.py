@@ -1,0 +1,46 @@
+"""SCHEDULE.LIST.{address}: the schedules of a mailbox, in the order of their names."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.base.scans import Scan
+from broker_node.commands.request import Request
+from broker_node.features.schedules.requests import describe, find_mailbox
+from broker_node.mailbox.model import Mailbox
+from mq9.errors import error
+from mq9.limits import SCHEDULE_NAME_BYTES_MAX
+from mq9.protocol.replies import success
+from mq9.protocol.requests import bounded, decode
+
+_PAGE_DEFAULT: Final = 100
+_PAGE_MAX: Final = 250  # with the longest names, expressions and problems, the reply is smaller than the default maximum payload
+
+
+class ListRequest(msgspec.Struct):
+    """SCHEDULE.LIST."""
+
+    after: str | None = None
+    limit: int | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(ListRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, schedules, next}`; pass `next` as `after` to get the next page. It is empty at the end."""
+    body = decode(_decoder, request.payload)
+    limit, after = bounded("limit", body.limit, _PAGE_DEFAULT, 1, _PAGE_MAX), (body.after or "").encode()
+    if len(after) > SCHEDULE_NAME_BYTES_MAX:
+        raise error("INVALID_REQUEST", reason="after is not a `next` of this command")
+    mailbox = find_mailbox(request)
+    request.partition.run_scan(request, mailbox, _list(request, mailbox, after, limit))
+
+
+def _list(request: Request, mailbox: Mailbox, after: bytes, limit: int) -> Scan:
+    found = request.partition.schedules.store.page(mailbox, after, limit + 1)
+    schedules = [describe(name, each, request.partition.clock) for name, each in found[:limit] if each is not None]
+    yield 2 * len(found)
+    request.respond(success(schedules=schedules, next=found[limit - 1][0].decode() if len(found) > limit else ""))

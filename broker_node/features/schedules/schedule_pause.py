@@ -1,0 +1,34 @@
+"""SCHEDULE.PAUSE.{address}: pause a schedule, or resume it."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.commands.request import Request
+from broker_node.features.schedules.requests import describe, find_mailbox, parse_name
+from mq9.protocol.replies import success
+from mq9.protocol.requests import decode
+
+
+class PauseRequest(msgspec.Struct):
+    """SCHEDULE.PAUSE. `paused` is true if absent."""
+
+    name: str | None = None
+    paused: bool | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(PauseRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, schedule}`, once the change is durable."""
+    body = decode(_decoder, request.payload)
+    mailbox, name = find_mailbox(request), parse_name(request, body.name)
+    schedule = request.partition.schedules.pause(mailbox, name, is_paused=body.paused is not False)
+    if request.event is not None:
+        request.event.detail += "; paused" if schedule.is_paused else "; resumed"
+    reply = success(schedule=describe(name, schedule, request.partition.clock))
+    mailbox.backend.commit.then(partial(request.finish, reply=reply))

@@ -1,0 +1,134 @@
+"""SCHEDULE.SET.{address}: create a schedule, or replace the one with this name."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from functools import partial
+from typing import Final, get_args
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from broker_node.base.cron import parse_cron, parse_zone
+from broker_node.base.cron_calendar import is_extended
+from broker_node.commands.content import Outgoing, screen_schedule
+from broker_node.commands.request import Request
+from broker_node.commands.sends import headers_block, item_payload
+from broker_node.features.schedules.requests import describe, find_mailbox, next_ms, parse_name
+from broker_node.features.schedules.store import Missed, Schedule, ScheduledMessage, Times
+from broker_node.mailbox.model import Mailbox, Transfer
+from mq9.clock import Clock
+from mq9.errors import error
+from mq9.features import QUARTZ_DAYS
+from mq9.limits import HEADERS_BYTES_MAX, SCHEDULE_AHEAD_S_MAX, SCHEDULE_EVERY_S_MIN, SCHEDULE_NAME_BYTES_MAX
+from mq9.protocol.duration import milliseconds
+from mq9.protocol.headers import IN_MEMORY, NEW_TASK, cleaned, parse_send_headers
+from mq9.protocol.priority import NAMES
+from mq9.protocol.replies import success
+from mq9.protocol.requests import SendItem, decode, milliseconds_since
+
+_UPCOMING: Final = 5
+_EARLIEST_AT_S: Final = 1e9  # in the year 2001; a smaller number is a duration by mistake
+_OWN_HEADER_BYTES: Final = SCHEDULE_NAME_BYTES_MAX + 64  # mq9-schedule and mq9-due
+_REJECTED_HEADERS: Final = frozenset(
+    ("mq9-delay", "mq9-session", "mq9-context", "mq9-alternatives", "mq9-task-group", "mq9-schedule", "mq9-due")
+)
+
+
+class MessageItem(msgspec.Struct):
+    """`message` of SCHEDULE.SET: an item of `sends` without `to`."""
+
+    payload: str = ""
+    encoding: str | None = None
+    headers: dict[str, str] | None = None
+
+
+class SetRequest(msgspec.Struct):
+    """SCHEDULE.SET. `every` is seconds, and `at` seconds since 1970."""
+
+    name: str | None = None
+    cron: str | None = None
+    every: float | None = None
+    at: float | None = None
+    timezone: str | None = None
+    missed: str | None = None
+    message: MessageItem | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(SetRequest)
+_POLICIES: Final[dict[str, Missed]] = {name: name for name in get_args(Missed)}
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, schedule, is_new, upcoming}`, once the schedule is durable."""
+    body = decode(_decoder, request.payload)
+    mailbox, clock = find_mailbox(request), request.partition.clock
+    name = parse_name(request, body.name)
+    missed = _POLICIES.get((body.missed or "once").lower())
+    if missed is None:
+        raise error("INVALID_REQUEST", reason="missed must be once, all or skip")
+    wanted = Schedule(_parse_times(body, clock), (body.cron or "").strip(), missed)
+    if body.cron and is_extended(wanted.times.cron):
+        request.partition.check_level(QUARTZ_DAYS, "years, and days such as 15W and L-2,")
+    message = _admit_message(request, mailbox, body.message or MessageItem())
+    schedule, is_new = request.partition.schedules.set(mailbox, name, wanted, message)
+    reply = success(schedule=describe(name, schedule, clock), is_new=is_new, upcoming=_upcoming(schedule, clock))
+    mailbox.backend.commit.then(partial(request.finish, reply=reply))
+
+
+def _parse_times(body: SetRequest, clock: Clock) -> Times:
+    """The empty values of a schedule in a reply count as absent, so that a client can send it back."""
+    if sum(map(bool, (body.cron, body.every, body.at))) != 1:
+        raise error("INVALID_REQUEST", reason="a schedule needs exactly one of cron, every and at, and not empty or 0")
+    zone = parse_zone(body.timezone or "UTC")
+    if body.cron:
+        return Times(cron=parse_cron(body.cron), zone=zone)
+    if body.every:
+        if not SCHEDULE_EVERY_S_MIN <= body.every <= SCHEDULE_AHEAD_S_MAX:
+            raise error("INVALID_REQUEST", reason=f"every must be from {SCHEDULE_EVERY_S_MIN} to {SCHEDULE_AHEAD_S_MAX} seconds")
+        return Times(every_ms=milliseconds(body.every), zone=zone)
+    if (body.at or 0) < _EARLIEST_AT_S:
+        raise error("INVALID_REQUEST", reason="at is a time in seconds since 1970, and not a duration")
+    at_ms = milliseconds_since((body.at or 0) + 0.0001)  # a decimal fraction may be a little too small as a float
+    if at_ms > clock.real_ms() + SCHEDULE_AHEAD_S_MAX * 1000:
+        raise error("INVALID_REQUEST", reason=f"at is more than {SCHEDULE_AHEAD_S_MAX} seconds in the future")
+    return Times(at_ms=at_ms, zone=zone)
+
+
+def _admit_message(request: Request, mailbox: Mailbox, item: MessageItem) -> ScheduledMessage:
+    """The message, if the client could send it now. Each run checks the grants and the content again."""
+    header = _parse_headers(item.headers or {})
+    payload, options = item_payload(SendItem("", item.payload, item.encoding)), parse_send_headers(header)
+    if options.task not in (b"", NEW_TASK):
+        raise error("INVALID_HEADER", name="mq9-task", reason="a schedule can open new tasks, and nothing else")
+    if options.reference:
+        raise error("INVALID_REQUEST", reason="a schedule cannot send a file (mq9-object): an object belongs to one message")
+    if options.storage == IN_MEMORY:
+        raise error("INVALID_HEADER", name="mq9-storage", reason="`memory` is not possible in a schedule")
+    request.partition.check_storage(mailbox, options)
+    access, is_owner = request.broker.access, bool(request.owner_hash)
+    access.check_later(request.author, mailbox.address, len(payload), NAMES[options.tier], is_counted=True, is_owner=is_owner)
+    if access.checks is not None:
+        header = screen_schedule(request, mailbox, Outgoing(Transfer(mailbox.address, header, b"", payload), options))
+    return ScheduledMessage(header, payload, request.author, is_owner)
+
+
+def _parse_headers(headers: dict[str, str]) -> bytes:
+    """The header block. It has no mq9-msg-id, which would make each later run a duplicate of the first one."""
+    for name in headers:
+        if name.lower() in _REJECTED_HEADERS:
+            raise error("INVALID_HEADER", name=name.lower(), reason="not possible in a schedule")
+    header = headers_block({name: value for name, value in headers.items() if name.lower() != "mq9-msg-id"})
+    if len(header) > HEADERS_BYTES_MAX - _OWN_HEADER_BYTES:
+        raise error("INVALID_REQUEST", reason=f"the headers are longer than {HEADERS_BYTES_MAX - _OWN_HEADER_BYTES} bytes")
+    return cleaned(header) if parse_send_headers(header).needs_cleaning else header
+
+
+def _upcoming(schedule: Schedule, clock: Clock) -> list[str]:
+    """The next times in the zone of the schedule, with which a person can check an expression."""
+    times, time_ms = schedule.times, next_ms(schedule, clock)
+    texts: list[str] = []
+    while time_ms:
+        texts.append(datetime.fromtimestamp(time_ms // 1000, ZoneInfo(times.zone)).isoformat())
+        time_ms = times.after(time_ms, time_ms) if len(texts) < _UPCOMING else 0
+    return texts

@@ -1,0 +1,296 @@
+"""Schedules: a mailbox stores a message at given times. docs/schedules.md has the rules.
+
+A run stages the message and the next time of its schedule in one atomic block. So each time runs once, whichever broker leads the
+slot. The partition has one timer, for the earliest entry of all its queues (schedule_store.py). When it fires, a *round* runs
+some entries, in turns with the scans of clients. The next round begins when this one is durable.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker_node.base.scans import Scan
+from broker_node.base.timers import Timer
+from broker_node.features.schedules.store import (
+    Queue,
+    Schedule,
+    ScheduledMessage,
+    ScheduleStore,
+    entry_key,
+    queue_of,
+    stored_queues,
+    unpack_entry,
+)
+from broker_node.mailbox.audit_log import AuditEvent, name_of
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import NEVER_MS, Mailbox, StorageBackend, Transfer
+from broker_node.mailbox.writing.sends import Sends
+from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.storage.interface import Table
+from mq9.access.principal import NO_ACTOR, Actor
+from mq9.clock import shown_ms
+from mq9.errors import Mq9Error, StorageError, error
+from mq9.limits import SCAN_ROW_BYTES, SCHEDULE_CATCH_UP_MAX, SCHEDULE_LATE_S, SCHEDULE_RETRY_S_MAX, SCHEDULES_PER_MAILBOX_MAX
+from mq9.policy.marks import tagged
+from mq9.protocol.headers import parse_send_headers, with_lines
+from mq9.protocol.priority import NAMES
+
+log = logging.getLogger("mq9.schedules")
+
+_LATE_MS: Final = SCHEDULE_LATE_S * 1000
+_RETRY_MS: Final = 1000
+_WAIT_MS_MAX: Final = 1000  # the timer uses the monotonic clock, and somebody may correct the other clocks meanwhile
+_ENTRIES_PER_QUEUE: Final = 64  # in one round
+_ROUND_BYTES_MAX: Final = 4 * 1024 * 1024  # no further run is staged before the commit
+_RUN_BYTES: Final = 4096  # a run counts as so many bytes more than its message, so a round has at most 1,024 runs
+_ROWS_PER_RUN: Final = 25  # a scan reads this many rows in the time of one run
+_FIRST_OWNER: Final = -(1 << 20)  # of the scans; neither connections nor the reclaimer have these ids
+
+
+class Schedules:
+    """The schedules of one partition. Its methods stage changes; the caller waits for their commit."""
+
+    def __init__(self, writer: MessageWriter, sends: Sends) -> None:
+        self._writer = writer
+        self._sends = sends
+        self._mailboxes: Mailboxes = writer.mailboxes
+        self._clock = self._mailboxes.clock
+        self.store = ScheduleStore(self._mailboxes, self._on_queued)
+        self._owner = _FIRST_OWNER - (self._mailboxes.durable.slot or 0)
+        self._earliest: dict[Queue, int] = {}  # no entry of the queue is earlier. Empty queues are missing
+        self._timer: Timer | None = None
+        self._timer_s = 0.0
+        self._is_running = False  # a round has begun, and is not durable yet
+        self._is_closed = False
+        self._last_failure = ""
+        try:
+            for queue in stored_queues(self._mailboxes.durable):
+                self._read_earliest(queue)
+        except StorageError as failure:
+            if self._mailboxes.durable.slot is not None:
+                raise  # another replica leads the slot
+            self._report(failure)
+        self._start_timer()
+
+    def close(self) -> None:
+        """Run nothing any more."""
+        self._is_closed = True
+        self._mailboxes.scans.drop(self._owner)
+
+    # --- Requests -------------------------------------------------------------------------------------------------
+
+    def set(self, mailbox: Mailbox, name: bytes, wanted: Schedule, message: ScheduledMessage) -> tuple[Schedule, bool]:
+        """Create or replace a schedule. Returns it, and whether it is new. Raises an Mq9Error before any change."""
+        old, times = self.store.find(mailbox, name), wanted.times
+        if old is None and self.store.count(mailbox) >= SCHEDULES_PER_MAILBOX_MAX:
+            raise error("LIMIT_EXCEEDED", reason=f"{SCHEDULES_PER_MAILBOX_MAX} schedules of one mailbox")
+        new = replace(old or wanted, text=wanted.text, missed=wanted.missed)
+        if old is None or old.times != times:
+            new = replace(new, times=times, next_ms=0, retry_ms=0, late_runs=0, problem="")
+            new = replace(new, next_ms=times.at_ms or self._from_now(mailbox, new))
+            if not new.next_ms:
+                raise error("INVALID_REQUEST", reason=f"cron {wanted.text!r}: it never runs in the zone {times.zone}")
+        if (growth := self.store.message_growth(mailbox, name, message)) > 0:
+            self._writer.check_room(mailbox, growth)
+        self.store.change(mailbox, name, old, new, message)
+        return new, old is None
+
+    def pause(self, mailbox: Mailbox, name: bytes, *, is_paused: bool) -> Schedule:
+        """Pause or resume a schedule. The times in a pause do not run. Raises SCHEDULE_NOT_FOUND."""
+        old = self._find(mailbox, name)
+        if old.is_paused == is_paused:
+            return old
+        new = replace(old, is_paused=is_paused, retry_ms=0, late_runs=0)
+        if not is_paused and 0 < old.next_ms <= self._now_ms(mailbox, old):
+            new = replace(new, next_ms=self._from_now(mailbox, old))
+        self.store.change(mailbox, name, old, new)
+        return new
+
+    def remove(self, mailbox: Mailbox, name: bytes) -> None:
+        """Remove a schedule. Its messages stay. Raises SCHEDULE_NOT_FOUND."""
+        self.store.change(mailbox, name, self._find(mailbox, name), None)
+
+    def _find(self, mailbox: Mailbox, name: bytes) -> Schedule:
+        schedule = self.store.find(mailbox, name)
+        if schedule is None:
+            raise error("SCHEDULE_NOT_FOUND", name=name.decode())
+        return schedule
+
+    def _now_ms(self, mailbox: Mailbox, schedule: Schedule) -> int:
+        return queue_of(mailbox.backend, mailbox.id, schedule.times).now_ms(self._clock)
+
+    def _from_now(self, mailbox: Mailbox, schedule: Schedule) -> int:
+        """The first time in the future. If somebody has set the clock back, it is also after the latest run."""
+        now_ms, times = self._now_ms(mailbox, schedule), schedule.times
+        return times.after(max(now_ms, schedule.last_ms) if times.cron else now_ms, schedule.next_ms or now_ms)
+
+    # --- The timer ------------------------------------------------------------------------------------------------
+
+    def _on_queued(self, queue: Queue, time_ms: int) -> None:
+        if time_ms < self._earliest.get(queue, NEVER_MS):
+            self._earliest[queue] = time_ms
+            self._wake_in(time_ms - queue.now_ms(self._clock))
+
+    def _read_earliest(self, queue: Queue) -> None:
+        if keys := queue.keys(NEVER_MS, 1):
+            self._earliest[queue] = unpack_entry(keys[0]).time_ms
+        else:
+            self._earliest.pop(queue, None)
+
+    def _waits_ms(self) -> dict[Queue, int]:
+        """The time until the first entry of each queue."""
+        real_ms, broker_ms = self._clock.real_ms(), self._clock.wall_ms()
+        return {queue: time_ms - (real_ms if queue.is_real else broker_ms) for queue, time_ms in self._earliest.items()}
+
+    def _start_timer(self) -> None:
+        if self._earliest:
+            self._wake_in(min(self._waits_ms().values()))
+
+    def _wake_in(self, wait_ms: int) -> None:
+        """Start the timer, unless it fires earlier, or the end of a round starts it."""
+        deadline_s = self._clock.monotonic_s() + min(max(wait_ms, 0), _WAIT_MS_MAX) / 1000
+        if self._is_running or (self._timer is not None and self._timer_s <= deadline_s):
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_s = self._mailboxes.timers.at(deadline_s, self._on_timer), deadline_s
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        waits_ms = self._waits_ms()
+        due = sorted((queue for queue, wait_ms in waits_ms.items() if wait_ms <= 0), key=waits_ms.__getitem__)
+        if not due:
+            self._start_timer()
+        elif not self._is_closed:
+            self._is_running = True
+            backend = due[0].backend
+            queues = [queue for queue in due if queue.backend is backend]
+            self._mailboxes.scans.run(self._owner, self._round(backend, queues), partial(self._end_round, queues=[]))
+
+    # --- Rounds ---------------------------------------------------------------------------------------------------
+
+    def _round(self, backend: StorageBackend, queues: list[Queue]) -> Scan:
+        """Run the first entries of these queues. The one that has waited longest is first."""
+        size_bytes = 0
+        entries = ((queue, key) for queue in queues for key in queue.keys(queue.now_ms(self._clock), _ENTRIES_PER_QUEUE))
+        for queue, key in entries:
+            stored_bytes = self._on_entry(queue, key)
+            size_bytes += stored_bytes + _RUN_BYTES
+            yield _ROWS_PER_RUN + stored_bytes // SCAN_ROW_BYTES
+            if size_bytes > _ROUND_BYTES_MAX:
+                break
+        backend.commit.then(self._end_round, queues)
+
+    def _end_round(self, failure: Mq9Error | None, queues: list[Queue]) -> None:
+        self._is_running = False
+        if self._is_closed:
+            return
+        try:
+            for queue in queues:
+                self._read_earliest(queue)
+        except StorageError as unreadable:
+            failure = unreadable
+        if failure is None:
+            self._last_failure = ""
+            self._start_timer()
+        else:
+            self._report(failure)
+            self._wake_in(_RETRY_MS)
+
+    def _report(self, failure: Mq9Error) -> None:
+        if failure.text != self._last_failure and failure.code != "UNAVAILABLE":
+            self._last_failure = failure.text
+            log.warning("schedules cannot run: %s", failure.text)
+        if isinstance(failure, StorageError) and failure.code == "DATA_DAMAGED":
+            self._mailboxes.events.on_damaged(failure)
+
+    def _on_entry(self, queue: Queue, key: bytes) -> int:
+        """Run the schedule of an entry, or delete an entry that is outdated. Returns the size of the message."""
+        entry, backend = unpack_entry(key), queue.backend
+        try:
+            mailbox = self._mailboxes.by_mailbox_id(backend, entry.mailbox)
+        except StorageError as failure:
+            self._report(failure)
+            if self._mailboxes.events.has_intact_replica():
+                raise
+            mailbox = None  # no client can use it either
+        is_live = mailbox is not None and mailbox.expires_ms > self._clock.wall_ms()
+        schedule = self.store.find(mailbox, entry.name) if mailbox is not None and is_live else None
+        if mailbox is None or schedule is None or entry_key(backend, mailbox.id, entry.name, schedule) != key:
+            backend.commit.batch.delete(Table.SCHEDULE, key)
+            return 0
+        now_ms = queue.now_ms(self._clock)
+        if schedule.wake_ms > now_ms:
+            return 0  # somebody has just set the clock back
+        with backend.commit.atomic():
+            new, size_bytes = self._run(mailbox, entry.name, schedule, now_ms)
+            self.store.change(mailbox, entry.name, schedule, new)
+        return size_bytes
+
+    # --- Runs -----------------------------------------------------------------------------------------------------
+
+    def _run(self, mailbox: Mailbox, name: bytes, schedule: Schedule, now_ms: int) -> tuple[Schedule, int]:
+        """Run or skip one time. Returns the schedule after that, and the size of its message."""
+        times, due_ms = schedule.times, schedule.next_ms
+        catches_up = schedule.missed == "all" and schedule.late_runs < SCHEDULE_CATCH_UP_MAX
+        if now_ms - due_ms > _LATE_MS and not catches_up:
+            due_ms = times.latest(due_ms, now_ms)
+        is_skipped = schedule.missed == "skip" and now_ms - due_ms > _LATE_MS
+        self._mailboxes.counters.schedule_skips += is_skipped or due_ms != schedule.next_ms
+        size_bytes = 0
+        if not is_skipped:
+            schedule, size_bytes = self._attempt(mailbox, name, replace(schedule, next_ms=due_ms))
+            if schedule.problem:  # the time stays due, and the pauses between the attempts double
+                pause_ms = min(max(now_ms - due_ms, _RETRY_MS), SCHEDULE_RETRY_S_MAX * 1000)
+                return replace(schedule, retry_ms=now_ms + pause_ms), size_bytes
+        next_ms = times.after(due_ms, due_ms)
+        late_runs = schedule.late_runs + 1 if 0 < next_ms <= now_ms else 0
+        return replace(schedule, next_ms=next_ms, retry_ms=0, late_runs=late_runs), size_bytes
+
+    def _attempt(self, mailbox: Mailbox, name: bytes, schedule: Schedule) -> tuple[Schedule, int]:
+        """Stage the message for `next_ms`, or set `problem`. Returns the same as `_run`."""
+        counters = self._mailboxes.counters
+        due_ms = schedule.next_ms if schedule.times.is_real else shown_ms(self._clock, schedule.next_ms)
+        event = AuditEvent(NO_ACTOR, "SCHEDULE.RUN", name_of(mailbox), detail=name.decode())
+        try:
+            message = self.store.message(mailbox, name)
+            event.size = len(message.payload)
+            if message.author is not None:
+                event.actor = Actor(message.author.name, "schedule", message.author.address)
+            self._store(mailbox, name, message, due_ms)
+        except Mq9Error as failure:
+            if failure.code == "DATA_DAMAGED" and self._mailboxes.events.has_intact_replica():
+                raise
+            counters.schedule_failures += 1
+            if failure.text != schedule.problem:
+                event.result = failure.code
+                self._add_event(mailbox, event)
+            return replace(schedule, problem=failure.text), event.size
+        counters.schedule_runs += 1
+        event.set_ids((mailbox.last_id,))
+        self._add_event(mailbox, event)
+        return replace(schedule, last_ms=due_ms, runs=schedule.runs + 1, problem=""), event.size + len(message.header)
+
+    def _store(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int) -> None:
+        """Stage the message as if its author had sent it now. Raises an Mq9Error before any change."""
+        access, author, payload = self._mailboxes.access, message.author, message.payload
+        header, options = message.header, parse_send_headers(message.header)
+        access.check_later(author, mailbox.address, len(payload), NAMES[options.tier], is_owner=message.is_owner)
+        if findings := access.screen_again(author, mailbox.address, header, payload):
+            header, tags = tagged(header, options.tags, findings)
+            options = options._replace(tags=tags)
+        header = with_lines(header, b"mq9-schedule: %b\r\nmq9-due: %d\r\n" % (name, due_ms))
+        results: list[Mq9Error | None] = []  # a rejection arrives at once
+        transfer = Transfer(mailbox.address, header, b"", payload, account=author.name if author is not None else "")
+        self._sends.send(mailbox, options, transfer, author, lambda failure, _: results.append(failure))
+        if results and results[0] is not None:
+            raise results[0]
+
+    def _add_event(self, mailbox: Mailbox, event: AuditEvent) -> None:
+        audit = self._mailboxes.audit
+        if audit is not None:
+            (audit.add if mailbox.backend.is_memory else audit.add_change)(event)

@@ -1,0 +1,255 @@
+"""The rows of schedules, and their changes that are not committed yet.
+
+    mailbox u64 | 0                                      the number of schedules of the mailbox
+    mailbox u64 | 1 | name                               Schedule: its times and its position. Each run writes it
+    mailbox u64 | 2 | name                               ScheduledMessage
+    slot u16, 0 | clock u8 | time_ms u64 | mailbox u64 | name      empty: the schedule needs attention at this time
+
+The rows of the last kind are the *queues*: one for each slot and clock. No mailbox has the sequence 0. The queues show what is
+due without loading a mailbox. A single broker also has queues for each slot, so the conversion to a cluster changes no row.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from broker_node.base.cron import Cron
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox, StorageBackend
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import SEQUENCE_BITS, mailbox_range, pack_u64, slot_range, unpack_u64
+from broker_node.storage.records import seal, unseal
+from mq9.access.principal import Author
+from mq9.clock import Clock
+from mq9.errors import Mq9Error, StorageError, error
+
+Missed = Literal["once", "all", "skip"]
+
+_COUNT, _SCHEDULE, _MESSAGE = b"\0", b"\1", b"\2"
+_PREFIX_BYTES: Final = 9  # of all keys
+_ENTRY: Final = struct.Struct(">QQ")  # time_ms and mailbox in the key of a queue
+
+
+class Times(msgspec.Struct, array_like=True, frozen=True):
+    """When a schedule runs: it has one of the first three fields. Stored as a msgpack array: append fields with defaults."""
+
+    cron: str = ""  # from `parse_cron`
+    every_ms: int = 0
+    at_ms: int = 0
+    zone: str = "UTC"
+
+    @property
+    def is_real(self) -> bool:
+        """Whether its times are real times. An interval is a duration, and has broker times."""
+        return not self.every_ms
+
+    def after(self, time_ms: int, known_ms: int) -> int:
+        """The first time after `time_ms`; 0 if there is none. An interval continues from `known_ms`, one of its times."""
+        if self.every_ms:
+            return known_ms + ((time_ms - known_ms) // self.every_ms + 1) * self.every_ms
+        if self.cron:
+            return 1000 * Cron(self.cron, self.zone).after(time_ms // 1000)
+        return self.at_ms if self.at_ms > time_ms else 0
+
+    def latest(self, first_ms: int, until_ms: int) -> int:
+        """The last time up to `until_ms`. `first_ms` is one of the times, and not later."""
+        if self.cron:
+            return 1000 * Cron(self.cron, self.zone).latest(first_ms // 1000, until_ms // 1000)
+        return until_ms - (until_ms - first_ms) % self.every_ms if self.every_ms else first_ms
+
+
+class Schedule(msgspec.Struct, array_like=True, frozen=True):
+    """A schedule without its message. Stored as a msgpack array: append fields with defaults."""
+
+    times: Times
+    text: str = ""  # the cron expression as the client wrote it
+    missed: Missed = "once"
+    is_paused: bool = False
+    next_ms: int = 0  # the earliest time that has not run and was not skipped, on the clock of `times`; 0: none
+    retry_ms: int = 0  # when to try this time again, on the same clock; 0: no run has failed
+    last_ms: int = 0  # mq9-due of the latest message: a real time
+    runs: int = 0
+    late_runs: int = 0  # since `next_ms` was last in the future
+    problem: str = ""
+
+    @property
+    def wake_ms(self) -> int:
+        """Its time in the queue; 0: it is in none."""
+        return 0 if self.is_paused else self.retry_ms or self.next_ms
+
+
+class ScheduledMessage(msgspec.Struct, array_like=True, frozen=True):
+    """What each run stores. Stored as a msgpack array: append fields with defaults."""
+
+    header: bytes
+    payload: bytes
+    author: Author | None = None  # the client that has set the schedule; None: no access control
+    is_owner: bool = False  # it had the owner token, and needs no grant
+
+
+class Queue(NamedTuple):
+    """The schedules of one slot that follow the same clock, in the order of their times."""
+
+    backend: StorageBackend
+    slot: int
+    is_real: bool
+
+    @property
+    def prefix(self) -> bytes:
+        return pack_u64(self.slot << SEQUENCE_BITS) + bytes((self.is_real,))
+
+    def now_ms(self, clock: Clock) -> int:
+        return clock.real_ms() if self.is_real else clock.wall_ms()
+
+    def keys(self, until_ms: int, limit: int) -> list[bytes]:
+        """The keys of the first entries up to this time."""
+        return self.backend.store.keys(Table.SCHEDULE, self.prefix, self.prefix + pack_u64(until_ms + 1), limit)
+
+
+class Entry(NamedTuple):
+    """The key of a row of a queue."""
+
+    time_ms: int
+    mailbox: int
+    name: bytes
+
+
+_schedules: Final = msgspec.msgpack.Decoder(Schedule)
+_messages: Final = msgspec.msgpack.Decoder(ScheduledMessage)
+
+
+def unpack_entry(key: bytes) -> Entry:
+    """Raises DATA_DAMAGED."""
+    if len(key) < _PREFIX_BYTES + _ENTRY.size:
+        raise error("DATA_DAMAGED", reason=f"key {key.hex()} has the wrong length")
+    time_ms, mailbox = _ENTRY.unpack_from(key, _PREFIX_BYTES)
+    return Entry(time_ms, mailbox, key[_PREFIX_BYTES + _ENTRY.size :])
+
+
+def queue_of(backend: StorageBackend, mailbox: int, times: Times) -> Queue:
+    """The queue for a schedule of this mailbox."""
+    return Queue(backend, mailbox >> SEQUENCE_BITS, times.is_real)
+
+
+def entry_key(backend: StorageBackend, mailbox: int, name: bytes, schedule: Schedule | None) -> bytes:
+    """The key of the schedule in its queue; empty if it is in none."""
+    if schedule is None or not schedule.wake_ms:
+        return b""
+    return queue_of(backend, mailbox, schedule.times).prefix + _ENTRY.pack(schedule.wake_ms, mailbox) + name
+
+
+def stored_queues(backend: StorageBackend) -> Iterator[Queue]:
+    """The queues of the slots that have schedules."""
+    start, stop = slot_range(backend.slot)
+    while keys := backend.store.keys(Table.SCHEDULE, start, stop, 1):
+        slot = int.from_bytes(keys[0][:2])
+        yield from (Queue(backend, slot, is_real) for is_real in (False, True))
+        start = slot_range(slot)[1]
+
+
+def stage_removal(backend: StorageBackend, key: bytes) -> None:
+    """The reclaimer deletes this row of a removed mailbox: delete its row in the queue too."""
+    row = backend.store.get(Table.SCHEDULE, key) if key[8:_PREFIX_BYTES] == _SCHEDULE else None
+    if row is not None:
+        with suppress(StorageError):  # the entry is deleted when its time has come
+            if entry := entry_key(backend, unpack_u64(key[:8]), key[_PREFIX_BYTES:], _schedules.decode(unseal(key, row))):
+                backend.commit.batch.delete(Table.SCHEDULE, entry)
+
+
+class ScheduleStore:
+    """Reads and stages the rows of the schedules of one partition. They count as bytes of their mailboxes."""
+
+    def __init__(self, mailboxes: Mailboxes, on_queued: Callable[[Queue, int], None]) -> None:
+        """`on_queued` gets the time of each new entry of a queue when it is durable."""
+        self._mailboxes = mailboxes
+        self._on_queued = on_queued
+        self._staged: dict[bytes, list[bytes | None]] = {}  # by key: the values whose commit has not returned, the oldest first
+
+    def find(self, mailbox: Mailbox, name: bytes) -> Schedule | None:
+        """The schedule with its staged changes."""
+        key = pack_u64(mailbox.id) + _SCHEDULE + name
+        payload = self._payload(mailbox, key, self._row(mailbox, key))
+        return _schedules.decode(payload) if payload is not None else None
+
+    def message(self, mailbox: Mailbox, name: bytes) -> ScheduledMessage:
+        """The message of a schedule that exists. Raises DATA_DAMAGED."""
+        key = pack_u64(mailbox.id) + _MESSAGE + name
+        payload = self._payload(mailbox, key, self._row(mailbox, key))
+        if payload is None:
+            raise error("DATA_DAMAGED", reason="the message of the schedule cannot be read; set the schedule again")
+        return _messages.decode(payload)
+
+    def message_growth(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage) -> int:
+        """How many more bytes the mailbox has with this message for the schedule."""
+        key = pack_u64(mailbox.id) + _MESSAGE + name
+        return len(seal(key, msgspec.msgpack.encode(message))) - len(self._row(mailbox, key) or b"")
+
+    def count(self, mailbox: Mailbox) -> int:
+        """The number of schedules."""
+        key = pack_u64(mailbox.id) + _COUNT
+        payload = self._payload(mailbox, key, self._row(mailbox, key))
+        return unpack_u64(payload) if payload is not None else 0
+
+    def page(self, mailbox: Mailbox, after: bytes, limit: int) -> list[tuple[bytes, Schedule | None]]:
+        """The stored schedules whose names follow `after`, with their names. None stands for a damaged one."""
+        prefix = mailbox_range(mailbox.id)[0]
+        rows = mailbox.backend.store.scan(Table.SCHEDULE, prefix + _SCHEDULE + after + b"\0", prefix + _MESSAGE, limit)
+        payloads = [(key[_PREFIX_BYTES:], self._payload(mailbox, key, row)) for key, row in rows]
+        return [(name, _schedules.decode(payload) if payload is not None else None) for name, payload in payloads]
+
+    def change(
+        self, mailbox: Mailbox, name: bytes, old: Schedule | None, new: Schedule | None, message: ScheduledMessage | None = None
+    ) -> None:
+        """Stage a new schedule, a change or a removal. `old` comes from `find`. Without `message`, the schedule keeps its own."""
+        backend, prefix = mailbox.backend, pack_u64(mailbox.id)
+        payloads = {prefix + _SCHEDULE + name: msgspec.msgpack.encode(new) if new is not None else None}
+        if message is not None or new is None:
+            payloads[prefix + _MESSAGE + name] = msgspec.msgpack.encode(message) if message is not None else None
+        if old is None or new is None:
+            count = self.count(mailbox) + (1 if old is None else -1)
+            payloads[prefix + _COUNT] = pack_u64(count) if count > 0 else None
+        rows = {key: seal(key, payload) if payload is not None else None for key, payload in payloads.items()}
+        before = {key: self._row(mailbox, key) for key in rows}
+        changed = [key for key, row in rows.items() if row != before[key]]
+        if not changed:
+            return
+        for key in changed:
+            self._staged.setdefault(key, []).append(rows[key])
+            mailbox.size_bytes += len(rows[key] or b"") - len(before[key] or b"")
+        batch = backend.commit.batch
+        batch.update({Table.SCHEDULE: {key: rows[key] for key in changed}})
+        if entry := entry_key(backend, mailbox.id, name, old):
+            batch.delete(Table.SCHEDULE, entry)
+        if entry := entry_key(backend, mailbox.id, name, new):
+            batch.put(Table.SCHEDULE, entry, seal(entry, b""))
+        if not mailbox.is_state_dirty:
+            backend.mark_dirty(mailbox)
+        mailbox.after_commit(self._on_committed, mailbox, changed, new)
+
+    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, keys: list[bytes], new: Schedule | None) -> None:
+        for key in keys:
+            values = self._staged[key]
+            del values[0]
+            if not values:
+                del self._staged[key]
+        if failure is None and new is not None and new.wake_ms:
+            self._on_queued(queue_of(mailbox.backend, mailbox.id, new.times), new.wake_ms)
+
+    def _row(self, mailbox: Mailbox, key: bytes) -> bytes | None:
+        staged = self._staged.get(key)
+        return staged[-1] if staged else mailbox.backend.store.get(Table.SCHEDULE, key)
+
+    def _payload(self, mailbox: Mailbox, key: bytes, row: bytes | None) -> bytes | None:
+        """A damaged row counts as missing, so that a client can replace it. Raises DATA_DAMAGED if another broker has a copy."""
+        try:
+            return unseal(key, row) if row is not None else None
+        except StorageError as failure:
+            self._mailboxes.report_damage(mailbox, failure)
+            if self._mailboxes.events.has_intact_replica():
+                raise
+            return None

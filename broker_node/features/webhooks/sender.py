@@ -1,0 +1,58 @@
+"""The thread that makes the HTTP requests of webhooks, with its own event loop. It starts with the first request."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+from threading import Thread
+
+from broker_node.features.webhooks.calls import Call
+from mq9.networks import Networks
+
+log = logging.getLogger("mq9.webhooks")
+
+
+class HttpSender:
+    """A `Sender`. Its public methods run on the thread of the broker."""
+
+    def __init__(self, allowed: Networks, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
+        self._allowed = allowed
+        self._call_soon = call_soon_threadsafe
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread = Thread(target=self._run, name="mq9-webhooks", daemon=True)
+        self._closing = asyncio.Event()
+        self._requests: set[asyncio.Task[None]] = set()
+
+    def send(self, call: Call) -> None:
+        if self._loop is None:
+            self._loop = asyncio.new_event_loop()
+            self._thread.start()
+        self._loop.call_soon_threadsafe(self._begin, call)
+
+    def close(self) -> None:
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._closing.set)
+            self._thread.join()
+
+    def _run(self) -> None:
+        loop = self._loop
+        assert loop is not None
+        with asyncio.Runner(loop_factory=lambda: loop) as runner:  # at the end, it cancels the requests
+            runner.run(self._closing.wait())
+
+    def _begin(self, call: Call) -> None:
+        request = asyncio.create_task(self._post(call))
+        self._requests.add(request)
+        request.add_done_callback(self._requests.discard)
+
+    async def _post(self, call: Call) -> None:
+        from mq9.http_post import Outcome, post  # noqa: PLC0415  # its imports would delay the start of the broker
+
+        try:
+            outcome = await post(call.url, call.headers, call.body, self._allowed)
+        except Exception as failure:  # noqa: BLE001  # a bug must not keep the place of the call; its text can contain the URL
+            log.error("a bug in the call of a webhook: %s", type(failure).__name__)  # noqa: TRY400  # see above
+            outcome = Outcome("internal error")
+        self._call_soon(partial(call.done, outcome))

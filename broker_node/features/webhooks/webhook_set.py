@@ -1,0 +1,38 @@
+"""WEBHOOK.SET.{address}: the URL that the mailbox calls when work waits. Not in the published protocol."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.commands.request import Request
+from broker_node.features.webhooks.signature import key_of
+from broker_node.features.webhooks.webhooks import Webhook
+from mq9.features import WEBHOOKS
+from mq9.networks import check_url
+from mq9.protocol.replies import success
+from mq9.protocol.requests import decode
+
+
+class WebhookRequest(msgspec.Struct):
+    """WEBHOOK.SET. Without `secret`, the mailbox keeps its secret, or gets a new one."""
+
+    url: str | None = None
+    secret: str | None = None
+
+
+webhook_decoder: Final = msgspec.json.Decoder(WebhookRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, webhook: {url, secret, calls, failures, last_ms, problem}}`, once the webhook is durable."""
+    body = decode(webhook_decoder, request.payload)
+    mailbox, webhooks = request.mailbox(), request.partition.webhooks
+    request.partition.check_level(WEBHOOKS, "webhooks")
+    url = (body.url or "").strip()
+    check_url(url, webhooks.calls.allowed, "--webhook-networks")
+    key = key_of(body.secret) if body.secret else b""
+    webhooks.set(mailbox, Webhook(url, key, request.account.name, request.author, is_by_owner=bool(request.owner_hash)))
+    mailbox.backend.commit.then(partial(request.finish, reply=success(webhook=webhooks.describe(mailbox))))

@@ -1,0 +1,330 @@
+"""The webhooks of a partition: stores them, and decides when a mailbox calls. Decision 0049 has the reasons.
+
+Each webhook is in one of three states:
+
+    idle      no work waits, and no worker has messages. The next commit of the mailbox starts the timer
+    timed     a timer examines the mailbox (waiting_work.py): after a commit, after a pause, or regularly while workers are busy
+    calling   the call waits for its turn, or runs (broker_node/features/webhooks). Its end starts the timer
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from broker_node.base.timers import Timer
+from broker_node.features.webhooks.calls import Call, WebhookCalls
+from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
+from broker_node.features.webhooks.waiting_work import NO_GROUP, Progress, Work, find_work
+from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.mailbox.model import Mailbox, StorageBackend
+from broker_node.mailbox.reading.fair_taker import FairTaker
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import pack_u64, slot_range, unpack_u64
+from broker_node.storage.records import seal, unseal
+from mq9.access.principal import Author
+from mq9.clock import shown_ms
+from mq9.errors import Mq9Error, StorageError, error
+from mq9.limits import WEBHOOK_GAP_S, WEBHOOK_PAUSE_S, WEBHOOK_PAUSE_S_MAX, WEBHOOKS_MAX
+
+if TYPE_CHECKING:
+    from mq9.http_post import Outcome
+
+log = logging.getLogger("mq9.webhooks")
+
+EVENT_TYPE: Final = "mailbox.work_waiting"
+SETTLE_S: Final = 0.1  # from a commit to the examination: the messages of this time cause one call, or a worker takes them
+OBSERVE_S: Final = 1.0  # between the examinations of a mailbox whose workers are busy
+_EXAMINE_S: Final = 0.001  # the pauses are at least so long for each group or observed mailbox, which limits the work
+_EXAMINE_WORK: Final = 10  # an examination takes as long as a timer for this many messages
+_GROUPS_NAMED: Final = 20  # in one call
+_JITTER: Final = 0.1  # a pause is up to this share longer, so that the calls of many mailboxes spread
+
+
+class Webhook(msgspec.Struct, array_like=True):
+    """A WEBHOOK row. Stored as a msgpack array: append fields with defaults."""
+
+    url: str
+    key: bytes  # of the signature
+    account: str  # the user or network that has set the webhook
+    author: Author | None  # the same client, whose grant each call needs; None: no access control
+    is_by_owner: bool  # it had the owner token
+    calls: int = 0
+    failures: int = 0
+    last_ms: int = 0  # when the last call ended
+    problem: str = ""  # why it failed
+    is_gone: bool = False  # the receiver wants no more calls
+
+
+_webhooks: Final = msgspec.msgpack.Decoder(Webhook)
+
+
+@dataclass(slots=True, eq=False)
+class _Watch:
+    """The state of a webhook in memory."""
+
+    mailbox_id: int
+    backend: StorageBackend
+    webhook: Webhook
+    timer: Timer | None = None
+    timer_due_s: float = 0.0
+    is_calling: bool = False
+    called_for: dict[str, Progress] | None = None  # the waiting groups at the last call
+    pause_s: float = 0.0  # after the last call, if nothing changes
+    repeat_s: float = 0.0  # when this pause ends
+    earliest_s: float = 0.0  # no call begins before this time
+    event: tuple[str, bytes] | None = None  # the id and the body of a call that has not succeeded
+
+    def is_new(self, work: Work) -> bool:
+        """Whether a waiting group has made progress since the last call, or has not waited then."""
+        return any((self.called_for or {}).get(name) != progress for name, progress in work.waiting.items())
+
+    def due_s(self, work: Work) -> float:
+        """When the next call for this work may begin."""
+        return self.earliest_s if self.is_new(work) else max(self.earliest_s, self.repeat_s)
+
+
+class Webhooks:
+    """The webhooks of one partition. All of them are in memory."""
+
+    def __init__(self, groups: GroupStore, fair: FairTaker, calls: WebhookCalls) -> None:
+        self.calls = calls
+        self._groups = groups
+        self._fair = fair
+        self._mailboxes = groups.reader.mailboxes
+        self._clock = self._mailboxes.clock
+        self._watches: dict[int, _Watch] = {}  # by mailbox id
+        self._is_closed = False
+        durable = self._mailboxes.durable
+        try:
+            for key in durable.store.keys(Table.WEBHOOK, *slot_range(durable.slot), 1 << 30):
+                self._load(durable, unpack_u64(key))
+        except StorageError as failure:
+            self._report(failure)
+
+    def _load(self, backend: StorageBackend, mailbox_id: int) -> None:
+        """Use the webhook that the store has, or none."""
+        self._forget(mailbox_id)
+        key = pack_u64(mailbox_id)
+        try:
+            row = backend.store.get(Table.WEBHOOK, key)
+            if row is not None and not self._is_closed:
+                self._add(_Watch(mailbox_id, backend, _webhooks.decode(unseal(key, row))))
+        except StorageError as failure:
+            self._report(failure)
+
+    def _report(self, failure: StorageError) -> None:
+        self._mailboxes.counters.damaged_records += 1
+        log.error("a webhook cannot be read: %s; run `mq9 verify`", failure.text)
+        self._mailboxes.events.on_damaged(failure)
+
+    def _add(self, watch: _Watch) -> None:
+        self._watches[watch.mailbox_id] = watch
+        self.calls.webhooks.add(watch.webhook.account)
+        self._mailboxes.before_commit = self._on_commit
+        self._examine_in(watch, SETTLE_S)
+
+    def _forget(self, mailbox_id: int) -> None:
+        watch = self._watches.pop(mailbox_id, None)
+        if watch is not None:
+            self.calls.webhooks.add(watch.webhook.account, -1)
+            self.calls.observed.discard(watch)
+            if watch.timer is not None:
+                watch.timer.cancel()
+        if not self._watches:
+            self._mailboxes.before_commit = None
+
+    def close(self) -> None:
+        """Make no more calls."""
+        self._is_closed = True
+        for mailbox_id in list(self._watches):
+            self._forget(mailbox_id)
+
+    # --- Requests -------------------------------------------------------------------------------------------------
+
+    def describe(self, mailbox: Mailbox) -> dict[str, Any]:
+        """The webhook for clients that manage the mailbox, with its secret. Raises WEBHOOK_NOT_FOUND."""
+        watch = self._watches.get(mailbox.id)
+        if watch is None:
+            raise error("WEBHOOK_NOT_FOUND")
+        webhook = watch.webhook
+        return {
+            "url": webhook.url,
+            "secret": secret_of(webhook.key),
+            "calls": webhook.calls,
+            "failures": webhook.failures,
+            "last_ms": shown_ms(self._clock, webhook.last_ms),
+            "problem": webhook.problem,
+        }
+
+    def set(self, mailbox: Mailbox, webhook: Webhook) -> None:
+        """Stage a webhook. Without a key, it gets the present one or a new one. Raises STORAGE_FULL or LIMIT_EXCEEDED."""
+        watch = self._watches.get(mailbox.id)
+        backend = mailbox.backend
+        if not (backend.is_writable and backend.has_room(mailbox.definition.account, len(webhook.url))):
+            raise error("STORAGE_FULL")
+        if (watch is None or watch.webhook.account != webhook.account) and not self.calls.webhooks.has_room(webhook.account):
+            raise error("LIMIT_EXCEEDED", reason=f"{WEBHOOKS_MAX} webhooks on one broker, or the share of one user")
+        if watch is None:
+            webhook.key = webhook.key or new_key()
+            watch = _Watch(mailbox.id, backend, webhook)
+        else:
+            old = watch.webhook
+            webhook.key = webhook.key or old.key
+            webhook.calls, webhook.failures, webhook.last_ms = old.calls, old.failures, old.last_ms
+            if old.problem or (old.url, old.key) != (webhook.url, webhook.key):  # otherwise a program repeats it at its start
+                watch.called_for = watch.event = None
+                watch.earliest_s = min(watch.earliest_s, self._clock.monotonic_s() + WEBHOOK_GAP_S)
+            self._forget(mailbox.id)
+            watch.webhook, watch.timer = webhook, None
+        self._add(watch)
+        self._stage(watch)
+        backend.commit.then(self._on_changed, mailbox)
+
+    def remove(self, mailbox: Mailbox, done: Done) -> None:
+        """Remove the webhook, and call `done` when that is durable. Raises WEBHOOK_NOT_FOUND."""
+        if mailbox.id not in self._watches:
+            raise error("WEBHOOK_NOT_FOUND")
+        self._forget(mailbox.id)
+        mailbox.backend.commit.batch.delete(Table.WEBHOOK, pack_u64(mailbox.id))
+        mailbox.backend.commit.then(self._on_changed, mailbox)
+        mailbox.backend.commit.then(done)
+
+    @staticmethod
+    def _stage(watch: _Watch) -> None:
+        key = pack_u64(watch.mailbox_id)
+        watch.backend.commit.batch.put(Table.WEBHOOK, key, seal(key, msgspec.msgpack.encode(watch.webhook)))
+
+    def _on_changed(self, failure: Mq9Error | None, mailbox: Mailbox) -> None:
+        if failure is not None:
+            self._load(mailbox.backend, mailbox.id)
+
+    # --- Events of the mailboxes ----------------------------------------------------------------------------------
+
+    def on_removed(self, mailbox: Mailbox) -> None:
+        """A mailbox is removed with the open batch. The reclaimer deletes the row."""
+        if mailbox.id in self._watches:
+            self._forget(mailbox.id)
+            mailbox.backend.commit.then(self._on_changed, mailbox)
+
+    def _on_commit(self, backend: StorageBackend) -> None:
+        """A commit begins: examine the mailboxes whose messages or groups it changes."""
+        for mailbox in chain(backend.dirty_mailboxes, backend.changed_groups.values()):
+            watch = self._watches.get(mailbox.id)
+            if watch is not None:
+                self._examine_in(watch, max(SETTLE_S, len(mailbox.groups) * _EXAMINE_S))
+
+    # --- Examining ------------------------------------------------------------------------------------------------
+
+    def _examine_in(self, watch: _Watch, wait_s: float) -> None:
+        """Start the timer, unless it runs earlier anyway."""
+        due_s = self._clock.monotonic_s() + wait_s
+        if watch.is_calling or (watch.timer is not None and watch.timer_due_s <= due_s):
+            return
+        if watch.timer is not None:
+            watch.timer.cancel()
+        watch.timer, watch.timer_due_s = self._mailboxes.timers.at(due_s, self._examine, watch), due_s
+
+    def _examine(self, watch: _Watch) -> int:
+        watch.timer = None
+        self.calls.observed.discard(watch)
+        found = self._find(watch)
+        if found is None:
+            return _EXAMINE_WORK
+        mailbox, work = found
+        now_s = self._clock.monotonic_s()
+        if work.waiting and watch.due_s(work) <= now_s:
+            watch.is_calling = True
+            self.calls.add(watch.webhook.account, partial(self._make_call, watch))
+        elif work.waiting:
+            self._examine_in(watch, max(watch.due_s(work) - now_s, _EXAMINE_S))
+        if work.due_s < now_s + OBSERVE_S:
+            self._examine_in(watch, max(work.due_s - now_s, SETTLE_S))
+        if mailbox.staged_ops:  # its messages are not visible yet
+            self._examine_in(watch, SETTLE_S)
+        elif work.has_workers:
+            self.calls.observed.add(watch)
+            self._examine_in(watch, max(OBSERVE_S, len(self.calls.observed) * _EXAMINE_S))
+        return _EXAMINE_WORK + len(mailbox.groups)
+
+    def _find(self, watch: _Watch) -> tuple[Mailbox, Work] | None:
+        """The mailbox and its work; None if the webhook must not be called. A loaded mailbox has its timer for delays."""
+        if self._watches.get(watch.mailbox_id) is not watch or watch.webhook.is_gone:
+            return None
+        try:
+            mailbox = self._mailboxes.by_mailbox_id(watch.backend, watch.mailbox_id)
+            if mailbox is None:  # it was removed before the partition opened
+                self._forget(watch.mailbox_id)
+            elif mailbox.expires_ms > self._clock.wall_ms():
+                return mailbox, find_work(mailbox, self._groups, self._fair)
+        except StorageError as failure:
+            self._report(failure)
+        return None
+
+    # --- Calling --------------------------------------------------------------------------------------------------
+
+    def _make_call(self, watch: _Watch) -> Call | None:
+        """The call has its turn. A worker may have come meanwhile."""
+        found = self._find(watch)
+        if found is None or not found[1].waiting:
+            watch.is_calling = False
+            if found is not None:
+                self._examine_in(watch, SETTLE_S)
+            return None
+        mailbox, work = found
+        webhook = watch.webhook
+        if watch.is_new(work):
+            watch.pause_s, watch.event = 0.0, None
+        watch.called_for = work.waiting
+        if not self._mailboxes.access.may_manage_later(webhook.author, mailbox.address, is_owner=webhook.is_by_owner):
+            self._end_call(watch, "the user that has set the webhook may not manage the mailbox any more")
+            return None
+        call_id, body = watch.event = watch.event or ("msg_" + secrets.token_hex(16), self._body(mailbox, work))
+        headers = signed_headers(webhook.key, call_id, self._clock.real_ms() // 1000, body)
+        return Call(webhook.url, headers, body, partial(self._on_called, watch, webhook))
+
+    def _body(self, mailbox: Mailbox, work: Work) -> bytes:
+        timestamp = datetime.fromtimestamp(self._clock.real_ms() / 1000, UTC).isoformat(timespec="milliseconds")
+        groups = sorted(work.waiting.keys() - {NO_GROUP})[:_GROUPS_NAMED]
+        data = {"mail_address": mailbox.name, "groups": groups}
+        return msgspec.json.encode({"type": EVENT_TYPE, "timestamp": timestamp.replace("+00:00", "Z"), "data": data})
+
+    def _on_called(self, watch: _Watch, called: Webhook, outcome: Outcome) -> None:
+        if self._watches.get(watch.mailbox_id) is not watch:
+            return
+        webhook = watch.webhook
+        if (called.url, called.key) != (webhook.url, webhook.key):  # the outcome says nothing about the new webhook
+            watch.is_calling = False
+            self._examine_in(watch, WEBHOOK_GAP_S)
+            return
+        webhook.is_gone = outcome.is_gone
+        advice = "; there are no more calls until the webhook is set again" if webhook.is_gone else ""
+        self._end_call(watch, outcome.problem + advice, outcome.retry_after_s)
+
+    def _end_call(self, watch: _Watch, problem: str, retry_after_s: float = 0.0) -> None:
+        """Record the outcome, and begin the pause."""
+        webhook, counters, now_s = watch.webhook, self._mailboxes.counters, self._clock.monotonic_s()
+        if problem and not webhook.problem:
+            log.info("the webhook of mailbox id %d fails: %s", watch.mailbox_id, problem)
+        webhook.calls += 1
+        webhook.failures += bool(problem)
+        webhook.last_ms, webhook.problem = self._clock.wall_ms(), problem
+        counters.webhook_calls += 1
+        counters.webhook_failures += bool(problem)
+        watch.is_calling = False
+        watch.event = watch.event if problem else None
+        watch.pause_s = min(max(2 * watch.pause_s, WEBHOOK_PAUSE_S), WEBHOOK_PAUSE_S_MAX)
+        watch.repeat_s = now_s + watch.pause_s * (1 + _JITTER * secrets.randbelow(1000) / 1000)
+        watch.earliest_s = now_s + (max(WEBHOOK_PAUSE_S, retry_after_s) if problem else WEBHOOK_GAP_S)
+        self._examine_in(watch, WEBHOOK_GAP_S)
+        if watch.backend.is_writable and not self._mailboxes.storage_failure:  # a failed commit would end leases
+            self._stage(watch)
+            watch.backend.commit.then(ignore_result)

@@ -1,0 +1,1 @@
+"""Packs old messages into blocks, and uploads them."""

@@ -1,0 +1,322 @@
+"""Moves old messages of the mailboxes with an archive into compressed blocks (broker_node/storage/archive.py).
+
+A block consists of the oldest messages of a tier. Its rows and the deletion of its messages are one change, which is committed
+and replicated like all others. The archiver works in small steps between the requests of clients, so that it hardly delays them.
+
+Messages with a time to live, a key or a task stay where they are, because the broker itself changes or deletes them. In a mailbox
+without an archive, only the messages with `mq9-storage: archive` move.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.host import ArchivePace
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox, StorageBackend
+from broker_node.storage.archive import Block, decode_block, digest_of, encode_block, pack_content, ranges_of
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import (
+    SEQUENCE_BITS,
+    TIERS,
+    archive_content_key,
+    archive_key,
+    pack_u64,
+    slot_range,
+    tier_range,
+    unpack_message_key,
+    unpack_u64,
+    unused_object_key,
+)
+from broker_node.storage.records import MailboxState, MessageHead, seal, unpack_head, unpack_state
+from mq9.clock import Clock
+from mq9.errors import Mq9Error, StorageError
+from mq9.limits import (
+    ARCHIVE_BLOCK_BYTES,
+    ARCHIVE_BLOCKS_PER_TURN,
+    ARCHIVE_ROUND_S,
+    ARCHIVES_PER_TICK,
+    SCAN_ROW_BYTES,
+    SCAN_ROWS,
+    UNUSED_OBJECT_S,
+)
+from mq9.protocol.headers import TASK_START, is_for_archive
+
+_LAST_ID: Final = (1 << 63) - 1
+_KEY_BYTES: Final = len(archive_key(0, 0, 0))
+_SPARSE: Final = 4  # if fewer than a quarter of the messages can be archived, all of them stay where they are
+_REST: Final = 9  # the archivers work a tenth of the time, so that other commits rarely wait for theirs
+_REMEMBERED_MAX: Final = 100_000  # positions and mailboxes that the archiver remembers
+
+
+class MailboxWalk:
+    """Visits the mailboxes with an archive again and again, without loading them."""
+
+    def __init__(self, backend: StorageBackend, clock: Clock) -> None:
+        self._backend = backend
+        self._clock = clock
+        self._position = b""  # empty between two rounds
+        self._next_round_s = 0.0
+
+    def next(self) -> int | None:
+        """The id of the next mailbox; None at the end of a round, and until the next one begins."""
+        start, stop = slot_range(self._backend.slot)
+        if not self._position:
+            now_s = self._clock.monotonic_s()
+            if now_s < self._next_round_s:
+                return None
+            self._next_round_s = now_s + ARCHIVE_ROUND_S
+            self._position = start or b"\0"
+        while keys := self._backend.store.keys(Table.ARCHIVE, self._position, stop, 1):
+            mailbox_id = unpack_u64(keys[0][:8])
+            self._position = pack_u64(mailbox_id + 1)
+            if mailbox_id % (1 << SEQUENCE_BITS):  # otherwise the row is that of an unused object
+                return mailbox_id
+        self._position = b""
+        return None
+
+    def repeat(self) -> None:
+        """Begin the next round without a pause."""
+        self._next_round_s = 0.0
+
+
+class Archiver:
+    """Archives the messages of one partition. Its owner calls `step` every RECLAIM_TICK_S."""
+
+    def __init__(self, mailboxes: Mailboxes, pace: ArchivePace) -> None:
+        self.mailboxes = mailboxes
+        self._pace = pace
+        self._begun_s = 0.0  # when the archiver began to make the block
+        self.backend = mailboxes.durable
+        self._block_messages = mailboxes.settings.archive_block
+        self._size_max = mailboxes.settings.max_mailbox_bytes // 4  # in larger mailboxes, messages move at once
+        self._after_ms = mailboxes.settings.archive_after_s * 1000
+        self.walk = MailboxWalk(self.backend, mailboxes.clock)
+        self._is_busy = False  # a block is being made
+        self._new_key = b""  # of this block, until its commit returns
+        self._deleted: set[int] | None = None  # messages that were deleted since the archiver began to make the block
+        self._blocks_left = 0  # that the mailbox may fill before the others have their turn
+        self._seen: dict[int, int] = {}  # mailbox -> its last id when it had no complete block
+        self._passed: dict[tuple[int, int], int] = {}  # (mailbox, tier) -> id up to which messages stay where they are
+
+    def step(self) -> None:
+        """Search a few mailboxes for messages to archive."""
+        if not self.backend.is_writable:  # a block needs space before it frees some; the uploader frees it
+            return
+        if self.mailboxes.clock.monotonic_s() < self._pace.next_s:
+            return
+        rows = 0
+        for _ in range(ARCHIVES_PER_TICK):
+            mailbox_id = self.walk.next() if not self._is_busy and rows < SCAN_ROWS else None
+            if mailbox_id is None:
+                return
+            self._blocks_left = ARCHIVE_BLOCKS_PER_TURN
+            rows += self._examine(mailbox_id)
+
+    # --- Searching ------------------------------------------------------------------------------------------------
+
+    def _examine(self, mailbox_id: int) -> int:
+        """Begin to archive the oldest messages of a mailbox, if they are old enough and a complete block. Returns about how
+        many rows it has read."""
+        try:
+            key = pack_u64(mailbox_id)
+            row = self.backend.store.get(Table.STATE, key)
+            state = unpack_state(key, row) if row is not None else None  # None: the mailbox was removed
+            return self._examine_tiers(mailbox_id, state) if state and self._seen.get(mailbox_id) != state.last_id else 1
+        except StorageError as failure:  # a later round tries again
+            self.mailboxes.events.on_damaged(failure)
+            return 1
+
+    def _examine_tiers(self, mailbox_id: int, state: MailboxState) -> int:
+        is_large = state.size > self._size_max
+        old_ms = self.mailboxes.clock.wall_ms() - self._after_ms
+        is_young = False
+        read = 1
+        for tier in range(TIERS):
+            first = self._oldest(mailbox_id, tier, 1) if state.counts[tier] else []
+            if first and not is_large and self._created_ms(first[0]) > old_ms:
+                is_young = True
+                continue
+            rows = self._oldest(mailbox_id, tier, self._block_messages) if first else []
+            size = sum(len(row) for _, row in rows)
+            read += 1 + len(rows) + size // SCAN_ROW_BYTES
+            if len(rows) < self._block_messages and size < ARCHIVE_BLOCK_BYTES:
+                continue  # they are no complete block yet
+            mailbox = self.mailboxes.by_mailbox_id(self.backend, mailbox_id)
+            if mailbox is not None and mailbox.archive is not None and (is_large or self._created_ms(rows[-1]) <= old_ms):
+                self._begin(mailbox, tier, rows)
+                return read
+            is_young = True
+        if not is_young:
+            if len(self._seen) >= _REMEMBERED_MAX:
+                self._seen.clear()
+            self._seen[mailbox_id] = state.last_id
+        return read
+
+    def _oldest(self, mailbox_id: int, tier: int, limit: int) -> list[Row]:
+        """The oldest messages of a tier that the archiver has not moved or passed yet."""
+        after_id = self._passed.get((mailbox_id, tier), 0)
+        last = self.backend.store.last(
+            Table.ARCHIVE, archive_key(mailbox_id, tier, after_id), archive_key(mailbox_id, tier, _LAST_ID)
+        )
+        if last is not None:
+            after_id = unpack_message_key(last[0])[2]
+        start, stop = tier_range(mailbox_id, tier, after_id, _LAST_ID - 1)
+        return self.backend.store.scan(Table.MESSAGE, start, stop, limit, ARCHIVE_BLOCK_BYTES)
+
+    @staticmethod
+    def _created_ms(row: Row) -> int:
+        try:
+            return unpack_head(*row).create_ms
+        except StorageError:
+            return 0
+
+    # --- Making a block -------------------------------------------------------------------------------------------
+
+    def _begin(self, mailbox: Mailbox, tier: int, rows: list[Row]) -> None:
+        """Wait until all earlier deletions are durable. `stage_deletion` remembers the later ones."""
+        self._begun_s = self.mailboxes.clock.monotonic_s()
+        if not (mailbox.staged_ops or mailbox.staged_acks):
+            self._make(None, mailbox, tier, rows)
+            return
+        self._is_busy = True
+        self._deleted = set()
+        mailbox.after_ack_commit(self._make, mailbox, tier, rows)
+
+    def _make(self, failure: Mq9Error | None, mailbox: Mailbox, tier: int, rows: list[Row]) -> None:
+        self._is_busy = False
+        deleted, self._deleted = self._deleted or set(), None
+        if failure is not None or mailbox.is_removed:
+            return
+        existing = set(self.backend.store.keys(Table.MESSAGE, rows[0][0], rows[-1][0] + b"\0", len(rows)))
+        messages: dict[bytes, MessageHead] = {}
+        size, keeps_all = 0, mailbox.definition.archive
+        for key, row in rows:
+            if key in existing and int.from_bytes(key[-8:]) not in deleted:
+                try:
+                    head = unpack_head(key, row)
+                except StorageError as damage:
+                    self.mailboxes.report_damage(mailbox, damage)
+                    continue
+                may_change = head.expires_ms or head.key_bytes or head.header.startswith(TASK_START)
+                if not may_change and (keeps_all or is_for_archive(head.header)):
+                    messages[key] = head
+                    size += len(row)
+        if len(messages) * _SPARSE >= len(rows):
+            self._stage(mailbox, tier, messages, size)
+            return
+        if len(self._passed) >= _REMEMBERED_MAX:
+            self._passed.clear()
+        self._passed[mailbox.id, tier] = int.from_bytes(rows[-1][0][-8:])
+
+    def _stage(self, mailbox: Mailbox, tier: int, messages: dict[bytes, MessageHead], size: int) -> None:
+        """Replace messages by a block. `size`: of their rows."""
+        heads = list(messages.values())
+        ids = [int.from_bytes(key[-8:]) for key in messages]
+        ranges = ranges_of(ids)
+        content = pack_content(mailbox.id, tier, ranges, [head.payload for head in heads])
+        batch = self.backend.commit.batch
+        batch.update({Table.MESSAGE: dict.fromkeys(messages)})
+        content_key = archive_content_key(mailbox.id, tier, ids[-1])
+        batch.put(Table.ARCHIVE, content_key, seal(content_key, content))
+        self._new_key = archive_key(mailbox.id, tier, ids[-1])
+        block = Block(ranges, heads[0].create_ms, heads[-1].create_ms, len(content), digest_of(content))
+        self.stage_block(mailbox, self._new_key, block, len(content) - size)
+        self._count(mailbox, len(messages))
+        self._is_busy = True
+        mailbox.after_commit(self._on_archived, mailbox, len(messages))
+        # In the open batch, a deleted row means that a client has deleted the message. So the batch must close now.
+        self.backend.commit.seal()
+
+    def _on_archived(self, failure: Mq9Error | None, mailbox: Mailbox, count: int) -> None:
+        self._is_busy = False
+        self._new_key = b""
+        if failure is not None or mailbox.is_removed:
+            return
+        self.mailboxes.counters.archived += count
+        self._blocks_left -= 1
+        now_s = self.mailboxes.clock.monotonic_s()
+        if mailbox.size_bytes <= self._size_max:
+            self._pace.next_s = now_s + _REST * (now_s - self._begun_s)
+        if self._blocks_left:
+            self._is_busy = True
+            self.mailboxes.timers.at(self._pace.next_s, self._continue, mailbox)
+
+    def _continue(self, mailbox: Mailbox) -> None:
+        """The pause after a block is over, unless another partition has made one meanwhile."""
+        if self.mailboxes.clock.monotonic_s() < self._pace.next_s:
+            self.mailboxes.timers.at(self._pace.next_s, self._continue, mailbox)
+            return
+        self._is_busy = False
+        self._examine(mailbox.id)
+
+    # --- Changing a block -----------------------------------------------------------------------------------------
+
+    def stage_deletion(self, mailbox: Mailbox, tier: int, msg_id: int) -> bool:
+        """Remove a message from its block with the open batch. False: it is not archived.
+
+        The caller then calls `after_commit` or `after_ack_commit` of the mailbox.
+        """
+        key = archive_key(mailbox.id, tier, msg_id)
+        blocks = self.backend.store.scan(Table.ARCHIVE, key, archive_key(mailbox.id, tier, _LAST_ID), 1)
+        for block_key in (*(key for key, _ in blocks), self._new_key):
+            block = self.find_block(mailbox, block_key)
+            if block is not None and block_key[:9] == key[:9] and msg_id in block:
+                break
+        else:
+            if self._deleted is not None:
+                self._deleted.add(msg_id)
+            return False
+        mailbox.counts[tier] -= 1
+        self._count(mailbox, -1)
+        rest = msgspec.structs.replace(block, ranges=ranges_of(each for each in block.ids() if each != msg_id))
+        if rest.ranges:
+            self.stage_block(mailbox, block_key, rest)
+            return True
+        batch = self.backend.commit.batch
+        self.stage_block(mailbox, block_key, rest, 0 if block.object else -block.size)
+        batch.delete(Table.ARCHIVE, block_key)
+        batch.delete(Table.ARCHIVE, archive_content_key(*unpack_message_key(block_key)))
+        if block.object:
+            self.stage_unused(block.object)
+        return True
+
+    def find_block(self, mailbox: Mailbox, key: bytes) -> Block | None:
+        """The block in an ARCHIVE row, with all staged changes."""
+        if not (mailbox.staged_ops or mailbox.staged_acks):
+            mailbox.staged_blocks.clear()  # the store has all changes
+        staged = mailbox.staged_blocks.get(key)
+        if staged is not None:
+            return staged
+        row = self.backend.store.get(Table.ARCHIVE, key) if key else None
+        return None if row is None else decode_block(key, row)
+
+    def stage_block(self, mailbox: Mailbox, key: bytes, block: Block, difference: int = 0) -> None:
+        """Write the row of a block with the open batch. `difference`: how many more bytes the mailbox uses on this disk."""
+        self.backend.commit.batch.put(Table.ARCHIVE, key, seal(key, encode_block(block)))
+        mailbox.staged_blocks[key] = block
+        mailbox.size_bytes += difference
+        if not mailbox.is_state_dirty:
+            self.backend.mark_dirty(mailbox)
+
+    def _count(self, mailbox: Mailbox, messages: int) -> None:
+        """So many more messages are in blocks."""
+        definition = mailbox.definition
+        if definition.has_archived:
+            mailbox.define(msgspec.structs.replace(definition, archived=definition.archived + messages))
+            self.mailboxes.stage_definition(mailbox)
+
+    def stage_removal(self, key: bytes) -> None:
+        """The caller deletes this ARCHIVE row of a removed mailbox with the open batch."""
+        if len(key) == _KEY_BYTES and key[8] < TIERS:
+            row = self.backend.store.get(Table.ARCHIVE, key)
+            block = decode_block(key, row) if row is not None else Block()
+            if block.object:
+                self.stage_unused(block.object)
+
+    def stage_unused(self, url: str) -> None:
+        """No block needs this object any more: the uploader deletes it later."""
+        key = unused_object_key(self.backend.slot, self.mailboxes.clock.wall_ms() + UNUSED_OBJECT_S * 1000, url)
+        self.backend.commit.batch.put(Table.ARCHIVE, key, seal(key, b""))

@@ -1,0 +1,144 @@
+"""Moves the contents of old blocks into an S3-compatible store, and deletes objects there that no block needs.
+
+The content leaves the disk of the broker with the commit that stores the URL of its object. If anything fails before, the block
+stays as it is, and the next upload creates the same object again. So no failure loses messages, and a new leader of a slot can
+continue at any time. An object that was uploaded in vain may remain.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.archive.archiver import Archiver, MailboxWalk
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.storage.archive import ObjectStore, decode_block, digest_of
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import (
+    TIERS,
+    archive_content_key,
+    archive_key,
+    object_in_key,
+    pack_u64,
+    unpack_message_key,
+    unused_objects_range,
+)
+from broker_node.storage.records import unpack_state, unseal
+from mq9.errors import Mq9Error, StorageError
+from mq9.limits import ARCHIVES_PER_TICK
+
+_LAST_ID: Final = (1 << 63) - 1
+_DELETED_TOGETHER: Final = 100  # unused objects
+
+
+class Uploader:
+    """Uploads the blocks of one partition, one at a time. Its owner calls `step` every RECLAIM_TICK_S."""
+
+    def __init__(self, archiver: Archiver, objects: ObjectStore) -> None:
+        self._archiver = archiver
+        self._mailboxes = archiver.mailboxes
+        self._backend = archiver.backend
+        self._clock = archiver.mailboxes.clock
+        self._objects = objects
+        self._after_ms = archiver.mailboxes.settings.archive_upload_after_s * 1000
+        self.walk = MailboxWalk(self._backend, self._clock)
+        self.is_busy = False
+        self.is_closed = False
+
+    def step(self) -> None:
+        """Begin to upload the next old block, or to delete unused objects."""
+        for _ in range(ARCHIVES_PER_TICK):
+            if self.is_busy or self.is_closed or not self._objects.is_ready():
+                return
+            try:
+                mailbox_id = self.walk.next() or self.walk.next()  # after an upload, the next round begins without a pause
+                if mailbox_id is None:
+                    self._delete_unused()
+                    return
+                key = self._find_due(mailbox_id)
+                if key:
+                    self._upload(key)
+            except StorageError as failure:  # a later round tries again
+                self._mailboxes.events.on_damaged(failure)
+
+    def _find_due(self, mailbox_id: int) -> bytes:
+        """The key of the oldest block on this disk, if it should move; else empty."""
+        store = self._backend.store
+        key = pack_u64(mailbox_id)
+        row = store.get(Table.STATE, key)
+        if row is None:
+            return b""
+        size = unpack_state(key, row).size
+        is_short_of_space = size > self._mailboxes.settings.max_mailbox_bytes // 2 or not self._backend.is_writable
+        for tier in range(TIERS):
+            start, stop = archive_content_key(mailbox_id, tier, 0), archive_content_key(mailbox_id, tier, _LAST_ID)
+            for content_key in store.keys(Table.ARCHIVE, start, stop, 1):
+                key = archive_key(mailbox_id, tier, unpack_message_key(content_key)[2])
+                block_row = store.get(Table.ARCHIVE, key)
+                if block_row is None:
+                    continue  # a commit has removed the block since the last line but one
+                if is_short_of_space or decode_block(key, block_row).last_ms <= self._clock.wall_ms() - self._after_ms:
+                    return key
+        return b""
+
+    def _upload(self, key: bytes) -> None:
+        mailbox_id, tier, last_id = unpack_message_key(key)
+        content_key = archive_content_key(mailbox_id, tier, last_id)
+        row = self._backend.store.get(Table.ARCHIVE, content_key)
+        if row is None:
+            return
+        content = unseal(content_key, row)
+        url = f"{self._objects.url}/{mailbox_id:016x}/{tier}-{last_id}-{digest_of(content).hex()}"
+        self.is_busy = True
+        self._objects.write(url, content, partial(self._on_uploaded, key, url))
+
+    def _on_uploaded(self, key: bytes, url: str, failure: Mq9Error | None) -> None:
+        self.is_busy = False
+        if failure is not None or self.is_closed:
+            return
+        mailbox_id, tier, last_id = unpack_message_key(key)
+        mailbox = self._mailboxes.by_mailbox_id(self._backend, mailbox_id)
+        block = self._archiver.find_block(mailbox, key) if mailbox is not None and not mailbox.is_removed else None
+        if mailbox is None or block is None or not block.ranges:  # its messages were deleted during the upload
+            self._archiver.stage_unused(url)
+            self._backend.commit.then(ignore_result)
+            return
+        self._backend.commit.batch.delete(Table.ARCHIVE, archive_content_key(mailbox_id, tier, last_id))
+        self._archiver.stage_block(mailbox, key, msgspec.structs.replace(block, object=url), -block.size)
+        self.is_busy = True
+        mailbox.after_ack_commit(self._on_moved)
+        self._mailboxes.counters.archive_uploads += 1
+
+    def _on_moved(self, _: Mq9Error | None) -> None:
+        self.is_busy = False
+        self.walk.repeat()  # there may be more old blocks
+        self.step()
+
+    # --- Unused objects -------------------------------------------------------------------------------------------
+
+    def _delete_unused(self) -> None:
+        start, stop = unused_objects_range(self._backend.slot, self._clock.wall_ms())
+        keys = self._backend.store.keys(Table.ARCHIVE, start, stop, _DELETED_TOGETHER)
+        if keys:
+            # A copy of the data, such as a restored backup, uses another URL. It must not delete the objects of the original.
+            own = {key: url for key in keys if (url := object_in_key(key)).startswith(f"{self._objects.url}/")}
+            self._forget([key for key in keys if key not in own])
+            if own:
+                self.is_busy = True
+                self._objects.delete(list(own.values()), partial(self._on_deleted, own))
+
+    def _on_deleted(self, keys: dict[bytes, str], deleted: set[str], refused: set[str]) -> None:
+        """`keys`: the URLs of the objects by the keys of their rows."""
+        self.is_busy = False
+        if not self.is_closed:
+            for url in refused:  # an object lock, or a missing permission: try again later, and do not delay the others
+                self._archiver.stage_unused(url)
+            self._forget([key for key, url in keys.items() if url in deleted or url in refused])
+
+    def _forget(self, keys: list[bytes]) -> None:
+        for key in keys:
+            self._backend.commit.batch.delete(Table.ARCHIVE, key)
+        if keys:
+            self._backend.commit.then(ignore_result)

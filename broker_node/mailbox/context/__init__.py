@@ -1,0 +1,1 @@
+"""Adds earlier messages of a conversation to a new one."""

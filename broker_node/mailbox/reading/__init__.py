@@ -1,0 +1,1 @@
+"""How consumer groups get messages: the fetcher, leases, acknowledgements, fair keys."""

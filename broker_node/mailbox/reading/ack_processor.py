@@ -1,0 +1,318 @@
+"""ACK: a group reports what happened to the messages that it got.
+
+    outcome   effect on the messages                                      reply
+    done      acknowledged                                                after the commit
+    retry     delivered again after a pause; the attempt counts           at once, or after the commit of a reason
+    release   delivered again, at once or later; the attempt counts not   the same
+    dead      moved to the dead-letter mailbox                            after the commit
+    working   their lease starts again                                    at once
+
+With a fencing token, all messages must belong to its lease. Otherwise nothing changes, and the error is
+DELIVERY_LOST. A lease that has expired counts too, until the group delivers the message again. An attempt whose time limit has
+passed does not count: it has ended like one with the outcome `retry`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import StrEnum
+from functools import partial
+from itertools import groupby, takewhile
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from broker_node.mailbox.mailboxes import Done, Mailboxes, ignore_result
+from broker_node.mailbox.model import ConnectionId, Definition, Mailbox
+from broker_node.mailbox.reading.attempts import definition_for, overdue_reason
+from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery
+from broker_node.mailbox.reading.fetcher import Fetcher
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.reading.taker import MAX_DELIVER
+from broker_node.mailbox.writing.replaced import end_replaced, is_replaced
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import tier_range
+from mq9.errors import Mq9Error, NotLoaded, error
+from mq9.protocol.message import Fetched
+
+CUMULATIVE: Final = "cumulative"
+SINGLE: Final = "single"
+DEAD: Final = "dead"  # the reason in a dead letter
+COMMIT_S: Final = 0.05  # a crash repeats at most the messages that were acknowledged in this time, without a reply
+_RETRY_S: Final = 1.0
+_lease: Final = attrgetter("lease")
+
+
+class Outcome(StrEnum):
+    """What happened to the messages."""
+
+    DONE = "done"
+    RETRY = "retry"
+    RELEASE = "release"
+    DEAD = "dead"
+    WORKING = "working"
+
+
+class Ack(NamedTuple):
+    """An ACK request."""
+
+    group: str
+    msg_ids: tuple[int, ...]
+    mode: str
+    outcome: Outcome = Outcome.DONE
+    delay_s: float | None = None  # None: as the message or the mailbox defines
+    reason: str = ""
+    fence: int = 0  # the number in the fencing token; 0: none
+    owner: ConnectionId = 0  # the connection that continues the lease
+    lease_ms: int = 0
+    is_nack: bool = False  # no pause, unless the message or the mailbox defines one
+    has_time: bool = False  # the client has named the time of the next delivery, which must survive a restart
+
+
+class AckProcessor:
+    """Applies ACK requests to groups."""
+
+    def __init__(self, mailboxes: Mailboxes, fetcher: Fetcher) -> None:
+        self.mailboxes = mailboxes
+        self.fetcher = fetcher
+        fetcher.leases.on_overdue = self._on_overdue
+        self._uncommitted: dict[Mailbox, None] = {}  # their batches contain acknowledgements whose clients do not wait
+
+    def count_independent(self, mailbox: Mailbox, ack: Ack) -> int:
+        """`ack` stands for requests with one message each. Returns how many of them `ack` can process together: the next one
+        may get an error, or change a task."""
+        group = self.fetcher.groups.find(mailbox, ack.group)
+        if group is None or not ack.msg_ids:
+            return 0
+        if group.stored:
+            in_time = tuple(takewhile(lambda msg_id: not self.fetcher.leases.is_overdue(group, msg_id), ack.msg_ids))
+            if not in_time:
+                return 0
+            ack = ack._replace(msg_ids=in_time)
+        if (not ack.fence and mailbox.backend.slot is None) or group.are_joined(ack.msg_ids, ack.fence):
+            return len(ack.msg_ids)  # without a fence and a cluster, such requests succeed, whatever the messages are
+        msg_ids: set[int] = set()
+        for msg_id in ack.msg_ids:
+            if msg_id in msg_ids or msg_id not in group.by_id or _is_unknown(group.by_id[msg_id], ack.mode):
+                break
+            if ack.fence and (msg_id in group.stored or group.fenced(ack.fence, msg_id) is None):
+                break
+            msg_ids.add(msg_id)
+        return len(msg_ids)
+
+    def ack(self, mailbox: Mailbox, ack: Ack, done: Done | None, requests: int = 1) -> None:
+        """Process an ACK, or several `requests` with the same options. If `done` is None, no client waits for the commit.
+
+        Without a fencing token, an id that was not delivered to the group, or is already acknowledged, has no effect and
+        is no error. The error is DELIVERY_LOST if its time limit has passed, or in a cluster if another broker may have delivered
+        it. The request applies to its other messages then.
+        """
+        group = self.fetcher.groups.find(mailbox, ack.group)
+        if ack.fence:
+            group = self._check_fence(mailbox, group, ack)
+        is_awaited = done is not None
+        done = done or ignore_result
+        if group is None:
+            done(None)
+            return
+        if mailbox.backend.slot is not None and (ack.outcome in (Outcome.DONE, Outcome.DEAD) or ack.delay_s):
+            lost_id = self._find_lost(mailbox, group, ack)
+            if lost_id:
+                done = partial(_report_lost, done, lost_id)
+        if ack.outcome is not Outcome.DONE:
+            group.separate()
+        deliveries = group.deliveries_of(ack.msg_ids) if ack.mode == SINGLE else group.deliveries_up_to(ack.msg_ids)
+        if group.stored and (overdue := {each for each in deliveries if self.fetcher.leases.is_overdue(group, each.msg_id)}):
+            deliveries = [each for each in deliveries if each not in overdue]
+            done = partial(_report_lost, done, min(each.msg_id for each in overdue))
+        if ack.outcome is Outcome.DONE:
+            self.mailboxes.counters.acks += requests
+            self._acknowledge(mailbox, group, deliveries, done, is_awaited=is_awaited)
+        elif ack.outcome is Outcome.WORKING:
+            for lease in {each.lease for each in deliveries if each.lease is not None}:
+                self.fetcher.leases.renew(mailbox, group, lease, ack.owner, ack.lease_ms)
+            done(None)
+        else:
+            self.mailboxes.counters.nacks += 1
+            for stored in filter(None, (group.stored.get(each.msg_id) for each in deliveries)):
+                stored.ends_ms = 0  # the attempt has ended in time
+            self._return(mailbox, group, deliveries, ack, done)
+
+    def ack_pushed(self, mailbox: Mailbox, fence: int, msg_id: int, owner: ConnectionId) -> bool:
+        """Acknowledge a message that is leased to this connection. Returns False if `ack` must do it."""
+        group = self.fetcher.groups.find_leased(mailbox, fence, msg_id) if fence and mailbox.groups_loaded else None
+        if group is None or group.stored:
+            return False
+        deliveries = group.deliveries_of((msg_id,))
+        lease = deliveries[0].lease if deliveries and deliveries[0].state == LEASED else None
+        if lease is None or lease.owner != owner:
+            return False
+        self.mailboxes.counters.acks += 1
+        self._acknowledge(mailbox, group, deliveries, ignore_result, is_awaited=False)
+        return True
+
+    def _check_fence(self, mailbox: Mailbox, group: Group | None, ack: Ack) -> Group:
+        if group is not None and group.are_joined(ack.msg_ids, ack.fence):
+            return group
+        lost_id = self.fetcher.leases.hold(mailbox, group, ack.fence, ack.msg_ids) if group is not None else ack.msg_ids[0]
+        if group is None or lost_id:
+            raise self.fetcher.leases.loss(ack.fence, lost_id)
+        return group
+
+    def _acknowledge(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], done: Done, *, is_awaited: bool = True
+    ) -> None:
+        self._count_durations(deliveries)
+        if deliveries and group.stored:
+            with mailbox.backend.commit.atomic():
+                if joined := [each for each in deliveries if each.msg_ids]:  # the next steps can separate them
+                    GroupStore.stage_changes(mailbox, group, group.ack(joined))
+                    deliveries = [each for each in deliveries if not each.msg_ids]
+                deliveries = end_replaced(mailbox, self.fetcher.groups, group, deliveries)
+                self.fetcher.events.on_processed(mailbox, group, deliveries)
+                GroupStore.stage_changes(mailbox, group, group.ack(deliveries))
+                mailbox.after_ack_commit(done)
+        elif deliveries:
+            GroupStore.stage_changes(mailbox, group, group.ack(deliveries))
+            if is_awaited:
+                mailbox.after_ack_commit(done)
+            else:
+                self._commit_later(mailbox)
+        elif mailbox.staged_acks and is_awaited:
+            mailbox.backend.commit.then(done)  # the client may repeat an ACK that is not durable yet
+        else:
+            done(None)
+        self.fetcher.on_room(mailbox, group)
+
+    def _commit_later(self, mailbox: Mailbox) -> None:
+        """Commit acknowledgements whose clients do not wait: with the next other change, or after COMMIT_S."""
+        if mailbox in self._uncommitted:
+            return
+        if not self._uncommitted:
+            self.mailboxes.timers.at(self.mailboxes.clock.monotonic_s() + COMMIT_S, self._commit)
+        self._uncommitted[mailbox] = None
+        mailbox.staged_acks += 1
+
+    def _commit(self) -> None:
+        mailboxes, self._uncommitted = self._uncommitted, {}
+        for mailbox in mailboxes:
+            mailbox.staged_acks -= 1
+            mailbox.after_ack_commit(ignore_result)
+
+    def _count_durations(self, deliveries: Iterable[Delivery]) -> None:
+        """Count how long the clients have processed the messages."""
+        now_ms = self.mailboxes.clock.wall_ms()
+        durations = self.mailboxes.counters.ack_seconds
+        for lease, together in groupby(deliveries, _lease):
+            if lease is not None and lease.started_ms:
+                count = 0
+                for delivery in together:
+                    count += len(delivery.msg_ids) or 1
+                durations.add((now_ms - lease.started_ms) / 1000, count)
+
+    @staticmethod
+    def _find_lost(mailbox: Mailbox, group: Group, ack: Ack) -> int:
+        """The first message of the request that an earlier leader of the slot may have delivered, or 0.
+
+        This broker does not know of that delivery, and will deliver the message again.
+        """
+        keys = mailbox.store.keys
+        for msg_id in ack.msg_ids:
+            if msg_id > mailbox.last_id_at_load:
+                continue
+            if (delivery := group.by_id.get(msg_id)) is not None:
+                if _is_unknown(delivery, ack.mode):
+                    return msg_id
+                continue
+            for tier in group.undelivered_tiers(msg_id):
+                if keys(Table.MESSAGE, *tier_range(mailbox.id, tier, msg_id - 1, msg_id), 1):
+                    return msg_id
+        return 0
+
+    # --- Messages that the group returns --------------------------------------------------------------------------
+
+    def _on_overdue(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
+        """The time limit of these attempts has passed."""
+        for delivery in deliveries:
+            ack = Ack(group.name, (delivery.msg_id,), SINGLE, Outcome.RETRY, reason=overdue_reason(group, delivery.msg_id))
+            self._return(mailbox, group, [delivery], ack, ignore_result)
+
+    def _return(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack, done: Done) -> None:
+        """Deliver the messages again, or move those that were delivered too often."""
+        is_changed = False
+        for delivery in deliveries:
+            definition = definition_for(mailbox, group, delivery.msg_id)
+            is_stored = bool(ack.reason or ack.fence or ack.has_time or delivery.msg_id in group.stored)
+            is_last = 0 < definition.max_deliver <= delivery.count
+            is_dead = ack.outcome is Outcome.DEAD or (ack.outcome is Outcome.RETRY and is_last)
+            is_dead = is_dead and not is_replaced(group, delivery.msg_id)
+            if ack.outcome is Outcome.RELEASE:
+                delivery.count -= 1
+            delay_s = 0.0 if is_dead else self._delay_s(definition, delivery, ack)
+            if is_stored:
+                due_ms = self.mailboxes.clock.wall_ms() + round(delay_s * 1000) if delay_s else 0
+                reason = "" if ack.outcome is Outcome.RELEASE else ack.reason or ack.outcome.value
+                self.fetcher.leases.store(mailbox, group, delivery, due_ms=due_ms, reason=reason)
+            if is_dead:
+                self._move(mailbox, group, delivery, ack)
+            else:
+                self.nack(mailbox, group, [delivery], delay_s)
+            is_changed |= is_stored or is_dead
+        self.fetcher.on_room(mailbox, group)
+        if is_changed:
+            stored = [each for each in deliveries if each.msg_id in group.stored]
+            is_released = ack.outcome is Outcome.RELEASE  # not a failed attempt, so the rows do not contain the reason
+            self.fetcher.leases.on_returned(mailbox, group, stored, ack.reason if is_released else None)
+            mailbox.after_ack_commit(done)
+        else:
+            done(None)
+
+    @staticmethod
+    def _delay_s(definition: Definition, delivery: Delivery, ack: Ack) -> float:
+        if ack.delay_s is not None or ack.outcome is Outcome.RELEASE:
+            return ack.delay_s or 0.0
+        return 0.0 if ack.is_nack and not definition.retry_delay_ms else definition.retry_ms(delivery.count) / 1000
+
+    def _move(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack) -> None:
+        """Make a dead letter of the message, if it still exists."""
+        if delivery.msg_id > mailbox.visible_id:  # see staged_tasks.py
+            self.nack(mailbox, group, [delivery], _RETRY_S)
+            return
+        try:
+            message = self.fetcher.reader.read(mailbox, delivery.tier, delivery.msg_id, self.mailboxes.clock.wall_ms())
+        except NotLoaded as missing:
+            group.delay([delivery])
+            missing.load(partial(self._on_loaded, mailbox, group, delivery, ack), mailbox.definition.account)
+            return
+        if message is None:
+            GroupStore.stage_changes(mailbox, group, group.untrack(delivery.msg_id))
+            return
+        item = Fetched(delivery.tier, delivery.msg_id, message, delivery.count)
+        self.fetcher.events.on_dead_letter(mailbox, group, delivery, item, DEAD if ack.outcome is Outcome.DEAD else MAX_DELIVER)
+
+    def _on_loaded(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, failure: Mq9Error | None) -> None:
+        """An archived message is in memory, unless there is a failure. Then the group gets it again."""
+        if not mailbox.has_group(group) or group.by_id.get(delivery.msg_id) is not delivery or delivery.state != DELAYED:
+            return
+        if failure is not None:
+            self.nack(mailbox, group, [delivery], _RETRY_S)
+        else:
+            self._move(mailbox, group, delivery, ack)
+
+    def nack(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], delay_s: float) -> None:
+        """Deliver the messages again, after a delay if there is one."""
+        if delay_s:
+            self.fetcher.leases.delay(mailbox, group, deliveries, delay_s)
+        else:
+            group.nack(deliveries)
+            self.fetcher.wake(mailbox)
+
+
+def _is_unknown(delivery: Delivery, mode: str) -> bool:
+    """Whether an ACK has no effect on a message that the group has reached, for example on its way to a stored delivery."""
+    return delivery.lease is None and not (delivery.count and mode == SINGLE)
+
+
+def _report_lost(done: Done, msg_id: int, failure: Mq9Error | None) -> None:
+    """The other messages are acknowledged. The client must know that this one is not."""
+    done(failure or error("DELIVERY_LOST", msg_id=msg_id))

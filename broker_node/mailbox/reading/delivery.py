@@ -1,0 +1,88 @@
+"""A message as a consumer group sees it, and the lease of the client that processes it. group.py describes the states."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from broker_node.base.timers import Timer
+from mq9.protocol.attempts import Attempts
+
+READY: Final = 0
+LEASED: Final = 1
+DELAYED: Final = 2
+ACKED: Final = 3
+CLAIMED: Final = 4
+
+NO_CONNECTION: Final = 0  # no connection has this id
+
+
+class Delivery(msgspec.Struct, eq=False):
+    """One message that a group has reached and not acknowledged, or several: see `Group.lease_new`."""
+
+    tier: int
+    low: int  # the id that the group reached before: an acknowledgement covers the range (low, msg_id]
+    msg_id: int
+    count: int = 0  # deliveries so far; 0 also for a message that no FETCH has matched by its tags
+    state: int = READY
+    lease: Lease | None = None  # the latest one, also after it has ended
+    index: int = 0  # position in that lease
+    msg_ids: tuple[int, ...] = ()  # of a joined delivery; `msg_id` is the last one
+
+
+class StoredLease(msgspec.Struct, array_like=True, frozen=True):
+    """A lease without a fencing token that continues after a restart."""
+
+    until_ms: int
+    msg_id: int  # one of its messages: with the time, it identifies the lease
+
+
+class StoredDelivery(msgspec.Struct, array_like=True):
+    """A DELIVERY row. Stored as a msgpack array: append fields with defaults."""
+
+    tier: int
+    count: int
+    fence: int = 0  # of the lease; 0: the message is not leased, or its lease has no token
+    due_ms: int = 0  # no client gets the message before this time
+    attempts: list[tuple[int, str]] = []  # the latest failed ones: time in ms, reason
+    task: bytes = b""  # the task that the message belongs to
+    request: bytes = b""  # the FETCH that has leased the message; see repeated_fetches.py
+    limits: Attempts | None = None  # of the latest attempt; see attempts.py
+    ends_ms: int = 0  # when its time limit passes; 0: it has none, or its worker has returned the message
+    replaced: bytes | None = None  # the message is gone, and had this digest of a fair key; see replaced.py
+    lease: StoredLease | None = None
+    index: int = 0  # in that lease, for a cumulative ACK
+
+
+class Lease(msgspec.Struct, eq=False, weakref=True):
+    """The messages that one FETCH returned to one connection."""
+
+    owner: int  # the id of the connection; NO_CONNECTION: it has closed, and the worker may return
+    fence: int = 0  # the number in the fencing token; 0: the lease has none, and ends with its connection
+    deliveries: list[Delivery] = []  # in the order of the reply
+    started_ms: int = 0  # 0: unknown
+    held: int = 0  # deliveries that are still LEASED under this lease
+    length_ms: int = 0  # as the FETCH has requested; 0: unknown
+    deadline_s: float = 0.0
+    ends_ms: int = 0  # no time limit of its messages passes earlier; 0: they have none
+    timer: Timer | None = None  # ends the lease
+    late: set[int] = set()  # the messages that it held when it expired: its worker may still report them
+    request: bytes = b""  # the FETCH that has begun it; see repeated_fetches.py
+    window: bytes = b""  # the name of the window that has got the messages
+    is_deserted: bool = False  # its connection has closed, and the worker has not returned yet
+    former_owner: int = NO_CONNECTION  # a worker can fetch over one connection, and report over another one
+    lasting: StoredLease | None = None  # without a token: it has places of `key_limit`, so only its client can end it early
+
+
+def ranges_of(deliveries: Iterable[Delivery]) -> list[tuple[int, int, int]]:
+    """The ranges (tier, low, high) that an acknowledgement of the deliveries covers, joined if possible."""
+    ranges: list[tuple[int, int, int]] = []
+    tier = low = high = -1
+    for delivery in deliveries:
+        if delivery.low != high or delivery.tier != tier:
+            ranges.append((tier, low, high))
+            tier, low = delivery.tier, delivery.low
+        high = delivery.msg_id
+    return [*ranges[1:], (tier, low, high)] if ranges else ranges

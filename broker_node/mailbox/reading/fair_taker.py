@@ -1,0 +1,269 @@
+"""Selects the messages for a FETCH in a mailbox with fair keys or limits. Other mailboxes never come here.
+
+    question                        answer
+    how many messages?              `rate_limit`: pace.py
+    of which tier?                  the most urgent one, or one that `overtake_limit` messages have passed
+    which message of the tier?      that of the key whose turn it is: turns.py
+    may the group get it now?       `key_limit`: key_places.py
+
+A tier in which no message with a key waits is read by the fetcher, in the usual way. docs/fairness.md has the rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery import Delivery, StoredLease
+from broker_node.mailbox.reading.fair_index import has_keys_after
+from broker_node.mailbox.reading.fetch_batch import FetchBatch
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.group_store import ALL_TIERS, GroupStore
+from broker_node.mailbox.reading.key_places import KeyPlaces
+from broker_node.mailbox.reading.leases import Leases
+from broker_node.mailbox.reading.pace import UNSTORED_S, Pace
+from broker_node.mailbox.reading.turns import Turns, reach_in_order
+from broker_node.storage.layout import TIERS
+from mq9.errors import Mq9Error, NotLoaded, StorageError
+from mq9.limits import FAIR_GAPS_MAX, RATE_TOLERANCE_S, UNACKED_PER_GROUP_MAX
+from mq9.protocol.headers import with_lines
+
+_TAGS_CHUNK: Final = 128  # messages that a request with tags reaches together
+
+Examined = list[int] | None  # see `LongPoll.examined`
+TakeTier = Callable[[Mailbox, Group, int, FetchBatch, Examined], None]
+
+
+class FetcherSteps(NamedTuple):
+    """The steps of an ordinary FETCH that this module uses too."""
+
+    take_tier: TakeTier  # returned and new messages, by id
+    take_reached: TakeTier  # only returned ones
+    offer: Callable[[Mailbox, Group, Delivery, FetchBatch], bool]  # lease one READY delivery, if possible
+    wake: Callable[[Mailbox], None]
+
+
+class Fairness:
+    """What one group needs in memory for fair keys and limits."""
+
+    __slots__ = ("_wake", "ended", "overtaken", "places", "turns")
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self.turns: dict[int, Turns] = {}  # by tier, while messages with a key wait there
+        self.places: KeyPlaces | None = None
+        self.overtaken = [0] * TIERS  # by tier: more urgent messages since its last one, or since it had none
+        self.ended = 0  # messages; the position of the group does not show its progress
+        self._wake = wake
+
+    def apply_key_limit(self, mailbox: Mailbox, group: Group) -> None:
+        """Count the places again if `key_limit` has changed."""
+        limit = mailbox.definition.key_limit
+        if limit == (self.places.limit if self.places is not None else 0):
+            return
+        places = KeyPlaces(mailbox, group, self._on_free) if limit else None
+        if self.places is not None:
+            self.places.close()
+        self.places = places
+        for turns in self.turns.values():
+            turns.unblock_all()
+
+    def on_ended(self, msg_ids: list[int]) -> None:
+        """These messages are acknowledged or gone."""
+        self.ended += len(msg_ids)
+        if self.places is not None:
+            self.places.release(msg_ids)
+
+    def _on_free(self, digest: bytes) -> None:
+        for turns in self.turns.values():
+            turns.unblock(digest)
+        self._wake()
+
+
+class FairTaker:
+    """Fills the batches of one partition."""
+
+    def __init__(self, groups: GroupStore, leases: Leases, steps: FetcherSteps) -> None:
+        self._mailboxes = groups.reader.mailboxes
+        self._clock = self._mailboxes.clock
+        self._opened_s = self._clock.monotonic_s()
+        self._leases = leases
+        self._steps = steps
+
+    def take(self, mailbox: Mailbox, group: Group, batch: FetchBatch, examined: Examined) -> None:
+        """Add the next messages of the group to an empty batch. Raises StorageError or NotLoaded if it stays empty."""
+        fair = self.fairness_of(mailbox, group)
+        batch.places = fair.places
+        rate, wanted = mailbox.definition.rate_limit, batch.limit
+        pace = self._pace_of(mailbox, group) if rate else None
+        if pace is not None:
+            batch.limit = min(wanted, pace.allowed(rate, self._clock.monotonic_s()))
+        try:
+            self._take_tiers(mailbox, group, fair, batch, examined)
+        except (StorageError, NotLoaded) as failure:
+            if not batch.messages:
+                raise
+            if isinstance(failure, StorageError):  # the next FETCH gets the error
+                self._mailboxes.report_damage(mailbox, failure)
+        else:
+            is_unfiltered = not batch.params.tags and batch.params.tiers == ALL_TIERS
+            if is_unfiltered and not (batch.is_full or fair.turns) and group.unacked_count < UNACKED_PER_GROUP_MAX:
+                group.on_read(mailbox.visible_id)
+        self._mailboxes.counters.key_limit_waits += batch.is_key_limited
+        self._mailboxes.counters.rate_limit_waits += not batch.limit
+        batch.limit = wanted
+        if fair.places is not None and batch.params.lease_ms:  # the push dispatcher stores its claims itself
+            self._store_places(mailbox, group, fair.places, batch)
+        if pace is not None:
+            self._count(mailbox, group, pace, batch)
+
+    def fairness_of(self, mailbox: Mailbox, group: Group) -> Fairness:
+        """The state of a group, with the places for the present `key_limit`."""
+        fair = group.fair = group.fair or Fairness(partial(self._steps.wake, mailbox))
+        fair.apply_key_limit(mailbox, group)
+        return fair
+
+    def paused_until_s(self, mailbox: Mailbox, group: Group) -> float | None:
+        """The monotonic time of the next delivery, if `rate_limit` permits none now."""
+        rate = mailbox.definition.rate_limit
+        pace = self._pace_of(mailbox, group) if rate else None
+        return None if pace is None or pace.allowed(rate, self._clock.monotonic_s()) else pace.next_s(rate)
+
+    # --- Tiers ----------------------------------------------------------------------------------------------------
+
+    def _take_tiers(self, mailbox: Mailbox, group: Group, fair: Fairness, batch: FetchBatch, examined: Examined) -> None:
+        overtake_limit, overtaken, limit = mailbox.definition.overtake_limit, fair.overtaken, batch.limit
+        tiers = [tier for tier in range(TIERS) if batch.params.tiers >> tier & 1]
+        while tiers and not batch.is_full:
+            waiting = [tier for tier in tiers[1:] if mailbox.counts[tier]] if overtake_limit else []
+            due = next((tier for tier in waiting if overtaken[tier] >= overtake_limit), None)
+            tier = tiers[0] if due is None else due
+            share = 1 if due is not None else min((overtake_limit - overtaken[each] for each in waiting), default=limit)
+            before = len(batch.messages)
+            batch.limit = min(limit, before + share)
+            try:
+                self._take_tier(mailbox, group, fair, tier, batch, examined)
+                is_drained = not batch.is_full
+            finally:
+                batch.limit = limit
+            taken = len(batch.messages) - before
+            if taken or is_drained:
+                overtaken[tier] = 0
+            if is_drained:
+                tiers.remove(tier)
+            for other in waiting if due is None else ():  # otherwise the least urgent tier would get most turns
+                overtaken[other] += taken
+
+    def _take_tier(
+        self, mailbox: Mailbox, group: Group, fair: Fairness, tier: int, batch: FetchBatch, examined: Examined
+    ) -> None:
+        cursor = group.tiers[tier]
+        # Returned messages take turns too, and they are between the floor and the position.
+        has_keys = has_keys_after(mailbox, tier, cursor.floor if cursor.ready else cursor.last_delivered_id)
+        if not (has_keys or tier in fair.turns or cursor.ahead_id > cursor.last_delivered_id):
+            self._steps.take_tier(mailbox, group, tier, batch, examined)
+            return
+        if not batch.params.tags and batch.params.lease_ms and _can_reach_ahead(group, tier):
+            turns = fair.turns.get(tier) or fair.turns.setdefault(tier, Turns(mailbox, group, tier))
+            self._take_in_turns(mailbox, group, turns, tier, batch)
+            if turns.is_empty:
+                del fair.turns[tier]
+            elif _can_reach_ahead(group, tier):
+                return
+        if not batch.is_full:
+            self._take_oldest(mailbox, group, fair, tier, batch, examined)
+
+    def _take_in_turns(self, mailbox: Mailbox, group: Group, turns: Turns, tier: int, batch: FetchBatch) -> None:
+        for delivery in turns.deliveries(batch):
+            try:
+                self._steps.offer(mailbox, group, delivery, batch)
+            except (StorageError, NotLoaded):
+                group.skip(delivery)
+                raise
+            if not _can_reach_ahead(group, tier):
+                break
+        reach_in_order(mailbox, group, tier, 0)
+
+    def _take_oldest(
+        self, mailbox: Mailbox, group: Group, fair: Fairness, tier: int, batch: FetchBatch, examined: Examined
+    ) -> None:
+        """Without turns: for requests with tags, for the push dispatcher, and while the group is at a limit of its memory."""
+        cursor = group.tiers[tier]
+        if tier in fair.turns and not batch.params.tags:
+            fair.turns[tier].give_back_returned()
+        while True:
+            self._steps.take_reached(mailbox, group, tier, batch, examined)
+            if batch.is_full:
+                return
+            if cursor.last_delivered_id >= mailbox.visible_id and not batch.params.tags:
+                fair.turns.pop(tier, None)
+            count = min(_TAGS_CHUNK if batch.params.tags else batch.room, UNACKED_PER_GROUP_MAX - group.unacked_count)
+            rows = reach_in_order(mailbox, group, tier, max(count, 0))
+            if not rows:
+                return
+            batch.rows_skipped += rows // 4
+
+    # --- Limits ---------------------------------------------------------------------------------------------------
+
+    def _store_places(self, mailbox: Mailbox, group: Group, places: KeyPlaces, batch: FetchBatch) -> None:
+        """Store the leases of messages with a place before the reply, so that the next leader counts them too."""
+        lease = batch.lease
+        stored = [delivery for delivery in lease.deliveries if delivery.msg_id in places.holders]
+        if stored and not (lease.fence or batch.params.feed):  # the lease of an MQTT client has no useful end
+            lease.lasting = StoredLease(batch.now_ms + batch.params.lease_ms, stored[0].msg_id)
+            group.separate()
+            stored = lease.deliveries  # one ACK can cover all of them
+        for delivery in stored:
+            self._leases.store_leased(mailbox, group, delivery)
+            batch.needs_commit = True
+
+    def _pace_of(self, mailbox: Mailbox, group: Group) -> Pace:
+        if group.pace is None:
+            group.pace = Pace()
+            if group.is_loaded:
+                group.pace.opened_s = self._opened_s
+            if group.paced_ms:  # the clock of another leader may be ahead
+                ago_s = max((self._clock.wall_ms() - group.paced_ms) / 1000, -RATE_TOLERANCE_S)
+                group.pace.last_s = self._clock.monotonic_s() - ago_s
+        return group.pace
+
+    def _count(self, mailbox: Mailbox, group: Group, pace: Pace, batch: FetchBatch) -> None:
+        """Count the messages of a batch for `rate_limit`, and tell the consumer that they must not wait in its buffer."""
+        rate, now_s, messages = mailbox.definition.rate_limit, self._clock.monotonic_s(), batch.messages
+        if messages:
+            pace.count(rate, now_s, len(messages))
+            line = b"mq9-rate-limit: %b\r\n" % f"{rate:.10g}".encode()
+            messages[:] = [
+                each._replace(message=each.message._replace(header=with_lines(each.message.header, line))) for each in messages
+            ]
+            if 1 / rate > UNSTORED_S:
+                self._store_pace(mailbox, group, pace)
+                batch.needs_commit = True
+            if batch.needs_commit or not batch.params.lease_ms:  # a slow commit must not collect several batches
+                pace.is_pending = True
+                mailbox.after_ack_commit(self._on_committed, mailbox, pace, rate, len(messages))
+        self._wake_when_due(mailbox, pace)
+
+    def _store_pace(self, mailbox: Mailbox, group: Group, pace: Pace) -> None:
+        group.paced_ms = self._clock.wall_ms() + 1 + round((pace.last_s - self._clock.monotonic_s()) * 1000)
+        GroupStore.stage(mailbox, group)
+
+    def _on_committed(self, _: Mq9Error | None, mailbox: Mailbox, pace: Pace, rate: float, messages: int) -> None:
+        pace.is_pending = False
+        pace.on_late(rate, self._clock.monotonic_s(), messages)
+        self._wake_when_due(mailbox, pace)
+        self._steps.wake(mailbox)
+
+    def _wake_when_due(self, mailbox: Mailbox, pace: Pace) -> None:
+        """If the group may get no message now, serve its waiting requests when it may."""
+        rate = mailbox.definition.rate_limit
+        if pace.timer is not None:
+            pace.timer.cancel()
+            pace.timer = None
+        if rate and not pace.is_pending and not pace.allowed(rate, self._clock.monotonic_s()):
+            pace.timer = self._mailboxes.timers.at(pace.next_s(rate) - RATE_TOLERANCE_S / 2, self._steps.wake, mailbox)
+
+
+def _can_reach_ahead(group: Group, tier: int) -> bool:
+    return group.unacked_count < UNACKED_PER_GROUP_MAX and len(group.tiers[tier].unread_ranges) < FAIR_GAPS_MAX

@@ -1,0 +1,624 @@
+"""The state of a consumer group: which messages it got, which it acknowledged, and which come next.
+
+This module knows message ids, but no store, clock or IO. Only this module changes `Delivery.state`, so the
+tables below are complete.
+
+States of a delivery
+====================
+A group reads each tier in the order of the ids. For each message that it reaches, it creates a `Delivery`,
+which it keeps until the message is acknowledged or gone.
+
+    READY    the next FETCH may return the message
+    LEASED   a FETCH returned the message to a connection, and the lease has not ended
+    DELAYED  no client gets the message until a delay ends, or until its copy in another mailbox is stored
+    CLAIMED  reserved for one v1 subscriber (v1/push_dispatcher.py); ACK and nack of other clients ignore it
+    ACKED    final: the message is acknowledged, deleted, replaced or expired
+
+    event      from             to       cause
+    track      -                READY    the group reaches the message
+    lease      READY            LEASED   a FETCH returns the message; `count` increases
+    end_lease  LEASED           READY    the lease expired, or its connection closed or sent its next FETCH
+    resume     READY, DELAYED   LEASED   the worker of an expired lease reports, and no other one got the message meanwhile
+    nack       not CLAIMED      READY    a client returns the message
+    delay      not CLAIMED      DELAYED  a client returns the message for later, or it was delivered too often
+    end_delay  DELAYED          READY    the delay is over
+    claim      LEASED           CLAIMED  the push dispatcher takes the message for a subscriber
+    unclaim    CLAIMED          READY    the subscriber did not receive the message, or perhaps did
+    ack        every            ACKED    a client acknowledged it, a subscriber received it, or it was moved
+    untrack    every            ACKED    the message was deleted, has expired, or was replaced (replaced.py)
+
+Floors and ranges
+=================
+Leases and delivery counts exist only in memory. The store has, for each tier:
+
+- the floor: every message up to this id is acknowledged or gone. A floor never moves backwards;
+- the acknowledged ranges above the floor. The range (low, high] contains each message of the tier with
+  low < id <= high. When the floor reaches a range, its row is deleted;
+- the highest claimed id. After a restart, unacknowledged messages up to this id count as delivered once.
+
+After a restart the group gets each message again that the floor and the ranges do not contain.
+
+`Group.stored` contains the deliveries with a row of their own, which survive a restart: those of fenced leases,
+and those with a reason for a failed attempt. leases.py writes these rows.
+
+Messages ahead
+==============
+With fair keys, a group also reaches messages after its position (`track_ahead`, turns.py). Such a delivery has the same
+states, but is not in `TierCursor.order` until the position passes it (`catch_up`). Its acknowledgement is an unread range.
+
+Example: one tier with the messages 1 to 5. L: leased, A: acknowledged, R: ready.
+
+    event                                              1 2 3 4 5   floor  ranges
+    connection X fetches 3 messages                    L L L         0
+    connection Y fetches 2 messages                    L L L L L     0
+    Y acknowledges 5 (cumulative: all of its lease)    L L L A A     0    (3, 5]
+    X acknowledges 2 (single)                          L A L A A     0    (1, 2] (3, 5]
+    X acknowledges 1 (single)                          A A L A A     2    (3, 5]
+    X disconnects                                      A A R A A     2    (3, 5]
+    Y fetches 2 messages and gets 3                    A A L A A     2    (3, 5]
+    Y acknowledges 3                                   A A A A A     5
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from sortedcontainers import SortedList
+
+from broker_node.mailbox.reading.delivery import (
+    ACKED,
+    CLAIMED,
+    DELAYED,
+    LEASED,
+    READY,
+    Delivery,
+    Lease,
+    StoredDelivery,
+    ranges_of,
+)
+from mq9.errors import error
+from mq9.protocol.message import Fetched
+
+if TYPE_CHECKING:
+    from broker_node.mailbox.reading.fair_taker import Fairness
+    from broker_node.mailbox.reading.pace import Pace
+
+_msg_id: Final = attrgetter("msg_id")
+_floor: Final = attrgetter("floor")
+_maybe_delivered_id: Final = attrgetter("last_maybe_delivered_id")
+_ORDER_SLACK: Final = 1024  # acknowledged deliveries that may stay in `TierCursor.order` behind an unacknowledged one
+
+
+@dataclass(slots=True)
+class TierCursor:
+    """The position of a group in one tier."""
+
+    floor: int  # every message up to this id is acknowledged or gone
+    last_maybe_delivered_id: int = 0  # a client may have received unacknowledged messages up to this id by push
+    claimed_to: int = 0  # the highest id claimed since no message was claimed; 0: none is claimed
+    last_delivered_id: int = field(init=False)  # the group has reached every message up to this id
+    order: deque[Delivery] = field(default_factory=deque)  # by id; acknowledged ones leave when they are first
+    ready: list[tuple[int, Delivery]] = field(default_factory=list)  # heap by id; may contain some that are not READY
+    ranges: dict[int, int] = field(default_factory=dict)  # the stored ranges: low -> high
+    range_starts_by_end: dict[int, int] = field(default_factory=dict)  # the same ranges: high -> low
+    range_starts: list[int] = field(default_factory=list)  # heap of the keys of `ranges`
+    unread_ranges: SortedList = field(default_factory=SortedList)  # ranges after `last_delivered_id`; they do not overlap
+    ahead_id: int = 0  # the highest id that the group has reached ahead
+
+    def __post_init__(self) -> None:
+        self.last_delivered_id = self.floor
+
+    def load_ranges(self, ranges: dict[int, int]) -> None:
+        """Set the ranges that the store has."""
+        self.ranges = dict(sorted(ranges.items()))
+        self.range_starts_by_end = {high: low for low, high in self.ranges.items()}
+        self.range_starts = list(self.ranges)
+        joined: list[tuple[int, int]] = []
+        for low, high in self.ranges.items():
+            start, end = joined.pop() if joined and joined[-1][1] >= low else (low, high)
+            joined.append((start, max(end, high)))
+        self.unread_ranges = SortedList(joined)
+
+    def acked_until(self, msg_id: int) -> int:
+        """The end of the unread range that contains `msg_id`, or 0. Callers must pass rising ids."""
+        while self.unread_ranges and self.unread_ranges[0][1] < msg_id:
+            self.unread_ranges.pop(0)
+        if self.unread_ranges and self.unread_ranges[0][0] < msg_id:
+            return int(self.unread_ranges[0][1])
+        return 0
+
+    def acked_ahead(self, msg_id: int) -> int:
+        """`acked_until` for any id after `last_delivered_id`."""
+        index = self.unread_ranges.bisect_left((msg_id,))
+        high: int = self.unread_ranges[index - 1][1] if index else 0
+        return high if high >= msg_id else 0
+
+    def add_ahead(self, low: int, high: int) -> tuple[int, int, list[int]]:
+        """Add a range that ends after `last_delivered_id`, and join it with the unread ranges that it touches.
+
+        Returns the result, and the starts of the stored ranges that it replaces.
+        """
+        replaced: list[int] = []
+        index = self.unread_ranges.bisect_left((high + 1,)) - 1
+        while index >= 0 and self.unread_ranges[index][1] >= low:
+            start, end = self.unread_ranges.pop(index)
+            low, high, index = min(low, start), max(high, end), index - 1
+            if start in self.ranges:
+                self.range_starts_by_end.pop(self.ranges.pop(start), None)
+                replaced.append(start)
+        self.unread_ranges.add((low, high))
+        if low not in replaced:
+            heapq.heappush(self.range_starts, low)
+        self.ranges[low], self.range_starts_by_end[high] = high, low
+        if len(self.range_starts) > _ORDER_SLACK + 2 * len(self.ranges):
+            self.range_starts = sorted(self.ranges)
+        return low, high, replaced
+
+    def raise_floor(self) -> None:
+        """Move the floor to the id before the first unacknowledged delivery."""
+        order = self.order
+        while order and order[0].state == ACKED:
+            order.popleft()
+        self.floor = max(self.floor, order[0].low if order else self.last_delivered_id)
+
+
+class AckChanges(msgspec.Struct):
+    """The rows that an acknowledgement changes."""
+
+    put: list[tuple[int, int, int]] = []  # ranges to store: tier, low, high
+    forget: list[int] = []  # messages whose DELIVERY row is deleted
+    delete: list[tuple[int, int]] = []  # ranges to delete: tier, low
+    is_group_changed: bool = False  # the GROUP row must be stored
+
+
+class Group:
+    """The cursors, deliveries and leases of one group. The module describes its states and events."""
+
+    __slots__ = (
+        "_by_id", "_joined", "_joined_more", "account", "claimed", "fair", "group_id", "is_loaded", "is_start_durable", "leases",
+        "name", "pace", "paced_ms", "pauses", "read_id", "read_returned", "reader", "returned", "saved_ms", "stored", "tiers",
+        "used_ms",
+    )  # fmt: skip
+
+    def __init__(self, name: str, group_id: int, floors: tuple[int, ...], maybe_delivered: tuple[int, ...] = ()) -> None:
+        self.name = name
+        self.account = ""  # see GroupRow
+        self.group_id = group_id  # the group's id in the keys of its ACKED rows
+        self.is_loaded = False  # from the store: an earlier leader may have used the group
+        self.fair: Fairness | None = None  # with fair keys or limits
+        self.pace: Pace | None = None  # with `rate_limit`
+        self.paced_ms = 0  # see GroupRow
+        self.tiers = [TierCursor(floor, msg_id) for floor, msg_id in zip_longest(floors, maybe_delivered, fillvalue=0)]
+        self._by_id: dict[int, Delivery] = {}  # the unacknowledged deliveries
+        self._joined: dict[int, Delivery] = {}  # those that are joined, oldest first
+        self._joined_more = 0  # their messages, without the last one of each
+        self.stored: dict[int, StoredDelivery] = {}  # those with a DELIVERY row, by message id
+        self.leases: dict[int, dict[Lease, None]] = {}  # by connection, oldest first; only leases that hold messages
+        self.reader: tuple[tuple[int, ...], int] | None = None  # the highest `FetchParams.stamp`, and its connection
+        self.claimed = 0  # how many deliveries are CLAIMED
+        self.returned = 0  # how often a delivery became READY again; see `Search` in fetcher.py
+        self.pauses = 0  # how often a message had to wait for its next attempt; see waiting_work.py
+        self.read_id = -1  # see `has_read`
+        self.read_returned = 0
+        self.is_start_durable = False  # the group delivers nothing before its first floors are durable
+        self.used_ms = 0  # when a client last asked for messages
+        self.saved_ms = 0  # the same in the GROUP row
+
+    # --- Delivering -----------------------------------------------------------------------------------------------
+
+    def track(self, tier: int, msg_id: int) -> Delivery:
+        """The group reaches `msg_id`. The caller leases the delivery, delays it, or calls `skip`."""
+        cursor = self.tiers[tier]
+        by_id = self.by_id
+        delivery = Delivery(tier, cursor.last_delivered_id, msg_id)
+        delivery.count = int(msg_id <= cursor.last_maybe_delivered_id)
+        cursor.last_delivered_id = msg_id
+        cursor.order.append(delivery)
+        by_id[msg_id] = delivery
+        return delivery
+
+    def track_ahead(self, tier: int, low: int, msg_id: int) -> Delivery:
+        """`track` for a message that is not the next one. The tier has no message between `low` and it."""
+        cursor = self.tiers[tier]
+        delivery = self.by_id[msg_id] = Delivery(tier, low, msg_id, int(msg_id <= cursor.last_maybe_delivered_id))
+        cursor.ahead_id = max(cursor.ahead_id, msg_id)
+        return delivery
+
+    def catch_up(self, delivery: Delivery) -> None:
+        """The next message of a tier is one that the group has reached ahead."""
+        cursor = self.tiers[delivery.tier]
+        delivery.low, cursor.last_delivered_id = cursor.last_delivered_id, delivery.msg_id
+        cursor.order.append(delivery)
+
+    def lease_new(self, lease: Lease, messages: list[Fetched]) -> None:
+        """The group reaches messages, and a FETCH returns them: `track` and `lease` for many.
+
+        Most consumers acknowledge all of them together, so they become one joined delivery. `separate` comes before any other
+        event of one of them.
+        """
+        msg_ids = tuple(map(_msg_id, messages))
+        cursor, last_id = self.tiers[messages[0].tier], msg_ids[-1]
+        low, cursor.last_delivered_id = cursor.last_delivered_id, last_id
+        delivery = Delivery(messages[0].tier, low, last_id, 1, LEASED, lease, len(lease.deliveries), msg_ids)
+        self._by_id[last_id] = self._joined[last_id] = delivery
+        self._joined_more += len(msg_ids) - 1
+        cursor.order.append(delivery)
+        lease.deliveries.append(delivery)
+        lease.held += len(msg_ids)
+
+    def separate(self) -> None:
+        """Replace each joined delivery by one for each message. Joined ones are always the last of their tier and lease."""
+        joined, self._joined, self._joined_more = self._joined, {}, 0
+        for tier, low, _, count, state, lease, _, msg_ids in map(msgspec.structs.astuple, joined.values()):
+            order = self.tiers[tier].order
+            for deliveries in (lease.deliveries, order):
+                while deliveries and deliveries[-1].msg_ids:
+                    deliveries.pop()
+            ranges = enumerate(zip((low, *msg_ids), msg_ids, strict=False), len(lease.deliveries))
+            separated = [Delivery(tier, before, msg_id, count, state, lease, index) for index, (before, msg_id) in ranges]
+            lease.deliveries += separated
+            order += separated
+            self._by_id.update(zip(msg_ids, separated, strict=True))
+
+    def make_ready(self, delivery: Delivery) -> None:
+        """Let `pop_ready` return the delivery again."""
+        self.returned += 1
+        self.skip(delivery)
+
+    def skip(self, delivery: Delivery) -> None:
+        """Let `pop_ready` return a delivery that a FETCH has reached, but did not match by its tags."""
+        delivery.state = READY
+        cursor = self.tiers[delivery.tier]
+        heapq.heappush(cursor.ready, (delivery.msg_id, delivery))
+        if len(cursor.ready) > _ORDER_SLACK + 2 * len(self._by_id):  # `ready_after` leaves leased deliveries in the heap
+            cursor.ready = sorted({each.msg_id: each for _, each in cursor.ready if each.state == READY}.items())
+
+    def ready_after(self, tier: int, msg_id: int, limit: int) -> tuple[list[Delivery], int]:
+        """The READY deliveries among the next `limit` deliveries after an id, and the id of the last of these."""
+        order = self.tiers[tier].order
+        start = bisect_right(order, msg_id, key=_msg_id)
+        found = [order[index] for index in range(start, min(len(order), start + limit))]
+        return [each for each in found if each.state == READY], found[-1].msg_id if found else msg_id
+
+    def pop_ready(self, tier: int) -> Delivery | None:
+        """The first READY delivery of a tier. The caller leases it, delays it, or calls `make_ready`."""
+        ready = self.tiers[tier].ready
+        while ready:
+            delivery = heapq.heappop(ready)[1]
+            if delivery.state == READY:
+                return delivery
+        return None
+
+    def lease(self, lease: Lease, delivery: Delivery) -> None:
+        """Add the delivery to the end of the lease."""
+        self.separate()
+        delivery.state = LEASED
+        delivery.count += 1
+        delivery.lease = lease
+        delivery.index = len(lease.deliveries)
+        lease.deliveries.append(delivery)
+        lease.held += 1
+
+    def resume(self, delivery: Delivery, lease: Lease) -> None:
+        """An expired lease holds its message again."""
+        lease.late.remove(delivery.msg_id)
+        delivery.state = LEASED
+        lease.held += 1
+
+    def begin_lease(self, lease: Lease) -> None:
+        """Register a lease, so that it ends with its connection."""
+        self.leases.setdefault(lease.owner, {})[lease] = None
+
+    def end_lease(self, lease: Lease) -> list[Delivery]:
+        """Make the messages READY that the lease still holds, and return them."""
+        self.separate()
+        returned = [each for each in lease.deliveries if each.state == LEASED and each.lease is lease]
+        for delivery in returned:
+            self.make_ready(delivery)
+        lease.held = 0
+        self._drop_lease(lease)
+        return returned
+
+    def end_leases_of(self, owner: int) -> list[Delivery]:
+        """End all leases of a connection. Returns the messages that became READY."""
+        return [delivery for lease in list(self.leases.get(owner, ())) for delivery in self.end_lease(lease)]
+
+    def move_lease(self, lease: Lease, owner: int) -> None:
+        """Another connection of the worker continues the lease, or none until the worker returns."""
+        self._unregister_lease(lease)
+        lease.owner = owner
+        self.begin_lease(lease)
+
+    def take_over(self, stamp: tuple[int, ...], owner: int) -> int | None:
+        """Only the newest connection gets messages. Returns the one that it replaces. Raises UNAVAILABLE for an older one."""
+        known, former = self.reader or (stamp, owner)
+        if stamp < known:
+            raise error("UNAVAILABLE", reason="a newer connection reads for this group")
+        self.reader = stamp, owner
+        return former if stamp > known else None
+
+    def end_all_leases(self) -> None:
+        """End the leases of all connections, before the group object is dropped."""
+        for owner in list(self.leases):
+            self.end_leases_of(owner)
+        for delivery in self.by_id.values():
+            delivery.lease = None  # ends a reference cycle: the garbage collector rarely examines old objects
+        self.fair = None  # the same
+
+    def _drop_lease(self, lease: Lease) -> None:
+        """Forget a lease that holds nothing. Its deliveries still refer to it, for a cumulative ACK."""
+        if lease.timer is not None:
+            lease.timer.cancel()
+            lease.timer = None
+        self._unregister_lease(lease)
+
+    def _unregister_lease(self, lease: Lease) -> None:
+        leases = self.leases.get(lease.owner)
+        if leases is not None:
+            leases.pop(lease, None)
+            if not leases:
+                del self.leases[lease.owner]
+
+    def nack(self, deliveries: list[Delivery]) -> None:
+        """Deliver the messages again as soon as possible."""
+        for delivery in deliveries:
+            self._release(delivery)
+            self.make_ready(delivery)
+
+    def delay(self, deliveries: list[Delivery]) -> None:
+        """Deliver the messages to no client until `end_delay`."""
+        for delivery in deliveries:
+            self._release(delivery)
+            delivery.state = DELAYED
+
+    def end_delay(self, deliveries: list[Delivery]) -> None:
+        """Make those deliveries READY that are still DELAYED."""
+        for delivery in deliveries:
+            if delivery.state == DELAYED:
+                self.make_ready(delivery)
+
+    def _release(self, delivery: Delivery) -> None:
+        """Remove the delivery from its lease or from the claimed ones. The caller sets its new state."""
+        if delivery.state == CLAIMED:
+            self.claimed -= 1
+            if not self.claimed:
+                for cursor in self.tiers:
+                    cursor.claimed_to = 0
+            return
+        lease = delivery.lease
+        if delivery.state == LEASED and lease is not None:
+            lease.held -= 1
+            if not lease.held:
+                self._drop_lease(lease)
+
+    # --- Claims of the push dispatcher ----------------------------------------------------------------------------
+
+    def claim(self, deliveries: list[Delivery]) -> None:
+        """Reserve leased messages until `unclaim` or `ack`. The caller does not call `begin_lease`."""
+        for delivery in deliveries:
+            delivery.state = CLAIMED
+            cursor = self.tiers[delivery.tier]
+            cursor.claimed_to = max(cursor.claimed_to, delivery.msg_id)
+        self.claimed += len(deliveries)
+
+    def still_claimed(self, deliveries: Iterable[Delivery]) -> list[Delivery]:
+        """The deliveries that this group still claims. Some may be deleted, or of an earlier group."""
+        return [each for each in deliveries if each.state == CLAIMED and self.by_id.get(each.msg_id) is each]
+
+    def unclaim(self, deliveries: list[Delivery], *, is_known_undelivered: bool) -> None:
+        """Deliver claimed messages again. If a client may have received them, they count as delivered."""
+        for delivery in deliveries:
+            if is_known_undelivered:
+                delivery.count -= 1
+            else:
+                cursor = self.tiers[delivery.tier]
+                cursor.last_maybe_delivered_id = max(cursor.last_maybe_delivered_id, delivery.msg_id)
+        self.nack(deliveries)
+
+    # --- Acknowledging --------------------------------------------------------------------------------------------
+
+    def deliveries_up_to(self, msg_ids: Iterable[int]) -> list[Delivery]:
+        """The unacknowledged deliveries that a cumulative ACK of these messages covers: the messages, and those before each
+        of them in its latest lease. Messages that were never delivered, or are already acknowledged, cover nothing."""
+        if not all(map(self._by_id.__contains__, msg_ids)):
+            self.separate()
+        counts: dict[Lease, int] = {}
+        for msg_id in msg_ids:
+            delivery = self._by_id.get(msg_id)
+            if delivery is not None and delivery.lease is not None and delivery.state != CLAIMED:
+                counts[delivery.lease] = max(counts.get(delivery.lease, 0), delivery.index + 1)
+        return [
+            each
+            for lease, count in counts.items()
+            for each in lease.deliveries[:count]
+            if each.state != ACKED and each.lease is lease
+        ]
+
+    def deliveries_of(self, msg_ids: tuple[int, ...]) -> list[Delivery]:
+        """The unacknowledged deliveries of exactly these messages."""
+        joined = self._joined.get(msg_ids[-1])
+        if joined is not None and joined.msg_ids == msg_ids:
+            return [joined]
+        deliveries = (self.by_id.get(msg_id) for msg_id in dict.fromkeys(msg_ids))
+        return [each for each in deliveries if each is not None and each.count > 0 and each.state != CLAIMED]
+
+    def are_joined(self, msg_ids: tuple[int, ...], fence: int) -> bool:
+        """Whether these are the new messages of one FETCH, and the lease with this number still holds them all."""
+        joined = self._joined.get(msg_ids[-1])
+        return joined is not None and joined.msg_ids == msg_ids and joined.lease is not None and joined.lease.fence == fence
+
+    def fenced(self, fence: int, msg_id: int) -> Delivery | None:
+        """The delivery of the message, if the lease with this number still holds it."""
+        delivery = self.by_id.get(msg_id)
+        if delivery is None or delivery.state != LEASED or delivery.lease is None or delivery.lease.fence != fence:
+            return None
+        return delivery
+
+    def late(self, fence: int, msg_id: int) -> Delivery | None:
+        """The delivery of the message, if the lease with this number has expired, and no other worker has the message."""
+        delivery = self.by_id.get(msg_id)
+        lease = delivery.lease if delivery is not None and delivery.state in (READY, DELAYED) else None
+        return delivery if lease is not None and msg_id in lease.late and lease.fence == fence else None
+
+    def undelivered_tiers(self, msg_id: int) -> list[int]:
+        """The tiers in which the group has neither reached nor acknowledged the id since it was loaded."""
+        return [
+            tier for tier, cursor in enumerate(self.tiers) if cursor.last_delivered_id < msg_id and not cursor.acked_ahead(msg_id)
+        ]
+
+    def ack(self, deliveries: list[Delivery]) -> AckChanges:
+        """Acknowledge the deliveries. Returns the changed rows. Only ranges above the floor have a row."""
+        changes = AckChanges(is_group_changed=bool(deliveries))
+        highest: dict[int, int] = {}  # by tier
+        by_id, stored = self._by_id, self.stored
+        for delivery in deliveries:
+            lease = delivery.lease
+            if delivery.msg_ids and lease is not None:
+                del self._joined[delivery.msg_id]
+                self._joined_more -= len(delivery.msg_ids) - 1
+                lease.held -= len(delivery.msg_ids) - 1
+            if delivery.state == LEASED and lease is not None and lease.held > 1:
+                lease.held -= 1  # the usual case of `_release`
+            else:
+                self._release(delivery)
+            delivery.state = ACKED
+            delivery.lease = None  # ends a reference cycle, as in `end_all_leases`
+            msg_id = delivery.msg_id
+            by_id.pop(msg_id, None)
+            if msg_id > highest.get(delivery.tier, -1):
+                highest[delivery.tier] = msg_id
+            if stored and stored.pop(msg_id, None) is not None:
+                changes.forget.append(msg_id)
+        needs_ranges = False
+        for tier, msg_id in highest.items():
+            self._advance(tier, changes)
+            needs_ranges |= msg_id > self.tiers[tier].floor
+        for tier, low, high in ranges_of(deliveries) if needs_ranges else ():
+            if high > self.tiers[tier].floor:
+                self._add_range(tier, low, high, changes)
+        if changes.delete and changes.put:
+            changes.put = [(tier, low, high) for tier, low, high in changes.put if low in self.tiers[tier].ranges]
+        if self.fair is not None:
+            self.fair.on_ended([delivery.msg_id for delivery in deliveries])
+        return changes
+
+    def _add_range(self, tier: int, low: int, high: int, changes: AckChanges) -> None:
+        cursor = self.tiers[tier]
+        if high > cursor.last_delivered_id:
+            low, high, replaced = cursor.add_ahead(low, high)
+            changes.delete += [(tier, start) for start in replaced]
+        else:
+            high = max(high, cursor.ranges.get(low, 0))  # a message ahead may have a range that begins here too
+            low = self._merge_range(cursor, low, high)
+        changes.put.append((tier, low, high))
+
+    def untrack(self, msg_id: int) -> AckChanges:
+        """The message is gone, so that no client can acknowledge it. Returns the rows that this changes."""
+        changes = AckChanges()
+        delivery = self.by_id.pop(msg_id, None)
+        if delivery is not None:
+            self._release(delivery)
+            delivery.state = ACKED
+            delivery.lease = None
+            if self.stored.pop(msg_id, None) is not None:
+                changes.forget.append(msg_id)
+            self._advance(delivery.tier, changes)
+            if msg_id > self.tiers[delivery.tier].last_delivered_id:  # its row may still exist
+                changes.is_group_changed = True
+                self._add_range(delivery.tier, delivery.low, msg_id, changes)
+            self.on_ended([msg_id])
+        return changes
+
+    def on_ended(self, msg_ids: list[int]) -> None:
+        """These messages do not count for `key_limit` any more."""
+        if self.fair is not None:
+            self.fair.on_ended(msg_ids)
+
+    def advance(self, tier: int) -> AckChanges:
+        """The position in a tier has moved: raise its floor. Returns the rows that this changes."""
+        changes = AckChanges()
+        self._advance(tier, changes)
+        return changes
+
+    @staticmethod
+    def _merge_range(cursor: TierCursor, low: int, high: int) -> int:
+        """Add a range, or extend the range that ends where it begins. Returns the start of the result."""
+        start = cursor.range_starts_by_end.pop(low, None)
+        if start is None or cursor.ranges.get(start) != low:
+            start = low
+            heapq.heappush(cursor.range_starts, low)
+        cursor.ranges[start] = high
+        cursor.range_starts_by_end[high] = start
+        return start
+
+    def _advance(self, tier: int, changes: AckChanges) -> None:
+        """Raise the floor of a tier, and remove the ranges below it."""
+        cursor = self.tiers[tier]
+        floor_before = cursor.floor
+        cursor.raise_floor()
+        if len(cursor.order) > _ORDER_SLACK + 4 * len(self._by_id):
+            cursor.order = deque(each for each in cursor.order if each.state != ACKED)
+        if cursor.floor == floor_before:
+            return
+        changes.is_group_changed = True
+        while cursor.range_starts and cursor.range_starts[0] < cursor.floor:
+            low = cursor.range_starts[0]
+            if cursor.ranges.get(low, 0) > cursor.floor:
+                break  # the range ends above the floor, so it is still needed; a later floor removes it
+            heapq.heappop(cursor.range_starts)
+            high = cursor.ranges.pop(low, None)
+            if high is not None:
+                cursor.range_starts_by_end.pop(high, None)
+                changes.delete.append((tier, low))
+
+    def on_read(self, msg_id: int) -> None:
+        """A FETCH without filters has found nothing more up to this id."""
+        self.read_id, self.read_returned = msg_id, self.returned
+
+    # --- Queries --------------------------------------------------------------------------------------------------
+
+    def has_read(self, msg_id: int) -> bool:
+        """Whether it is certain that the next FETCH finds no message up to this id."""
+        return self.read_id >= msg_id and self.read_returned == self.returned
+
+    def has_reached(self, tier: int, msg_id: int) -> bool:
+        """Whether the group has a delivery for a message, or has acknowledged it."""
+        cursor = self.tiers[tier]
+        return msg_id <= cursor.last_delivered_id or msg_id in self._by_id or bool(cursor.acked_ahead(msg_id))
+
+    def held_by(self, owner: int, window: bytes) -> int:
+        """How many messages are leased to a window of this connection."""
+        leases = self.leases.get(owner)
+        return sum([lease.held for lease in leases if lease.window == window]) if leases else 0
+
+    @property
+    def by_id(self) -> dict[int, Delivery]:
+        """The unacknowledged deliveries, one for each message."""
+        self.separate()
+        return self._by_id
+
+    @property
+    def floors(self) -> tuple[int, ...]:
+        """The floor of each tier, as the GROUP row stores it."""
+        return tuple(map(_floor, self.tiers))
+
+    @property
+    def claims(self) -> tuple[int, ...]:
+        """By tier, the id up to which clients may have received unacknowledged messages by push; 0: none. Empty: in no tier."""
+        if not self.claimed and not any(map(_maybe_delivered_id, self.tiers)):
+            return ()
+        highest = [max(cursor.claimed_to, cursor.last_maybe_delivered_id) for cursor in self.tiers]
+        return tuple(high if high > cursor.floor else 0 for high, cursor in zip(highest, self.tiers, strict=True))
+
+    @property
+    def unacked_count(self) -> int:
+        """Messages that the group has reached and not acknowledged."""
+        return len(self._by_id) + self._joined_more

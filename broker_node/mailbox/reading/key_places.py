@@ -1,0 +1,124 @@
+"""`key_limit`: each fair key has so many places in a group, and the group gets only messages that have a place.
+
+A message keeps its place until it is acknowledged or gone, also while it waits for a retry. So a later message of the key
+never starts before an earlier one is tried again, and the worker of an expired lease can still continue.
+
+Most messages without a place stay on disk (turns.py). One that the group has reached is *parked*: it is DELAYED until it gets
+the next free place. The DELIVERY rows are the durable form of the places.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from heapq import heapify, heappop, heappush
+from operator import attrgetter
+from typing import Final
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery import CLAIMED, LEASED, Delivery
+from broker_node.mailbox.reading.fair_index import digest_of
+from broker_node.mailbox.reading.group import Group
+
+_SLACK: Final = 16  # messages that are gone, and may stay in a heap
+_position: Final = attrgetter("tier", "msg_id")
+
+
+@dataclass(slots=True)
+class _Key:
+    """One fair key with at least one place in use."""
+
+    used: int = 0
+    parked: list[tuple[int, int]] = field(default_factory=list)  # heap of (tier, msg_id); some may be gone
+
+
+class KeyPlaces:
+    """The places of all fair keys in one group, for one value of `key_limit`."""
+
+    def __init__(self, mailbox: Mailbox, group: Group, on_free: Callable[[bytes], None]) -> None:
+        """`on_free` gets the digest of a key whose next message can be delivered."""
+        self.limit = mailbox.definition.key_limit
+        self.holders: dict[int, bytes] = {}  # the messages with a place: their digests
+        self._parked: set[int] = set()
+        self._keys: dict[bytes, _Key] = {}
+        self._group = group
+        self._on_free = on_free
+        self._count_delivered(mailbox)
+
+    def _count_delivered(self, mailbox: Mailbox) -> None:
+        """Give places to the messages that workers have, even above a new limit, and then to those that they had."""
+        stored = self._group.stored
+        delivered = [each for each in self._group.by_id.values() if each.count or each.lease or each.msg_id in stored]
+        delivered.sort(key=_position)
+        for delivery in sorted(delivered, key=_is_at_worker, reverse=True):
+            row = stored.get(delivery.msg_id)
+            digest = (row and row.replaced) or digest_of(mailbox, delivery.tier, delivery.msg_id)
+            if digest and (_is_at_worker(delivery) or not self.is_full(digest)):
+                self._hold(delivery.msg_id, digest)
+            elif digest:
+                delivery.lease = None  # its last worker is too late
+
+    def is_full(self, digest: bytes) -> bool:
+        """Whether the key has no free place."""
+        key = self._keys.get(digest)
+        return key is not None and key.used >= self.limit
+
+    def admit(self, delivery: Delivery, digest: bytes) -> bool:
+        """Whether the group may get a READY message: it has no key, has a place, or gets one now. Otherwise it is parked."""
+        msg_id = delivery.msg_id
+        if not digest:
+            return True
+        if msg_id in self.holders:
+            if self._keys[self.holders[msg_id]].used <= self.limit:
+                return True
+            self._free(msg_id)  # the limit was lowered while a worker had the message
+        if not self.is_full(digest):
+            self._parked.discard(msg_id)
+            self._hold(msg_id, digest)
+            return True
+        self._group.delay([delivery])
+        delivery.lease = None
+        if msg_id not in self._parked:
+            self._parked.add(msg_id)
+            parked = self._keys[digest].parked
+            heappush(parked, _position(delivery))
+            if len(parked) > _SLACK + 2 * len(self._parked):
+                parked[:] = [each for each in parked if each[1] in self._parked]
+                heapify(parked)
+        return False
+
+    def _hold(self, msg_id: int, digest: bytes) -> None:
+        self.holders[msg_id] = digest
+        self._keys.setdefault(digest, _Key()).used += 1
+
+    def release(self, msg_ids: list[int]) -> None:
+        """These messages need no place any more."""
+        self._parked.difference_update(msg_ids)
+        for msg_id in msg_ids:
+            self._free(msg_id)
+
+    def _free(self, msg_id: int) -> None:
+        """Take the place from a message, if it has one. The first parked message of its key gets it."""
+        digest = self.holders.pop(msg_id, None)
+        if digest is None:
+            return
+        key = self._keys[digest]
+        key.used -= 1
+        while key.parked and key.used < self.limit:
+            next_id = heappop(key.parked)[1]
+            if next_id in self._parked:
+                self._parked.remove(next_id)
+                self._hold(next_id, digest)
+                self._group.end_delay([self._group.by_id[next_id]])
+        if not key.used:
+            del self._keys[digest]
+        self._on_free(digest)
+
+    def close(self) -> None:
+        """The limit has changed: make the parked messages READY."""
+        by_id = self._group.by_id
+        self._group.end_delay([by_id[msg_id] for msg_id in self._parked])
+
+
+def _is_at_worker(delivery: Delivery) -> bool:
+    return delivery.state in (LEASED, CLAIMED)

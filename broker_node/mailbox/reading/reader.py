@@ -1,0 +1,221 @@
+"""Reads messages in order, and changes nothing: for QUERY, FETCH without a group, and the start of groups."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Generator, Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from broker_node.base.scans import Scan
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import TIERS, message_key, tier_range
+from broker_node.storage.records import unpack_message
+from mq9.errors import NotLoaded, StorageError
+from mq9.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROW_BYTES, SCAN_ROWS
+from mq9.protocol.headers import without_tokens
+from mq9.protocol.message import Fetched, StoredMessage
+
+if TYPE_CHECKING:
+    from broker_node.mailbox.reading.group_store import FetchParams
+
+_CHUNK: Final = 128  # rows of one scan
+
+
+def has_tags(message: StoredMessage, tags: tuple[bytes, ...]) -> bool:
+    """Whether the message has all of the tags."""
+    if not tags:
+        return True
+    message_tags = message.tags.split(b",")
+    return all(tag in message_tags for tag in tags)
+
+
+class MessageReader:
+    """Reads the live messages of one partition: those that are visible and have not expired."""
+
+    def __init__(self, mailboxes: Mailboxes) -> None:
+        self.mailboxes = mailboxes
+
+    def live(self, mailbox: Mailbox, row_key: bytes, row: bytes, now_ms: int) -> StoredMessage | None:
+        """The message in a row, or None if it has expired or is damaged. Damage is reported.
+
+        Raises DATA_DAMAGED if another broker has the record intact. Otherwise a client or a group would
+        continue as if the message did not exist.
+        """
+        try:
+            message = unpack_message(row_key, row)
+        except StorageError as failure:
+            self.mailboxes.report_damage(mailbox, failure)
+            if self.mailboxes.events.has_intact_replica():
+                raise
+            return None
+        if message.expires_ms and message.expires_ms <= now_ms:
+            return None
+        if b"~" in message.header:  # earlier releases stored the owner tokens in headers
+            return message._replace(header=without_tokens(message.header))
+        return message
+
+    @staticmethod
+    def id_after(row_key: bytes, row: bytes, after_id: int) -> int:
+        """The id after which to continue, when the row that follows `after_id` has no live message.
+
+        The id of a damaged row may be wrong: with it, a reader could skip or repeat messages.
+        """
+        try:
+            unpack_message(row_key, row)
+        except StorageError:
+            return after_id + 1
+        return int.from_bytes(row_key[-8:], "big")
+
+    def read(self, mailbox: Mailbox, tier: int, msg_id: int, now_ms: int) -> StoredMessage | None:
+        """One message by its id, or None if it does not exist any more."""
+        row_key = message_key(mailbox.id, tier, msg_id)
+        row = mailbox.store.get(Table.MESSAGE, row_key)
+        return None if row is None else self.live(mailbox, row_key, row, now_ms)
+
+    def tier(
+        self, mailbox: Mailbox, tier: int, after_id: int
+    ) -> Iterator[tuple[int, int, StoredMessage | NotLoaded | None, int]]:
+        """The messages of a tier after `after_id` in id order: (msg_id, tier, message, record size). The message
+        is None if it has expired or is damaged, so that the caller can count how many rows it reads.
+
+        With NotLoaded instead of a message, the caller must wait for it, and can then continue to iterate.
+        """
+        if not mailbox.counts[tier]:
+            return
+        now_ms = self.mailboxes.clock.wall_ms()
+        visible_id = mailbox.visible_id
+        while after_id < visible_id:
+            start, stop = tier_range(mailbox.id, tier, after_id, visible_id)
+            try:
+                rows = mailbox.store.scan(Table.MESSAGE, start, stop, _CHUNK, FETCH_BYTES_MAX)
+            except NotLoaded as missing:
+                yield after_id, tier, missing, 0
+                continue
+            for row_key, row in rows:
+                message = self.live(mailbox, row_key, row, now_ms)
+                after_id = self.id_after(row_key, row, after_id) if message is None else int.from_bytes(row_key[-8:], "big")
+                yield after_id, tier, message, len(row)
+            if not rows:
+                return
+
+    def stateless(self, mailbox: Mailbox, after_id: int, params: FetchParams, messages: list[Fetched]) -> Scan:
+        """A scan that adds the messages after `after_id` to `messages`, in tier order, for a reader without a group."""
+        budget = FETCH_BYTES_MAX
+        rows = 0
+        for tier in range(TIERS):
+            if not params.tiers >> tier & 1:
+                continue
+            for msg_id, _, message, size in self.tier(mailbox, tier, max(after_id, params.after[tier])):
+                rows += 1 + size // SCAN_ROW_BYTES
+                if isinstance(message, NotLoaded):
+                    yield message
+                elif message is not None and has_tags(message, params.tags):
+                    messages.append(Fetched(tier, msg_id, message, 0))
+                    budget -= size
+                    if len(messages) >= params.limit or budget <= 0:
+                        yield rows
+                        return
+                if rows >= _CHUNK:
+                    yield rows
+                    rows = 0
+        yield rows
+
+    def query(
+        self,
+        mailbox: Mailbox,
+        tags: tuple[bytes, ...],
+        after_id: int,
+        limit: int,
+        messages: list[Fetched],
+        bytes_max: int = FETCH_BYTES_MAX,
+    ) -> Generator[int | NotLoaded, None, int]:
+        """A scan that adds up to `limit` messages to `messages`, in id order: after `after_id`, with all of `tags`.
+
+        Its result is the id up to which it has read. The last message may exceed `bytes_max`.
+        """
+        budget = bytes_max
+        rows = 0
+        read_id = max(after_id, mailbox.visible_id)
+        # The ids of all tiers are different, so the merge never compares the fields after them.
+        merged = heapq.merge(*(self.tier(mailbox, tier, after_id) for tier in range(TIERS)))
+        for rows_read, (msg_id, tier, message, size) in enumerate(merged, 1):
+            if isinstance(message, NotLoaded):
+                yield message
+            elif message is not None and has_tags(message, tags):
+                messages.append(Fetched(tier, msg_id, message, 0))
+                budget -= size
+            if len(messages) >= limit or budget <= 0 or rows_read >= QUERY_SCAN_MAX:
+                read_id = msg_id
+                break
+            rows += 1 + size // SCAN_ROW_BYTES
+            if rows >= _CHUNK:
+                yield rows
+                rows = 0
+        yield rows
+        return read_id
+
+    def newest_id(self, mailbox: Mailbox) -> int:
+        """The highest id of a live message, or 0. It ignores tiers that end with SCAN_ROWS expired messages."""
+        now_ms = self.mailboxes.clock.wall_ms()
+        newest = mailbox.archive.last_id(mailbox.id, mailbox.visible_id) if mailbox.archive is not None else 0
+        for tier in range(TIERS):
+            until_id = mailbox.visible_id
+            for _ in range(SCAN_ROWS if mailbox.counts[tier] else 0):
+                if until_id <= newest:
+                    break
+                row = mailbox.backend.store.last(Table.MESSAGE, *tier_range(mailbox.id, tier, newest, until_id))
+                if row is None:
+                    break
+                msg_id = int.from_bytes(row[0][-8:], "big")
+                if self.live(mailbox, *row, now_ms) is not None:
+                    newest = msg_id
+                until_id = msg_id - 1
+        return newest
+
+    def oldest_ms(self, mailbox: Mailbox) -> int:
+        """The earliest create time of a live message; 0 if there is none. It ignores tiers that begin with many expired
+        messages. An archived message has the time of its block."""
+        if mailbox.archive is not None:
+            archived = (self._first(mailbox, tier, 0, mailbox.visible_id) for tier in range(TIERS))
+            return min((create_ms for _, create_ms in filter(None, archived)), default=0)
+        firsts = (message for tier in range(TIERS) for _, _, message, _ in islice(self.tier(mailbox, tier, 0), _CHUNK))
+        return min((message.create_ms for message in firsts if isinstance(message, StoredMessage)), default=0)
+
+    def first_id_at(self, mailbox: Mailbox, time_ms: int) -> int:
+        """The first id of a message that was created at or after `time_ms`; by default the next new id.
+
+        Create times never decrease in a mailbox, so a binary search in each tier finds the message.
+        """
+        first = mailbox.visible_id + 1
+        for tier in range(TIERS):
+            low, high = 1, first
+            while low < high and mailbox.counts[tier]:
+                middle = (low + high) // 2
+                found = self._first(mailbox, tier, middle - 1, high - 1, time_ms)
+                if found is None:
+                    high = middle
+                    continue
+                msg_id, create_ms = found
+                if create_ms >= time_ms:
+                    # The tier has no message between `middle` and this one.
+                    first = min(first, msg_id)
+                    high = middle
+                else:
+                    low = msg_id + 1
+        return first
+
+    @staticmethod
+    def _first(mailbox: Mailbox, tier: int, after_id: int, until_id: int, compared_ms: int = 0) -> tuple[int, int] | None:
+        """The id and the create time of the first message with after_id < msg_id <= until_id, or None. The time of an archived
+        message is only on the same side of `compared_ms`, see `ArchiveReader.created_ms`."""
+        between = tier_range(mailbox.id, tier, after_id, until_id)
+        if mailbox.archive is not None:
+            for key in mailbox.archive.keys(Table.MESSAGE, *between, 1):
+                return int.from_bytes(key[-8:], "big"), mailbox.archive.created_ms(key, compared_ms)
+        else:
+            for key, row in mailbox.store.scan(Table.MESSAGE, *between, 1):
+                return int.from_bytes(key[-8:], "big"), unpack_message(key, row).create_ms
+        return None

@@ -1,0 +1,207 @@
+"""Selects the next messages of a consumer group, and adds them to a lease. fetcher.py decides which request gets them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from broker_node.base.loops import read_messages
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.attempts import definition_for
+from broker_node.mailbox.reading.delivery import Delivery, Lease
+from broker_node.mailbox.reading.fair_index import last_fair_ids
+from broker_node.mailbox.reading.fair_taker import FairTaker, FetcherSteps
+from broker_node.mailbox.reading.fetch_batch import FetchBatch
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
+from broker_node.mailbox.reading.leases import LeaseEvents, Leases
+from broker_node.mailbox.reading.reader import has_tags
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import TIERS, tier_range
+from mq9.errors import NotLoaded, StorageError
+from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
+from mq9.protocol.headers import TASK_START
+from mq9.protocol.message import Fetched, StoredMessage
+
+MAX_DELIVER: Final = "max_deliver"  # the reason in a dead letter
+_CHUNK: Final = 128  # deliveries of a group that are examined together
+_STAGED_RETRY_S: Final = 0.05  # longer than most commits
+
+
+class FetchEvents(LeaseEvents, Protocol):
+    """What the fetcher reports to its partition."""
+
+    def on_messages(self, mailbox: Mailbox) -> None:
+        """A mailbox with subscribers may have messages for them."""
+
+    def on_dead_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str) -> None:
+        """The group must not get `item` again: it was delivered as often as the mailbox allows, or a worker says so."""
+
+    def on_task_reached(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, lease: Lease
+    ) -> StoredMessage | None:
+        """A FETCH has reached the message of a task. If the group gets it now, add it to the lease, and return it."""
+
+    def on_processed(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
+        """A worker has processed these messages, which the group is about to acknowledge."""
+
+
+class Taker:
+    """Fills the batches of one partition."""
+
+    def __init__(self, groups: GroupStore, leases: Leases, wake: Callable[[Mailbox], None], events: FetchEvents) -> None:
+        self.groups = groups
+        self.reader = groups.reader
+        self.mailboxes = groups.reader.mailboxes
+        self.counters = self.mailboxes.counters
+        self.leases = leases
+        self.events = events
+        self.fair = FairTaker(groups, leases, FetcherSteps(self._take_tier, self._take_reached, self._offer, wake))
+
+    def take(self, mailbox: Mailbox, group: Group, params: FetchParams, examined: list[int] | None = None) -> FetchBatch:
+        """By tier, returned messages before new ones, by id. `examined`: see `LongPoll`."""
+        batch = FetchBatch(params, Lease(params.owner, params.fence), self.mailboxes.clock.wall_ms())
+        self.groups.on_used(mailbox, group, batch.now_ms)
+        if mailbox.definition.rate_limit or mailbox.definition.overtake_limit or last_fair_ids(mailbox):
+            self.fair.take(mailbox, group, batch, examined)
+            return batch
+        for tier in range(TIERS):
+            if not params.tiers >> tier & 1 or not (mailbox.counts[tier] or group.tiers[tier].ready or examined):
+                continue
+            try:
+                self._take_tier(mailbox, group, tier, batch, examined)
+            except StorageError as failure:
+                if not batch.messages:
+                    raise
+                # The client gets the messages that were read before. The next FETCH gets the error.
+                self.mailboxes.report_damage(mailbox, failure)
+                break
+            except NotLoaded:
+                if not batch.messages:
+                    raise
+                break
+            if batch.is_full:
+                break
+        else:
+            if not params.tags and params.tiers == ALL_TIERS and group.unacked_count < UNACKED_PER_GROUP_MAX:
+                group.on_read(mailbox.visible_id)
+        return batch
+
+    def _take_tier(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int] | None) -> None:
+        if examined is not None or group.tiers[tier].ready:
+            self._take_reached(mailbox, group, tier, batch, examined)
+        if mailbox.counts[tier] and not batch.is_full:
+            self._take_new(mailbox, group, tier, batch)
+            if examined is not None:
+                examined[tier] = group.tiers[tier].last_delivered_id
+
+    def _take_reached(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int] | None) -> None:
+        """Lease messages that the group has reached before, and that are READY."""
+        if examined is not None and batch.params.tags:
+            self._take_matching(mailbox, group, tier, batch, examined)
+            return
+        while not batch.is_full:
+            delivery = group.pop_ready(tier)
+            if delivery is None:
+                break
+            try:
+                self._offer(mailbox, group, delivery, batch)
+            except NotLoaded:
+                group.skip(delivery)  # so that `pop_ready` returns it again
+                raise
+
+    def _take_matching(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int]) -> None:
+        """The same for a request with tags. It examines only messages after `examined`, and updates it."""
+        while not batch.is_full:
+            deliveries, last_id = group.ready_after(tier, examined[tier], _CHUNK)
+            if last_id == examined[tier]:
+                return
+            batch.rows_skipped += 1
+            for delivery in deliveries:
+                is_full = self._offer(mailbox, group, delivery, batch)
+                examined[tier] = delivery.msg_id
+                if is_full:
+                    return
+            examined[tier] = last_id
+
+    def _offer(self, mailbox: Mailbox, group: Group, delivery: Delivery, batch: FetchBatch) -> bool:
+        """Lease a READY delivery, if its message exists, has the tags, and was not delivered too often. Returns
+        whether the batch is full."""
+        tier, msg_id = delivery.tier, delivery.msg_id
+        if msg_id > mailbox.visible_id:  # its lease has ended before its commit: see staged_tasks.py
+            self.leases.delay(mailbox, group, [delivery], _STAGED_RETRY_S)
+            return False
+        max_deliver = definition_for(mailbox, group, msg_id).max_deliver
+        message = self.reader.read(mailbox, tier, msg_id, batch.now_ms)
+        if message is None:
+            batch.rows_skipped += 1
+            self.groups.stage_changes(mailbox, group, group.untrack(msg_id))
+        elif not batch.admit(delivery, message.header):
+            batch.rows_skipped += 1
+        elif not has_tags(message, batch.params.tags):
+            batch.rows_skipped += 1 + len(message.payload) // SCAN_ROW_BYTES
+        elif max_deliver and delivery.count >= max_deliver:
+            batch.rows_skipped += 1
+            self.events.on_dead_letter(mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER)
+        else:
+            self.counters.redeliveries += delivery.count > 0
+            self.lease(mailbox, group, delivery, message, batch)
+        return batch.is_full
+
+    def lease(self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, batch: FetchBatch) -> None:
+        """Add the message to the batch, unless it belongs to a task and the group does not get it now."""
+        if batch.params.lease_ms and message.header.startswith(TASK_START) and mailbox.stream is None:
+            found = self.events.on_task_reached(mailbox, group, delivery, message, batch.lease)
+            if found is None:
+                batch.rows_skipped += 1
+                group.on_ended([delivery.msg_id])  # an earlier message of its task may need its place
+                return
+            message = found
+            batch.needs_commit = True
+        else:
+            group.lease(batch.lease, delivery)
+        batch.add(Fetched(delivery.tier, delivery.msg_id, message, delivery.count), len(message.payload))
+
+    def _take_new(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch) -> None:
+        """Lease messages that the group reaches for the first time."""
+        cursor = group.tiers[tier]
+        visible_id = mailbox.visible_id
+        tags = batch.params.tags
+        while not batch.is_full and cursor.last_delivered_id < visible_id and group.unacked_count < UNACKED_PER_GROUP_MAX:
+            start, stop = tier_range(mailbox.id, tier, cursor.last_delivered_id, visible_id)
+            rows = mailbox.store.scan(Table.MESSAGE, start, stop, batch.room, batch.budget)
+            if not rows:
+                cursor.last_delivered_id = visible_id
+                return
+            if not tags and not cursor.unread_ranges and cursor.last_maybe_delivered_id <= cursor.last_delivered_id:
+                messages, size = read_messages(rows, batch.now_ms)
+                if messages:
+                    group.lease_new(batch.lease, messages)
+                    batch.add_all(messages, size)
+                    del rows[: len(messages)]
+            found = len(batch.messages)
+            for row_key, row in rows:
+                msg_id = int.from_bytes(row_key[-8:], "big")
+                acked_until = cursor.acked_until(msg_id) if cursor.unread_ranges else 0
+                if acked_until:
+                    cursor.last_delivered_id = acked_until
+                    continue
+                message = self.reader.live(mailbox, row_key, row, batch.now_ms)
+                if message is None:
+                    cursor.last_delivered_id = self.reader.id_after(row_key, row, cursor.last_delivered_id)
+                    continue
+                delivery = group.track(tier, msg_id)
+                if tags and not has_tags(message, tags):
+                    group.skip(delivery)
+                elif delivery.count and 0 < mailbox.definition.max_deliver <= delivery.count:  # perhaps pushed before a crash
+                    self.events.on_dead_letter(
+                        mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER
+                    )
+                elif message.header:
+                    self.lease(mailbox, group, delivery, message, batch)
+                else:
+                    group.lease(batch.lease, delivery)
+                    batch.add(Fetched(tier, msg_id, message, delivery.count), len(row))
+            batch.rows_skipped += len(rows) + found - len(batch.messages)
+            if tags:
+                batch.rows_skipped += sum(len(row) for _, row in rows) // SCAN_ROW_BYTES

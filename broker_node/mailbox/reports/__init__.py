@@ -1,0 +1,1 @@
+"""Describes, lists and searches mailboxes, and reports their lag."""

@@ -1,0 +1,395 @@
+"""Finds the consumer groups with the largest lag on this broker, for `mq9 cluster status`, and sums for the metrics.
+
+This costs the path of a message nothing: the reporter walks over the rows of all groups again and again,
+reads a limited number of rows at each tick, and counts keys. It reads only the oldest message of each group.
+The result is as old as one round: two seconds, or a minute for 10,000 groups with a large lag. After a round, the reporter rests
+in proportion to its work, so that it never needs much of a slow processor.
+
+Mailboxes in memory are not in the store, so they are not reported. The address of a private mailbox is a
+secret, so only its id is reported. The queues of MQTT sessions are no backlog: devices may be offline for days.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from broker_node.mailbox.model import QUEUE_PREFIX, Definition, GroupRow
+from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
+from broker_node.mailbox.tasks.task_store import ASKING, ENDED, TaskState
+from broker_node.storage.archive import ArchiveReader
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import (
+    SEQUENCE_BITS,
+    TIERS,
+    acked_range,
+    mailbox_key,
+    pack_u64,
+    slot_of,
+    slot_range,
+    tier_range,
+    unpack_acked_key,
+    unpack_message_key,
+    unpack_u64,
+)
+from broker_node.storage.records import MailboxState, unpack_state, unseal
+from mq9.errors import StorageError
+from mq9.limits import GROUP_LAG_COUNT_MAX, SLOTS
+
+if TYPE_CHECKING:
+    from broker_node.mailbox.mailboxes import Mailboxes
+    from broker_node.storage.interface import Store
+    from mq9.clock import Clock
+
+log = logging.getLogger("mq9.cluster")
+
+REPORTED_GROUPS_MAX: Final = 20  # in one heartbeat
+MAILBOXES_MAX: Final = 1000  # with dead letters, or with tasks that wait for an answer
+LISTED_MAILBOXES_MAX: Final = 100  # in each list of /backlogz
+ACTIVITY: Final = ("sent", "delivered", "acknowledged", "mailboxes", "clients")  # fields that the broker sets
+ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
+REST: Final = 50  # after a round, the reporter rests so many times as long as it has worked
+_ROWS_PER_TICK: Final = 1000  # less than a millisecond, ten times a second
+_CHUNK: Final = 250
+_SEEK_ROWS: Final = 5  # one lookup in the store takes as long as reading this many rows
+_RANGES_MAX: Final = 1000  # of one group; the messages of further ranges count as not acknowledged
+_group: Final = msgspec.msgpack.Decoder(GroupRow).decode
+_definition: Final = msgspec.msgpack.Decoder(Definition).decode
+
+Range = tuple[int, int]  # (low, high]: acknowledged after low, up to and including high
+
+
+class GroupLag(NamedTuple):
+    """One group, as `mq9 cluster status` shows it."""
+
+    mailbox: int
+    address: str  # of a public mailbox, or the id of a private one
+    group: str
+    lag: int
+    oldest_age_ms: int
+
+
+class Backlog(msgspec.Struct):
+    """Sums over all groups. `lag` counts messages that are not acknowledged, up to GROUP_LAG_COUNT_MAX for each group.
+
+    Brokers send it to each other as a msgpack map: fields may be added, and other brokers ignore them.
+    """
+
+    lag: int = 0
+    lag_max: int = 0  # of one group
+    leased: int = 0  # messages that clients process now
+    oldest_ms: int = 0  # when the oldest message was created that is not acknowledged; 0: there is none
+    tasks: int = 0  # that have not ended
+    questions: int = 0  # tasks that wait for their caller
+    asking: dict[int, int] = {}  # by mailbox id: these tasks; of MAILBOXES_MAX mailboxes
+    dead_letters: dict[int, int] = {}  # by mailbox id: the messages in dead-letter mailboxes, as above
+    held: dict[int, int] = {}  # by mailbox id: messages that wait for a review, as far as the walk of unread.py has found them
+    unread: dict[int, int] = {}  # by mailbox id: the number of messages in each mailbox that no group has read
+    failed: dict[int, int] = {}  # by mailbox id: tasks that have failed, while they are kept
+    public: dict[int, str] = {}  # by mailbox id: the addresses of the public mailboxes that /backlogz can list
+    sent: int = 0  # messages since the start of the broker, as the next two
+    delivered: int = 0
+    acknowledged: int = 0
+    mailboxes: int = 0
+    clients: int = 0
+    groups: list[GroupLag] = []  # those with the largest lag; only in the result of `LagReporter.report`
+
+    @property
+    def ready(self) -> int:
+        """Messages that wait for a client."""
+        return max(0, self.lag - self.leased)
+
+    def add(self, lag: int, oldest_ms: int) -> None:
+        """Add one group."""
+        self.lag += lag
+        self.lag_max = max(self.lag_max, lag)
+        if oldest_ms:
+            self.oldest_ms = min(self.oldest_ms or oldest_ms, oldest_ms)
+
+
+def total_backlog(reports: Sequence[Backlog]) -> Backlog:
+    """The backlog of all brokers of a cluster."""
+    dead_letters: dict[int, int] = {}
+    for each in reports:
+        dead_letters |= each.dead_letters  # several brokers can count the same dead-letter mailbox
+    return Backlog(
+        lag=sum(each.lag for each in reports),
+        lag_max=max(each.lag_max for each in reports),
+        leased=sum(each.leased for each in reports),
+        oldest_ms=min((each.oldest_ms for each in reports if each.oldest_ms), default=0),
+        tasks=sum(each.tasks for each in reports),
+        questions=sum(each.questions for each in reports),
+        asking={mailbox: count for each in reports for mailbox, count in each.asking.items()},
+        dead_letters=dead_letters,
+        held={mailbox: count for each in reports for mailbox, count in each.held.items()},
+        unread={mailbox: count for each in reports for mailbox, count in each.unread.items()},
+        failed={mailbox: count for each in reports for mailbox, count in each.failed.items()},
+        public={mailbox: address for each in reports for mailbox, address in each.public.items()},
+        **{name: sum(getattr(each, name) for each in reports) for name in ACTIVITY},
+        groups=heapq.nlargest(REPORTED_GROUPS_MAX, (group for each in reports for group in each.groups), key=attrgetter("lag")),
+    )
+
+
+def largest_counts(counts: Mapping[int, int]) -> list[tuple[int, int]]:
+    """(mailbox id, count) of the mailboxes that a list shows, the largest count first."""
+    return heapq.nlargest(LISTED_MAILBOXES_MAX, filter(itemgetter(1), counts.items()), key=itemgetter(1, 0))
+
+
+class _Lag(NamedTuple):
+    """One group. Groups are compared by the first fields."""
+
+    lag: int
+    oldest_ms: int  # when the oldest message was created that is not acknowledged; 0: unknown, or there is none
+    mailbox: int
+    group: str
+    address: bytes
+
+
+class LagReporter:
+    """Reads a part of the rows in each `step`; `worst` returns the result of the last complete round."""
+
+    def __init__(self, store: Store, clock: Clock, partitions: Callable[[], Iterable[Mailboxes]] = tuple) -> None:
+        """`partitions`: the mailboxes of each partition, whose leases are counted."""
+        self._partitions = partitions
+        self.backlog = Backlog()  # of the last complete round
+        self.is_disk_full = False  # at the last step. Heartbeats contain it, and continue when the store is closed
+        self._sums = Backlog()
+        self._store = store
+        self._messages = ArchiveReader(store)
+        self._clock = clock
+        self._unread = UnreadMailboxes(store, clock, self._has_archive)
+        self._served: Collection[int] = ()  # slots
+        self._new_damage: list[tuple[int, StorageError]] = []
+        self._lags: list[_Lag] = []  # the largest of this round, as a heap
+        self._worst: list[tuple[_Lag, str]] = []  # of the last round, with the address to show
+        self._walk: Iterator[int] | None = None
+        self._next_round_s = 0.0
+        self._worked_s = 0.0  # in this round
+
+    def worst(self) -> list[GroupLag]:
+        """The groups with the largest lag, largest first."""
+        now_ms = self._clock.wall_ms()
+        return [
+            GroupLag(
+                each.mailbox, shown, each.group, each.lag, max(0, now_ms - each.oldest_ms) if each.oldest_ms else 0
+            )
+            for each, shown in self._worst if each.mailbox >> SEQUENCE_BITS in self._served
+        ]  # fmt: skip
+
+    def report(self) -> Backlog:
+        """The backlog with its largest groups."""
+        return msgspec.structs.replace(self.backlog, groups=self.worst())
+
+    def step(self, served: Collection[int]) -> list[tuple[int, StorageError]]:
+        """Read some rows of the slots that are served here. Returns new damage, with its slot."""
+        self._served = served
+        self.is_disk_full = not self._store.stat().writable
+        self._unread.step(served)
+        now_s = self._clock.monotonic_s()
+        if self._walk is None and now_s >= self._next_round_s:
+            self._next_round_s, self._worked_s = now_s + ROUND_S, 0.0
+            self._walk = self._round()
+        if self._walk is not None:
+            self._read_rows()
+            end_s = self._clock.monotonic_s()
+            self._worked_s += end_s - now_s
+            self._next_round_s = max(self._next_round_s, end_s + REST * self._worked_s)
+        damage, self._new_damage = self._new_damage, []
+        return damage
+
+    def _read_rows(self) -> None:
+        rows = 0
+        try:
+            while self._walk is not None and rows < _ROWS_PER_TICK:
+                rows += next(self._walk)
+        except StopIteration:
+            self._walk = None
+        except StorageError as failure:
+            log.debug("cannot read the lag of consumer groups: %s", failure)
+            self._walk = None
+
+    def _round(self) -> Iterator[int]:
+        """Visit all groups of all served slots. Yields how many rows each step has read."""
+        self._lags = []
+        self._sums = Backlog()
+        for start, stop in _ranges(self._served):
+            yield from self._scan(Table.GROUP, start, stop, self._visit)
+            yield from self._scan(Table.TASK_ORDER, start, stop, self._count_task)
+        yield from self._count_leased()
+        yield from self._count_found_letters()
+        self._sums.unread = self._unread.found
+        yield from self._find_public()
+        self.backlog = self._sums
+        shown = [(each, self._address_to_show(each)) for each in sorted(self._lags, reverse=True)]
+        self._worst = [(each, address) for each, address in shown if address]
+
+    def _scan(self, table: Table, start: bytes, stop: bytes, visit: Callable[[Row], Iterable[int]]) -> Iterator[int]:
+        while start != stop:
+            rows = self._store.scan(table, start, stop, _CHUNK)
+            yield _SEEK_ROWS + len(rows)
+            for row in rows:
+                yield from visit(row)
+            start = rows[-1][0] + b"\0" if len(rows) == _CHUNK else stop
+
+    def _count_task(self, row: Row) -> Iterable[int]:
+        try:
+            state = unseal(*row).decode()
+        except StorageError as failure:
+            self._on_damaged(row[0], failure)
+            return ()
+        self._sums.tasks += state not in ENDED
+        self._sums.questions += state in ASKING
+        counts = self._sums.asking if state in ASKING else self._sums.failed if state == TaskState.FAILED else None
+        mailbox = unpack_u64(row[0][:8])
+        if counts is not None and (len(counts) < MAILBOXES_MAX or mailbox in counts):
+            counts[mailbox] = counts.get(mailbox, 0) + 1
+        return ()
+
+    def _count_leased(self) -> Iterator[int]:
+        """Count the messages that clients process now. Their leases are only in memory."""
+        for mailboxes in self._partitions():
+            for mailbox in list(mailboxes.active.values()):
+                is_counted = not (mailbox.backend.is_memory or mailbox.definition.is_mqtt_queue)
+                for group in mailbox.groups.values() if is_counted else ():
+                    held = sum(lease.held for leases in group.leases.values() for lease in leases)
+                    self._sums.leased += held + group.claimed
+                yield 1 + len(mailbox.groups)
+
+    def _visit(self, row: Row) -> Iterator[int]:
+        key = row[0]
+        try:
+            state_row = self._store.get(Table.STATE, key[:8])
+            yield _SEEK_ROWS
+            if state_row is not None and key[8:] != REDRIVE_GROUP:
+                state = unpack_state(key[:8], state_row)
+                if not state.address.startswith(QUEUE_PREFIX):
+                    yield from self._count(unpack_u64(key[:8]), key[8:].decode(), _group(unseal(*row)), state)
+                    yield from self._count_dead_letters(state.address)
+        except StorageError as failure:
+            self._on_damaged(key, failure)
+
+    def _count_dead_letters(self, source: bytes) -> Iterator[int]:
+        """Count the messages in the dead-letter mailbox of the mailbox `source`. Only groups cause dead letters."""
+        yield 3 * _SEEK_ROWS
+        with suppress(StorageError):  # the next request for the damaged mailbox reports it
+            definition = self._definition(source)
+            dead = (
+                self._definition(definition.dead_letter.encode()) if definition is not None and definition.dead_letter else None
+            )
+            row = self._store.get(Table.STATE, pack_u64(dead.mailbox)) if dead is not None else None
+            if dead is not None and row is not None and len(self._sums.dead_letters) < MAILBOXES_MAX:
+                self._sums.dead_letters[dead.mailbox] = sum(unpack_state(pack_u64(dead.mailbox), row).counts)
+
+    def _count_found_letters(self) -> Iterator[int]:
+        """Count the messages in the dead-letter mailboxes and quarantines that the slower walk has found."""
+        for mailbox, is_held in self._unread.letters.items():
+            yield _SEEK_ROWS
+            with suppress(StorageError):  # as above
+                row = self._store.get(Table.STATE, pack_u64(mailbox)) if mailbox >> SEQUENCE_BITS in self._served else None
+                if row is not None:
+                    counts = self._sums.held if is_held else self._sums.dead_letters
+                    counts[mailbox] = sum(unpack_state(pack_u64(mailbox), row).counts)
+
+    def _find_public(self) -> Iterator[int]:
+        """Read the addresses for the lists. The broker that shows them may not store these mailboxes."""
+        sums = self._sums
+        lists = (sums.asking, sums.dead_letters, sums.held, sums.unread, sums.failed)
+        listed = {mailbox for counts in lists for mailbox, _ in largest_counts(counts)}
+        for mailbox in sorted(listed.union(each.mailbox for each in self._lags)):
+            yield 2 * _SEEK_ROWS
+            with suppress(StorageError):  # as above
+                if (row := self._store.get(Table.STATE, pack_u64(mailbox))) is None:
+                    continue
+                address = unpack_state(pack_u64(mailbox), row).address
+                definition = self._definition(address)
+                if definition is not None and definition.public and definition.mailbox == mailbox:
+                    sums.public[mailbox] = address.decode("utf-8", "replace")
+
+    def _definition(self, address: bytes) -> Definition | None:
+        """The definition of a mailbox, if this broker stores it."""
+        slots = next((each.slots for each in self._partitions()), SLOTS)
+        key = mailbox_key(address, slot_of(address, slots))
+        row = self._store.get(Table.MAILBOX, key)
+        return _definition(unseal(key, row)) if row is not None else None
+
+    def _has_archive(self, mailbox: int, address: bytes) -> bool:
+        key = mailbox_key(address, mailbox >> SEQUENCE_BITS)
+        row = self._store.get(Table.MAILBOX, key)
+        return row is not None and _definition(unseal(key, row)).archive
+
+    def _on_damaged(self, key: bytes, failure: StorageError) -> None:
+        """A record of a group cannot be read: the group is not reported. Every key begins with the slot."""
+        log.debug("cannot read the lag of a consumer group: %s", failure)
+        self._new_damage.append((int.from_bytes(key[:2]), failure))
+
+    def _count(self, mailbox: int, name: str, group: GroupRow, state: MailboxState) -> Iterator[int]:
+        lag = 0
+        oldest: list[bytes] = []  # by tier, the key of the oldest message that is not acknowledged
+        acked = self._acked(mailbox, group.group_id)
+        yield _SEEK_ROWS + sum(map(len, acked))
+        for tier, floor in enumerate(group.floors):
+            start, stop = tier_range(mailbox, tier, floor, state.last_id)
+            first = b""
+            while state.counts[tier] and start and lag < GROUP_LAG_COUNT_MAX:
+                keys = self._messages.keys(Table.MESSAGE, start, stop, min(_CHUNK, GROUP_LAG_COUNT_MAX - lag))
+                yield _SEEK_ROWS + len(keys)
+                unacked = _outside(keys, acked[tier])
+                lag += len(unacked)
+                first = first or next(iter(unacked), b"")
+                start = keys[-1] + b"\0" if keys else b""
+            oldest += [first] if first else []
+        oldest_ms = min(filter(None, map(self._messages.created_ms, oldest)), default=0)
+        yield _SEEK_ROWS * len(oldest)
+        self._sums.add(lag, oldest_ms)
+        heapq.heappush(self._lags, _Lag(lag, oldest_ms, mailbox, name, state.address))
+        if len(self._lags) > REPORTED_GROUPS_MAX:
+            heapq.heappop(self._lags)
+
+    def _address_to_show(self, lag: _Lag) -> str:
+        """The address of a public mailbox, or the id of a private one; empty if damaged."""
+        key = mailbox_key(lag.address, lag.mailbox >> SEQUENCE_BITS)
+        try:
+            row = self._store.get(Table.MAILBOX, key)
+            is_public = row is not None and _definition(unseal(key, row)).public
+        except StorageError as failure:
+            self._on_damaged(key, failure)
+            return ""
+        return lag.address.decode("utf-8", "replace") if is_public else f"id {lag.mailbox}"
+
+    def _acked(self, mailbox: int, group_id: int) -> list[list[Range]]:
+        """By tier, what a group has acknowledged above its floor, ascending."""
+        ranges: list[list[Range]] = [[] for _ in range(TIERS)]
+        for key, row in self._store.scan(Table.ACKED, *acked_range(mailbox, group_id), _RANGES_MAX):
+            _, _, tier, low = unpack_acked_key(key)
+            ranges[tier].append((low, unpack_u64(unseal(key, row))))
+        return ranges
+
+
+def _ranges(slots: Iterable[int]) -> list[tuple[bytes, bytes]]:
+    """(start, stop) of the rows of all slots. Neighbouring slots share a range, which saves lookups."""
+    ranges: list[tuple[bytes, bytes]] = []
+    for start, stop in map(slot_range, sorted(slots)):
+        first = ranges.pop()[0] if ranges and ranges[-1][1] == start else start
+        ranges.append((first, stop))
+    return ranges
+
+
+def _outside(keys: list[bytes], ranges: list[Range]) -> list[bytes]:
+    """The message keys whose ids are in none of the ranges. Both lists are ascending."""
+    if not ranges:
+        return keys
+    outside = []
+    at = 0
+    for key in keys:
+        msg_id = unpack_message_key(key)[2]
+        while at < len(ranges) and ranges[at][1] < msg_id:
+            at += 1
+        if at == len(ranges) or msg_id <= ranges[at][0]:
+            outside.append(key)
+    return outside

@@ -1,0 +1,112 @@
+"""A search among all mailboxes of a partition, also the private ones: by a part of the address, and by the states of their tasks.
+
+There is no index: the search reads the rows of the mailboxes, or those of the tasks, in the order of the mailbox ids. So its
+positions contain no address. One page reads a limited number of rows, and can therefore be empty before the end.
+
+With the prefix `$mqtt.`, it finds the queues of MQTT sessions instead, by a part of their client id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any, Final, Protocol
+
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import QUEUE_PREFIX, Mailbox, StorageBackend
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.reports.description import describe, describing_rows
+from broker_node.mailbox.reports.listing import Page, Search
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import slot_range, unpack_u64
+from broker_node.storage.records import unpack_state, unseal
+
+_CHUNK: Final = 128
+_ID_BYTES: Final = 8
+_POSITION_BYTES_MAX: Final = 256  # the client sends it, and the store rejects very long keys
+_AFTER_ALL_ROWS: Final = b"\xff" * 9  # after the id of a mailbox: greater than the keys of its rows
+
+Found = list[tuple[bytes, dict[str, Any]]]
+
+
+class MqttSessions(Protocol):
+    """What a search uses of broker_node/protocols/mqtt/sessions/session_store.py."""
+
+    def describe(self, address: bytes) -> dict[str, Any]: ...
+
+
+class Partition(Protocol):
+    """What a search uses of a partition (broker_node/partition.py)."""
+
+    mailboxes: Mailboxes
+    groups: GroupStore
+
+    @property
+    def mqtt_sessions(self) -> MqttSessions: ...
+
+    def find_public(self, page: Page, found: Found) -> Generator[int, None, bytes]: ...
+
+    def check_open(self) -> None: ...
+
+
+def find_mailboxes(partition: Partition, page: Page, found: Found) -> Generator[int, None, bytes]:
+    """A scan that adds one page of mailboxes to `found`, each with its position: one byte for the backend, and a row key.
+
+    Its result is the position after which the next page begins; empty at the end.
+    """
+    search = page.search
+    if search is None or not search.is_of_all:
+        return (yield from partition.find_public(page, found))
+    mailboxes = partition.mailboxes
+    is_of_queues = page.prefix == QUEUE_PREFIX and not search.task_states
+    first, after = (page.after[0], page.after[1:_POSITION_BYTES_MAX]) if page.after else (0, b"")
+    for number, backend in enumerate((mailboxes.durable, mailboxes.memory)[first:], first):
+        start, stop = slot_range(backend.slot)
+        table = Table.TASK_ORDER if search.task_states else Table.STATE
+        while rows := backend.store.scan(table, max(start, after + b"\0"), stop, _CHUNK):
+            search.rows_left -= len(rows)
+            for row in rows:
+                if row[0] <= after:
+                    continue  # another task of the last mailbox
+                after = row[0]
+                session = _session_of(partition, row, search) if is_of_queues else {}
+                if not (session if is_of_queues else _is_match(row, search)):
+                    continue
+                after = row[0][:_ID_BYTES] + _AFTER_ALL_ROWS
+                mailbox = _live_mailbox(mailboxes, backend, unpack_u64(row[0][:_ID_BYTES]))
+                if mailbox is None or mailbox.definition.is_mqtt_queue != is_of_queues:
+                    continue
+                if not (is_of_queues or (mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address))):
+                    continue
+                fields = describe(mailbox, partition.groups, mailboxes.clock, for_owner=True)
+                found.append((bytes((number,)) + after, {"id": str(mailbox.id), **fields, **session}))
+                if len(found) >= page.limit:
+                    return found[-1][0]
+                yield describing_rows(mailbox)
+                partition.check_open()
+            if search.rows_left <= 0:
+                return bytes((number,)) + after
+            yield len(rows)
+            partition.check_open()
+        after = b""
+    return b""
+
+
+def _is_match(row: Row, search: Search) -> bool:
+    """What the row alone decides. This avoids that the search loads all mailboxes."""
+    if search.task_states:
+        return unseal(*row).decode() in search.task_states
+    return search.has_text(unpack_state(*row).address)
+
+
+def _session_of(partition: Partition, row: Row, search: Search) -> dict[str, Any]:
+    """The field `mqtt`, if the row is that of a queue whose client id contains the text; else nothing."""
+    session = partition.mqtt_sessions.describe(unpack_state(*row).address)
+    return {"mqtt": session} if session and search.has_text(session["client_id"].encode()) else {}
+
+
+def _live_mailbox(mailboxes: Mailboxes, backend: StorageBackend, number: int) -> Mailbox | None:
+    mailbox = mailboxes.by_mailbox_id(backend, number)
+    if mailbox is None:
+        return None
+    lookup = mailboxes.lookup_queue if mailbox.definition.is_mqtt_queue else mailboxes.lookup
+    return mailbox if lookup(mailbox.address) is mailbox else None

@@ -1,0 +1,34 @@
+"""New tasks that a window leases in the commit that stores them: see decision 0061.
+
+The window gets them after this commit, as it gets every task. Until then, their group is ahead of `Mailbox.visible_id`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery import Delivery
+from broker_node.mailbox.reading.fair_index import last_fair_ids
+from broker_node.mailbox.reading.fetch_batch import FetchBatch
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.group_store import ALL_TIERS
+from mq9.limits import UNACKED_PER_GROUP_MAX
+from mq9.protocol.message import StoredMessage
+from mq9.protocol.priority import NORMAL
+
+
+def reach_staged(mailbox: Mailbox, group: Group, batch: FetchBatch) -> Iterator[tuple[Delivery, StoredMessage]]:
+    """Let the group reach the staged tasks, while the batch has room. The caller leases each one before it takes the next."""
+    staged, definition = mailbox.staged_openings, mailbox.definition
+    if len(staged) < mailbox.last_id - mailbox.visible_id or not group.has_read(mailbox.visible_id):
+        return  # another message may have to come first
+    if batch.params.tags or batch.params.tiers != ALL_TIERS:
+        return
+    if definition.rate_limit or definition.overtake_limit or last_fair_ids(mailbox):
+        return
+    for msg_id in range(max(group.tiers[NORMAL].last_delivered_id, mailbox.visible_id) + 1, mailbox.last_id + 1):
+        if batch.is_full or group.unacked_count >= UNACKED_PER_GROUP_MAX:
+            return
+        yield group.track(NORMAL, msg_id), staged[msg_id]
+    group.on_read(mailbox.last_id)

@@ -1,0 +1,377 @@
+"""Task groups: tasks of one mailbox with one status and one cancellation. docs/task-groups.md has the rules.
+
+    TASK_GROUP  mailbox, group, HEAD            GroupHead
+                mailbox, group, MEMBER, index   Member
+                mailbox, group, END, n          End: the task that has ended after n others
+                mailbox, group, QUESTION, n     Question: the n-th one of the group, while its task waits for the answer
+                mailbox, digest, NAME           the group that a CREATE with this idempotency id has made
+    EXPIRY      the next step of a cancellation or a deletion
+
+A task and the counters of its group change in the same commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.task_store import ASKING, ENDED, Task, TaskEvent, TaskState, TaskStore, keep_ms
+from broker_node.mailbox.writing.staged_rows import Rows, is_staged, read_row, stage_rows
+from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import ExpiryKind, TaskGroupRow, expiry_key, pack_u64, task_key
+from broker_node.storage.records import seal, unseal
+from mq9.errors import Mq9Error, StorageError, error
+from mq9.features import GROUP_QUESTIONS
+from mq9.limits import RECLAIM_PER_TICK, TASK_DEDUP_WINDOW_S
+from mq9.protocol.address import new_secret
+from mq9.protocol.headers import is_task_id
+
+_HEAD_BYTES: Final = 512  # the rows of an empty group, about
+_MEMBER_BYTES: Final = 160  # the two rows of a task, about
+_ROWS_PER_TASK: Final = 4  # that a step changes, as the reclaimer counts them
+_STEP_TASKS: Final = 100  # so many changes delay other requests for some milliseconds
+
+
+class GroupHead(msgspec.Struct, array_like=True):
+    """The state of a task group. Stored as a msgpack array: append fields with defaults."""
+
+    count: int  # tasks that it has when all are sent
+    name: bytes  # of its NAME row; empty: it has none
+    states: dict[TaskState, int] = {}  # only those with tasks
+    sent: int = 0
+    ends: int = 0  # tasks that have ended
+    is_canceled: bool = False
+    reason: str = ""  # of the cancellation
+    is_expired: bool = False  # clients do not find it, and its rows are being deleted
+    position: int = 0  # the index at which the next step begins
+    due_ms: int = 0  # the time in the EXPIRY row; 0: there is none
+    questions: int = 0  # the number of the latest question
+    listed: int = 0  # tasks from this index on can have a question without a row, from an earlier release
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether no more tasks will end."""
+        return self.ends == self.sent and (self.is_canceled or self.sent == self.count)
+
+
+class Member(msgspec.Struct, array_like=True, frozen=True):
+    """A task of a group. Stored as a msgpack array: append fields with defaults."""
+
+    task: bytes
+    msg_id: int  # as in the row of an idempotency id
+
+
+class End(msgspec.Struct, array_like=True, frozen=True):
+    """How a task of a group has ended. Stored as a msgpack array: append fields with defaults."""
+
+    index: int
+    task: bytes
+    state: TaskState
+
+
+class Question(msgspec.Struct, array_like=True, frozen=True):
+    """A task of a group that waits for an answer. Stored as a msgpack array: append fields with defaults."""
+
+    index: int
+    task: bytes
+    generation: int  # of the event with the question
+
+
+_heads: Final = msgspec.msgpack.Decoder(GroupHead)
+_members: Final = msgspec.msgpack.Decoder(Member)
+_ends: Final = msgspec.msgpack.Decoder(End)
+_questions: Final = msgspec.msgpack.Decoder(Question)
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def watch_key(group: bytes) -> bytes:
+    """What the requests that wait for a group name instead of a task. No subject contains a space."""
+    return b" " + group
+
+
+class TaskGroups:
+    """The task groups of one partition."""
+
+    def __init__(self, writer: MessageWriter, tasks: TaskStore, notify: Callable[[Mailbox, bytes], None]) -> None:
+        """`notify` gets the `watch_key` of a group when a question, the end of a task or the end of the group is durable."""
+        self._writer = writer
+        self._clock = writer.mailboxes.clock
+        self._tasks = tasks
+        self._notify = notify
+
+    # --- Reading --------------------------------------------------------------------------------------------------
+
+    def find(self, mailbox: Mailbox, group: bytes) -> GroupHead | None:
+        """The group with its latest changes, also if they are not durable."""
+        head = _read_head(mailbox, group) if is_task_id(group) else None
+        return None if head is None or head.is_expired else head
+
+    def get(self, mailbox: Mailbox, group: bytes) -> GroupHead:
+        """`find`, but it raises TASK_NOT_FOUND."""
+        head = self.find(mailbox, group)
+        if head is None:
+            raise error("TASK_NOT_FOUND", task="group " + group.decode("utf-8", "replace"))
+        return head
+
+    @staticmethod
+    def is_durable(mailbox: Mailbox, group: bytes) -> bool:
+        """Whether all changes of the group are."""
+        return not is_staged(mailbox, Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD))
+
+    @staticmethod
+    def read_ends(mailbox: Mailbox, group: bytes, after: int, until: int) -> list[End]:
+        """The durable ends after the first `after`, up to the first `until`."""
+        start, stop = (task_key(mailbox.id, group, TaskGroupRow.END, number) for number in (after, until))
+        rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, until - after) if until > after else []
+        return [_ends.decode(unseal(key, row)) for key, row in rows]
+
+    @staticmethod
+    def read_questions(mailbox: Mailbox, group: bytes, after: int, until: int, limit: int) -> list[tuple[int, Question]]:
+        """The durable open questions after a number, up to the number `until`, with their numbers."""
+        start, stop = (task_key(mailbox.id, group, TaskGroupRow.QUESTION, number + 1) for number in (after, until))
+        rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit) if limit and until > after else []
+        return [(int.from_bytes(key[-8:]), _questions.decode(unseal(key, row))) for key, row in rows]
+
+    def find_member(self, mailbox: Mailbox, group: bytes, index: int) -> Member | None:
+        """The task with this index, if it was sent. Raises an error if the group does not accept the index."""
+        head = self.get(mailbox, group)
+        if head.is_canceled:
+            raise error("TASK_ENDED", task="group " + group.decode(), state=TaskState.CANCELED)
+        if index >= head.count:
+            raise error("INVALID_HEADER", name="mq9-task-group", reason=f"the indexes of this group are 0 to {head.count - 1}")
+        key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)
+        row = read_row(mailbox, Table.TASK_GROUP, key)
+        return None if row is None else _members.decode(unseal(key, row))
+
+    def _head_of(self, mailbox: Mailbox, task: Task) -> GroupHead | None:
+        """The group of a task. If it is damaged, the task continues without it."""
+        try:
+            head = self.find(mailbox, task.head.task_group)
+        except StorageError as failure:
+            self._writer.mailboxes.report_damage(mailbox, failure)
+            if self._writer.mailboxes.events.has_intact_replica():
+                raise
+            head = None
+        if head is None:
+            task.head.task_group = b""
+        return head
+
+    # --- Requests -------------------------------------------------------------------------------------------------
+
+    def create(self, mailbox: Mailbox, request_id: bytes, count: int) -> tuple[bytes, bool]:
+        """Stage a new group, unless one has this idempotency id. Returns the group, and whether it has existed."""
+        name = blake2b(request_id, digest_size=16).hexdigest().encode() if request_id else b""
+        name_key = task_key(mailbox.id, name, TaskGroupRow.NAME)
+        row = read_row(mailbox, Table.TASK_GROUP, name_key) if name else None
+        if row is not None:
+            group = unseal(name_key, row)
+            known = self.get(mailbox, group).count
+            if known != count:
+                raise error("INVALID_REQUEST", reason=f"the task group with this mq9-msg-id has {known} tasks, and not {count}")
+            return group, True
+        self._writer.check_room(mailbox, _HEAD_BYTES)
+        group = new_secret()
+        self._tasks.resize(mailbox, _HEAD_BYTES)
+        head = GroupHead(count, name, listed=count if self._lists_questions else 0)
+        self._stage(mailbox, group, head, {(Table.TASK_GROUP, name_key): seal(name_key, group)} if name else {})
+        return group, False
+
+    def add(self, mailbox: Mailbox, group: bytes, index: int, member: Member) -> None:
+        """Stage the place of a new task, in the atomic block of its first event."""
+        key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)
+        self._tasks.resize(mailbox, _MEMBER_BYTES)
+        stage_rows(mailbox, {(Table.TASK_GROUP, key): seal(key, _encode(member))})
+
+    def cancel(self, mailbox: Mailbox, group: bytes, reason: str, done: Done) -> None:
+        """Cancel the tasks that have not ended: the first ones at once, the others in `on_due`."""
+        head = self.get(mailbox, group)
+        with mailbox.backend.commit.atomic():
+            if not (head.is_canceled or head.has_ended):
+                head.is_canceled, head.reason = True, reason
+                self._stage(mailbox, group, head, {})
+                mailbox.backend.commit.then(self._on_news, mailbox, group)
+                for _, member in self._next_members(mailbox, group, 0, _STEP_TASKS):
+                    self._cancel_member(mailbox, member, reason)
+            mailbox.backend.commit.then(done)
+
+    # --- Questions ------------------------------------------------------------------------------------------------
+
+    @property
+    def _lists_questions(self) -> bool:
+        return self._writer.mailboxes.owner.feature_level >= GROUP_QUESTIONS
+
+    def _question_rows(self, mailbox: Mailbox, head: GroupHead, task: Task) -> Rows:
+        """The rows after an event of the task: its old question is closed, and it may have a new one."""
+        rows: Rows = {}
+        if task.head.question:
+            rows[Table.TASK_GROUP, task_key(mailbox.id, task.head.task_group, TaskGroupRow.QUESTION, task.head.question)] = None
+            task.head.question = 0
+        if task.head.state in ASKING and self._lists_questions:
+            task.head.question = head.questions = head.questions + 1
+            key = task_key(mailbox.id, task.head.task_group, TaskGroupRow.QUESTION, head.questions)
+            rows[Table.TASK_GROUP, key] = seal(key, _encode(Question(task.head.index, task.id, task.head.generation)))
+        return rows
+
+    def list_older_questions(self, mailbox: Mailbox, group: bytes) -> None:
+        """Search the next tasks of a group from an earlier release. Each step uses a number, so that its reader continues."""
+        head = self.get(mailbox, group)
+        if head.listed >= head.count or ASKING.isdisjoint(head.states):
+            return
+        members = list(self._next_members(mailbox, group, head.listed, _STEP_TASKS))
+        tasks = [task for _, member in members if (task := self._task_of(mailbox, member)) is not None]
+        head.listed = members[-1][0] + 1 if len(members) == _STEP_TASKS else head.count
+        head.questions += 1
+        rows: Rows = {}
+        with mailbox.backend.commit.atomic():
+            for task in [each for each in tasks if each.head.state in ASKING and not each.head.question]:
+                rows |= self._question_rows(mailbox, head, task)
+                self._tasks.stage(mailbox, task, None)
+            self._put(mailbox, group, head, rows, head.due_ms)
+            mailbox.backend.commit.then(self._on_news, mailbox, group)
+
+    # --- Events of tasks ------------------------------------------------------------------------------------------
+
+    def on_state(self, mailbox: Mailbox, task: Task, previous: TaskState | None) -> None:
+        """A task of a group has a new state or question, in an atomic block. `previous` is None for a new task."""
+        head, state, group = self._head_of(mailbox, task), task.head.state, task.head.task_group
+        if head is None:
+            return
+        if previous is None:
+            head.sent += 1
+        elif head.states[previous] > 1:
+            head.states[previous] -= 1
+        else:
+            del head.states[previous]
+        head.states[state] = head.states.get(state, 0) + 1
+        rows = self._question_rows(mailbox, head, task)
+        if state in ENDED:
+            key = task_key(mailbox.id, group, TaskGroupRow.END, head.ends)
+            rows[Table.TASK_GROUP, key] = seal(key, _encode(End(task.head.index, task.id, state)))
+            head.ends += 1
+        self._stage(mailbox, group, head, rows)
+        if state in ENDED or task.head.question:
+            mailbox.backend.commit.then(self._on_news, mailbox, group)
+
+    def stop_if_canceled(self, mailbox: Mailbox, task: Task) -> None:
+        """A worker is about to get a task of a group. Cancel the task now, if the steps have not reached it."""
+        head = None if task.head.has_ended else self._head_of(mailbox, task)
+        if head is not None and head.is_canceled:
+            self._tasks.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.reason))
+
+    def _on_news(self, _: Mq9Error | None, mailbox: Mailbox, group: bytes) -> None:
+        self._notify(mailbox, watch_key(group))
+
+    # --- Steps ----------------------------------------------------------------------------------------------------
+
+    def on_due(self, mailbox: Mailbox, group: bytes) -> int:
+        """The time in the EXPIRY row of a group has come; the row is deleted. Returns how many rows this changes.
+
+        If more steps follow, it returns RECLAIM_PER_TICK: then the reclaimer continues after the commit, without a pause.
+        """
+        head, now_ms = _read_head(mailbox, group), self._clock.wall_ms()
+        if head is None or not 0 < head.due_ms <= now_ms:
+            return 1
+        with mailbox.backend.commit.atomic():
+            if head.ends < head.sent:
+                return self._cancel_next(mailbox, group, head, now_ms)
+            return self._delete_next(mailbox, group, head, now_ms)
+
+    def _cancel_next(self, mailbox: Mailbox, group: bytes, head: GroupHead, now_ms: int) -> int:
+        """All MEMBER rows are in the store, because the cancellation is."""
+        members = list(self._next_members(mailbox, group, head.position, _STEP_TASKS))
+        head.position = members[-1][0] + 1 if len(members) == _STEP_TASKS else head.count
+        if not members:  # a row is damaged. The group expires when the remaining tasks have ended in another way
+            self._put(mailbox, group, head, {}, 0)
+            return 1
+        self._put(mailbox, group, head, {}, now_ms + 1)
+        for _, member in members:
+            self._cancel_member(mailbox, member, head.reason)
+        return RECLAIM_PER_TICK if len(members) == _STEP_TASKS else len(members) * _ROWS_PER_TASK
+
+    def _cancel_member(self, mailbox: Mailbox, member: Member | None, reason: str) -> None:
+        task = self._task_of(mailbox, member)
+        if task is not None and not task.head.has_ended:
+            self._tasks.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=reason))
+
+    def _delete_next(self, mailbox: Mailbox, group: bytes, head: GroupHead, now_ms: int) -> int:
+        """Delete some tasks of an expired group, and after the last one the group."""
+        rows: Rows = {}
+        if not head.is_expired:
+            head.is_expired, head.position = True, 0
+            if head.name:
+                rows[Table.TASK_GROUP, task_key(mailbox.id, head.name, TaskGroupRow.NAME)] = None
+        used = 0
+        for index, member in self._next_members(mailbox, group, head.position, _STEP_TASKS):
+            task = self._task_of(mailbox, member)
+            used += _ROWS_PER_TASK + (self._tasks.delete(mailbox, task, ignore_result) if task is not None else 0)
+            head.position, head.sent, head.ends = index + 1, head.sent - 1, head.ends - 1
+            rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)] = None
+            rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.END, head.ends)] = None
+            self._tasks.resize(mailbox, -_MEMBER_BYTES)
+            if used >= _STEP_TASKS * _ROWS_PER_TASK:
+                self._put(mailbox, group, head, rows, now_ms + 1)
+                used = RECLAIM_PER_TICK
+                break
+        else:
+            self._tasks.resize(mailbox, -_HEAD_BYTES)
+            stage_rows(mailbox, rows | {(Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD)): None})
+        mailbox.backend.commit.then(self._on_news, mailbox, group)
+        return used + 1
+
+    def _next_members(self, mailbox: Mailbox, group: bytes, index: int, limit: int) -> Iterator[tuple[int, Member | None]]:
+        """The durable tasks from this index on, with their indexes. None: the row is damaged."""
+        start, stop = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index), task_key(mailbox.id, group, TaskGroupRow.END)
+        for key, row in mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit):
+            try:
+                member = _members.decode(unseal(key, row))
+            except StorageError as failure:
+                self._writer.mailboxes.report_damage(mailbox, failure)
+                member = None
+            yield int.from_bytes(key[-8:]), member
+
+    def _task_of(self, mailbox: Mailbox, member: Member | None) -> Task | None:
+        """None if the task is deleted or damaged. A worker can have given the id of a deleted task to a new one."""
+        try:
+            task = self._tasks.find(mailbox, member.task) if member is not None else None
+        except StorageError as failure:
+            self._writer.mailboxes.report_damage(mailbox, failure)
+            return None
+        return task if task is not None and task.head.task_group else None
+
+    # --- Rows -----------------------------------------------------------------------------------------------------
+
+    def _stage(self, mailbox: Mailbox, group: bytes, head: GroupHead, rows: Rows) -> None:
+        """Stage a change, with the time of the next step."""
+        now_ms = self._clock.wall_ms()
+        if head.ends < head.sent:
+            due_ms = (head.due_ms or now_ms + 1) if head.is_canceled else 0
+        elif head.has_ended:
+            due_ms = now_ms + keep_ms(mailbox)
+        else:  # the coordinator may return, and send the rest
+            due_ms = now_ms + max(keep_ms(mailbox), TASK_DEDUP_WINDOW_S * 1000)
+        self._put(mailbox, group, head, rows, due_ms)
+
+    @staticmethod
+    def _put(mailbox: Mailbox, group: bytes, head: GroupHead, rows: Rows, due_ms: int) -> None:
+        backend, target = mailbox.backend, pack_u64(mailbox.id) + group
+        if head.due_ms not in (0, due_ms):
+            backend.commit.batch.delete(Table.EXPIRY, expiry_key(backend.expiry_slot, head.due_ms, ExpiryKind.TASK_GROUP, target))
+        if due_ms not in (0, head.due_ms):
+            key = expiry_key(backend.expiry_slot, due_ms, ExpiryKind.TASK_GROUP, target)
+            backend.commit.batch.put(Table.EXPIRY, key, seal(key, b""))
+        head.due_ms = due_ms
+        key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
+        rows[Table.TASK_GROUP, key] = seal(key, _encode(head))
+        stage_rows(mailbox, rows)
+
+
+def _read_head(mailbox: Mailbox, group: bytes) -> GroupHead | None:
+    key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
+    row = read_row(mailbox, Table.TASK_GROUP, key)
+    return None if row is None else _heads.decode(unseal(key, row))

@@ -1,0 +1,370 @@
+"""The rows of tasks: reads them, and stages their changes.
+
+    TASK        mailbox, task, HEAD       TaskHead
+                mailbox, task, RESULT     JSON
+                mailbox, task, SNAPSHOT   JSON, or a reference to the object with this JSON
+                mailbox, task, OUTPUT     the text of its live output (output.py), from its end on
+                mailbox, task, EVENT, n   TaskEvent; n is its generation
+    TASK_ORDER  mailbox, latest event, task   the state
+    EXPIRY      the next time when the broker must do something with the task
+
+The functions that change a task use `Mailbox.tasks`, which contains changes that are not durable yet. Replies to
+clients contain only what is durable. A task that has changed recently stays in memory, because its next request comes soon.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Done, Mailboxes
+from broker_node.mailbox.model import Mailbox, TaskOpening
+from broker_node.mailbox.tasks.task_options import TaskOptions
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import (
+    ExpiryKind,
+    TaskRow,
+    delay_id_key,
+    expiry_key,
+    pack_u64,
+    task_key,
+    task_order_key,
+    task_range,
+)
+from broker_node.storage.object_rows import Link, ObjectRow, link_key
+from broker_node.storage.records import seal, unseal
+from mq9.errors import Mq9Error
+from mq9.limits import TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
+
+_ROWS_BYTES: Final = 256  # the head, its EXPIRY row and its TASK_ORDER row, about
+_RECENT_MAX: Final = 4096  # tasks without staged changes that stay in memory
+_RECENT_IN_SLOT_MAX: Final = 128  # the same in a cluster, where a broker has up to all slots
+# Each access to a member of an enum takes as long as a call.
+_TASK: Final = Table.TASK
+_ORDER: Final = Table.TASK_ORDER
+_HEAD: Final = TaskRow.HEAD
+_EVENT: Final = TaskRow.EVENT
+
+
+class TaskState(StrEnum):
+    """The states of a task, with the names of the A2A protocol in lower case."""
+
+    SUBMITTED = "submitted"
+    WORKING = "working"
+    INPUT_REQUIRED = "input-required"
+    AUTH_REQUIRED = "auth-required"
+    COMPLETED = "completed"
+    FAILED = "failed"
+    REJECTED = "rejected"
+    CANCELED = "canceled"
+
+
+ENDED: Final = frozenset({TaskState.COMPLETED, TaskState.FAILED, TaskState.REJECTED, TaskState.CANCELED})
+ASKING: Final = frozenset({TaskState.INPUT_REQUIRED, TaskState.AUTH_REQUIRED})
+
+
+class TaskEvent(msgspec.Struct, array_like=True, gc=False):
+    """What happened to a task. Stored as a msgpack array: append fields with defaults."""
+
+    state: TaskState
+    time_ms: int = 0  # set by `TaskStore.change`
+    reason: str = ""
+    event: bytes = b""  # JSON of the worker
+    tier: int = 0  # this field and the next: the message that caused the event
+    msg_id: int = 0  # 0: none
+
+
+class TaskHead(msgspec.Struct, array_like=True, gc=False):
+    """The current state of a task. Stored as a msgpack array: append fields with defaults."""
+
+    state: TaskState
+    created_ms: int
+    generation: int  # of the latest event
+    opening: TaskOpening
+    deadline_ms: int = 0  # 0: none
+    updated_ms: int = 0  # the time of the latest event
+    start_by_ms: int = 0  # then the next agent gets the task, if no worker has fetched it; 0: never
+    attempt: int = 0  # how often a worker has fetched a message of the task
+    reason: str = ""
+    group: str | None = None  # processes the task; None: no group has fetched a message yet
+    messages: list[tuple[int, int]] = []  # tier and id of those that are not processed; a group gets only the first
+    processed: int = 0  # messages that a worker has processed
+    is_rejected: bool = False  # the agent here has rejected the task, and another one will get it
+    size: int = 0  # bytes of all rows
+    result_size: int = 0  # the part of them that is the result
+    snapshot_size: int = 0
+    due_ms: int = 0  # the time in the EXPIRY row; 0: there is none
+    moved_to: bytes = b""  # the mailbox where the task continues
+    task_group: bytes = b""  # see task_groups.py
+    index: int = 0  # in this group
+    delay_id: int = 0  # of its first message; 0: it had no delay
+    delayed_ms: int = 0  # when this message is due; 0: it is not delayed any more
+    object_bytes: int | None = None  # the size of the object that the result refers to; None: the result is no reference
+    kept_id: int = 0  # its first message, whose object stays until the task ends; 0: none
+    first: tuple[int, int] | None = None  # tier and id of its first message, if the task continues after it
+    options: TaskOptions | None = None  # of this message, which a client can delete; None: as `first`, or an earlier release
+    has_snapshot_object: bool = False  # the snapshot is a reference
+    question: int = 0  # the number of its open question in its task group; 0: none
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state in ENDED
+
+
+class Task(msgspec.Struct, eq=False, gc=False):
+    """A task with its latest changes."""
+
+    id: bytes
+    head: TaskHead
+    staged: int = 0  # changes whose commit has not returned
+    is_deleted: bool = False
+    head_key: bytes = b""  # this key and the next are known from the first change on
+    order_key: bytes = b""
+
+    @property
+    def current(self) -> int:
+        """The id of the message that a worker processes, or gets next; 0: none."""
+        return self.head.messages[0][1] if self.head.messages else 0
+
+
+_heads: Final = msgspec.msgpack.Decoder(TaskHead)
+_events: Final = msgspec.msgpack.Decoder(TaskEvent)
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def result_key(mailbox: Mailbox, task: bytes) -> bytes:
+    """The key of the link to the object of a result."""
+    return link_key(mailbox.id, ObjectRow.RESULT, task)
+
+
+def snapshot_key(mailbox: Mailbox, task: bytes) -> bytes:
+    """The key of the link to the object of a snapshot."""
+    return link_key(mailbox.id, ObjectRow.SNAPSHOT, task)
+
+
+def keep_ms(mailbox: Mailbox) -> int:
+    """How long tasks stay after their end."""
+    return (mailbox.definition.task_keep_s or TASK_KEEP_S_DEFAULT) * 1000
+
+
+class TaskStore:
+    """The tasks of one partition."""
+
+    on_committed: Callable[[Mailbox, bytes], None]  # gets a durable change of a task for which requests wait
+
+    def __init__(
+        self,
+        mailboxes: Mailboxes,
+        on_event: Callable[[Mailbox, Task, TaskEvent, bytes], None],
+        on_member: Callable[[Mailbox, Task, TaskState | None], None],
+    ) -> None:
+        """`on_event` gets each event of a task that has ended or has a session, and its new result, in the block that stages it.
+
+        `on_member` gets a task of a task group whose state has changed or that has a new question, and its previous state.
+        """
+        self._clock = mailboxes.clock
+        self._counters = mailboxes.counters
+        self._outputs = mailboxes.outputs
+        self._objects = mailboxes.large_objects
+        self._on_event = on_event
+        self._recent: dict[tuple[int, bytes], Task] = {}  # by mailbox id and task; the store has the same heads
+        self._recent_max = _RECENT_MAX if mailboxes.durable.slot is None else _RECENT_IN_SLOT_MAX
+        self._on_member = on_member
+
+    # --- Reading --------------------------------------------------------------------------------------------------
+
+    def find(self, mailbox: Mailbox, task: bytes) -> Task | None:
+        """The task with its latest changes, also if they are not durable."""
+        found = mailbox.tasks.get(task) or self._recent.get((mailbox.id, task))
+        if found is not None:
+            return None if found.is_deleted else found
+        head = self.read_head(mailbox, task)
+        return None if head is None else Task(task, head)
+
+    def durable_head(self, mailbox: Mailbox, task: bytes) -> TaskHead | None:
+        """`read_head`, if possible from memory. The next change of the task can change the result."""
+        found = self._recent.get((mailbox.id, task))
+        return self.read_head(mailbox, task) if found is None else found.head
+
+    @staticmethod
+    def read_head(mailbox: Mailbox, task: bytes) -> TaskHead | None:
+        """The durable state of a task."""
+        key = task_key(mailbox.id, task, TaskRow.HEAD)
+        row = mailbox.backend.store.get(Table.TASK, key)
+        return None if row is None else _heads.decode(unseal(key, row))
+
+    @staticmethod
+    def read_json(mailbox: Mailbox, task: bytes, kind: TaskRow) -> msgspec.Raw | None:
+        """The result, the snapshot or the output of a task."""
+        key = task_key(mailbox.id, task, kind)
+        row = mailbox.backend.store.get(_TASK, key)
+        return None if row is None else msgspec.Raw(unseal(key, row))
+
+    @staticmethod
+    def read_events(
+        mailbox: Mailbox, task: bytes, after: int, until: int, limit: int, budget: int
+    ) -> list[tuple[int, TaskEvent]]:
+        """The events after a generation, with their own generations."""
+        start, stop = (task_key(mailbox.id, task, TaskRow.EVENT, generation + 1) for generation in (after, until))
+        rows = mailbox.backend.store.scan(Table.TASK, start, stop, limit, budget)
+        return [(int.from_bytes(key[-8:], "big"), _events.decode(unseal(key, row))) for key, row in rows]
+
+    # --- Changing -------------------------------------------------------------------------------------------------
+
+    def change(self, mailbox: Mailbox, task: Task, event: TaskEvent | None) -> None:
+        """Stage the head of a task, which the caller has changed. `event` sets the new state.
+
+        Several changes that belong together need an atomic block.
+        """
+        with mailbox.backend.commit.atomic():  # an event can change a session, a task group and a delayed message too
+            self.stage(mailbox, task, event)
+
+    def stage(self, mailbox: Mailbox, task: Task, event: TaskEvent | None, result: bytes = b"", snapshot: bytes = b"") -> None:
+        """`change` for a caller that has an atomic block, perhaps with a new result or snapshot."""
+        self._recent.pop((mailbox.id, task.id), None)
+        if mailbox.is_removed:
+            return
+        head = task.head
+        size_before = head.size
+        if event is not None:
+            self._put_event(mailbox, task, event, result)
+        if result:
+            head.size += self._put_json(mailbox, task, TaskRow.RESULT, result) - head.result_size
+            head.result_size = len(result)
+        has_ended = head.state in ENDED
+        if has_ended:
+            snapshot = b""
+            if head.kept_id:
+                self._objects.keep(mailbox, head.kept_id, is_kept=False)
+                head.kept_id = 0
+            if head.has_snapshot_object:
+                self.set_snapshot_object(mailbox, task, None)
+            if event is not None and (output := self._outputs.end(mailbox, task.id, head.attempt)):
+                head.size += self._put_json(mailbox, task, TaskRow.OUTPUT, output)
+        if snapshot or (has_ended and head.snapshot_size):
+            head.size += self._put_json(mailbox, task, TaskRow.SNAPSHOT, snapshot) - head.snapshot_size
+            head.snapshot_size = len(snapshot)
+        if has_ended or head.due_ms or head.deadline_ms or head.start_by_ms:
+            self._schedule(mailbox, task)
+        key = task.head_key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
+        mailbox.backend.commit.batch.put(_TASK, key, seal(key, _encode(head)))
+        self.resize(mailbox, head.size - size_before)
+        self._await_commit(mailbox, task)
+
+    def set_snapshot_object(self, mailbox: Mailbox, task: Task, link: Link | None) -> None:
+        """Replace or remove the object of the snapshot, in the atomic block that stages the task."""
+        if link is None:
+            self._objects.release(mailbox, snapshot_key(mailbox, task.id))
+        else:
+            self._objects.attach(mailbox, snapshot_key(mailbox, task.id), link)
+        task.head.has_snapshot_object = link is not None
+
+    def _await_commit(self, mailbox: Mailbox, task: Task) -> None:
+        mailbox.tasks[task.id] = task
+        task.staged += 1
+        mailbox.staged_acks += 1
+        mailbox.backend.commit.then(self._on_committed, mailbox, task)
+
+    def _put_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
+        head, batch, state = task.head, mailbox.backend.commit.batch, event.state
+        now_ms = self._clock.wall_ms()
+        previous = head.state if head.updated_ms else None
+        if previous is None:
+            head.size = _ROWS_BYTES
+        elif now_ms > head.updated_ms:
+            batch.delete(_ORDER, task.order_key or task_order_key(mailbox.id, head.updated_ms, task.id))
+        if now_ms > head.updated_ms or not task.order_key:
+            head.updated_ms = max(now_ms, head.updated_ms)
+            task.order_key = task_order_key(mailbox.id, head.updated_ms, task.id)
+        head.state, head.reason, event.time_ms = state, event.reason, head.updated_ms
+        head.generation += 1
+        key = task_key(mailbox.id, task.id, _EVENT, head.generation)
+        row = seal(key, _encode(event))
+        head.size += len(row)
+        batch.put(_TASK, key, row)
+        batch.put(_ORDER, task.order_key, seal(task.order_key, state.encode()))
+        if head.generation > TASK_EVENTS_MAX:
+            self._delete_oldest_event(mailbox, task)
+        if head.task_group and (state is not previous or state in ASKING):
+            self._on_member(mailbox, task, previous)
+        if state in ENDED or head.opening.session:
+            self._counters.tasks_failed += state is TaskState.FAILED
+            self._on_event(mailbox, task, event, result)
+
+    @staticmethod
+    def _delete_oldest_event(mailbox: Mailbox, task: Task) -> None:
+        key = task_key(mailbox.id, task.id, _EVENT, task.head.generation - TASK_EVENTS_MAX)
+        row = mailbox.backend.store.get(_TASK, key)
+        if row is not None:
+            task.head.size -= len(row)
+            mailbox.backend.commit.batch.delete(_TASK, key)
+
+    @staticmethod
+    def _put_json(mailbox: Mailbox, task: Task, kind: TaskRow, value: bytes) -> int:
+        """Replace the result, the snapshot or the output. Returns the new size."""
+        key, batch = task_key(mailbox.id, task.id, kind), mailbox.backend.commit.batch
+        if value:
+            batch.put(_TASK, key, seal(key, value))
+        else:
+            batch.delete(_TASK, key)
+        return len(value)
+
+    def _schedule(self, mailbox: Mailbox, task: Task) -> None:
+        """Update the EXPIRY row, if the next time has changed."""
+        head, batch = task.head, mailbox.backend.commit.batch
+        if head.has_ended:
+            due_ms = 0 if head.task_group else head.updated_ms + keep_ms(mailbox)  # its group deletes it
+        else:
+            due_ms = min(filter(None, (head.deadline_ms, head.start_by_ms)), default=0)
+        if due_ms == head.due_ms:
+            return
+        target = pack_u64(mailbox.id) + task.id
+        if head.due_ms:
+            batch.delete(Table.EXPIRY, expiry_key(mailbox.backend.expiry_slot, head.due_ms, ExpiryKind.TASK, target))
+        if due_ms:
+            key = expiry_key(mailbox.backend.expiry_slot, due_ms, ExpiryKind.TASK, target)
+            batch.put(Table.EXPIRY, key, seal(key, b""))
+        head.due_ms = due_ms
+
+    @staticmethod
+    def resize(mailbox: Mailbox, size: int) -> None:
+        """Count so many bytes more for the mailbox."""
+        mailbox.size_bytes += size
+        if not mailbox.is_state_dirty:
+            mailbox.backend.mark_dirty(mailbox)
+
+    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, task: Task) -> None:
+        mailbox.staged_acks -= 1
+        task.staged -= 1
+        if not task.staged and mailbox.tasks.get(task.id) is task:
+            del mailbox.tasks[task.id]
+            if failure is None and not task.is_deleted:
+                if len(self._recent) >= self._recent_max:
+                    self._recent.clear()
+                self._recent[mailbox.id, task.id] = task
+        if task.id in mailbox.task_watches:
+            self.on_committed(mailbox, task.id)
+
+    def delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
+        """Delete all rows of a task without staged changes. Returns their number."""
+        self._recent.pop((mailbox.id, task.id), None)
+        batch = mailbox.backend.commit.batch
+        keys = mailbox.backend.store.keys(Table.TASK, *task_range(mailbox.id, task.id), 2 * TASK_EVENTS_MAX)
+        for key in keys:
+            batch.delete(Table.TASK, key)
+        batch.delete(Table.TASK_ORDER, task_order_key(mailbox.id, task.head.updated_ms, task.id))
+        if task.head.due_ms:
+            target = pack_u64(mailbox.id) + task.id
+            batch.delete(Table.EXPIRY, expiry_key(mailbox.backend.expiry_slot, task.head.due_ms, ExpiryKind.TASK, target))
+        self._outputs.drop(mailbox, task.id)
+        if task.head.delay_id:
+            batch.delete(Table.DELAY_ID, delay_id_key(mailbox.id, task.head.delay_id))
+        self.resize(mailbox, -task.head.size)
+        if task.head.object_bytes is not None:
+            self._objects.release(mailbox, result_key(mailbox, task.id))
+        self._await_commit(mailbox, Task(task.id, task.head, is_deleted=True))
+        mailbox.backend.commit.then(done)
+        return len(keys)

@@ -1,0 +1,223 @@
+"""Requests that wait for events of tasks: TASK.GET, TASK.STREAM and TASKGROUP.GET with `max_wait_ms`.
+
+One event can end the waits of many thousands of callers. Their replies must neither stop the broker, nor fill the buffer of a
+connection, nor exceed the limits for scans. So they become *due*: they keep their places, and get their replies in turns.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol
+
+from broker_node.base.timers import RUN_MAX
+from broker_node.mailbox.mailboxes import Done, Mailboxes
+from broker_node.mailbox.model import ConnectionId, Mailbox
+from broker_node.mailbox.tasks.task_store import TaskStore
+from mq9.errors import Mq9Error, error
+from mq9.limits import TASK_REPLIES_PER_TURN
+
+if TYPE_CHECKING:
+    from broker_node.base.timers import Timer
+    from mq9.access.principal import Principal
+
+_BLOCKED_S: Final = 0.01  # between two turns in which no connection can take replies
+
+
+class Client(Protocol):
+    """The connection of a request."""
+
+    id: ConnectionId
+
+
+class Request(Protocol):
+    """What a watch needs of its request."""
+
+    reply_to: bytes
+
+    @property
+    def client(self) -> Client: ...
+
+    @property
+    def account(self) -> Principal: ...
+
+    def is_ready(self) -> bool:
+        """Whether the socket of the client can take a reply."""
+
+
+@dataclass(slots=True, eq=False)
+class TaskWatch:
+    """One request that waits."""
+
+    mailbox: Mailbox
+    task: bytes
+    after: int  # for an event with a higher generation
+    request: Request
+    done: Done
+    has_news: Callable[[], bool] | None = None  # for a request that waits for something else than an event of one task
+    is_for_parts: bool = False  # new parts of live output can end the wait too
+    timer: Timer | None = None  # None if the request is due
+    owner: ConnectionId = 0
+    account: str = ""  # the user or network of this connection
+
+    def __post_init__(self) -> None:
+        self.owner, self.account = self.request.client.id, self.request.account.name
+
+
+class TaskWatches:
+    """The waiting requests of one partition."""
+
+    def __init__(self, mailboxes: Mailboxes, store: TaskStore) -> None:
+        self._store = store
+        store.on_committed = self.on_changed
+        self._mailboxes = mailboxes
+        self._by_owner: dict[ConnectionId, dict[TaskWatch, None]] = {}
+        self._by_reply: dict[tuple[ConnectionId, bytes], TaskWatch] = {}
+        self._due: OrderedDict[ConnectionId, OrderedDict[TaskWatch, None]] = OrderedDict()  # the next turn is first
+        self._turn: Timer | None = None
+
+    def wait(self, watch: TaskWatch, wait_ms: int) -> None:
+        """Call `done` when the task has an event after `after`, has ended or does not exist, or after `wait_ms`.
+
+        Raises LIMIT_EXCEEDED.
+        """
+        is_due = not wait_ms or self._has_news(watch)
+        if is_due and watch.owner not in self._due and self._can_reply(watch):
+            watch.done(None)
+            return
+        self._mailboxes.waits.begin_watch(watch.account)
+        watch.mailbox.task_watches.setdefault(watch.task, {})[watch] = None
+        self._by_owner.setdefault(watch.owner, {})[watch] = None
+        self._by_reply[watch.owner, watch.request.reply_to] = watch
+        if is_due:
+            self._add_due(watch)
+        else:
+            watch.timer = self._mailboxes.timers.at(self._now_s() + wait_ms / 1000, self._on_timeout, watch)
+
+    def end(self, owner: ConnectionId, reply_to: bytes) -> None:
+        """End the wait of the request with this reply subject, as if its time were over."""
+        watch = self._by_reply.get((owner, reply_to))
+        if watch is not None:
+            self._wake([watch])
+
+    def on_changed(self, mailbox: Mailbox, task: bytes) -> None:
+        """A change of the task is durable."""
+        if watches := mailbox.task_watches.get(task):
+            self._wake([each for each in watches if each.timer is not None and self._has_news(each)])
+
+    def on_parts(self, mailbox: Mailbox, task: bytes) -> None:
+        """The task has new parts of live output."""
+        if watches := mailbox.task_watches.get(task):
+            self._wake([each for each in watches if each.is_for_parts and each.timer is not None and self._has_news(each)])
+
+    def end_waits(self, owner: ConnectionId) -> None:
+        """Reject the requests of a connection, so that its client retries."""
+        for watch in list(self._by_owner.get(owner, ())):
+            self._finish(watch, error("UNAVAILABLE", reason="the broker is stopping"))
+
+    def on_disconnected(self, owner: ConnectionId) -> None:
+        """A connection closed: its requests end without a reply."""
+        for watch in list(self._by_owner.get(owner, ())):
+            self._drop(watch)
+
+    def on_removed(self, mailbox: Mailbox) -> None:
+        """A mailbox was removed with its tasks."""
+        for watches in list(mailbox.task_watches.values()):
+            for watch in list(watches):
+                self._finish(watch, error("MAILBOX_NOT_FOUND", name=mailbox.name))
+
+    def close(self) -> None:
+        """The partition closes: reject all requests, so that their clients retry."""
+        for owner in list(self._by_owner):
+            self.end_waits(owner)
+
+    # --- Replies in turns -----------------------------------------------------------------------------------------
+
+    def _on_timeout(self, watch: TaskWatch) -> int:
+        self._wake([watch])
+        return RUN_MAX // TASK_REPLIES_PER_TURN
+
+    def _wake(self, watches: list[TaskWatch]) -> None:
+        """These requests wait no more."""
+        for position, watch in enumerate(watches):
+            if watch.timer is None:  # it is due, or the reply to another request has closed its connection
+                continue
+            if position < TASK_REPLIES_PER_TURN and watch.owner not in self._due and self._can_reply(watch):
+                self._finish(watch, None)
+            else:
+                watch.timer.cancel()
+                watch.timer = None
+                self._add_due(watch)
+
+    def _can_reply(self, watch: TaskWatch) -> bool:
+        return watch.request.is_ready() and self._has_few_scans(watch)
+
+    def _has_few_scans(self, watch: TaskWatch) -> bool:
+        return self._mailboxes.scans.has_few(watch.owner, watch.account)
+
+    def _add_due(self, watch: TaskWatch) -> None:
+        if watch.owner not in self._due:
+            self._due[watch.owner] = OrderedDict()
+        self._due[watch.owner][watch] = None
+        if self._turn is None:
+            self._turn = self._mailboxes.timers.at(self._now_s(), self._take_turn)
+
+    def _take_turn(self) -> int:
+        """Reply to some due requests, one of each connection at a time. Returns the work, so that other clients are next.
+
+        A connection whose socket is full gets one reply in a turn, because its other traffic can keep the socket full.
+        """
+        blocked: set[ConnectionId] = set()
+        may_continue = False
+        try:
+            for _ in range(TASK_REPLIES_PER_TURN):
+                if blocked >= self._due.keys():
+                    break
+                owner, watches = next(iter(self._due.items()))
+                self._due.move_to_end(owner)
+                watch = next(iter(watches))
+                if self._can_reply(watch):
+                    may_continue = True
+                    self._finish(watch, None)
+                elif owner not in blocked:
+                    blocked.add(owner)
+                    if self._has_few_scans(watch):
+                        self._finish(watch, None)
+        finally:
+            next_s = self._now_s() + (0 if may_continue else _BLOCKED_S)
+            self._turn = self._mailboxes.timers.at(next_s, self._take_turn) if self._due else None
+        return RUN_MAX
+
+    def _finish(self, watch: TaskWatch, failure: Mq9Error | None) -> None:
+        """Reply, unless the reply to another request has closed the connection."""
+        if watch in self._by_owner.get(watch.owner, ()):
+            self._drop(watch)
+            watch.done(failure)
+
+    def _drop(self, watch: TaskWatch) -> None:
+        owner, by_task = watch.owner, watch.mailbox.task_watches
+        if watch.timer is not None:
+            watch.timer.cancel()
+            watch.timer = None
+        else:
+            del self._due[owner][watch]
+            if not self._due[owner]:
+                del self._due[owner]
+        if self._by_reply.get((owner, watch.request.reply_to)) is watch:
+            del self._by_reply[owner, watch.request.reply_to]
+        del by_task[watch.task][watch], self._by_owner[owner][watch]
+        if not by_task[watch.task]:
+            del by_task[watch.task]
+        if not self._by_owner[owner]:
+            del self._by_owner[owner]
+        self._mailboxes.waits.end_watch(watch.account)
+
+    def _has_news(self, watch: TaskWatch) -> bool:
+        if watch.has_news is not None:
+            return watch.has_news()
+        head = self._store.durable_head(watch.mailbox, watch.task)
+        return head is None or head.has_ended or head.generation > watch.after
+
+    def _now_s(self) -> float:
+        return self._mailboxes.clock.monotonic_s()

@@ -1,0 +1,538 @@
+"""Tasks: work with a state that its caller can follow. docs/protocol.md describes the states.
+
+The work of a task consists of ordinary messages of its mailbox. A consumer group gets them one after the other:
+
+    cause                                          state, and what else changes in the same commit
+    SEND opens the task                            submitted
+    FETCH returns the first message                working; the delivery is stored
+    the lease ends, or the worker returns it       submitted
+    ACK                                            completed, or submitted if another message waits
+    TASK.UPDATE with a final state or a question   this state; the message is acknowledged
+    the message becomes a dead letter              failed
+
+A delayed task has no message until it is due (delay_queue.py). When a task has ended, its group acknowledges the remaining
+messages: at once those that it has reached, also if a worker has one, and the others when it reaches them.
+
+A task can name alternatives: mailboxes of other agents. The next one gets the task if the first one rejects it, or does
+not start it in time. The record then stays as a reference to the new place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.mailbox.model import ConnectionId, Mailbox, TaskOpening, Transfer
+from broker_node.mailbox.reading.delivery import ACKED, CLAIMED, DELAYED, Delivery, Lease, StoredDelivery
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
+from broker_node.mailbox.tasks.task_options import TaskOptions, options_in
+from broker_node.mailbox.tasks.task_store import ENDED, Task, TaskEvent, TaskHead, TaskState, TaskStore, result_key
+from broker_node.mailbox.tasks.task_watches import TaskWatches
+from broker_node.mailbox.writing.transfers import Transfers
+from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
+from broker_node.storage.object_rows import Link
+from mq9.clock import Clock, shown_ms
+from mq9.errors import Mq9Error, NotLoaded, StorageError, error
+from mq9.limits import SESSION_RESULT_BYTES_MAX, TASK_EVENT_BYTES_MAX, TASK_MESSAGES_MAX
+from mq9.protocol.headers import SendOptions, task_in, with_task, without_task
+from mq9.protocol.message import Fetched, StoredMessage
+
+_MOVE_RETRY_MS: Final = 5000
+_EVENT_TAG: Final = b"task"
+
+
+class TaskUpdate(msgspec.Struct):
+    """A TASK.UPDATE request."""
+
+    fence: int = 0  # the number in the fencing token; 0: the request has `if_generation`
+    if_generation: int = -1
+    state: TaskState | None = None
+    reason: str = ""
+    event: bytes = b""  # this field and the next two contain JSON
+    result: bytes = b""
+    snapshot: bytes = b""
+    owner: ConnectionId = 0  # the connection that continues the lease
+    lease_ms: int = 0
+    link: Link | None = None  # of the upload that the result refers to; without a result, the snapshot
+
+
+class Tasks:
+    """The tasks of one partition."""
+
+    def __init__(self, writer: MessageWriter, transfers: Transfers) -> None:
+        self.store = TaskStore(writer.mailboxes, self._on_event, self._on_member)
+        self.watches = TaskWatches(writer.mailboxes, self.store)
+        self.groups = TaskGroups(writer, self.store, self.watches.on_changed)
+        self._writer = writer
+        self._fetcher = writer.fetcher
+        self._clock = writer.mailboxes.clock
+        self._objects = writer.mailboxes.large_objects
+        self._transfers = transfers
+        self.delays = transfers.delay_queue
+        self.delays.on_task_due = self._on_promoted
+
+    def _running(self, mailbox: Mailbox, task_id: bytes) -> Task:
+        """The task, if it exists and has not ended."""
+        task = self.store.find(mailbox, task_id)
+        if task is None:
+            raise error("TASK_NOT_FOUND", task=task_id.decode("utf-8", "replace"))
+        if task.head.has_ended:
+            raise _ended(task)
+        return task
+
+    def _on_member(self, mailbox: Mailbox, task: Task, previous: TaskState | None) -> None:
+        self.groups.on_state(mailbox, task, previous)
+
+    def _on_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
+        """Copy an event to the session of the task. When the task ends, free the places of its messages."""
+        group = mailbox.groups.get(task.head.group or "") if event.state in ENDED else None
+        if group is not None:
+            self._withdraw(mailbox, group, task)
+        if task.head.first and event.state in ENDED:
+            self._writer.retention.on_released(mailbox)
+        if task.head.delayed_ms and event.state in ENDED:
+            self._remove_delayed(mailbox, task)
+        if task.head.opening.session:
+            self._copy_event(mailbox, task, event, result)
+
+    def _withdraw(self, mailbox: Mailbox, group: Group, task: Task) -> None:
+        """Acknowledge the messages of a task that has ended. A later one that is READY stays: a FETCH may be examining it."""
+        for _, msg_id in task.head.messages:
+            delivery = group.by_id.get(msg_id)
+            if delivery is not None and (delivery.state == DELAYED or (msg_id == task.current and delivery.state != CLAIMED)):
+                self._fetcher.leases.withdraw(mailbox, group, delivery, _ended(task))
+        self._fetcher.wake(mailbox)
+
+    def on_loaded(self, mailbox: Mailbox) -> None:
+        """The groups of a mailbox were loaded. Their tasks may have ended while they were not in memory."""
+        for group in mailbox.groups.values():
+            for task_id in [stored.task for stored in group.stored.values() if stored.task]:
+                task = self.store.find(mailbox, task_id)
+                if task is not None and task.head.has_ended:
+                    self._withdraw(mailbox, group, task)
+
+    def _copy_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
+        """If the result is too large for the session, or may not enter it, the copy contains only its size."""
+        opening = task.head.opening
+        header = b"NATS/1.0\r\nmq9-to: %b\r\n\r\n" % mailbox.address
+        fields = {"mail_address": mailbox.name, "task": task.id.decode()} | event_fields(task.head.generation, event, self._clock)
+
+        def stage(**more: object) -> bool:
+            copy = Transfer(opening.session, header, b"", msgspec.json.encode(fields | more), tags=_EVENT_TAG)
+            return self._transfers.stage_later(mailbox, copy, opening.author)
+
+        if not result:
+            stage()
+        elif task.head.object_bytes is not None:
+            stage(result_bytes=task.head.object_bytes)
+        elif len(result) > SESSION_RESULT_BYTES_MAX or not stage(result=msgspec.Raw(result)):
+            stage(result_bytes=len(result))
+
+    # --- Messages of callers --------------------------------------------------------------------------------------
+
+    def check_message(self, mailbox: Mailbox, task_id: bytes, if_generation: int) -> Task:
+        """The task that gets one more message. Raises an error if it accepts none."""
+        task = self._running(mailbox, task_id)
+        if if_generation not in (-1, task.head.generation):
+            raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
+        if task.head.delayed_ms:
+            raise error("INVALID_REQUEST", reason="the task is delayed, and accepts messages when it is due")
+        if len(task.head.messages) >= TASK_MESSAGES_MAX:
+            raise error("LIMIT_EXCEEDED", reason=f"{TASK_MESSAGES_MAX} messages of the task that no worker has processed")
+        return task
+
+    def options_of(self, mailbox: Mailbox, task: Task) -> TaskOptions:
+        """The options for a later message of the task."""
+        if task.head.options is not None:
+            return task.head.options
+        first = self.first_message(mailbox, task)
+        return {} if first is None else options_in(first.message.header)
+
+    def first_message(self, mailbox: Mailbox, task: Task) -> Fetched | None:
+        """The input of a task; None if it has none, or a client has deleted it."""
+        head = task.head
+        first = head.first if head.processed else next(iter(head.messages), None)
+        if first is None and head.processed:  # an earlier release has written the head
+            events = self.store.read_events(mailbox, task.id, 0, head.generation, TASK_MESSAGES_MAX, TASK_EVENT_BYTES_MAX)
+            first = next(((event.tier, event.msg_id) for _, event in events if event.msg_id), None)
+        try:
+            message = None if first is None else self._fetcher.reader.read(mailbox, *first, self._clock.wall_ms())
+        except NotLoaded:  # messages of tasks are never archived
+            return None
+        return None if first is None or message is None else Fetched(*first, message, 0)
+
+    def open(self, mailbox: Mailbox, opening: TaskOpening, tier: int, msg_id: int, ttl_ms: int) -> int:
+        """A staged message opens a task, or another mailbox has passed on the task. Returns the generation.
+
+        The `msg_id` of a delayed message is its negative delay id.
+        """
+        task = self.store.find(mailbox, opening.task) or self._new(mailbox, opening, msg_id, ttl_ms)
+        return self._begin(mailbox, task, tier, msg_id)
+
+    def open_new(self, mailbox: Mailbox, opening: TaskOpening, tier: int, msg_id: int) -> None:
+        """`open` in an atomic block, for a new id and a message without a delay, a deadline and alternatives."""
+        head = TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, opening, messages=[(tier, msg_id)])
+        self.store.stage(mailbox, Task(opening.task, head), TaskEvent(head.state, tier=tier, msg_id=msg_id))
+
+    def open_member(self, mailbox: Mailbox, opening: TaskOpening, options: SendOptions, msg_id: int, refusal: str) -> int:
+        """`open` for a task of a task group. With a `refusal` it has no message, and ends at once."""
+        task = self._new(mailbox, opening, msg_id, options.ttl_ms)
+        task.head.task_group, task.head.index = options.task_group, options.task_index
+        self.groups.add(mailbox, options.task_group, options.task_index, Member(task.id, msg_id))
+        if not refusal:
+            return self._begin(mailbox, task, options.tier, msg_id)
+        self.store.change(mailbox, task, TaskEvent(TaskState.REJECTED, reason=refusal))
+        return task.head.generation
+
+    def _new(self, mailbox: Mailbox, opening: TaskOpening, msg_id: int, ttl_ms: int) -> Task:
+        head = TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), opening.generation, opening)
+        if msg_id < DELAYED_ID:
+            head.delay_id, head.delayed_ms = -msg_id, self.delays.find(mailbox, -msg_id).due_ms
+        elif opening.alternatives:
+            head.start_by_ms = head.created_ms + opening.start_within_ms
+        head.deadline_ms = (head.delayed_ms or head.created_ms) + ttl_ms if ttl_ms else 0
+        return Task(opening.task, head)
+
+    def _begin(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int) -> int:
+        if msg_id > 0:
+            return self.add_message(mailbox, task, tier, msg_id)
+        self.store.change(mailbox, task, TaskEvent(TaskState.SUBMITTED))
+        return task.head.generation
+
+    def add_message(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int) -> int:
+        """A staged message belongs to the task. Returns the generation of its event."""
+        head = task.head
+        if not head.has_ended:
+            head.messages = [*head.messages, (tier, msg_id)]
+            state = TaskState.WORKING if head.state is TaskState.WORKING else TaskState.SUBMITTED
+            self.store.change(mailbox, task, TaskEvent(state, tier=tier, msg_id=msg_id))
+        return head.generation
+
+    # --- Deliveries -----------------------------------------------------------------------------------------------
+
+    def lease(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, lease: Lease
+    ) -> StoredMessage | None:
+        """Add the message of a task to a lease. Returns the message for the worker; None: the group does not get it now."""
+        task_id = task_in(message.header)
+        task = self.store.find(mailbox, task_id)
+        if task is not None and task.head.task_group:
+            self.groups.stop_if_canceled(mailbox, task)
+        if task is not None and task.head.group not in mailbox.groups:
+            task.head.group = None  # its group was removed, and another one can continue
+        is_next = task is not None and task.current == delivery.msg_id and not task.head.has_ended
+        if task is None or not (
+            is_next or task.head.group not in (None, group.name) or self.is_waiting(mailbox, task_id, delivery.msg_id)
+        ):
+            if delivery.state != ACKED:  # by `_withdraw`
+                GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
+            return None
+        head = task.head
+        if head.group not in (None, group.name):  # for this group, it is an ordinary message
+            group.lease(lease, delivery)
+            return message._replace(header=without_task(message.header))
+        if not is_next:
+            group.delay([delivery])  # until the messages before it are processed
+            self._fetcher.leases.shorten_pause(mailbox, group, task.current)
+            return None
+        with mailbox.backend.commit.atomic():
+            group.lease(lease, delivery)
+            group.stored.setdefault(delivery.msg_id, StoredDelivery(delivery.tier, 0)).task = task.id
+            self._fetcher.leases.store(mailbox, group, delivery, fence=lease.fence)
+            head.group = group.name
+            head.attempt += 1
+            head.start_by_ms = 0
+            self.store.stage(mailbox, task, TaskEvent(TaskState.WORKING))
+        create_ms, expires_ms, header, key, tags, reply, payload = message
+        return StoredMessage(create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload)
+
+    def is_waiting(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> bool:
+        """Whether the task has not ended, and needs this message."""
+        task = self.store.find(mailbox, task_id)
+        return task is not None and not task.head.has_ended and any(each == msg_id for _, each in task.head.messages)
+
+    def is_needed(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> bool:
+        """`is_waiting`, or the message is the input of a task that has not ended: it can become a dead letter."""
+        task = self.store.find(mailbox, task_id)
+        if task is None or task.head.has_ended:
+            return False
+        return any(each == msg_id for _, each in (*task.head.messages, task.head.first or (0, 0)))
+
+    def on_returned(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], reason: str | None = None) -> None:
+        """No worker has these messages any more. Without `reason`, it is that of the latest failed attempt."""
+        for task, _ in self._tasks_of(mailbox, group, deliveries):
+            if task.head.state is TaskState.WORKING:
+                attempts = group.stored[task.current].attempts
+                text = (attempts[-1][1] if attempts else "") if reason is None else reason
+                self.store.change(mailbox, task, TaskEvent(TaskState.SUBMITTED, reason=text))
+
+    def on_resumed(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
+        """The worker of an expired lease has this message again."""
+        for task, _ in self._tasks_of(mailbox, group, (delivery,)):
+            self.store.change(mailbox, task, TaskEvent(TaskState.WORKING))
+
+    def on_processed(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery], failure: str = "") -> None:
+        """The group is about to acknowledge these messages: a worker has processed them, or they are dead letters."""
+        for task, _ in self._tasks_of(mailbox, group, deliveries):
+            self._end_message(mailbox, task, group, is_last=bool(failure) or len(task.head.messages) == 1)
+            state = TaskState.SUBMITTED if task.head.messages else TaskState.COMPLETED
+            self.store.change(mailbox, task, TaskEvent(TaskState.FAILED if failure else state, reason=failure))
+
+    def input_for(self, mailbox: Mailbox, item: Fetched) -> Fetched:
+        """The dead letter for a message that has failed. Of a task, it is the first message: an answer cannot start it again."""
+        task_id = task_in(item.message.header)
+        task = self.store.find(mailbox, task_id) if task_id else None
+        if task is None or not task.head.processed or task.current != item.msg_id:
+            return item
+        return self.first_message(mailbox, task) or item
+
+    def find_failure(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> Mq9Error | None:
+        """TASK_ENDED, if the message belongs to a task that has ended."""
+        stored = group.stored.get(delivery.msg_id)
+        task = self.store.find(mailbox, stored.task) if stored is not None and stored.task else None
+        return _ended(task) if task is not None and task.head.has_ended else None
+
+    def _tasks_of(self, mailbox: Mailbox, group: Group, deliveries: Iterable[Delivery]) -> Iterable[tuple[Task, Delivery]]:
+        """The running tasks whose current message is one of these."""
+        for delivery in deliveries:
+            stored = group.stored.get(delivery.msg_id)
+            task = self.store.find(mailbox, stored.task) if stored is not None and stored.task else None
+            if task is not None and not task.head.has_ended and task.current == delivery.msg_id:
+                yield task, delivery
+
+    def _end_message(self, mailbox: Mailbox, task: Task, group: Group, *, is_last: bool) -> None:
+        """The current message is processed: the group can get the next one. `is_last`: the task is about to end."""
+        head = task.head
+        if not is_last and head.options is None and (first := self.first_message(mailbox, task)) is not None:
+            head.first, head.options = (first.tier, first.msg_id), options_in(first.message.header)
+        # A worker may begin again.
+        if not head.processed and mailbox.has_links is not False and self._objects.keep(mailbox, task.current, is_kept=True):
+            head.kept_id = task.current
+        head.messages = head.messages[1:]
+        head.processed += 1
+        following = group.by_id.get(task.current) if head.messages else None
+        if following is not None and following.state == DELAYED:
+            group.end_delay([following])
+            self._fetcher.wake(mailbox)
+
+    # --- Requests of workers and callers --------------------------------------------------------------------------
+
+    def update(self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done) -> None:
+        """Change a task. Raises an error before any change if the request is outdated."""
+        with mailbox.backend.commit.atomic():
+            self.stage_update(mailbox, task_id, update, done)
+
+    def stage_update(self, mailbox: Mailbox, task_id: bytes, update: TaskUpdate, done: Done) -> None:
+        """`update` for a caller that has an atomic block."""
+        is_new = update.if_generation == 0 and self.store.find(mailbox, task_id) is None
+        if is_new:
+            task = Task(task_id, TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, TaskOpening(task_id)))
+        else:
+            task = self._running(mailbox, task_id)
+        size = len(update.event) + len(update.result) + len(update.snapshot)
+        if size and (is_new or update.state not in ENDED):  # a full mailbox must not lose the result of finished work
+            self._writer.check_room(mailbox, size)
+        if update.link is not None:  # while the request waited, the object may have got another owner
+            self._objects.find_upload(mailbox, update.link.digest, update.link.parts)
+        state = update.state or task.head.state
+        if update.fence:
+            task, state = self._update_delivery(mailbox, task, update)
+        elif update.if_generation != task.head.generation:
+            raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
+        if update.snapshot and (task.head.has_snapshot_object or (update.link is not None and not update.result)):
+            self.store.set_snapshot_object(mailbox, task, None if update.result else update.link)
+        if update.result and update.link is not None:
+            self._objects.attach(mailbox, result_key(mailbox, task_id), update.link)
+            task.head.object_bytes = update.link.size
+        elif update.result and task.head.object_bytes is not None:
+            self._objects.release(mailbox, result_key(mailbox, task_id))
+            task.head.object_bytes = None
+        has_event = update.state or update.reason or update.event or update.result or not task.head.generation
+        if has_event or update.snapshot:
+            event = TaskEvent(state, reason=update.reason, event=update.event) if has_event else None
+            self.store.stage(mailbox, task, event, update.result, update.snapshot)
+            mailbox.backend.commit.then(done)
+        else:
+            done(None)
+
+    def _update_delivery(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> tuple[Task, TaskState]:
+        """Renew the lease, or acknowledge the message if the worker has finished with it. Returns the task with its new state."""
+        state = update.state or TaskState.WORKING
+        group, delivery, lease = self._delivery_of(mailbox, task, update.fence)
+        task = mailbox.tasks.get(task.id, task)  # its lease has perhaps continued, which changes the task
+        if state is TaskState.WORKING:
+            self._fetcher.leases.renew(mailbox, group, lease, update.owner, update.lease_ms)
+            return task, state
+        head = task.head
+        GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
+        self._fetcher.on_room(mailbox, group)
+        if state is TaskState.REJECTED and head.opening.alternatives and not head.processed:
+            head.is_rejected = True
+            head.start_by_ms = self._clock.wall_ms()  # `on_due` gives the task to the next agent
+            return task, TaskState.SUBMITTED
+        self._end_message(mailbox, task, group, is_last=state in ENDED)
+        return task, state
+
+    def check_fence(self, mailbox: Mailbox, task_id: bytes, fence: int) -> None:
+        """Raise DELIVERY_LOST unless the worker with this token has the task."""
+        self._delivery_of(mailbox, self._running(mailbox, task_id), fence)
+
+    def _delivery_of(self, mailbox: Mailbox, task: Task, fence: int) -> tuple[Group, Delivery, Lease]:
+        name, msg_id = task.head.group, task.current
+        group = self._fetcher.groups.find(mailbox, name) if name is not None and msg_id else None  # 0: it asks
+        is_held = group is not None and not self._fetcher.leases.hold(mailbox, group, fence, (msg_id,))
+        delivery = group.by_id[msg_id] if group is not None and is_held else None
+        if group is None or delivery is None or delivery.lease is None:
+            raise error("DELIVERY_LOST", msg_id=msg_id)
+        return group, delivery, delivery.lease
+
+    def cancel(self, mailbox: Mailbox, task_id: bytes, reason: str, done: Done) -> None:
+        """Cancel a task. A second request succeeds too."""
+        task = self.store.find(mailbox, task_id)
+        if task is None or task.head.state is not TaskState.CANCELED:
+            self.store.change(mailbox, self._running(mailbox, task_id), TaskEvent(TaskState.CANCELED, reason=reason))
+        mailbox.backend.commit.then(done)
+
+    def delete(self, mailbox: Mailbox, task_id: bytes, done: Done) -> None:
+        """Delete the record of a task that has ended."""
+        task = self.store.find(mailbox, task_id)
+        if task is None:
+            raise error("TASK_NOT_FOUND", task=task_id.decode("utf-8", "replace"))
+        if not task.head.has_ended:
+            raise error("INVALID_REQUEST", reason="the task has not ended; cancel it first")
+        if task.staged:
+            raise error("UNAVAILABLE", reason="the task has just ended; retry")
+        self.store.delete(mailbox, task, done)
+
+    # --- Delayed tasks --------------------------------------------------------------------------------------------
+
+    def postpone(self, mailbox: Mailbox, task_id: bytes, due_ms: int, done: Done) -> None:
+        """Change the due time of a delayed task, also to an earlier one. Its deadline moves with it."""
+        task = self._running(mailbox, task_id)
+        head = task.head
+        if not head.delayed_ms:
+            raise error("TASK_CHANGED", task=task_id.decode(), generation=head.generation)
+        with mailbox.backend.commit.atomic():
+            self.delays.move(mailbox, head.delay_id, due_ms, ignore_result)
+            head.deadline_ms += due_ms - head.delayed_ms if head.deadline_ms else 0
+            head.delayed_ms = due_ms
+            self.store.change(mailbox, task, None)
+            mailbox.backend.commit.then(done)
+
+    def cancel_delayed(self, mailbox: Mailbox, task_id: bytes, done: Done) -> None:
+        """`cancel`, but only before the task is due. Raises MESSAGE_NOT_FOUND."""
+        task = self.store.find(mailbox, task_id)
+        was_due = task is None or bool(task.head.messages or task.head.processed)
+        if task is None or was_due or (task.head.has_ended and task.head.state is not TaskState.CANCELED):
+            raise error("MESSAGE_NOT_FOUND")
+        self.cancel(mailbox, task_id, "", done)
+
+    def _remove_delayed(self, mailbox: Mailbox, task: Task) -> None:
+        """The task ends before it is due. If the message cannot be found, a group acknowledges it when it is due."""
+        task.head.delayed_ms = 0
+        try:
+            self.delays.cancel(mailbox, task.head.delay_id, ignore_result)
+        except StorageError as failure:
+            self._writer.mailboxes.report_damage(mailbox, failure)
+
+    def _on_promoted(self, mailbox: Mailbox, task_id: bytes, tier: int, msg_id: int) -> None:
+        """The message of a delayed task is due, and staged."""
+        task, now_ms = self.store.find(mailbox, task_id), self._clock.wall_ms()
+        if task is None or not task.head.delayed_ms:
+            return
+        head = task.head
+        head.delayed_ms = 0
+        head.start_by_ms = now_ms + head.opening.start_within_ms if head.opening.alternatives else 0
+        self.add_message(mailbox, task, tier, msg_id)
+
+    # --- Time -----------------------------------------------------------------------------------------------------
+
+    def on_due(self, mailbox: Mailbox, task_id: bytes) -> int:
+        """The time in the EXPIRY row of a task has come; the row is deleted. Returns how many rows this changes."""
+        task = self.store.find(mailbox, task_id)
+        now_ms = self._clock.wall_ms()
+        if task is None or not 0 < task.head.due_ms <= now_ms:
+            return 1
+        head = task.head
+        head.due_ms = 0
+        if head.has_ended:
+            return self.store.delete(mailbox, task, ignore_result)
+        if 0 < head.deadline_ms <= now_ms:
+            self.store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="the deadline has passed"))
+        else:
+            head.start_by_ms = now_ms + _MOVE_RETRY_MS  # in case this process ends before the move
+            self.store.change(mailbox, task, None)
+            self._move(mailbox, task)
+        return 4
+
+    def _move(self, mailbox: Mailbox, task: Task) -> None:
+        """Give the task to the next agent, if its mailbox can take messages."""
+        address = task.head.opening.alternatives[0]
+        done = partial(self._on_next_checked, mailbox, task.id, task.head.generation)
+        self._transfers.check(mailbox, (address,), done)
+
+    def _on_next_checked(self, mailbox: Mailbox, task_id: bytes, generation: int, failure: Mq9Error | None) -> None:
+        task = None if self._transfers.is_closed or mailbox.is_removed else self.store.find(mailbox, task_id)
+        if task is None or task.head.generation != generation or (failure is not None and failure.code == "UNAVAILABLE"):
+            return  # it has changed, or `on_due` tries again
+        head = task.head
+        address, *others = head.opening.alternatives
+        opening = msgspec.structs.replace(head.opening, alternatives=tuple(others), generation=head.generation + 1)
+        transfers = self._messages_for(address, mailbox, task, opening) if failure is None else []
+        try:  # The conditions that count messages have counted these when the task was opened.
+            transfers = [self._transfers.admit(mailbox, each, opening.author, is_counted=True) for each in transfers]
+        except Mq9Error as refusal:
+            failure = refusal
+        if failure is None:
+            with mailbox.backend.commit.atomic():
+                for transfer in transfers:
+                    self._transfers.stage(mailbox, self._transfers.hold(mailbox, transfer))
+                head.moved_to = address
+                self.store.change(mailbox, task, TaskEvent(TaskState.REJECTED, reason="another agent has the task"))
+            return
+        head.opening = msgspec.structs.replace(head.opening, alternatives=tuple(others))
+        if others:
+            self.store.change(mailbox, task, None)
+            self._move(mailbox, task)
+        else:  # the task stays here, unless its agent has rejected it
+            head.start_by_ms = 0
+            event = TaskEvent(TaskState.REJECTED, reason="no other agent can take the task") if head.is_rejected else None
+            self.store.change(mailbox, task, event)
+
+    def _messages_for(self, address: bytes, mailbox: Mailbox, task: Task, opening: TaskOpening) -> list[Transfer]:
+        """The messages of the task for the next agent."""
+        now_ms = self._clock.wall_ms()
+        ttl_ms = max(task.head.deadline_ms - now_ms, 1) if task.head.deadline_ms else 0
+        return [
+            Transfer(
+                address, each.header, each.reply, each.payload, tier, ttl_ms=ttl_ms, tags=each.tags, opening=opening,
+                link=self._objects.of_message(mailbox, msg_id),
+            )
+            for tier, msg_id in task.head.messages
+            if (each := self._fetcher.reader.read(mailbox, tier, msg_id, now_ms)) is not None
+        ]  # fmt: skip
+
+
+def _ended(task: Task) -> Mq9Error:
+    return error("TASK_ENDED", task=task.id.decode(), state=task.head.state)
+
+
+def event_fields(generation: int, event: TaskEvent, clock: Clock) -> dict[str, object]:
+    """An event as clients get it."""
+    fields: dict[str, object] = {"generation": generation, "time_ms": shown_ms(clock, event.time_ms), "state": event.state}
+    if event.reason:
+        fields["reason"] = event.reason
+    if event.event:
+        fields["event"] = msgspec.Raw(event.event)
+    if event.msg_id:
+        fields["msg_id"] = event.msg_id
+    return fields
+
+
+WORKER_STATES: Final = ENDED | {TaskState.WORKING, TaskState.INPUT_REQUIRED, TaskState.AUTH_REQUIRED}

@@ -1,0 +1,1 @@
+"""How messages enter and leave a mailbox: admission, the writer, transfers, delays, dead letters, retention, files."""

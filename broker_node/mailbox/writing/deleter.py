@@ -1,0 +1,183 @@
+"""Removes messages: deleted, expired, replaced by their key, moved as a dead letter, or because the mailbox needs room.
+
+First `stage` or `stage_rows` puts the removal into the open batch. `on_deleted` and `on_rows_deleted` update the groups.
+Until the removal is durable, reads still find the message, and `Mailbox.staged_deletions` contains its id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from broker_node.mailbox.archive.archiver import Archiver
+from broker_node.mailbox.mailboxes import Done, Mailboxes
+from broker_node.mailbox.model import Mailbox, MessageRef
+from broker_node.mailbox.reading.fair_index import digest_of, last_fair_ids, stage_key_removal
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.writing.replaced import is_replaced
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import (
+    TIERS,
+    ExpiryKind,
+    compaction_key,
+    expiry_key,
+    message_key,
+    unpack_compaction_value,
+)
+from broker_node.storage.records import MessageHead, unpack_message, unseal
+from mq9.errors import Mq9Error, error
+from mq9.protocol.headers import TASK_START, task_in
+
+# LMDB needs as long to delete a message as to write one of this size. The store collects changes up to a number of bytes.
+_REMOVAL_BYTES: Final = 256
+
+
+class MessageDeleter:
+    """Deletes messages from every table that refers to them."""
+
+    def __init__(self, mailboxes: Mailboxes, archiver: Archiver, on_room: Callable[[Mailbox, Group], None]) -> None:
+        """`on_room` gets a group whose workers may have room for more messages."""
+        self._on_room = on_room
+        self.mailboxes = mailboxes
+        self.archiver = archiver
+
+    def delete(self, mailbox: Mailbox, msg_id: int, done: Done) -> None:
+        """Delete one visible message, and call `done` when that is durable. Raises MESSAGE_NOT_FOUND."""
+        mailbox.check_not_stream()
+        store = mailbox.store
+        now_ms = self.mailboxes.clock.wall_ms()
+        for tier in range(TIERS):
+            row_key = message_key(mailbox.id, tier, msg_id)
+            row = store.get(Table.MESSAGE, row_key) if mailbox.counts[tier] else None
+            if row is None or mailbox.backend.commit.batch.tables[Table.MESSAGE].get(row_key, row) is None:
+                continue
+            if msg_id in mailbox.staged_deletions:
+                break
+            message = unpack_message(row_key, row)
+            if message.expires_ms and message.expires_ms <= now_ms:
+                break
+            if message.header.startswith(TASK_START) and self.mailboxes.events.is_waiting(
+                mailbox, task_in(message.header), msg_id
+            ):
+                raise error("INVALID_REQUEST", reason="the message belongs to a task that has not ended; cancel the task first")
+            deleted = MessageRef(tier, msg_id, len(row), message.expires_ms, message.key)
+            self.stage(mailbox, deleted)
+            self.mailboxes.counters.deletes += 1
+            mailbox.after_commit(self._on_committed, mailbox, deleted, done)
+            return
+        raise error("MESSAGE_NOT_FOUND")
+
+    def stage(self, mailbox: Mailbox, message: MessageRef) -> None:
+        """Remove the message with the open batch. The caller calls `on_deleted` when that is durable."""
+        if not self.mailboxes.large_objects.has_links(mailbox):
+            self._stage(mailbox, message)
+            return
+        with mailbox.backend.commit.atomic():
+            self._stage(mailbox, message)
+            self.mailboxes.large_objects.release_messages(mailbox, (message.msg_id,))
+
+    def _stage(self, mailbox: Mailbox, message: MessageRef) -> None:
+        tier, msg_id, size, expires_ms, key = message
+        batch = mailbox.backend.commit.batch
+        row_key = message_key(mailbox.id, tier, msg_id)
+        batch.delete(Table.MESSAGE, row_key)
+        stage_key_removal(mailbox, tier, msg_id, digest_of(mailbox, tier, msg_id))
+        if mailbox.archive is not None and self.archiver.stage_deletion(mailbox, tier, msg_id):
+            return
+        if msg_id in mailbox.staged_deletions:
+            return  # the store still has the message, but it does not count any more
+        mailbox.staged_deletions.add(msg_id)
+        mailbox.after_ack_commit(_on_durable, mailbox, (msg_id,))
+        if expires_ms:
+            batch.delete(Table.EXPIRY, expiry_key(mailbox.backend.expiry_slot, expires_ms, ExpiryKind.MESSAGE, row_key))
+        if key and key not in mailbox.staged_keys:
+            key_row_key = compaction_key(mailbox.id, key)
+            row = mailbox.backend.store.get(Table.KEY, key_row_key)
+            if row is not None and unpack_compaction_value(unseal(key_row_key, row))[1] == msg_id:
+                batch.delete(Table.KEY, key_row_key)
+        mailbox.counts[tier] -= 1
+        mailbox.size_bytes -= size
+        if not mailbox.is_state_dirty:
+            mailbox.backend.mark_dirty(mailbox)
+
+    def stage_rows(self, mailbox: Mailbox, rows: Iterable[tuple[Row, MessageHead]], *, has_expiry: bool) -> int:
+        """`stage` for many stored messages, in a fraction of the time. Returns how many are removed.
+
+        `has_expiry`: their EXPIRY rows exist, if they have a time to live. Otherwise the caller deletes them.
+        """
+        staged, counts = mailbox.staged_deletions, mailbox.counts
+        removed: dict[bytes, None] = {}
+        size = others = 0
+        for (key, row), head in rows:
+            msg_id = int.from_bytes(key[-8:])
+            if msg_id in staged:
+                continue
+            if head.key_bytes or mailbox.archive is not None or (has_expiry and head.expires_ms):
+                message = unpack_message(key, row)
+                self.stage(mailbox, MessageRef(key[8], msg_id, len(row), has_expiry and message.expires_ms, message.key))
+                others += 1
+                continue
+            removed[key] = None
+            size += len(row)
+            counts[key[8]] -= 1
+        if removed:
+            self._stage_keys(mailbox, removed, [int.from_bytes(key[-8:]) for key in removed], size)
+        return len(removed) + others
+
+    def stage_plain(self, mailbox: Mailbox, rows: list[Row], size: int) -> int:
+        """`stage_rows` for messages of one tier that have no time to live and no key. `size`: of their records.
+
+        Returns 0 if some of these removals are staged already.
+        """
+        msg_ids = [int.from_bytes(key[-8:]) for key, _ in rows]
+        if not rows or not mailbox.staged_deletions.isdisjoint(msg_ids):
+            return 0
+        mailbox.counts[rows[0][0][8]] -= len(rows)
+        self._stage_keys(mailbox, dict.fromkeys([key for key, _ in rows]), msg_ids, size)
+        return len(rows)
+
+    def _stage_keys(self, mailbox: Mailbox, keys: dict[bytes, None], msg_ids: list[int], size: int) -> None:
+        mailbox.staged_deletions.update(msg_ids)
+        mailbox.size_bytes -= size
+        batch = mailbox.backend.commit.batch
+        batch.update({Table.MESSAGE: keys})
+        batch.bytes_staged += len(keys) * _REMOVAL_BYTES
+        if last_fair_ids(mailbox):
+            for key, msg_id in zip(keys, msg_ids, strict=True):
+                stage_key_removal(mailbox, key[8], msg_id, digest_of(mailbox, key[8], msg_id))
+        if not mailbox.is_state_dirty:
+            mailbox.backend.mark_dirty(mailbox)
+        self.mailboxes.large_objects.release_messages(mailbox, msg_ids)
+        mailbox.after_ack_commit(_on_durable, mailbox, msg_ids)
+
+    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, message: MessageRef, done: Done) -> None:
+        if failure is None:
+            self.on_deleted(mailbox, message)
+        done(failure)
+
+    def on_deleted(self, mailbox: Mailbox, message: MessageRef) -> None:
+        """A removal is durable: the groups forget the message. Their changed rows go with the next commit."""
+        for group in mailbox.groups.values():
+            if message.msg_id in group.by_id:
+                self._untrack(mailbox, group, message.msg_id)
+
+    def on_rows_deleted(self, mailbox: Mailbox, keys: Iterable[bytes]) -> None:
+        """`on_deleted` for many messages, by their row keys."""
+        ids = [(key[8], int.from_bytes(key[-8:])) for key in keys]
+        for group in mailbox.groups.values():
+            reached = [(cursor.floor, max(cursor.last_delivered_id, cursor.ahead_id)) for cursor in group.tiers]
+            for tier, msg_id in ids:
+                floor, last_id = reached[tier]
+                if floor < msg_id <= last_id and msg_id in group.by_id:
+                    self._untrack(mailbox, group, msg_id)
+
+    def _untrack(self, mailbox: Mailbox, group: Group, msg_id: int) -> None:
+        if not is_replaced(group, msg_id):  # then its attempt continues
+            GroupStore.stage_changes(mailbox, group, group.untrack(msg_id))
+            self._on_room(mailbox, group)
+
+
+def _on_durable(_: Mq9Error | None, mailbox: Mailbox, msg_ids: Iterable[int]) -> None:
+    """The removal of these messages is durable, or has failed."""
+    mailbox.staged_deletions.difference_update(msg_ids)

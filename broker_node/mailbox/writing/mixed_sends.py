@@ -1,0 +1,193 @@
+"""Consecutive SENDs to different mailboxes of this broker, which are stored in one step.
+
+It only processes messages without options, except an idempotency id, for mailboxes that are in use and have room. Anything else
+ends the run, and `MessageWriter` decides. In a cluster, the mailboxes belong to many partitions, which commit separately. So a
+run has *parts*: consecutive messages for the same partition.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final, Protocol, TypeVar
+
+import msgspec
+
+from broker_node.base.loops import PLAIN_RECORD_BYTES, stage_sends
+from broker_node.mailbox.host import PartitionHost
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.idempotency import IdempotencyIds, NewIds
+from broker_node.mailbox.writing.writer import ROWS_MAX, stage_plain
+from broker_node.storage.commit import Commit
+from broker_node.storage.interface import Table
+from mq9.access.principal import Actor
+from mq9.errors import Mq9Error, error
+from mq9.nats.frames import Sent
+from mq9.protocol.headers import plain_idempotency_id
+from mq9.protocol.message import StoredMessage
+
+log = logging.getLogger("mq9.broker")
+
+_MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
+
+Message = TypeVar("Message", bound=Sent)
+# The result of one part: (error or None, ids of the messages, messages).
+Done = Callable[[Mq9Error | None, list[int], list[Message]], None]
+
+
+class Target(Protocol):
+    """The mailbox that a subject names."""
+
+    @property
+    def command(self) -> object:
+        """The command in the subject."""
+
+    @property
+    def argument(self) -> bytes:
+        """The address, without an owner token."""
+
+    @property
+    def owner_hash(self) -> bytes | None:
+        """Of the owner token; None if the client needs none."""
+
+
+class Sender(msgspec.Struct, gc=False):
+    """The client of a run."""
+
+    find: Callable[[bytes], Target | None]  # what it may do with a subject without another check
+    command: object  # the SEND among the commands
+    id_owner: bytes  # to whom its idempotency ids belong
+    actor: Actor
+
+
+class MixedSends:
+    """Stores messages in the durable mailboxes of all partitions of a broker."""
+
+    def __init__(self, host: PartitionHost, commit: Commit) -> None:
+        """The atomic blocks of `commit` apply to all partitions."""
+        self._commit = commit
+        self._active: Mapping[bytes, Mailbox] = host.active
+        self._clock = host.clock
+        self._counters = host.counters
+        self._full_accounts = host.accounts.full
+        self._ids = IdempotencyIds(host.clock, host.owner)
+        self._has_audit = bool(host.settings.audit_retention_s)
+        self._window_ms = 1000 * host.settings.dedup_window_s
+        self._room = host.settings.max_mailbox_messages, host.settings.max_mailbox_bytes
+
+    def send(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
+        """Store the first messages of `run`, and call `done` for each part of them. Returns how many; `MessageWriter.send` must
+        process the next one. In a cluster, the lease of the broker must be valid. Never raises."""
+        try:
+            with self._commit.atomic():
+                return self._send(run, sender, done)
+        except Exception:  # not with the handler, which would take a staged message for a stored one
+            log.exception("a bug in a SEND")
+            self._counters.errors += 1
+            done(error("INTERNAL"), [], run)
+            return len(run)
+
+    def _send(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
+        now_ms = self._clock.wall_ms()
+        until_ms = now_ms + self._window_ms
+        mailboxes, msg_ids, stops = stage_sends(
+            run,
+            (sender.find, sender.command),
+            (partial(self._ids.plain_entries, sender.id_owner, until_ms), until_ms),
+            self._active,
+            (0, 0) if self._full_accounts else self._room,
+            now_ms,
+        )
+        if len(mailboxes) < len(run):
+            self._stage_others(run[len(mailboxes) :], sender, now_ms, (mailboxes, msg_ids, stops))
+        start = 0
+        for stop in stops:
+            backend = mailboxes[start].backend
+            targets, ids, part = mailboxes[start:stop], msg_ids[start:stop], run[start:stop]
+            if self._has_audit and (audit := backend.writer.mailboxes.audit) is not None:
+                audit.add_sends(sender.actor, targets, ids, part)
+            backend.commit.then(self._on_stored, targets, ids, now_ms, part, done)
+            if stop - start > 1 and len(backend.commit.batch.tables[_MESSAGE]) > ROWS_MAX:  # `then` counts single messages
+                backend.commit.seal()
+            start = stop
+        return start
+
+    def _stage_others(
+        self, rest: list[Message], sender: Sender, now_ms: int, staged: tuple[list[Mailbox], list[int], list[int]]
+    ) -> None:
+        """Continue where `stage_sends` has stopped, and add to its result."""
+        mailboxes, msg_ids, stops = staged
+        new_ids = None
+        for message in rest:
+            mailbox = self._find(sender, message.subject, now_ms)
+            if mailbox is None:
+                return
+            is_same_part = bool(mailboxes) and mailboxes[-1].backend is mailbox.backend
+            if new_ids is None or not is_same_part:
+                new_ids = NewIds(self._ids, sender.id_owner, now_ms + self._window_ms)
+            if not self._stage(mailbox, message, new_ids, now_ms):
+                return
+            mailboxes.append(mailbox)
+            msg_ids.append(mailbox.last_id)
+            if is_same_part:
+                stops.pop()
+            stops.append(len(mailboxes))
+
+    def _find(self, sender: Sender, subject: bytes, now_ms: int) -> Mailbox | None:
+        """The mailbox of a message, if it is in use, and the client may send messages to it."""
+        target = sender.find(subject)
+        if target is None or target.command is not sender.command:
+            return None
+        mailbox = self._active.get(target.argument)
+        if mailbox is None or mailbox.backend.is_memory or not mailbox.backend.is_writable or mailbox.definition.stream:
+            return None
+        if mailbox.expires_ms <= now_ms or mailbox.last_ms > now_ms:
+            return None
+        return mailbox if target.owner_hash is None or mailbox.is_owner(target.owner_hash) else None
+
+    def _stage(self, mailbox: Mailbox, message: Sent, new_ids: NewIds, now_ms: int) -> bool:
+        """Stage a message. False: it has no room, has other options, or is not new."""
+        header = message.header
+        size_bytes = mailbox.size_bytes + PLAIN_RECORD_BYTES + len(message.reply) + len(header) + len(message.payload)
+        if not self._has_room(mailbox, size_bytes, len(message.payload)):
+            return False
+        if header:
+            idempotency_id = plain_idempotency_id(header)
+            if idempotency_id is None or (idempotency_id and not new_ids.add(mailbox, idempotency_id, mailbox.last_id + 1)):
+                return False
+        stage_plain(mailbox, now_ms, header, message.reply, message.payload)
+        return True
+
+    def _has_room(self, mailbox: Mailbox, size_bytes: int, payload_bytes: int) -> bool:
+        """Whether the mailbox may have one more message and this size, and its account the payload."""
+        backend, (messages_max, bytes_max) = mailbox.backend, self._room
+        if mailbox.limited_messages >= messages_max or size_bytes > bytes_max:
+            return False
+        if mailbox.size_bytes > backend.crowded_bytes:
+            return False  # messages that are not needed any more can make room
+        account = mailbox.definition.account
+        return account not in self._full_accounts and backend.has_room(account, payload_bytes)
+
+    def _on_stored(
+        self,
+        failure: Mq9Error | None,
+        targets: list[Mailbox],
+        msg_ids: list[int],
+        create_ms: int,
+        part: list[Message],
+        done: Done[Message],
+    ) -> None:
+        for position, mailbox in enumerate(targets):
+            mailbox.staged_ops -= 1
+            if failure is None:
+                mailbox.visible_id = msg_id = msg_ids[position]
+                if mailbox.windows:
+                    message = part[position]
+                    plain = StoredMessage(create_ms, 0, message.header, b"", b"", message.reply, message.payload)
+                    mailbox.backend.writer.fetcher.on_stored(mailbox, msg_id, plain)
+                elif mailbox.long_polls or mailbox.has_subscribers:
+                    mailbox.backend.writer.fetcher.wake(mailbox)
+        if failure is None:
+            self._counters.sends += len(part)
+        done(failure, msg_ids, part)

@@ -1,0 +1,305 @@
+"""Makes room in mailboxes: removes messages that all groups have acknowledged, the oldest first.
+
+    `retention` of the mailbox    an acknowledged message stays
+    until_full (default)          until the mailbox, its account or the disk needs room
+    until_acked                   for a moment
+    forever                       until a client deletes it, or it expires
+
+A group that is created later reads what is left. These messages always stay:
+
+- those that a group has not acknowledged, and all messages of a mailbox without groups;
+- those with a key, except with `until_acked`: they are the newest ones of their keys, and clients use them as a state;
+- of tasks that have not ended, the first message and those that wait;
+- those with `mq9-storage: archive`, and all messages of a mailbox with an archive.
+
+A SEND that finds no room removes some messages in its own commit (`make_room`). The reclaimer calls `relieve`, which removes
+them before a mailbox is full. `Sweep` remembers how far a mailbox was searched, so that no search reads all of it again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from broker_node.base.loops import read_messages
+from broker_node.mailbox.host import ArchivePace
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, StorageBackend
+from broker_node.mailbox.reading.group import Group, TierCursor
+from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.writing.deleter import MessageDeleter
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import TIERS, mailbox_range, slot_range, tier_range, unpack_u64
+from broker_node.storage.records import MessageHead, unpack_head
+from mq9.errors import StorageError, error
+from mq9.protocol.headers import TASK_START, is_for_archive, task_in
+
+_SPARE: Final = 16  # the reclaimer keeps a sixteenth of a mailbox free
+_STEP: Final = 250  # messages that one step examines
+_STEP_BYTES: Final = 1024 * 1024  # records that one step reads, because messages can be large
+_STEPS_MAX: Final = 256  # of one SEND that needs the room of many small messages
+_REST: Final = 9  # searches that find nothing take a tenth of the time
+_FRUITLESS_MAX: Final = 2  # steps of one SEND that may find nothing; then the client must retry
+_ROUND_S: Final = 5.0  # between two searches of all mailboxes, while the disk or an account is full
+_MAILBOXES_PER_TURN: Final = 16  # that such a search examines together
+_MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as this many messages
+
+
+class Retention:
+    """Removes the acknowledged messages of one partition."""
+
+    def __init__(self, mailboxes: Mailboxes, groups: GroupStore, deleter: MessageDeleter, pace: ArchivePace) -> None:
+        self._mailboxes = mailboxes
+        self._pace = pace
+        self._groups = groups
+        self._deleter = deleter
+        self._messages_max = mailboxes.settings.max_mailbox_messages
+        self._bytes_max = mailboxes.settings.max_mailbox_bytes
+        self._spare_messages = max(self._messages_max // _SPARE, 1)
+        self._spare_bytes = self._bytes_max // _SPARE
+        self._now_s = mailboxes.clock.monotonic_s
+        self._walks: dict[StorageBackend, bytes] = {}  # while the disk or an account is full: the next GROUP row
+        self._next_round_s = 0.0  # of these walks
+        for backend in (mailboxes.durable, mailboxes.memory):
+            backend.crowded_id = self._messages_max - self._spare_messages
+            backend.crowded_bytes = self._bytes_max - self._spare_bytes
+
+    # --- For a SEND -----------------------------------------------------------------------------------------------
+
+    def make_room(self, mailbox: Mailbox, messages: int, size: int) -> None:
+        """Make room for so many more messages and bytes.
+
+        Raises MAILBOX_FULL if acknowledged and expired messages do not have enough, or UNAVAILABLE if that is not known yet.
+        """
+
+        def has_room() -> bool:
+            has_messages = not messages or mailbox.limited_messages + messages <= self._messages_max
+            return has_messages and mailbox.size_bytes + size <= self._bytes_max
+
+        is_searched = self._sweep_until(mailbox, has_room)
+        if has_room():
+            return
+        has_more_expired = self._mailboxes.events.expire_now(mailbox.backend)
+        if has_room():
+            return
+        if has_more_expired or not is_searched:
+            mailbox.backend.crowded[mailbox] = None
+            raise error("UNAVAILABLE", reason=f"mailbox {mailbox.name} is full, and old messages are being removed; retry")
+        limit = f"{self._bytes_max} bytes" if mailbox.size_bytes + size > self._bytes_max else f"{self._messages_max} messages"
+        raise error("MAILBOX_FULL", name=mailbox.name, reason=f"{limit}. {self._advice(mailbox)}")
+
+    def prepare(self, mailbox: Mailbox, messages: int) -> int:
+        """A run of so many messages arrives in a mailbox without much room: remove about as many. Returns their number."""
+        removed = 0
+        while removed < messages and self._may_sweep(mailbox):
+            step = self.sweep(mailbox, min(messages, self._spare_messages, _STEP))
+            removed += step
+            if not step:
+                break
+        return removed
+
+    def replace(self, mailbox: Mailbox, size: int) -> bool:
+        """The disk or the account is full: remove at least `size` bytes of the mailbox, so that a message can replace them."""
+        wanted = mailbox.size_bytes - max(size, 1)
+        average = mailbox.size_bytes // max(mailbox.messages, 1)
+        self._sweep_until(mailbox, lambda: mailbox.size_bytes <= wanted, size // max(average, 1))
+        return mailbox.size_bytes <= wanted
+
+    def remove_acknowledged(self, mailbox: Mailbox, is_enough: Callable[[], bool]) -> None:
+        """Remove acknowledged messages until `is_enough`, or there are no more."""
+        mailbox.sweep.rest_until_s = 0.0
+        self._sweep_until(mailbox, is_enough)
+
+    def _sweep_until(self, mailbox: Mailbox, is_enough: Callable[[], bool], messages: int = _STEP) -> bool:
+        """Remove about so many `messages`, again and again until `is_enough`. False: neither that, nor the end of the search."""
+        fruitless = 0
+        for _ in range(_STEPS_MAX):
+            if not self._may_sweep(mailbox):
+                return True
+            removed = self.sweep(mailbox, min(max(messages, 1), self._spare_messages, _STEP))
+            if is_enough():
+                return True
+            fruitless += not removed
+            if fruitless > _FRUITLESS_MAX:
+                break
+        return not self._may_sweep(mailbox)
+
+    def _advice(self, mailbox: Mailbox) -> str:
+        """What the client or an operator can do."""
+        if mailbox.keeps_all:
+            return "It keeps all messages: delete some, or send them with a time to live"
+        if not mailbox.groups:
+            return "No group reads it: delete messages, or read and acknowledge them with a group"
+        slowest = min(mailbox.groups.values(), key=_acknowledged)
+        used = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(slowest.used_ms / 1000))
+        return (
+            f"The group {slowest.name!r}, last used {used}, has not acknowledged the oldest messages. "
+            "If nobody needs this group, remove it with GROUP.REMOVE or `mq9 mailbox rm-group`"
+        )
+
+    # --- For the reclaimer ----------------------------------------------------------------------------------------
+
+    @staticmethod
+    def on_released(mailbox: Mailbox) -> None:
+        """A task does not need an acknowledged message any more, so the next search can find something."""
+        mailbox.acks += 1
+        if mailbox.definition.retention == UNTIL_ACKED:
+            mailbox.backend.crowded[mailbox] = None
+
+    def relieve(self, backend: StorageBackend) -> Iterator[int]:
+        """Make room where it will be needed soon. Yields how many rows each step has read or removed."""
+        for mailbox in list(backend.crowded):
+            while not mailbox.is_removed and self._is_crowded(mailbox) and self._may_sweep(mailbox):
+                is_exact = mailbox.definition.retention != UNTIL_ACKED  # a small mailbox keeps most of its messages
+                yield 1 + self.sweep(mailbox, min(_STEP, max(self._spare_messages // 4, 1)) if is_exact else _STEP)
+            backend.crowded.pop(mailbox, None)
+        started_s = self._now_s()
+        is_full = not backend.is_writable or bool(self._mailboxes.full_accounts)
+        if is_full and started_s >= self._pace.next_s and (backend in self._walks or started_s >= self._next_round_s):
+            yield from self._relieve_all(backend)
+            self._pace.next_s = self._now_s() + _REST * (self._now_s() - started_s)
+
+    def _is_crowded(self, mailbox: Mailbox) -> bool:
+        return (
+            mailbox.definition.retention == UNTIL_ACKED
+            or mailbox.limited_messages > self._messages_max - self._spare_messages
+            or mailbox.size_bytes > self._bytes_max - self._spare_bytes
+        )
+
+    def _relieve_all(self, backend: StorageBackend) -> Iterator[int]:
+        """The disk or an account is full: search the next mailboxes with groups for messages that can be removed."""
+        start, stop = slot_range(backend.slot)
+        start = max(start, self._walks.get(backend, b"\0"))
+        for _ in range(_MAILBOXES_PER_TURN):
+            keys = backend.store.keys(Table.GROUP, start, stop, 1)
+            if not keys:
+                self._walks.pop(backend, None)
+                self._next_round_s = self._now_s() + _ROUND_S
+                return
+            number = unpack_u64(keys[0][:8])
+            self._walks[backend] = start = mailbox_range(number)[1]
+            mailbox = self._mailboxes.by_mailbox_id(backend, number)
+            while mailbox is not None and not mailbox.is_removed and self._is_short(mailbox) and self._may_sweep(mailbox):
+                yield 1 + self.sweep(mailbox, _STEP)
+            yield _MAILBOX_ROWS
+
+    def _is_short(self, mailbox: Mailbox) -> bool:
+        """Whether the disk or the account of the mailbox has no room."""
+        return not mailbox.backend.is_writable or mailbox.definition.account in self._mailboxes.full_accounts
+
+    # --- Searching ------------------------------------------------------------------------------------------------
+
+    def _may_sweep(self, mailbox: Mailbox) -> bool:
+        """Whether a search could find a message."""
+        if mailbox.keeps_all:
+            return False
+        if not mailbox.groups_loaded:
+            self._groups.load(mailbox)
+        sweep = mailbox.sweep
+        return bool(mailbox.groups) and sweep.found_none_at != mailbox.acks and sweep.rest_until_s <= self._now_s()
+
+    def sweep(self, mailbox: Mailbox, limit: int) -> int:
+        """Search the next `limit` messages, and remove those that all groups have acknowledged. Returns their number."""
+        sweep, started_s = mailbox.sweep, self._now_s()
+        if not sweep.after_id:
+            sweep.acks = mailbox.acks
+        groups = list(mailbox.groups.values())
+        rows_by_tier, sweep.after_id = self._next_rows(mailbox, groups, sweep.after_id, limit)
+        removed = 0
+        for tier, rows in rows_by_tier.items():
+            msg_ids = [int.from_bytes(key[-8:]) for key, _ in rows]
+            for group in groups:
+                msg_ids = _acked_of(group, tier, msg_ids)
+            if len(msg_ids) < len(rows):
+                kept = set(msg_ids)
+                rows_by_tier[tier] = [row for row in rows if int.from_bytes(row[0][-8:]) in kept]
+            plain = self._remove_plain(mailbox, rows_by_tier[tier])
+            rest = self._removable(mailbox, rows_by_tier[tier][plain:])
+            removed += plain + self._deleter.stage_rows(mailbox, rest, has_expiry=True)
+        if removed:
+            last_id = max(int.from_bytes(rows[-1][0][-8:]) for rows in rows_by_tier.values() if rows)
+            definition = mailbox.definition
+            if last_id > definition.removed_id:
+                mailbox.define(msgspec.structs.replace(definition, removed_id=last_id))
+                self._mailboxes.stage_definition(mailbox)
+            self._mailboxes.counters.reclaimed += removed
+        else:
+            sweep.fruitless_s += self._now_s() - started_s
+        if not sweep.after_id:  # the end of the search
+            sweep.found_none_at = sweep.acks
+            sweep.rest_until_s = self._now_s() + _REST * sweep.fruitless_s
+            sweep.fruitless_s = 0.0
+        return removed
+
+    @staticmethod
+    def _next_rows(mailbox: Mailbox, groups: Iterable[Group], after_id: int, limit: int) -> tuple[dict[int, list[Row]], int]:
+        """Up to `limit` messages after an id, by tier, and the id after which the search continues; 0: at the beginning."""
+        rows_by_tier: dict[int, list[Row]] = {}
+        until_id = 0  # of a tier with more rows
+        for tier in range(TIERS):
+            last_id = min(_last_acked_id(group.tiers[tier]) for group in groups) if mailbox.counts[tier] else 0
+            if last_id <= after_id:
+                continue
+            rows = mailbox.backend.store.scan(Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, last_id), limit, _STEP_BYTES)
+            rows_by_tier[tier] = rows
+            if len(rows) == limit or sum(len(row) for _, row in rows) >= _STEP_BYTES:
+                end_id = int.from_bytes(rows[-1][0][-8:])
+                until_id = min(until_id or end_id, end_id)
+        ids = sorted(int.from_bytes(key[-8:]) for rows in rows_by_tier.values() for key, _ in rows)
+        if len(ids) > limit:
+            until_id = min(until_id or ids[limit - 1], ids[limit - 1])
+        if until_id:
+            for tier, rows in rows_by_tier.items():
+                rows_by_tier[tier] = [row for row in rows if int.from_bytes(row[0][-8:]) <= until_id]
+        return rows_by_tier, until_id
+
+    def _remove_plain(self, mailbox: Mailbox, rows: list[Row]) -> int:
+        """Remove acknowledged messages at the begin of `rows` that nothing else needs, with functions in C. Returns how many."""
+        if mailbox.definition.has_archived:
+            return 0
+        found, size = read_messages(rows, self._mailboxes.clock.wall_ms())
+        if any(item.message.key or item.message.expires_ms for item in found):
+            return 0
+        return self._deleter.stage_plain(mailbox, rows[: len(found)], size)
+
+    def _removable(self, mailbox: Mailbox, rows: Iterable[Row]) -> Iterator[tuple[Row, MessageHead]]:
+        """Those acknowledged messages that nothing else needs."""
+        keeps_keys = mailbox.definition.retention != UNTIL_ACKED
+        for row in rows:
+            try:
+                head = unpack_head(*row)
+            except StorageError as failure:
+                self._mailboxes.report_damage(mailbox, failure)
+                continue
+            if (head.key_bytes and keeps_keys) or (mailbox.definition.has_archived and is_for_archive(head.header)):
+                continue
+            if head.header.startswith(TASK_START):
+                msg_id = int.from_bytes(row[0][-8:])
+                if self._mailboxes.events.is_needed(mailbox, task_in(head.header), msg_id):
+                    continue
+            yield row, head
+
+
+def _acknowledged(group: Group) -> int:
+    return sum(group.floors)
+
+
+def _acked_of(group: Group, tier: int, msg_ids: list[int]) -> list[int]:
+    """Those of some ascending ids that the group does not need: it has acknowledged them, or they are gone for it."""
+    cursor = group.tiers[tier]
+    if not msg_ids or msg_ids[-1] <= cursor.floor:
+        return msg_ids
+    by_id, last_id = group.by_id, cursor.last_delivered_id
+    return [
+        msg_id
+        for msg_id in msg_ids
+        if msg_id <= cursor.floor or (msg_id not in by_id if msg_id <= last_id else cursor.acked_ahead(msg_id))
+    ]
+
+
+def _last_acked_id(cursor: TierCursor) -> int:
+    """The group has acknowledged no message of the tier with a higher id."""
+    return max(cursor.last_delivered_id, cursor.unread_ranges[-1][1] if cursor.unread_ranges else 0)

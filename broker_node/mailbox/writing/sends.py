@@ -1,0 +1,392 @@
+"""Requests that store several messages, or a message and another change, in one commit.
+
+    SEND with mq9-task or mq9-session      the message, the task, its task group, and the copy for the session
+    ACK and TASK.UPDATE with `sends`       the change, and the messages that it sends
+
+First the other mailboxes are checked, which can take a request to other brokers. Then one atomic block stages everything.
+A message with mq9-context gets its context (context.py) before these steps.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.context.context import Contexts
+from broker_node.mailbox.context.excerpts import only_permitted
+from broker_node.mailbox.context.session_turns import SessionTurns, Turn, TurnKey
+from broker_node.mailbox.mailboxes import Done
+from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
+from broker_node.mailbox.tasks.task_options import inherit
+from broker_node.mailbox.tasks.task_store import TaskState
+from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.mailbox.writing.delay_queue import delay_fields
+from broker_node.mailbox.writing.transfers import Transfers
+from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDone
+from broker_node.storage.layout import TIERS
+from broker_node.storage.object_rows import Link, message_link_key
+from mq9.access.principal import Author
+from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
+from mq9.limits import TASK_DEDUP_WINDOW_S
+from mq9.protocol.address import new_secret
+from mq9.protocol.headers import (
+    NEW_TASK,
+    SendOptions,
+    context_in,
+    header_dict,
+    parse_send_headers,
+    task_in,
+    with_context,
+    with_lines,
+    with_task,
+    without_lines,
+    without_task,
+)
+from mq9.protocol.message import StoredMessage
+from mq9.protocol.priority import NORMAL
+
+_DELAY_LINES: Final = re.compile(rb"(?i)\r\nmq9-delay[ \t]*:[^\r\n]*")
+
+# Called with an error, or with the fields of the reply.
+ReplyDone = Callable[[Mq9Error | None, dict[str, object]], None]
+# The same with the complete reply.
+TaskDone = Callable[[Mq9Error | None, bytes], None]
+
+
+@dataclass(slots=True, eq=False)
+class _Send:
+    """A SEND on its way to the commit."""
+
+    mailbox: Mailbox
+    options: SendOptions
+    message: Transfer
+    author: Author | None
+    done: ReplyDone
+    context: bytes = b""  # JSON
+    refusal: str = ""  # why the task of a task group gets no message
+
+    @property
+    def turn_key(self) -> TurnKey:
+        return self.options.session, self.message.account
+
+
+class Sends:
+    """Stores the messages of one partition that belong together with other changes."""
+
+    def __init__(self, writer: MessageWriter, transfers: Transfers, tasks: Tasks, contexts: Contexts) -> None:
+        self._writer = writer
+        self._mailboxes = writer.mailboxes
+        self._transfers = transfers
+        self._tasks = tasks
+        self._contexts = contexts
+        self._task_dedup_ms = max(writer.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000)
+        self._turns = SessionTurns(self._mailboxes.timers, self._mailboxes.clock, contexts.histories.waiting)
+
+    def close(self) -> None:
+        """Reject the messages that wait for their turn."""
+        self._turns.close()
+
+    # --- SEND -----------------------------------------------------------------------------------------------------
+
+    def send(self, mailbox: Mailbox, options: SendOptions, message: Transfer, author: Author | None, done: ReplyDone) -> None:
+        """Store a message that belongs to a task or a session. Raises LIMIT_EXCEEDED if too many wait for a context."""
+        if options.delay_ms:
+            message = msgspec.structs.replace(message, header=without_delay(message.header))
+        send = _Send(mailbox, options, message, author, done)
+        if not options.session:
+            self._store(send, None)
+        elif options.context_bytes or send.turn_key in self._turns:
+            size = len(message.header) + len(message.payload) + options.context_bytes
+            account = message.account or mailbox.definition.account
+            turn = Turn(self._bound(partial(self._on_turn, send)), partial(self._store, send), account, size)
+            self._turns.add(send.turn_key, turn)
+        else:
+            self._transfers.check(mailbox, (options.session,), partial(self._store, send), account=message.account)
+
+    def open_task(self, mailbox: Mailbox, options: SendOptions, message: Transfer, author: Author | None, done: TaskDone) -> bool:
+        """`send` in half of the time, for a message that only opens a task. False: it has other options, or is a duplicate.
+
+        Raises an error before any change if the mailbox has no room.
+        """
+        writer, idempotency_id = self._writer, options.idempotency_id
+        if options.task != NEW_TASK or options.session or options.task_group or options.alternatives or options.reference:
+            return False
+        if options.delay_ms or options.ttl_ms or options.fair_key:
+            return False
+        if idempotency_id and writer.ids.find(mailbox, idempotency_id) is not None:
+            return False
+        task = new_secret()
+        header = with_task(message.header, task)
+        writer.check_room(mailbox, len(header) + len(message.payload))
+        now_ms = self._mailboxes.clock.wall_ms()
+        stored = StoredMessage(max(mailbox.last_ms, now_ms), 0, header, b"", options.tags, message.reply, message.payload)
+        with mailbox.backend.commit.atomic():
+            msg_id = writer.stage(mailbox, options.tier, stored)
+            if mailbox.windows and options.tier == NORMAL:
+                mailbox.staged_openings[msg_id] = stored
+                writer.fetcher.wake(mailbox)  # before `then`, so that the loop serves the windows before it commits
+            if idempotency_id:
+                writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + self._task_dedup_ms)
+            mailbox.after_commit(self._on_opened, mailbox, msg_id, task, done)
+            opening = TaskOpening(task, start_within_ms=options.start_within_ms, author=author)
+            self._tasks.open_new(mailbox, opening, options.tier, msg_id)
+        return True
+
+    def _on_opened(self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, task: bytes, done: TaskDone) -> None:
+        mailbox.staged_openings.pop(msg_id, None)
+        self._writer.on_committed(failure, mailbox, b"", msg_id, None)
+        self._mailboxes.counters.sends += failure is None
+        done(failure, b'{"error":"","task":"%b","generation":1,"msg_id":%d}' % (task, msg_id))
+
+    def reject_member(self, mailbox: Mailbox, options: SendOptions, reason: str, done: ReplyDone) -> None:
+        """A message for a task group may not be stored. A rejected task takes its place, so that the group can end."""
+        place = SendOptions(task=NEW_TASK, task_group=options.task_group, task_index=options.task_index)
+        self._store(_Send(mailbox, place, Transfer(mailbox.address, b"", b"", b""), None, done, refusal=reason), None)
+
+    def _bound(self, step: Callable[..., None]) -> Callable[..., None]:
+        """A later step of the request that is being processed, for the audit log."""
+        return step if self._mailboxes.audit is None else self._mailboxes.audit.bind(step)
+
+    def _on_turn(self, send: _Send) -> None:
+        """The earlier messages of this user for the session are staged. Select the context, unless the message is a duplicate."""
+        options = send.options
+        try:
+            self._find_again(send)
+            if self._reply_if_duplicate(send):
+                self._turns.end(send.turn_key)
+            elif options.context_bytes:
+                on_context = self._bound(partial(self._on_context, send))
+                self._contexts.select(send.mailbox, options, send.message, send.author, on_context)
+            else:
+                self._on_context(send, None, b"")
+        except Mq9Error as failure:
+            self._end_turn(send, failure)
+
+    def _on_context(self, send: _Send, failure: Mq9Error | None, context: bytes) -> None:
+        check = self._mailboxes.access.other_line(send.options.session, send.mailbox.address) if context else None
+        send.context = context if check is None else only_permitted(context, check.permits)
+        if failure is None and not self._transfers.is_closed:
+            session, account = send.options.session, send.message.account
+            self._transfers.check(send.mailbox, (session,), partial(self._end_turn, send), account=account)
+        else:
+            self._end_turn(send, failure)
+
+    def _end_turn(self, send: _Send, failure: Mq9Error | None) -> None:
+        if self._transfers.is_closed:
+            return  # `close` rejects the message
+        if isinstance(failure, UnavailableError):
+            self._turns.reject(send.turn_key, failure)
+        else:
+            self._turns.end(send.turn_key)
+            self._store(send, failure)
+
+    def _find_again(self, send: _Send) -> None:
+        """While the request waited, its mailbox may have been removed, or dropped from memory."""
+        if self._transfers.is_closed:
+            raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
+        mailbox = self._mailboxes.lookup(send.mailbox.address)
+        if mailbox is None or mailbox.id != send.mailbox.id:
+            raise error("MAILBOX_NOT_FOUND", name=send.mailbox.name)
+        send.mailbox = mailbox
+
+    def _store(self, send: _Send, failure: Mq9Error | None) -> None:
+        fields: dict[str, object] = {}
+        if failure is not None:
+            send.done(failure, fields)
+            return
+        options, on_stored = send.options, partial(self._on_stored, send, fields)
+        try:
+            if options.session:
+                self._find_again(send)
+            if not self._reply_if_duplicate(send):
+                with send.mailbox.backend.commit.atomic():
+                    self._stage(send, on_stored, fields)
+        except Mq9Error as raised:
+            send.done(raised, fields)
+
+    def _reply_if_duplicate(self, send: _Send) -> bool:
+        """Raises an error if a task group does not accept the message."""
+        mailbox, options = send.mailbox, send.options
+        if not options.task_group:
+            if not options.idempotency_id:
+                return False
+            return self._tasks.delays.reply_if_duplicate(mailbox, options.idempotency_id, partial(self._on_stored, send, {}))
+        member = self._tasks.groups.find_member(mailbox, options.task_group, options.task_index)
+        if member is not None:
+            self._mailboxes.counters.duplicates += 1
+            mailbox.backend.commit.then(partial(self._on_stored, send, {"task": member.task.decode()}), member.msg_id, True)
+        return member is not None
+
+    def _on_stored(self, send: _Send, fields: dict[str, object], failure: Mq9Error | None, msg_id: int, duplicate: bool) -> None:
+        fields.update(delay_fields(msg_id))
+        if duplicate and failure is None:
+            named = str(fields.get("task", "")).encode() if send.options.task == NEW_TASK else send.options.task
+            task_id = named or self._task_of(send.mailbox, send.options.tier, msg_id)
+            head = self._tasks.store.read_head(send.mailbox, task_id) if task_id else None
+            fields["duplicate"] = True
+            if head is not None or "task" in fields:  # a task group knows its tasks that were deleted
+                fields.update(task=task_id.decode(), generation=head.generation if head is not None else 0)
+        send.done(failure, fields)
+
+    def _stage(self, send: _Send, on_stored: SendDone, fields: dict[str, object]) -> None:
+        mailbox, options, message, author = send.mailbox, send.options, send.message, send.author
+        is_new = options.task == NEW_TASK
+        task_id = new_secret() if is_new else options.task
+        task = self._tasks.check_message(mailbox, task_id, options.if_generation) if task_id and not is_new else None
+        if task is not None:
+            options, header = inherit(self._tasks.options_of(mailbox, task), options, message.header)
+            message = msgspec.structs.replace(message, header=header)
+        header, session = message.header, options.session
+        if send.context:  # the copy for the session has none
+            header = with_context(header, send.context)
+        if task_id:
+            header = with_task(header, task_id)
+        msg_id = self._stage_message(send, options, header, on_stored)
+        if not msg_id:
+            return  # the same message with the same key exists
+        lines = b"mq9-original-id: %d\r\n" % msg_id if msg_id > 0 else b""
+        if session:
+            copy = copy_for_session(session, mailbox.address, message, options, lines)
+            self._transfers.stage(mailbox, self._transfers.hold(mailbox, copy))
+        if task is not None and task.head.opening.session not in (b"", session):
+            opening = task.head.opening
+            copy = copy_for_session(opening.session, mailbox.address, message, options, lines)
+            self._transfers.stage_later(mailbox, copy, opening.author)
+        if task is not None:
+            fields.update(task=task_id.decode(), generation=self._tasks.add_message(mailbox, task, options.tier, msg_id))
+        elif is_new:
+            opening = TaskOpening(task_id, session, options.alternatives, options.start_within_ms, author=author)
+            if options.task_group:
+                generation = self._tasks.open_member(mailbox, opening, options, msg_id, send.refusal)
+            else:
+                generation = self._tasks.open(mailbox, opening, options.tier, msg_id, options.ttl_ms)
+            fields.update(task=task_id.decode(), generation=generation)
+            if send.refusal:
+                fields.update(state=TaskState.REJECTED, reason=send.refusal)
+
+    def _stage_message(self, send: _Send, options: SendOptions, header: bytes, on_stored: SendDone) -> int:
+        """Returns the msg_id for `Tasks.open`; 0 if nothing is stored."""
+        mailbox, message = send.mailbox, send.message
+        if options.task_group:  # to make room, the broker can delete a group that has expired
+            self._writer.check_room(mailbox, len(header) + len(message.payload))
+            self._tasks.groups.get(mailbox, options.task_group)
+        if send.refusal:
+            mailbox.backend.commit.then(on_stored, DELAYED_ID, False)
+            return DELAYED_ID
+        return self.stage(mailbox, options, msgspec.structs.replace(message, header=header), on_stored)
+
+    def stage(self, mailbox: Mailbox, options: SendOptions, message: Transfer, done: SendDone) -> int:
+        """Stage a message with its object, in an atomic block. Returns its msg_id or negative delay id; 0: a duplicate."""
+        if options.reference:
+            if options.idempotency_id and self._tasks.delays.reply_if_duplicate(mailbox, options.idempotency_id, done):
+                return 0
+            current = self._writer.current_for_key(mailbox, options.key) if options.key and not options.delay_ms else None
+            self._writer.check_room(mailbox, len(message.header) + len(message.payload), current)  # can delete an expired upload
+            self._check_upload(mailbox, message.link)
+        if options.delay_ms:
+            msg_id = self._tasks.delays.send(mailbox, options, message.header, message.reply, message.payload, done)
+        else:
+            last_id = mailbox.last_id
+            self._writer.send(mailbox, options, message.header, message.reply, message.payload, done)
+            msg_id = mailbox.last_id if mailbox.last_id != last_id else 0
+        if msg_id and message.link is not None:
+            self._mailboxes.large_objects.attach(mailbox, message_link_key(mailbox.id, msg_id), message.link)
+        return msg_id
+
+    def _check_upload(self, mailbox: Mailbox, link: Link | None) -> None:
+        """While the request waited, its object may have got another owner, or more parts."""
+        if link is None:
+            raise error("OBJECT_NOT_FOUND", reason="it belongs to an earlier message with this id")
+        self._mailboxes.large_objects.find_upload(mailbox, link.digest, link.parts)
+
+    def _task_of(self, mailbox: Mailbox, tier: int, msg_id: int) -> bytes:
+        """The task that a stored message belongs to, or empty."""
+        if msg_id < 0:
+            delay = self._tasks.delays.lookup(mailbox, -msg_id)
+            return delay.task if delay is not None else b""
+        try:
+            message = self._writer.fetcher.reader.read(mailbox, tier, msg_id, self._writer.mailboxes.clock.wall_ms())
+        except NotLoaded:  # messages of tasks are never archived
+            return b""
+        return task_in(message.header) if message is not None else b""
+
+    # --- ACK and TASK.UPDATE --------------------------------------------------------------------------------------
+
+    def keep_context(self, mailbox: Mailbox, msg_id: int, sends: tuple[Transfer, ...]) -> tuple[Transfer, ...]:
+        """A client acknowledges a message. If it returns this dead letter unchanged to its origin, it keeps its context."""
+        now_ms = self._mailboxes.clock.wall_ms()
+        tiers = range(TIERS if 0 < msg_id <= mailbox.visible_id else 0)
+        letter = next(filter(None, (self._writer.fetcher.reader.read(mailbox, tier, msg_id, now_ms) for tier in tiers)), None)
+        context = context_in(letter.header) if letter is not None else b""
+        if letter is None or not context:
+            return sends
+        origin = header_dict(letter.header).get("mq9-dead-letter-from", "").encode()
+        same = origin, letter.payload, parse_send_headers(letter.header).session
+        for index, each in enumerate(sends):
+            if (each.address, each.payload, parse_send_headers(each.header).session) == same:
+                returned = msgspec.structs.replace(each, header=with_context(each.header, context))
+                return (*sends[:index], returned, *sends[index + 1 :])
+        return sends
+
+    def commit_with(
+        self, mailbox: Mailbox, sends: tuple[Transfer, ...], request_id: bytes, change: Callable[[Done], None], done: Done
+    ) -> None:
+        """Commit a change and the messages that it sends together.
+
+        `change` stages the change, or raises an error. A request with a known `request_id` succeeds without an effect.
+        """
+        if sends:
+            run = partial(self._commit_with, mailbox, sends, request_id, change, done)
+            self._transfers.check(mailbox, dict.fromkeys(each.address for each in sends), run, account=sends[0].account)
+        else:
+            self._commit_with(mailbox, sends, request_id, change, done, None)
+
+    def _commit_with(
+        self,
+        mailbox: Mailbox,
+        sends: tuple[Transfer, ...],
+        request_id: bytes,
+        change: Callable[[Done], None],
+        done: Done,
+        failure: Mq9Error | None,
+    ) -> None:
+        if failure is not None:
+            done(failure)
+            return
+        if request_id and self._writer.reply_if_duplicate(mailbox, request_id, lambda failed, *_: done(failed)):
+            return
+        try:
+            with mailbox.backend.commit.atomic():
+                change(done)
+                for transfer in [self._transfers.hold(mailbox, each) for each in sends] if sends else ():
+                    self._transfers.stage(mailbox, transfer)
+                if request_id:
+                    until_ms = self._writer.mailboxes.clock.wall_ms() + self._writer.dedup_window_ms
+                    self._writer.ids.stage(mailbox, request_id, 0, until_ms)
+        except Mq9Error as raised:
+            done(raised)
+
+
+def without_delay(block: bytes) -> bytes:
+    """The header block for a delayed task. A stored block with a task or a session and mq9-delay could not be sent again."""
+    return without_lines(block, _DELAY_LINES)
+
+
+def copy_for_session(session: bytes, to: bytes, message: Transfer, options: SendOptions, lines: bytes = b"") -> Transfer:
+    """The copy of a message for a session. `lines` contains additional header lines."""
+    header = with_lines(without_task(message.header), b"mq9-to: %b\r\n" % to + lines)
+    return Transfer(
+        session,
+        header,
+        message.reply,
+        message.payload,
+        options.tier,
+        tags=options.tags,
+        account=message.account,
+        link=message.link,
+    )

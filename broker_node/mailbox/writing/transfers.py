@@ -1,0 +1,631 @@
+"""Transfers: messages that a change in one mailbox causes in other mailboxes, in the same commit.
+
+    transfers.check(mailbox, addresses, done)      # do the other mailboxes exist, and can they take messages?
+    with mailbox.backend.commit.atomic():          # in `done`, if there is no error
+        transfers.stage(mailbox, transfer)         # once for each message
+        ...                                        # the change itself
+
+If the other mailbox is in this partition, its message is a part of the commit. In a cluster it can be in another slot.
+Then the leader of this slot, the source, stores the message in a TRANSFER row, and gives it the next number for the
+target slot:
+
+    source                                                target
+    commit: the change, and the messages as OUT rows
+    send the committed rows, in their order      ----->   ignore numbers up to LAST_IN
+                                                          commit: the messages, and the last number as LAST_IN
+    delete the rows                              <-----   reply
+    send the next rows
+
+The source repeats a request until it gets a reply, also after a restart or a change of leader. Because of the numbers,
+each message is stored once. LAST_OUT contains the last number, so that none is used twice. Numbers begin with the time,
+so they rise even if an operator lets a broker lead that lacks the latest changes.
+
+Mailboxes in memory have their own numbers, which end with the partition. Their `stream` is a random number that the
+partition chooses when it is opened; the stream of durable mailboxes is 0.
+
+Messages for other clusters go to the outbox, in the same commit.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
+from broker_node.mailbox.writing.delay_queue import DelayQueue
+from broker_node.mailbox.writing.restored_transfers import RestoredTransfers
+from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import Direction, pack_u64, slot_of, transfer_key, unpack_transfer_key, unpack_u64, without_owner
+from broker_node.storage.object_rows import Link, message_link_key
+from broker_node.storage.records import seal, unseal
+from mq9.access.principal import Author, Principal
+from mq9.errors import Mq9Error, StorageError, error
+from mq9.features import OWNED_IDS, TRANSFERS
+from mq9.limits import TRANSFER_BYTES_MAX, TRANSFER_MESSAGES_MAX, TRANSFERS_WAITING_MAX
+from mq9.policy.checks import searched_content
+from mq9.policy.marks import tagged
+from mq9.protocol.headers import without_object
+from mq9.protocol.priority import NAMES
+from mq9.shares import Shares
+
+log = logging.getLogger("mq9.transfers")
+
+# The subjects of requests to the leader of another slot.
+CHECK: Final = b"$mq9.IN.TRANSFER.CHECK"
+STORE: Final = b"$mq9.IN.TRANSFER.STORE"
+
+_RETRY_S: Final = 1.0
+_TIME_SHIFT: Final = 20  # a slot cannot send 2**20 messages in a millisecond
+
+# Called with an error or the payload of the reply.
+ReplyDone = Callable[[Mq9Error | None, bytes], None]
+
+
+class ObjectInquiry(msgspec.Struct, array_like=True, frozen=True):
+    """Asks for the object of a new message. Brokers send it as a msgpack array: append fields with defaults."""
+
+    address: bytes
+    digest: bytes
+    parts: int
+    idempotency_id: bytes
+    is_searched: bool  # the content policy needs the beginning of the object
+    link: Link | None = None  # of a message that is passed on; None: the object is an upload
+
+
+class ObjectReply(msgspec.Struct, array_like=True, frozen=True):
+    """Brokers send it as a msgpack array: append fields with defaults."""
+
+    link: Link | None = None  # None: the mailbox has a message with this idempotency id
+    beginning: bytes = b""
+
+
+class Inquiry(msgspec.Struct, array_like=True, frozen=True):
+    """A CHECK request. Brokers send it as a msgpack array: append fields with defaults."""
+
+    addresses: tuple[bytes, ...]
+    is_memory: bool  # the messages come from a mailbox in memory
+    missing: Definition | None = None  # creates the mailboxes that do not exist
+    about: ObjectInquiry | None = None  # then the reply is an ObjectReply
+
+
+class Parcel(msgspec.Struct, array_like=True, frozen=True):
+    """A STORE request. Brokers send it as a msgpack array: append fields with defaults."""
+
+    source: int  # slot
+    stream: int
+    transfers: tuple[tuple[int, Transfer], ...]  # with their numbers, which rise
+
+
+_inquiries: Final = msgspec.msgpack.Decoder(Inquiry)
+_parcels: Final = msgspec.msgpack.Decoder(Parcel)
+
+
+@dataclass(slots=True, eq=False)
+class _Queue:
+    """The messages on their way to one other slot."""
+
+    backend: StorageBackend
+    slot: int
+    last: int  # the number of the newest message
+    committed: int  # messages up to this number are committed; a later one may not be sent, because it may be undone
+    waiting: Shares  # messages that the other slot has not stored, as far as is known
+    accounts: dict[int, str] = field(default_factory=dict)  # the payer of each number; none for those of an earlier leader
+    delivered: int = 0  # the other slot has stored the messages up to this number
+    is_active: bool = False  # a request is on its way, or a timer will send one
+    is_failing: bool = False  # the last request failed: the next one contains only one message
+    watches: list[tuple[int, Done]] = field(default_factory=list)  # each waits until the message with this number is delivered
+
+    def notify(self, failure: Mq9Error | None, number: int) -> None:
+        """End the watches up to this number."""
+        ended = [done for each, done in self.watches if each <= number]
+        del self.watches[: len(ended)]
+        for done in ended:
+            done(failure)
+
+    def end(self, number: int) -> None:
+        """The message with this number does not wait any more."""
+        self.waiting.add(self.accounts.pop(number, ""), -1)
+
+
+class TransferOwner(Protocol):
+    """The part of `PartitionOwner` that sends requests."""
+
+    @property
+    def feature_level(self) -> int:
+        """The feature level of the cluster."""
+
+    def find_mailbox_owner(self, address: str, done: OnMailboxOwner) -> None:
+        """Who owns the mailbox of an agent, which does not exist yet; None if no agent has this mailbox."""
+
+    def request_slot(self, slot: int, subject: bytes, body: bytes, done: ReplyDone) -> None:
+        """Send a request to the leader of another slot. It is repeated if a connection breaks."""
+
+
+class RemoteMailboxes(Protocol):
+    """The mailboxes of other clusters (broker_node/features/federation/outbox.py)."""
+
+    def is_remote(self, address: bytes) -> bool: ...
+
+    def check(self, backend: StorageBackend, address: bytes, account: str) -> None:
+        """Raise an Mq9Error if the account cannot send a message there now."""
+
+    def stage(self, source: Mailbox, transfer: Transfer) -> None:
+        """Store the message with the open batch of `source`."""
+
+    def close(self) -> None: ...
+
+
+class Transfers:
+    """Sends and receives the transfers of one partition."""
+
+    def __init__(
+        self,
+        writer: MessageWriter,
+        delay_queue: DelayQueue,
+        owner: TransferOwner,
+        on_task: Callable[[Transfer, Mailbox, int], None],
+    ) -> None:
+        """`on_task` is called in the block that stores a message with an `opening`, with the msg_id for `Tasks.open`."""
+        self.is_closed = False
+        self.outbox: RemoteMailboxes | None = None  # None without peers
+        self._writer = writer
+        self.delay_queue = delay_queue
+        self._owner = owner
+        self._on_task = on_task
+        self._mailboxes = writer.mailboxes
+        self._slot = self._mailboxes.durable.slot
+        self._memory_stream = secrets.randbits(63) | 1
+        self._queues: dict[tuple[bool, int], _Queue] = {}
+        self._last_in: dict[bytes, int] = {}  # by LAST_IN key: numbers that are staged or stored
+        self._objects = self._mailboxes.large_objects
+        self._objects.send_hold = self._send_hold
+        if self._slot is not None:
+            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, self._slot)
+        else:
+            RestoredTransfers(self._mailboxes, self._store).start()
+
+    def close(self) -> None:
+        """Ignore the replies that are still missing. The next leader of the slot repeats the requests."""
+        self.is_closed = True
+        if self.outbox is not None:
+            self.outbox.close()
+        for queue in list(self._queues.values()):
+            queue.notify(error("UNAVAILABLE", reason="the mailbox is moving to another broker"), queue.last)
+
+    # --- For handlers ---------------------------------------------------------------------------------------------
+
+    def check(
+        self, source: Mailbox, addresses: Iterable[bytes], done: Done, missing: Definition | None = None, account: str = ""
+    ) -> None:
+        """Find out whether `source` can send messages to these mailboxes, and call `done`.
+
+        If all of them exist in this partition, `done` is called at once. `missing` is for dead letters: it creates mailboxes
+        that do not exist, as the registration of an agent does, and full ones accept the message. After a success, `stage`
+        accepts messages for them, even if they become full. `account`: as in a `Transfer`.
+        """
+        if self._mailboxes.audit is not None:
+            done = self._mailboxes.audit.bind(done)
+        if self.outbox is not None:
+            try:
+                addresses = [each for each in addresses if not self._check_remote(source, each, account, missing)]
+            except Mq9Error as failure:
+                done(failure)
+                return
+        by_slot: dict[int | None, list[bytes]] = {}
+        for address in addresses:
+            by_slot.setdefault(self._slot_of(address), []).append(address)
+        here = by_slot.pop(self._slot, [])
+        others = {slot: found for slot, found in by_slot.items() if slot is not None}
+
+        def on_checked(failure: Mq9Error | None) -> None:
+            if failure is None and others:
+                self._check_others(source.backend, others, done, missing)
+            else:
+                done(failure)
+
+        try:
+            for slot in others:
+                self._check_queue(source.backend, slot, account or source.definition.account)
+        except Mq9Error as failure:
+            done(failure)
+        else:
+            self._check_here(source.backend, here, missing, on_checked)
+
+    def stage(self, source: Mailbox, transfer: Transfer) -> None:
+        """Store the message with the open batch of `source`. Call this inside an atomic block, after `check` and `hold`."""
+        if self.outbox is not None and self.outbox.is_remote(transfer.address):
+            self.outbox.stage(source, transfer)
+            return
+        backend = source.backend
+        slot = self._slot_of(transfer.address)
+        if slot is None or backend.slot is None or slot == backend.slot:
+            self._store(backend, transfer)
+            return
+        if self._mailboxes.audit is not None:
+            transfer = msgspec.structs.replace(transfer, actor=self._mailboxes.audit.actor)
+        if transfer.idempotency_id and self._owner.feature_level < OWNED_IDS:
+            transfer = msgspec.structs.replace(transfer, idempotency_id=without_owner(transfer.idempotency_id))
+        self._enqueue(backend, slot, transfer, transfer.account or source.definition.account)
+
+    def _enqueue(self, backend: StorageBackend, slot: int, transfer: Transfer, account: str) -> None:
+        assert backend.slot is not None
+        queue = self._queue(backend, slot)
+        queue.last += 1
+        queue.accounts[queue.last] = account
+        queue.waiting.add(account)
+        batch = backend.commit.batch
+        row_key = transfer_key(backend.slot, Direction.OUT, slot, queue.last)
+        batch.put(Table.TRANSFER, row_key, seal(row_key, msgspec.msgpack.encode(transfer)))
+        row_key = transfer_key(backend.slot, Direction.LAST_OUT, slot, 0)
+        batch.put(Table.TRANSFER, row_key, seal(row_key, pack_u64(queue.last)))
+        backend.commit.then(self._on_staged, queue, queue.last)
+
+    def stage_later(self, source: Mailbox, transfer: Transfer, author: Author | None) -> bool:
+        """`stage` a message that follows from an earlier request of `author`. False: it is not permitted, or has no room."""
+        try:
+            transfer = self.admit(source, transfer, author)
+            self._check_remote(source, transfer.address, author.name if author is not None else "")
+        except Mq9Error:
+            return False
+        self.stage(source, self.hold(source, msgspec.structs.replace(transfer, account=author.name if author else "")))
+        return True
+
+    def after_arrival(self, source: Mailbox, slot: int, done: Done) -> None:
+        """Call `done` when another slot has stored all messages that are staged for it now, or cannot store them now."""
+
+        def on_committed(failure: Mq9Error | None) -> None:
+            if failure is not None or self.is_closed:
+                done(failure or error("UNAVAILABLE", reason="the mailbox is moving to another broker"))
+                return
+            queue.watches.append((queue.committed, done))
+            self._activate(queue)
+
+        queue = self._queue(source.backend, slot)
+        source.backend.commit.then(on_committed)
+
+    def other_slot(self, address: bytes) -> int | None:
+        """The slot of a mailbox; None if it is in this partition."""
+        slot = self._slot_of(address)
+        return None if slot == self._slot else slot
+
+    def admit(self, source: Mailbox, transfer: Transfer, author: Author | None, *, is_counted: bool = False) -> Transfer:
+        """The message with the tags of the content policy. Raises an error if this or the grants of `author` do not permit it:
+        see `AccessControl.check_later`."""
+        access, content, link = self._mailboxes.access, transfer.payload, transfer.link
+        access.check_later(
+            author, transfer.address, link.size if link else len(content), NAMES[transfer.tier], is_counted=is_counted
+        )
+        if link is not None and access.other_line(source.address, transfer.address) is not None:
+            content = searched_content(transfer.header, content, self._objects.beginning(source.backend, link))
+        findings = access.screen_later(source.address, transfer.address, transfer.header, content)
+        if not findings:
+            return transfer
+        header, tags = tagged(transfer.header, transfer.tags, findings)
+        return msgspec.structs.replace(transfer, header=header, tags=tags)
+
+    def _check_remote(self, source: Mailbox, address: bytes, account: str, missing: Definition | None = None) -> bool:
+        """Whether the mailbox is in another cluster. Raises an Mq9Error if the outbox cannot take a message for it."""
+        if self.outbox is None or not self.outbox.is_remote(address):
+            return False
+        if missing is not None:
+            raise error("INVALID_REQUEST", reason="a mailbox for dead letters must be in this cluster")
+        self.outbox.check(source.backend, address, account or source.definition.account)
+        return True
+
+    def _slot_of(self, address: bytes) -> int | None:
+        return None if self._slot is None else slot_of(address, self._mailboxes.slots)
+
+    def _check_here(self, backend: StorageBackend, addresses: list[bytes], missing: Definition | None, done: Done) -> None:
+        """Check mailboxes of this partition. If one does not exist, ask the registry whether an agent has registered it."""
+        for index, address in enumerate(addresses):
+            try:
+                if self._mailboxes.lookup(address) is None:
+                    on_owner = partial(self._on_owner, backend, addresses[index:], missing, done)
+                    self._owner.find_mailbox_owner(address.decode("utf-8", "replace"), on_owner)
+                    return
+                self._check(backend, address, is_dead_letter=missing is not None)
+            except Mq9Error as failure:
+                done(failure)
+                return
+        done(None)
+
+    def _on_owner(
+        self, backend: StorageBackend, addresses: list[bytes], missing: Definition | None, done: Done, owner: MailboxOwner | None
+    ) -> None:
+        """Create the first of these mailboxes, and check all of them."""
+        definition = self._mailboxes.definition_for(owner) if owner is not None else missing
+        try:
+            if self.is_closed:
+                raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
+            if self._mailboxes.lookup(addresses[0]) is None:  # a request at the same time may have created it
+                if definition is None:
+                    raise error("MAILBOX_NOT_FOUND", name=addresses[0].decode("utf-8", "replace"))
+                self._mailboxes.create(addresses[0], definition, ignore_result, Principal(definition.account))
+        except Mq9Error as failure:
+            done(failure)
+        else:
+            self._check_here(backend, addresses, missing, done)
+
+    def _check(self, backend: StorageBackend, address: bytes, *, is_dead_letter: bool) -> None:
+        mailbox = self._mailboxes.lookup(address)
+        if mailbox is not None and mailbox.backend is not backend:
+            raise error("INVALID_REQUEST", reason="a mailbox in memory and a durable one cannot be combined")
+        if mailbox is not None:
+            mailbox.check_not_stream()
+        if mailbox is not None and not is_dead_letter:  # a dead letter leaves the room that it had in its old mailbox
+            self._writer.check_room(mailbox, 0)
+
+    def _check_others(
+        self, backend: StorageBackend, others: dict[int, list[bytes]], done: Done, missing: Definition | None
+    ) -> None:
+        """Ask the leaders of the other slots. The first failure ends the check."""
+        waiting = set(others)
+
+        def on_reply(slot: int, failure: Mq9Error | None, _: bytes) -> None:
+            if slot not in waiting:
+                return
+            waiting.discard(slot)
+            if self.is_closed:
+                failure = error("UNAVAILABLE", reason="the mailbox is moving to another broker")
+            if failure is not None:
+                waiting.clear()
+            if not waiting:
+                done(failure)
+
+        for slot, addresses in others.items():
+            body = msgspec.msgpack.encode(Inquiry(tuple(addresses), backend.is_memory, missing))
+            self._owner.request_slot(slot, CHECK, body, partial(on_reply, slot))
+
+    def _check_queue(self, backend: StorageBackend, slot: int, account: str) -> None:
+        if self._owner.feature_level < TRANSFERS:
+            raise error("UNAVAILABLE", reason="messages to this mailbox need the newest release on all brokers")
+        if not self._queue(backend, slot).waiting.has_room(account):
+            raise error("UNAVAILABLE", reason="too many messages are on their way to the broker of this mailbox")
+
+    # --- Objects --------------------------------------------------------------------------------------------------
+
+    def hold(self, source: Mailbox, transfer: Transfer) -> Transfer:
+        """The message with a link of its own to its object. Call this for all messages of a change, and then `stage`."""
+        if transfer.link is None:
+            return transfer
+        if self.outbox is not None and self.outbox.is_remote(transfer.address):  # the session of a task; it cannot read objects
+            return msgspec.structs.replace(transfer, header=without_object(transfer.header), link=None)
+        return msgspec.structs.replace(transfer, link=self._objects.hold(source.backend, transfer.link))
+
+    def _send_hold(self, backend: StorageBackend, link: Link, change: int) -> None:
+        slot = self.other_slot(link.address)
+        if slot is None:
+            self._objects.on_hold(backend, link, change)
+        else:
+            self._enqueue(backend, slot, Transfer(link.address, b"", b"", b"", link=link, hold_change=change), "")
+
+    def find_object(
+        self, backend: StorageBackend, inquiry: ObjectInquiry, done: Callable[[Mq9Error | None, ObjectReply], None]
+    ) -> None:
+        """`find_object_here` in the slot of the object."""
+
+        def on_reply(failure: Mq9Error | None, body: bytes) -> None:
+            if self.is_closed:
+                failure = error("UNAVAILABLE", reason="the mailbox is moving to another broker")
+            done(failure, ObjectReply() if failure is not None else msgspec.msgpack.decode(body, type=ObjectReply))
+
+        slot = self.other_slot(inquiry.address)
+        if slot is None or (inquiry.link is not None and not inquiry.is_searched):
+            done(None, self.find_object_here(backend, inquiry))
+            return
+        audit, body = self._mailboxes.audit, msgspec.msgpack.encode(Inquiry((), backend.is_memory, about=inquiry))
+        self._owner.request_slot(slot, CHECK, body, on_reply if audit is None else audit.bind(on_reply))
+
+    def find_object_here(self, backend: StorageBackend, inquiry: ObjectInquiry) -> ObjectReply:
+        """The object for a new message. Raises MAILBOX_NOT_FOUND or OBJECT_NOT_FOUND."""
+        link = inquiry.link
+        if link is None:
+            mailbox = self._mailboxes.find(inquiry.address, None)
+            if inquiry.idempotency_id and self._writer.ids.find(mailbox, inquiry.idempotency_id) is not None:
+                return ObjectReply()
+            link = self._objects.find_upload(mailbox, inquiry.digest, inquiry.parts)
+        return ObjectReply(link, self._objects.beginning(backend, link) if inquiry.is_searched else b"")
+
+    def _on_object_inquiry(self, backend: StorageBackend, inquiry: ObjectInquiry, done: ReplyDone) -> None:
+        found = self.find_object_here(backend, inquiry)
+        with backend.commit.atomic():
+            if found.link is not None and inquiry.link is None:
+                self._objects.close(self._mailboxes.find(inquiry.address, None), found.link)
+            backend.commit.then(done, msgspec.msgpack.encode(found))
+
+    # --- Sending --------------------------------------------------------------------------------------------------
+
+    def _queue(self, backend: StorageBackend, slot: int) -> _Queue:
+        """The queue for another slot. When it is loaded, all its rows are committed."""
+        queue = self._queues.get((backend.is_memory, slot))
+        if queue is None:
+            assert backend.slot is not None
+            row_key = transfer_key(backend.slot, Direction.LAST_OUT, slot, 0)
+            row = backend.store.get(Table.TRANSFER, row_key)
+            stored = unpack_u64(unseal(row_key, row)) if row is not None else 0
+            start, stop = (transfer_key(backend.slot, Direction.OUT, slot, number) for number in (0, stored + 1))
+            waiting = Shares(TRANSFERS_WAITING_MAX)
+            waiting.add("", len(backend.store.keys(Table.TRANSFER, start, stop, TRANSFERS_WAITING_MAX)))
+            last = max(stored, self._mailboxes.clock.wall_ms() << _TIME_SHIFT)
+            queue = self._queues[backend.is_memory, slot] = _Queue(backend, slot, last, last, waiting)
+        return queue
+
+    def _resume(self, source: int) -> None:
+        """Send the messages that were left when the partition was opened."""
+        backend = self._mailboxes.durable
+        start, stop = transfer_key(source, Direction.OUT, 0, 0), transfer_key(source, Direction.LAST_OUT, 0, 0)
+        while keys := backend.store.keys(Table.TRANSFER, start, stop, 1):
+            slot = unpack_transfer_key(keys[0])[2]
+            self._activate(self._queue(backend, slot))
+            start = transfer_key(source, Direction.OUT, slot + 1, 0)
+
+    def _on_staged(self, failure: Mq9Error | None, queue: _Queue, number: int) -> None:
+        if failure is None:
+            queue.committed = number
+            self._activate(queue)
+        else:
+            queue.end(number)
+
+    def _activate(self, queue: _Queue) -> None:
+        """Send the messages of the queue in the next turn of the loop, when the whole commit has returned."""
+        if not queue.is_active:
+            queue.is_active = True
+            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._send, queue)
+
+    def _send(self, queue: _Queue) -> None:
+        """Send the next messages. There is never more than one request for a queue."""
+        backend = queue.backend
+        assert backend.slot is not None
+        start, stop = (
+            transfer_key(backend.slot, Direction.OUT, queue.slot, number + 1) for number in (queue.delivered, queue.committed)
+        )
+        limit = 1 if queue.is_failing else TRANSFER_MESSAGES_MAX
+        rows = backend.store.scan(Table.TRANSFER, start, stop, limit, TRANSFER_BYTES_MAX)
+        if self.is_closed or not rows:
+            queue.is_active = False
+            queue.notify(None, queue.last)
+            return
+        transfers: list[tuple[int, msgspec.Raw]] = []
+        for row_key, row in rows:
+            try:
+                transfers.append((unpack_transfer_key(row_key)[3], msgspec.Raw(unseal(row_key, row))))
+            except StorageError as failure:
+                if self._is_intact_elsewhere(failure):
+                    self._retry_later(queue, failure)
+                    return
+        stream = self._memory_stream if backend.is_memory else 0
+        body = msgspec.msgpack.encode((backend.slot, stream, transfers))
+        self._owner.request_slot(queue.slot, STORE, body, partial(self._on_reply, queue, [row_key for row_key, _ in rows]))
+
+    def _on_reply(self, queue: _Queue, keys: list[bytes], failure: Mq9Error | None, _: bytes) -> None:
+        if self.is_closed:
+            return
+        if failure is not None:
+            self._retry_later(queue, failure)
+            return
+        queue.is_failing = False
+        queue.delivered = unpack_transfer_key(keys[-1])[3]
+        for row_key in keys:
+            queue.end(unpack_transfer_key(row_key)[3])
+            queue.backend.commit.batch.delete(Table.TRANSFER, row_key)
+        queue.backend.commit.then(ignore_result)
+        queue.notify(None, queue.delivered)
+        self._send(queue)
+
+    def _retry_later(self, queue: _Queue, failure: Mq9Error) -> None:
+        if not queue.is_failing:
+            queue.is_failing = True
+            log.warning("messages from slot %s to slot %d wait, will retry: %s", self._slot, queue.slot, failure.code)
+        self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s() + _RETRY_S, self._send, queue)
+        queue.notify(error("UNAVAILABLE", reason="earlier messages have not reached the session yet, retry"), queue.last)
+
+    def _is_intact_elsewhere(self, failure: StorageError) -> bool:
+        """A record cannot be read. If another broker has an intact copy, it will lead the slot; else a message is lost."""
+        self._mailboxes.events.on_damaged(failure)
+        if self._mailboxes.events.has_intact_replica():
+            return True
+        log.error("a message on its way to another mailbox is lost: %s", failure.text)
+        self._mailboxes.counters.transfers_dropped += 1
+        return False
+
+    # --- Receiving ------------------------------------------------------------------------------------------------
+
+    def on_check(self, body: bytes, done: ReplyDone) -> None:
+        """The leader of another slot wants to send messages to mailboxes here. Raises an error if it cannot."""
+        inquiry = _inquiries.decode(body)
+        backend = self._mailboxes.memory if inquiry.is_memory else self._mailboxes.durable
+        if inquiry.about is not None:
+            self._on_object_inquiry(backend, inquiry.about, done)
+            return
+
+        def on_checked(failure: Mq9Error | None) -> None:
+            if failure is not None:
+                done(failure, b"")
+            else:  # the mailbox itself may not be durable yet
+                backend.commit.then(lambda failure: done(failure, b""))
+
+        self._check_here(backend, list(inquiry.addresses), inquiry.missing, on_checked)
+
+    def on_store(self, body: bytes, done: ReplyDone) -> None:
+        """Messages from another slot: store those that are new, and reply when they are durable."""
+        parcel = _parcels.decode(body)
+        backend = self._mailboxes.memory if parcel.stream else self._mailboxes.durable
+        if not (backend.is_writable or all(each.hold_change for _, each in parcel.transfers)):  # holds can free space
+            raise error("STORAGE_FULL")
+        assert backend.slot is not None
+        row_key = transfer_key(backend.slot, Direction.LAST_IN, parcel.source, parcel.stream)
+        last = known = self._read_last_in(backend, row_key)
+        problem: StorageError | None = None
+        with backend.commit.atomic():
+            for number, transfer in parcel.transfers:
+                if number <= last:
+                    continue
+                try:
+                    self._store(backend, transfer)
+                except StorageError as failure:
+                    problem = failure  # the source repeats this message and those after it
+                    break
+                last = number
+            if last > known:
+                self._last_in[row_key] = last
+                backend.commit.batch.put(Table.TRANSFER, row_key, seal(row_key, pack_u64(last)))
+            backend.commit.then(self._on_stored, row_key, problem, done)
+
+    def _read_last_in(self, backend: StorageBackend, row_key: bytes) -> int:
+        last = self._last_in.get(row_key)
+        if last is None:
+            row = backend.store.get(Table.TRANSFER, row_key)
+            last = self._last_in[row_key] = unpack_u64(unseal(row_key, row)) if row is not None else 0
+        return last
+
+    def _on_stored(self, failure: Mq9Error | None, row_key: bytes, problem: StorageError | None, done: ReplyDone) -> None:
+        if failure is not None:
+            self._last_in.pop(row_key, None)  # the store has the number that is valid now
+        done(failure or problem, b"")
+
+    def _store(self, backend: StorageBackend, transfer: Transfer) -> None:
+        """Put the message into the open batch, with the link to its object."""
+        link = transfer.link
+        if link is not None and transfer.hold_change:
+            self._objects.on_hold(backend, link, transfer.hold_change)
+        elif not self._store_message(backend, transfer) and link is not None:
+            self._send_hold(backend, link, -1)
+
+    def _store_message(self, backend: StorageBackend, transfer: Transfer) -> bool:
+        """False: the message is a duplicate, or its mailbox was removed after the check."""
+        try:
+            mailbox = self._mailboxes.lookup(transfer.address)
+        except StorageError as failure:
+            if self._is_intact_elsewhere(failure):
+                raise
+            return False
+        if mailbox is None or mailbox.backend is not backend or mailbox.definition.stream:
+            self._mailboxes.counters.transfers_dropped += 1
+            return False
+        options = transfer.options
+        accept = self.delay_queue.accept if options.delay_ms else self._writer.accept
+        last_id = mailbox.last_id
+        try:
+            delayed = accept(mailbox, options, transfer.header, transfer.reply, transfer.payload)
+        except StorageError as failure:  # the row of its key or its idempotency id is damaged
+            self._mailboxes.report_damage(mailbox, failure)
+            plain = options._replace(key=b"", idempotency_id=b"")
+            delayed = accept(mailbox, plain, transfer.header, transfer.reply, transfer.payload)
+        if self._mailboxes.audit is not None and mailbox.last_id != last_id:
+            self._mailboxes.audit.add_transfer(mailbox, transfer)
+        if not delayed and mailbox.last_id == last_id:
+            return False
+        if transfer.link is not None:
+            self._objects.attach(mailbox, message_link_key(mailbox.id, delayed or mailbox.last_id), transfer.link)
+        if transfer.opening is not None:
+            self._on_task(transfer, mailbox, delayed or mailbox.last_id)
+        return True

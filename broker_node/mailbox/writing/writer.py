@@ -1,0 +1,406 @@
+"""SEND: turns the headers and the payload of a message into rows, and replies when they are durable.
+
+All checks that can reject a message come before the first change. After that only the commit can fail.
+Readers see a message after its commit has returned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from broker_node.base.loops import PLAIN_RECORD_BYTES, count_plain, pack_messages, pack_plain_message
+from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
+from broker_node.mailbox.model import KeyedMessage, Mailbox, MessageRef
+from broker_node.mailbox.reading.fair_index import digest_in, stage_key, stage_key_removal
+from broker_node.mailbox.reading.fetcher import Fetcher
+from broker_node.mailbox.writing.deleter import MessageDeleter
+from broker_node.mailbox.writing.replaced import mark_replaced
+from broker_node.mailbox.writing.retention import Retention
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import (
+    ExpiryKind,
+    compaction_key,
+    compaction_value,
+    expiry_key,
+    message_key,
+    unpack_compaction_value,
+)
+from broker_node.storage.records import pack_message, seal, unpack_message, unseal
+from mq9.errors import Mq9Error, error
+from mq9.features import FAIR_KEYS
+from mq9.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
+from mq9.nats.frames import Publish
+from mq9.protocol.headers import NEW_TASK, SendOptions, is_for_archive, plain_idempotency_id, without_idempotency_id
+from mq9.protocol.message import StoredMessage
+from mq9.protocol.priority import NORMAL
+
+# The result of a SEND: (error or None, msg_id, duplicate). The msg_id of a delayed message is DELAYED_ID.
+SendDone = Callable[[Mq9Error | None, int, bool], None]
+# The result of a run of SENDs: (error or None, first msg_id, messages).
+RunDone = Callable[[Mq9Error | None, int, list[Publish]], None]
+DELAYED_ID: Final = -1
+ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # messages in one commit
+_MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
+_NOTHING: Final = KeyedMessage(MessageRef(NORMAL, 0, 0), b"", b"", staged=False)
+
+
+def stage_plain(mailbox: Mailbox, create_ms: int, header: bytes, reply: bytes, payload: bytes) -> int:
+    """Put a message without options into the open batch, and return its id. Its completion must decrement `staged_ops`."""
+    mailbox.last_ms = create_ms
+    mailbox.last_id = msg_id = mailbox.last_id + 1
+    row_key = message_key(mailbox.id, NORMAL, msg_id)
+    batch = mailbox.backend.commit.batch
+    batch.tables[_MESSAGE][row_key] = record = pack_plain_message(row_key, create_ms, header, reply, payload)
+    batch.bytes_staged += len(record)
+    mailbox.size_bytes += len(record)
+    mailbox.counts[NORMAL] += 1
+    mailbox.staged_ops += 1
+    if not mailbox.is_state_dirty:
+        mailbox.backend.mark_dirty(mailbox)
+    return msg_id
+
+
+class MessageWriter:
+    """Stores messages in the mailboxes of one partition."""
+
+    def __init__(self, mailboxes: Mailboxes, fetcher: Fetcher, deleter: MessageDeleter, retention: Retention) -> None:
+        self.mailboxes = mailboxes
+        self.retention = retention
+        self.ids = mailboxes.ids
+        self.fetcher = fetcher
+        self.deleter = deleter
+        self.counters = mailboxes.counters
+        self.full_accounts = mailboxes.full_accounts
+        self.max_messages = mailboxes.settings.max_mailbox_messages
+        self.max_bytes = mailboxes.settings.max_mailbox_bytes
+        self.dedup_window_ms = mailboxes.settings.dedup_window_s * 1000
+
+    def send(self, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, payload: bytes, done: SendDone) -> None:
+        """Store one message. Calls `done` when it is durable, is a duplicate, or could not be stored.
+
+        `DelayQueue` handles `options.delay_ms`. Raises STORAGE_FULL, MAILBOX_FULL or UNAVAILABLE before any change.
+        """
+        if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, done):
+            return
+        if options.fair_key and self.mailboxes.owner.feature_level < FAIR_KEYS:
+            raise error("UNAVAILABLE", reason="fair keys need the newest release on all brokers")
+        has_options = options.key or options.tags or options.ttl_ms or options.task or options.storage or options.fair_key
+        if not has_options and options.tier == NORMAL:
+            self.send_plain(mailbox, options.idempotency_id, header, reply, payload, done)
+            return
+        current = self.current_for_key(mailbox, options.key) if options.key else None
+        self.check_room(mailbox, len(payload) + len(header), current)
+        self._store(mailbox, options, self._new_message(mailbox, options, header, reply, payload), current, done)
+
+    def accept(self, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, payload: bytes) -> None:
+        """Store the message of a transfer, even if the mailbox has become full."""
+        if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, ignore_result):
+            return
+        current = self.current_for_key(mailbox, options.key) if options.key else None
+        self._store(mailbox, options, self._new_message(mailbox, options, header, reply, payload), current, ignore_result)
+
+    def _new_message(self, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, payload: bytes) -> StoredMessage:
+        now_ms = self.mailboxes.clock.wall_ms()
+        expires_ms = now_ms + options.ttl_ms if options.ttl_ms else 0
+        return StoredMessage(max(mailbox.last_ms, now_ms), expires_ms, header, options.key, options.tags, reply, payload)
+
+    def _store(
+        self, mailbox: Mailbox, options: SendOptions, message: StoredMessage, current: KeyedMessage | None, done: SendDone
+    ) -> None:
+        """`current` is the message that has the key now."""
+        replaced = None
+        if current is not None:
+            if self.reply_if_unchanged(mailbox, current, options.tier, message, done):
+                return
+            replaced = self.stage_replacement(mailbox, current)
+        msg_id = self.stage(mailbox, options.tier, message)
+        if options.idempotency_id:
+            window_ms = (
+                max(self.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000) if options.task == NEW_TASK else self.dedup_window_ms
+            )
+            self.ids.stage(mailbox, options.idempotency_id, msg_id, self.mailboxes.clock.wall_ms() + window_ms)
+        mailbox.after_commit(self._on_stored, mailbox, options, msg_id, replaced, done)
+
+    def send_plain(
+        self, mailbox: Mailbox, idempotency_id: bytes, header: bytes, reply: bytes, payload: bytes, done: SendDone
+    ) -> None:
+        """`_store` and `stage` in one function for messages without other options: it saves a sixth of the time.
+
+        The idempotency id, if there is one, must be new.
+        """
+        self.check_room(mailbox, len(payload) + len(header))
+        now_ms = self.mailboxes.clock.wall_ms()
+        create_ms = max(mailbox.last_ms, now_ms)
+        msg_id = stage_plain(mailbox, create_ms, header, reply, payload)
+        if idempotency_id:
+            self.ids.stage(mailbox, idempotency_id, msg_id, now_ms + self.dedup_window_ms)
+        message = StoredMessage(create_ms, 0, header, b"", b"", reply, payload) if mailbox.windows else None
+        mailbox.backend.commit.then(self._on_plain_stored, mailbox, msg_id, message, done)
+
+    def _on_plain_stored(
+        self, failure: Mq9Error | None, mailbox: Mailbox, msg_id: int, message: StoredMessage | None, done: SendDone
+    ) -> None:
+        mailbox.staged_ops -= 1
+        if failure is None:
+            mailbox.visible_id = msg_id
+            if message is not None:
+                self.fetcher.on_stored(mailbox, msg_id, message)
+            elif mailbox.long_polls or mailbox.has_subscribers:
+                self.fetcher.wake(mailbox)
+            self.counters.sends += 1
+        done(failure, msg_id, False)
+
+    def send_run(self, mailbox: Mailbox, run: list[Publish], id_owner: bytes, done: RunDone) -> int:
+        """Store the first messages of `run` together, which takes a fraction of the time. Returns how many. `id_owner`: to whom
+        their idempotency ids belong.
+
+        `send` must process the next one, because it has options, is a duplicate or has no room. If the result is not 0, calls
+        `done` with an error or None, the first msg_id, and the messages.
+        """
+        backend, commit = mailbox.backend, mailbox.backend.commit
+        if not backend.is_writable or (self.full_accounts and mailbox.definition.account in self.full_accounts):
+            return 0
+        if mailbox.definition.stream:
+            return 0
+        if backend.in_memory is not None and not backend.has_room(mailbox.definition.account, sum([len(m.payload) for m in run])):
+            return 0
+        now_ms = self.mailboxes.clock.wall_ms()
+        first_id = mailbox.last_id + 1
+        with commit.atomic():
+            count = self._stage_ids(mailbox, run, id_owner, now_ms + self.dedup_window_ms)
+            if not count:
+                return 0
+            run = run[:count]
+            mailbox.last_ms = create_ms = max(mailbox.last_ms, now_ms)
+            rows = commit.batch.tables[Table.MESSAGE]
+            size = pack_messages(rows, mailbox.id, NORMAL, first_id, create_ms, run)
+            mailbox.last_id += count
+            mailbox.counts[NORMAL] += count
+            mailbox.size_bytes += size
+            commit.batch.bytes_staged += size
+            if not mailbox.is_state_dirty:
+                backend.mark_dirty(mailbox)
+            mailbox.after_commit(self._on_run_stored, mailbox, first_id, run, done)
+            if len(rows) > ROWS_MAX:
+                commit.seal()
+        return count
+
+    def _stage_ids(self, mailbox: Mailbox, run: list[Publish], id_owner: bytes, until_ms: int) -> int:
+        """How many messages at the start of `run` are new, have room, and have no options except an idempotency id.
+        Stages these ids."""
+        room = self.max_messages - mailbox.limited_messages
+        if room < len(run) or mailbox.size_bytes > mailbox.backend.crowded_bytes:
+            room += self.retention.prepare(mailbox, len(run))
+        run = run[: max(room, 0)]
+        room_bytes = self.max_bytes - mailbox.size_bytes
+        next_id = mailbox.last_id + 1
+        position = 0
+        while position < len(run):
+            count, size, start, ends = count_plain(run, position, room_bytes)
+            if not count:  # there may be other headers, for example of a trace
+                message = run[position]
+                size = len(message.header) + len(message.payload)
+                idempotency_id = plain_idempotency_id(message.header) if size <= room_bytes else None
+                if idempotency_id is None:
+                    break
+                count, start, ends = 1, idempotency_id[:-1], idempotency_id[-1:]
+                size += PLAIN_RECORD_BYTES + len(message.reply)
+            staged = self.ids.stage_new(mailbox, id_owner + start, ends, next_id + position, until_ms) if ends else count
+            position += staged
+            room_bytes -= size
+            if staged < count:
+                break
+        return position
+
+    def _on_run_stored(
+        self, failure: Mq9Error | None, mailbox: Mailbox, first_id: int, run: list[Publish], done: RunDone
+    ) -> None:
+        self.on_committed(failure, mailbox, b"", first_id + len(run) - 1, None)
+        if failure is None:
+            self.counters.sends += len(run)
+        done(failure, first_id, run)
+
+    def stage(self, mailbox: Mailbox, tier: int, message: StoredMessage) -> int:
+        """Put the rows of one message into the open batch. Returns its id.
+
+        The caller passes `on_committed` to `mailbox.after_commit`.
+        """
+        if message.header and is_for_archive(message.header):
+            self._keep(mailbox)
+        mailbox.last_id = msg_id = mailbox.last_id + 1
+        mailbox.last_ms = message.create_ms
+        row_key = message_key(mailbox.id, tier, msg_id)
+        record = pack_message(row_key, message)
+        size = len(record)
+        batch = mailbox.backend.commit.batch
+        batch.tables[Table.MESSAGE][row_key] = record
+        batch.bytes_staged += size
+        if message.header and (digest := digest_in(message.header)) and self.mailboxes.owner.feature_level >= FAIR_KEYS:
+            stage_key(mailbox, tier, msg_id, digest)
+        if message.expires_ms:
+            row = expiry_key(mailbox.backend.expiry_slot, message.expires_ms, ExpiryKind.MESSAGE, row_key)
+            batch.put(Table.EXPIRY, row, seal(row, b""))
+        if message.key:
+            row = compaction_key(mailbox.id, message.key)
+            batch.put(Table.KEY, row, seal(row, compaction_value(tier, msg_id)))
+            mailbox.staged_keys[message.key] = KeyedMessage(
+                MessageRef(tier, msg_id, size, message.expires_ms), message.header, message.payload, staged=True
+            )
+        mailbox.counts[tier] += 1
+        mailbox.size_bytes += size
+        if not mailbox.is_state_dirty:
+            mailbox.backend.mark_dirty(mailbox)
+        return msg_id
+
+    def _keep(self, mailbox: Mailbox) -> None:
+        """From now on, the mailbox keeps such messages. Those in memory cannot be kept, for example dead letters."""
+        definition = mailbox.definition
+        if not (definition.archive or definition.has_archived or definition.memory):
+            mailbox.define(msgspec.structs.replace(definition, has_archived=True))
+            self.mailboxes.stage_definition(mailbox)
+
+    def on_committed(
+        self, failure: Mq9Error | None, mailbox: Mailbox, key: bytes, msg_id: int, replaced: MessageRef | None
+    ) -> None:
+        """The commit of a staged message has returned: make the message visible, unless the commit failed."""
+        if failure is not None:
+            return
+        mailbox.visible_id = msg_id
+        if key:
+            staged = mailbox.staged_keys.get(key)
+            if staged is not None and staged.row.msg_id == msg_id:
+                del mailbox.staged_keys[key]
+            if replaced is not None:
+                if self._continue_attempts(mailbox, replaced.msg_id, b""):  # they have begun during the commit
+                    mailbox.after_ack_commit(ignore_result)
+                self.deleter.on_deleted(mailbox, replaced)
+        if mailbox.long_polls or mailbox.has_subscribers:
+            self.fetcher.wake(mailbox)
+
+    def _on_stored(
+        self,
+        failure: Mq9Error | None,
+        mailbox: Mailbox,
+        options: SendOptions,
+        msg_id: int,
+        replaced: MessageRef | None,
+        done: SendDone,
+    ) -> None:
+        self.on_committed(failure, mailbox, options.key, msg_id, replaced)
+        if failure is None:
+            self.counters.sends += 1
+        done(failure, msg_id, False)
+
+    def check_room(self, mailbox: Mailbox, size: int, replaced: KeyedMessage | None = None) -> None:
+        """Raise STORAGE_FULL, LIMIT_EXCEEDED or MAILBOX_FULL if `size` bytes have no room, even in place of `replaced`, and of
+        messages that are not needed any more."""
+        if mailbox.definition.stream:
+            mailbox.check_not_stream()
+        backend, account = mailbox.backend, mailbox.definition.account
+        is_full = not backend.is_writable or (self.full_accounts and account in self.full_accounts)
+        if is_full or (backend.in_memory is not None and not backend.has_room(account, size)):
+            self._check_full(mailbox, size)
+        counts = mailbox.counts
+        messages = counts[0] + counts[1] + counts[2] + counts[3] + mailbox.delayed
+        if mailbox.archive is not None:
+            messages = mailbox.limited_messages
+        more = 1 if replaced is None else 0
+        more_bytes = size - (replaced.row.size if replaced is not None else 0)
+        if (more and messages >= self.max_messages) or mailbox.size_bytes + more_bytes > self.max_bytes:
+            self.retention.make_room(mailbox, more, more_bytes)
+
+    def check_bytes(self, mailbox: Mailbox, size: int) -> None:
+        """`check_room` for bytes that are no new message."""
+        self.check_room(mailbox, size, _NOTHING)
+
+    def _check_full(self, mailbox: Mailbox, size: int) -> None:
+        """The disk or the account is full: raise an error, unless the message can replace others of the mailbox."""
+        if self.retention.replace(mailbox, size):
+            return
+        if not mailbox.backend.is_writable:
+            raise error("STORAGE_FULL")
+        account = mailbox.definition.account
+        reason = f"bytes in all mailboxes of {account}; retry when messages are deleted or have expired"
+        raise error(self.full_accounts.get(account, "STORAGE_FULL"), reason=reason)
+
+    # --- Idempotent sends -----------------------------------------------------------------------------------------
+
+    def reply_if_duplicate(self, mailbox: Mailbox, idempotency_id: bytes, done: SendDone) -> bool:
+        """If a message with this id exists, reply with its msg_id and return True."""
+        found = self.ids.find(mailbox, idempotency_id)
+        if found is None:
+            return False
+        msg_id, is_staged = found
+        self.counters.duplicates += 1
+        if is_staged:  # the first message may not be durable yet, so the reply waits for its commit
+            mailbox.backend.commit.then(done, msg_id, True)
+        else:
+            done(None, msg_id, True)
+        return True
+
+    # --- Compaction keys ------------------------------------------------------------------------------------------
+
+    def current_for_key(self, mailbox: Mailbox, key: bytes) -> KeyedMessage | None:
+        """The newest message with the key, staged or stored, or None."""
+        staged = mailbox.staged_keys.get(key)
+        return staged if staged is not None else self.stored_for_key(mailbox, key)
+
+    def reply_if_unchanged(
+        self, mailbox: Mailbox, current: KeyedMessage, tier: int, message: StoredMessage, done: SendDone
+    ) -> bool:
+        """If the current message of the key has the same content, reply with its id and return True."""
+        row, header, payload, staged = current
+        if (
+            row.tier != tier
+            or payload != message.payload
+            or without_idempotency_id(header) != without_idempotency_id(message.header)
+        ):
+            return False
+        self.counters.duplicates += 1
+        if staged:
+            mailbox.backend.commit.then(done, row.msg_id, True)
+        else:
+            done(None, row.msg_id, True)
+        return True
+
+    def stage_replacement(self, mailbox: Mailbox, current: KeyedMessage | None) -> MessageRef | None:
+        """Remove the current message of a key with the open batch, where the caller stages the new one. Running attempts
+        continue: see replaced.py."""
+        if current is None:
+            return None
+        self.counters.replaced_by_key += 1
+        digest = digest_in(current.header)
+        with mailbox.backend.commit.atomic():
+            self._continue_attempts(mailbox, current.row.msg_id, digest)
+            self.deleter.stage(mailbox, current.row)
+        if current.staged:  # the deleter finds only stored rows
+            stage_key_removal(mailbox, current.row.tier, current.row.msg_id, digest)
+        return current.row
+
+    def _continue_attempts(self, mailbox: Mailbox, msg_id: int, digest: bytes) -> bool:
+        """Store the running attempts of a replaced message. Returns whether there are new ones."""
+        running = mark_replaced(mailbox, self.fetcher.groups, msg_id, digest)
+        for group, delivery in running:
+            self.fetcher.leases.store_leased(mailbox, group, delivery)
+        return bool(running)
+
+    def stored_for_key(self, mailbox: Mailbox, key: bytes) -> KeyedMessage | None:
+        """The stored message with the key, or None if there is none or it has expired."""
+        store = mailbox.backend.store
+        row_key = compaction_key(mailbox.id, key)
+        row = store.get(Table.KEY, row_key)
+        if row is None:
+            return None
+        tier, msg_id = unpack_compaction_value(unseal(row_key, row))
+        message_row_key = message_key(mailbox.id, tier, msg_id)
+        record = store.get(Table.MESSAGE, message_row_key)
+        if record is None:
+            return None
+        message = unpack_message(message_row_key, record)
+        if message.expires_ms and message.expires_ms <= self.mailboxes.clock.wall_ms():
+            return None
+        ref = MessageRef(tier, msg_id, len(record), message.expires_ms)
+        return KeyedMessage(ref, message.header, message.payload, staged=False)

@@ -1,0 +1,1 @@
+"""One folder for each protocol besides NATS. The core imports none of them: see installed.py."""

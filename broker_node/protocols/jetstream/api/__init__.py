@@ -1,0 +1,1 @@
+"""The requests of JetStream: their routes, grants and handlers."""

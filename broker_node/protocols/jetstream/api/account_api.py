@@ -1,0 +1,93 @@
+"""The JetStream requests that name no stream: INFO, STREAM.NAMES and STREAM.LIST. They show only permitted streams."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from broker_node.commands.request import Request
+from broker_node.protocols.jetstream.api.calls import Call, respond
+from broker_node.protocols.jetstream.api.grants import may_see
+from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
+from broker_node.protocols.jetstream.streams.errors import bad_request, invalid_json
+from broker_node.protocols.jetstream.streams.subjects import is_valid
+from mq9.errors import Mq9Error
+from mq9.limits import STREAM_LIST_PAGE_MAX, STREAM_NAMES_PAGE_MAX
+
+
+class _Query(msgspec.Struct):
+    offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] | None = None
+    subject: str | None = None  # only streams that store one of these subjects
+
+
+def _query(request: Request) -> _Query:
+    try:
+        query = msgspec.json.decode(request.payload.strip() or b"{}", type=_Query | None) or _Query()
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as failure:
+        raise invalid_json(failure) from None
+    if query.subject and not is_valid(query.subject.encode()):
+        raise bad_request("`subject` is not a valid subject")
+    return query
+
+
+def _with_names(request: Request, subject: str | None, then: Callable[[list[str]], None]) -> None:
+    """Call `then` with the sorted names of the streams."""
+    directory, pattern = request.broker.stream_directory, (subject or "").encode()
+
+    def on_complete(failure: Mq9Error | None) -> None:
+        if failure is not None:
+            request.fail(failure)
+            return
+        found = directory.names([pattern] if pattern else None)
+        then(sorted(name for name in found if may_see(request.client.access, name)))
+
+    directory.when_complete(on_complete)
+
+
+def _names(request: Request, _: Call) -> None:
+    query = _query(request)
+
+    def reply(names: list[str]) -> None:
+        offset = min(query.offset or 0, len(names))
+        page = names[offset : offset + STREAM_NAMES_PAGE_MAX]
+        respond(request, {"total": len(names), "offset": offset, "limit": STREAM_NAMES_PAGE_MAX, "streams": page or None})
+
+    _with_names(request, query.subject, reply)
+
+
+def _list(request: Request, _: Call) -> None:
+    query = _query(request)
+
+    def describe(names: list[str]) -> None:
+        offset = min(query.offset or 0, len(names))
+
+        def reply(infos: dict[str, Any], missing: list[str]) -> None:
+            body = {
+                "total": len(names),
+                "offset": offset,
+                "limit": STREAM_LIST_PAGE_MAX,
+                "streams": [*map(infos.get, sorted(infos))],
+            }
+            respond(request, {**body, "missing": missing} if missing else body)
+
+        request.broker.stream_directory.describe(names[offset : offset + STREAM_LIST_PAGE_MAX], reply, is_brief=False)
+
+    _with_names(request, query.subject, describe)
+
+
+def _info(request: Request, _: Call) -> None:
+    def reply(usages: dict[str, Any], missing: list[str]) -> None:
+        limits = dict.fromkeys(("max_memory", "max_storage", "max_streams", "max_consumers", "max_ack_pending"), -1)
+        limits |= {"memory_max_stream_bytes": -1, "storage_max_stream_bytes": -1, "max_bytes_required": False}
+        memory, storage, consumers = (sum(usage[column] for usage in usages.values()) for column in range(3))
+        used = {"memory": memory, "storage": storage, "reserved_memory": 0, "reserved_storage": 0}
+        directory = request.broker.stream_directory
+        api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}  # without this request
+        respond(request, {**used, "streams": len(usages) + len(missing), "consumers": consumers, "limits": limits, "api": api})
+
+    _with_names(request, None, lambda names: request.broker.stream_directory.describe(names, reply, is_brief=True))
+
+
+HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {"INFO": _info, "STREAM.NAMES": _names, "STREAM.LIST": _list}

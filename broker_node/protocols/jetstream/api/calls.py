@@ -1,0 +1,131 @@
+"""What the subject of a JetStream request names, and the form of a reply in JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker_node.base.subjects import JS_ACK_PREFIX, JS_API_PREFIX, JS_FLOW_PREFIX, JS_PUBLISH_PREFIX
+from broker_node.commands.request import Permission, Repeat, Request
+
+_TYPE_PREFIX: Final = "io.nats.jetstream.api.v1."
+
+
+class Call(NamedTuple):
+    """A parsed subject. Parts that it does not have are empty."""
+
+    name: str  # a key of KINDS; empty if the request is unknown
+    stream: str = ""
+    consumer: str = ""
+    rest: bytes = b""  # the tokens after the names; of a publication, its subject
+
+
+class Kind(NamedTuple):
+    """One kind of request."""
+
+    names: int  # how many tokens follow: the stream, and the consumer
+    permission: Permission | None  # for the stream. None: the request shows only permitted streams, or is a publication
+    repeat: Repeat
+    reply_type: str = ""
+    has_rest: bool = False  # more tokens can follow
+
+
+_MANAGE, _RECEIVE, _ALWAYS, _NEVER = Permission.MANAGE, Permission.RECEIVE, Repeat.ALWAYS, Repeat.NEVER
+
+# This is the only list of JetStream requests.
+KINDS: Final = {
+    "INFO": Kind(0, None, _ALWAYS, "account_info_response"),
+    "STREAM.NAMES": Kind(0, None, _ALWAYS, "stream_names_response"),
+    "STREAM.LIST": Kind(0, None, _ALWAYS, "stream_list_response"),
+    "STREAM.CREATE": Kind(1, _MANAGE, _ALWAYS, "stream_create_response"),
+    "STREAM.UPDATE": Kind(1, _MANAGE, _ALWAYS, "stream_update_response"),
+    "STREAM.DELETE": Kind(1, _MANAGE, _NEVER, "stream_delete_response"),
+    "STREAM.PURGE": Kind(1, _MANAGE, _NEVER, "stream_purge_response"),
+    "STREAM.INFO": Kind(1, _RECEIVE, _ALWAYS, "stream_info_response"),
+    "STREAM.MSG.GET": Kind(1, _RECEIVE, _ALWAYS, "stream_msg_get_response"),
+    "STREAM.MSG.DELETE": Kind(1, _MANAGE, _NEVER, "stream_msg_delete_response"),
+    "DIRECT.GET": Kind(1, _RECEIVE, _ALWAYS, has_rest=True),
+    "CONSUMER.CREATE": Kind(1, _RECEIVE, _ALWAYS, "consumer_create_response", has_rest=True),  # the consumer can follow
+    "CONSUMER.DURABLE.CREATE": Kind(2, _RECEIVE, _ALWAYS, "consumer_create_response"),
+    "CONSUMER.INFO": Kind(2, _RECEIVE, _ALWAYS, "consumer_info_response"),
+    "CONSUMER.DELETE": Kind(2, _RECEIVE, _NEVER, "consumer_delete_response"),
+    "CONSUMER.PAUSE": Kind(2, _RECEIVE, _ALWAYS, "consumer_pause_response"),
+    "CONSUMER.RESET": Kind(2, _RECEIVE, _NEVER, "consumer_reset_response"),
+    "CONSUMER.UNPIN": Kind(2, _RECEIVE, _NEVER, "consumer_unpin_response"),
+    "CONSUMER.NAMES": Kind(1, _RECEIVE, _ALWAYS, "consumer_names_response"),
+    "CONSUMER.LIST": Kind(1, _RECEIVE, _ALWAYS, "consumer_list_response"),
+    "CONSUMER.MSG.NEXT": Kind(2, _RECEIVE, _NEVER),
+    "ACK": Kind(2, _RECEIVE, _ALWAYS, has_rest=True),
+    "FC": Kind(2, _RECEIVE, _NEVER, has_rest=True),
+    "PUBLISH": Kind(1, None, _NEVER, has_rest=True),  # routes.py makes an exception
+    "MQTT.RETAIN": Kind(1, None, _ALWAYS, has_rest=True),  # no client can send this request and the next one
+    "MQTT.READ": Kind(1, None, _ALWAYS),
+}
+RETAINED_STREAM: Final = "$mqtt"  # see retained.py
+RETAIN_PREFIX: Final = b"$JS.MQTT.RETAIN."
+READ_PREFIX: Final = b"$JS.MQTT.READ."
+ALWAYS_ANSWERED: Final = b"$mqtt.reply"  # a publication with this reply subject also gets a reply from a stream with `no_ack`
+COMMAND_NAME_PREFIX: Final = "JS."  # in the audit log, it precedes the name of a request
+ACK_AND_PULL: Final = b"+NXT"  # begins an ACK that also asks for more messages
+UNKNOWN: Final = Call("")
+
+_OUTSIDE_API: Final = {JS_ACK_PREFIX: "ACK", JS_FLOW_PREFIX: "FC", RETAIN_PREFIX: "MQTT.RETAIN", READ_PREFIX: "MQTT.READ"}
+_API_NAMES: Final = {name.encode(): name for name in KINDS if name not in {"PUBLISH", *_OUTSIDE_API.values()}}
+_NAME_TOKENS_MAX: Final = 3
+
+
+def parse(subject: bytes) -> Call:
+    """The call in a subject that begins with `$JS.`."""
+    if subject.startswith(JS_PUBLISH_PREFIX):  # most requests; only brokers write these subjects
+        _, _, stream_name, rest = subject.split(b".", 3)
+        return Call("PUBLISH", stream_name.decode(), "", rest)
+    name, tail = _split_name(subject)
+    if not name:
+        return UNKNOWN
+    kind = KINDS[name]
+    count = 2 if name == "CONSUMER.CREATE" and b"." in tail else kind.names
+    tokens = tail.split(b".", count) if tail else []
+    names, rest = tokens[:count], b"".join(tokens[count:])
+    if len(names) < count or not all(names) or (rest and not kind.has_rest):
+        return UNKNOWN
+    try:
+        stream, consumer = (*map(bytes.decode, names), "", "")[:2]
+    except UnicodeDecodeError:
+        return UNKNOWN
+    return Call(name, stream, consumer, rest)
+
+
+def _split_name(subject: bytes) -> tuple[str, bytes]:
+    """The name of the request, and the tokens after it."""
+    for prefix, name in _OUTSIDE_API.items():
+        if subject.startswith(prefix):
+            return name, subject[len(prefix) :]
+    tokens = subject.removeprefix(JS_API_PREFIX).split(b".", _NAME_TOKENS_MAX)
+    for count in range(1, _NAME_TOKENS_MAX + 1):
+        if name := _API_NAMES.get(b".".join(tokens[:count]), ""):
+            return name, b".".join(tokens[count:])
+    return "", b""
+
+
+def name_of(request: Request) -> str:
+    """The key of the request in KINDS; empty if it is unknown."""
+    name = request.command.name.removeprefix(COMMAND_NAME_PREFIX)
+    return name if name in KINDS else ""
+
+
+def encode(request: Request, body: Mapping[str, object]) -> bytes:
+    """The reply to a request, with its `type`."""
+    name = name_of(request)
+    reply_type = KINDS[name].reply_type if name else "system_response"
+    return msgspec.json.encode({"type": _TYPE_PREFIX + reply_type, **body} if reply_type else body)
+
+
+def respond(request: Request, body: Mapping[str, object]) -> None:
+    """Reply in JSON. After a change of a stream, the client can at once use it on every broker."""
+    payload = encode(request, body)
+    if name_of(request) in {"STREAM.CREATE", "STREAM.UPDATE", "STREAM.DELETE"}:
+        request.partition.directory.when_known(lambda: request.respond(payload))
+    else:
+        request.respond(payload)

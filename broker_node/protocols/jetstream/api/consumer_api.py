@@ -1,0 +1,239 @@
+"""The handlers of the requests that concern consumers."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+from typing import Any, Final, Literal
+
+import msgspec
+
+from broker_node.commands.request import Request
+from broker_node.protocols.jetstream.api.acks import on_ack
+from broker_node.protocols.jetstream.api.calls import Call, respond
+from broker_node.protocols.jetstream.consumers.consumer import Consumer
+from broker_node.protocols.jetstream.consumers.consumer_config import (
+    Count,
+    Rule,
+    check_config,
+    enforce,
+    parse_config,
+    parse_time_ms,
+)
+from broker_node.protocols.jetstream.consumers.consumers import Consumers
+from broker_node.protocols.jetstream.consumers.pull import Pull, status
+from broker_node.protocols.jetstream.consumers.push import Push
+from broker_node.protocols.jetstream.streams.config import decoded
+from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from mq9.errors import Mq9Error
+
+_NAMES_PAGE: Final = 1024  # as in nats-server
+_LIST_PAGE: Final = 256
+_PAGE_BYTES: Final = 512 * 1024  # of configurations, so that a page fits into one message
+_NO_TIME: Final = "0001-01-01T00:00:00Z"
+
+
+class _Create(msgspec.Struct):
+    """The body of CONSUMER.CREATE."""
+
+    stream_name: str | None = None
+    config: dict[str, Any] | None = None
+    action: Literal["", "create", "update"] | None = None
+    pedantic: bool | None = None
+
+
+class _Page(msgspec.Struct):
+    """The body of CONSUMER.NAMES and CONSUMER.LIST."""
+
+    offset: Count | None = None
+
+
+class _Pause(msgspec.Struct):
+    """The body of CONSUMER.PAUSE."""
+
+    pause_until: str | None = None
+
+
+class _Reset(msgspec.Struct):
+    """The body of CONSUMER.RESET."""
+
+    seq: Count | None = None
+
+
+class _Unpin(msgspec.Struct):
+    """The body of CONSUMER.UNPIN."""
+
+    group: str | None = None
+
+
+def _consumers(request: Request, call: Call) -> Consumers:
+    return request.partition.streams.find(call.stream).consumers
+
+
+def _respond_with_info(request: Request, consumer: Consumer, failure: Mq9Error | None = None, **more: int) -> None:
+    """Reply when the number of pending messages is known."""
+
+    def on_filled(failure: Mq9Error | None) -> None:
+        try:
+            if failure is not None:
+                raise failure
+            request.partition.check_open()
+            respond(request, consumer.owner.find(consumer.name).info() | more)
+        except Mq9Error as raised:
+            request.fail(raised)
+
+    if failure is not None:
+        request.fail(failure)
+    else:
+        consumer.when_filled(on_filled)
+
+
+def on_create(request: Request, call: Call) -> None:
+    """Create a consumer, or change it."""
+    body = decoded(request.payload, _Create)
+    if body.stream_name != call.stream:
+        raise JetStreamError(400, 10056, "stream name in subject does not match request")
+    if body.config is None:
+        raise JetStreamError(400, 10078, "consumer config required")
+    consumers = _consumers(request, call)
+    limits = consumers.stream.config.consumer_limits
+    config = parse_config(body.config, limits, is_pedantic=bool(body.pedantic))
+    known = consumers.by_name.get(call.consumer)
+    if known is not None and known.config.durable_name and not config.durable_name and body.action != "create":
+        config = parse_config(body.config | {"durable_name": known.name}, limits)  # it stays durable
+    enforce(_subject_rules(call, config.durable_name, config.filter_subject, has_filters=bool(config.filter_subjects)))
+    config.name = call.consumer or config.name or secrets.token_hex(6)
+    check_config(config, limits)
+    existing = consumers.by_name.get(config.name)
+    if existing is None:
+        if body.action == "update":
+            raise JetStreamError(400, 10149, "consumer does not exist")
+        created: Consumer = consumers.create(
+            config, request.client.account.name, lambda failure: _respond_with_info(request, created, failure), request.reply_to
+        )
+        return
+    config.pause_until = existing.config.pause_until  # only CONSUMER.PAUSE changes it
+    if body.action == "create" and config != existing.config:
+        raise JetStreamError(400, 10148, "consumer already exists")
+    consumers.update(existing, config, lambda failure: _respond_with_info(request, existing, failure))
+
+
+def _subject_rules(call: Call, durable: str, filter_subject: str, *, has_filters: bool) -> Iterator[Rule]:
+    """The subject and the body must agree, because grants of NATS name subjects."""
+    yield call.name == "CONSUMER.DURABLE.CREATE" and not durable, 10018, "consumer expected to be durable but has no durable name"
+    yield durable and not call.consumer, 10020, "consumer expected to be ephemeral but a durable name was set in request"
+    yield durable not in ("", call.consumer), 10017, "consumer name in subject does not match durable name in request"
+    yield call.rest and has_filters, 10137, "consumer with multiple subject filters cannot use subject based API"
+    yield call.rest not in (b"", filter_subject.encode()), 10131, "consumer filter in subject does not match request"
+
+
+def on_info(request: Request, call: Call) -> None:
+    """The configuration and the state."""
+    _respond_with_info(request, _consumers(request, call).find(call.consumer))
+
+
+def on_delete(request: Request, call: Call) -> None:
+    """Remove a consumer. Its open requests end."""
+    consumers = _consumers(request, call)
+    consumers.remove(
+        consumers.find(call.consumer), lambda failure: request.fail(failure) if failure else respond(request, {"success": True})
+    )
+
+
+def on_pause(request: Request, call: Call) -> None:
+    """Deliver nothing until a time. Without a time, continue now."""
+    until = decoded(request.payload, _Pause).pause_until or ""
+    consumers = _consumers(request, call)
+    consumer = consumers.find(call.consumer)
+
+    def done(failure: Mq9Error | None) -> None:
+        if failure is not None:
+            request.fail(failure)
+        else:
+            body = {"paused": False, "pause_until": until or _NO_TIME}
+            consumer.advise("ADVISORY.CONSUMER.PAUSE", "advisory.v1.consumer_pause", **body | {"paused": consumer.pause_s() > 0})
+            respond(request, body | consumer.pause_info())
+
+    consumers.update(consumer, msgspec.structs.replace(consumer.config, pause_until=until if parse_time_ms(until) else ""), done)
+
+
+def on_reset(request: Request, call: Call) -> None:
+    """Begin again at a sequence; by default at the first message that is not acknowledged."""
+    seq, consumers = decoded(request.payload, _Reset).seq, _consumers(request, call)
+    old = consumers.find(call.consumer)
+    config = old.config
+    if seq:
+        is_early = config.opt_start_time and consumers.stream.first_seq <= consumers.start_after(config) >= seq
+        for is_broken, reason in (
+            (config.deliver_policy not in ("all", "by_start_sequence", "by_start_time"), "not allowed"),
+            (seq < config.opt_start_seq, "below start seq"),
+            (is_early, "below start time"),
+        ):
+            if is_broken:
+                raise JetStreamError(400, 10204, f"invalid reset: {reason}")
+    start = seq or next(iter(old.unacked.open), old.unacked.after + 1)
+    consumer: Consumer = consumers.reset(
+        old, start, lambda failure: _respond_with_info(request, consumer, failure, reset_seq=start)
+    )
+
+
+def on_unpin(request: Request, call: Call) -> None:
+    """Let the consumer choose its pinned client again."""
+    group, consumer = decoded(request.payload, _Unpin).group, _consumers(request, call).find(call.consumer)
+    if group not in consumer.config.priority_groups or not isinstance(consumer.sender, Pull):
+        raise JetStreamError(400, 10160, "Provided priority group does not exist for this consumer")
+    consumer.sender.priorities.unpin("admin")
+    respond(request, {})
+
+
+def on_names(request: Request, call: Call) -> None:
+    """One page of names."""
+    offset, names = decoded(request.payload, _Page).offset or 0, sorted(_consumers(request, call).by_name)
+    page = names[offset : offset + _NAMES_PAGE]
+    respond(request, {"total": len(names), "offset": min(offset, len(names)), "limit": _NAMES_PAGE, "consumers": page})
+
+
+def on_list(request: Request, call: Call) -> None:
+    """One page of consumers, each as in CONSUMER.INFO."""
+    offset, by_name = decoded(request.payload, _Page).offset or 0, _consumers(request, call).by_name
+    page: list[dict[str, Any]] = []
+    size, limit = 0, _LIST_PAGE
+    for name in sorted(by_name)[offset : offset + _LIST_PAGE]:
+        size += len(by_name[name].head.config)
+        if size > _PAGE_BYTES:
+            limit = len(page)
+            break
+        page.append(by_name[name].info())
+    respond(request, {"total": len(by_name), "offset": min(offset, len(by_name)), "limit": limit, "consumers": page})
+
+
+def on_next(request: Request, call: Call) -> None:
+    """Ask a pull consumer for messages. They, and every status, go to the subscriptions to the reply subject."""
+    sender, to = _consumers(request, call).find(call.consumer).sender, request.reply_to
+    if to and isinstance(sender, Pull):
+        sender.add(to, request.payload)
+    elif to:
+        request.partition.outlet.send(to, to, b"", status("409 Consumer is push based"), b"")
+
+
+def on_flow_answer(request: Request, call: Call) -> None:
+    """The answer to a flow control request."""
+    sender = _consumers(request, call).find(call.consumer).sender
+    if isinstance(sender, Push):
+        sender.on_flow_answer(call.rest)
+
+
+HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {
+    "CONSUMER.CREATE": on_create,
+    "CONSUMER.DURABLE.CREATE": on_create,
+    "CONSUMER.INFO": on_info,
+    "CONSUMER.DELETE": on_delete,
+    "CONSUMER.PAUSE": on_pause,
+    "CONSUMER.RESET": on_reset,
+    "CONSUMER.UNPIN": on_unpin,
+    "CONSUMER.NAMES": on_names,
+    "CONSUMER.LIST": on_list,
+    "CONSUMER.MSG.NEXT": on_next,
+    "ACK": on_ack,
+    "FC": on_flow_answer,
+}

@@ -1,0 +1,73 @@
+"""A publication to a stream: passes it to its batch, or stores it and acknowledges it when it is durable."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from broker_node.protocols.jetstream.api import atomic_batches, fast_batches
+from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, Call
+from broker_node.protocols.jetstream.streams.drafts import Publication, check_draft, store_draft
+from broker_node.protocols.jetstream.streams.errors import JetStreamError, stream_not_found
+from broker_node.protocols.jetstream.streams.storing import ID_START, Options, check_message
+from broker_node.protocols.jetstream.streams.stream_headers import options_in
+from mq9.errors import Mq9Error
+from mq9.protocol.headers import cleaned, without_object
+
+if TYPE_CHECKING:
+    from broker_node.commands.request import Request
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+_NO_OPTIONS: Final[Options] = {}
+
+
+def publish(request: Request, call: Call) -> None:
+    """Store the message of a request under the subject `call.rest`."""
+    stream, subject, header, reply = request.partition.streams.find(call.stream), call.rest, request.header, request.reply_to
+    if not stream.accepted.matches(subject):
+        raise stream_not_found()
+    if stream.transform is not None:
+        subject = stream.transform.apply(subject) or subject
+    if stream.config.no_ack and reply != ALWAYS_ANSWERED:
+        request.reply_to = b""  # the empty reply still ends a forwarded request
+    options = options_in(header) if header else _NO_OPTIONS
+    if header and b"mq9-" in header.lower():
+        header = without_object(cleaned(header))
+    publication = Publication(subject, header, request.payload, options, request.author)
+    try:
+        check_message(stream, subject, header, request.payload, options)
+        if reply.endswith(fast_batches.REPLY_END):
+            fast_batches.add(request, stream, publication, reply)
+        elif b"Nats-Batch-Id" in options:
+            atomic_batches.add(request, stream, publication)
+        elif not (options and _reply_if_duplicate(request, stream, options)):
+            draft = check_draft(stream, publication)
+            store_draft(stream, draft, partial(_acknowledge, request, stream, draft.total))
+    except JetStreamError as refusal:
+        if stream.mailbox.staged_ops:  # the reason may be a change that is not durable yet, and that the client cannot read
+            stream.writer.commit(_refuse, request, refusal)
+        else:
+            request.fail(refusal)
+
+
+def _reply_if_duplicate(request: Request, stream: Stream, options: Options) -> bool:
+    msg_id = options.get(b"Nats-Msg-Id")
+    if msg_id is None:
+        return False
+    done = partial(_on_duplicate, request, stream)
+    return stream.partition.writer.reply_if_duplicate(stream.mailbox, ID_START + msg_id, done)
+
+
+def _acknowledge(request: Request, stream: Stream, total: int | None, failure: Mq9Error | None, seq: int) -> None:
+    body = {"stream": stream.name, "seq": seq}
+    request.finish(failure, msgspec.json.encode(body if total is None else body | {"val": str(total)}))
+
+
+def _on_duplicate(request: Request, stream: Stream, failure: Mq9Error | None, seq: int, _: bool) -> None:
+    request.finish(failure, msgspec.json.encode({"stream": stream.name, "seq": seq, "duplicate": True}))
+
+
+def _refuse(failure: Mq9Error | None, request: Request, refusal: JetStreamError) -> None:
+    request.fail(failure or refusal)

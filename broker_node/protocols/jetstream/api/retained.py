@@ -1,0 +1,98 @@
+"""The stream with the retained messages of MQTT, on the broker that leads it: one message for each subject.
+
+It has no subjects, and the JetStream API does not show it: the broker of each MQTT client checks the grants for each topic, and
+then sends these requests (broker_node/protocols/mqtt/retained.py). The first retained message creates it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from broker_node.base.scans import Scan
+from broker_node.commands.content import screen_publication
+from broker_node.commands.request import Request
+from broker_node.protocols.jetstream.api.calls import RETAINED_STREAM, Call
+from broker_node.protocols.jetstream.api.stream_gets import run_scan
+from broker_node.protocols.jetstream.streams.config import StreamConfig
+from broker_node.protocols.jetstream.streams.retained_space import RetainedSpace, with_account, without_account
+from broker_node.protocols.jetstream.streams.storing import check_room, store
+from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.subjects import Filter
+from mq9.access.principal import NO_ACCOUNT
+from mq9.errors import Mq9Error
+from mq9.features import MQTT
+from mq9.limits import MQTT_RETAINED_PAGE_BYTES
+
+
+class Read(msgspec.Struct, array_like=True):
+    """Asks for one page. Append fields with defaults, never reorder or remove."""
+
+    patterns: list[bytes]
+    position: bytes = b""  # no subject before it
+
+
+class Page(msgspec.Struct, array_like=True):
+    """The reply to `Read`. It can be empty although more messages follow."""
+
+    messages: list[tuple[bytes, bytes, bytes]] = []  # subject, header and payload
+    position: bytes | None = None  # of the next page
+
+
+def _stream(request: Request) -> Stream:
+    """The stream, whose creation may only be staged."""
+    streams = request.partition.streams
+    if RETAINED_STREAM not in streams.streams:
+        request.partition.check_level(MQTT, "retained messages")
+        config = StreamConfig(RETAINED_STREAM, "retained messages of MQTT", max_msgs_per_subject=1, allow_msg_ttl=True)
+        failures: list[Mq9Error | None] = []
+        streams.create(config, NO_ACCOUNT, None, failures.append)
+        for failure in filter(None, failures):
+            raise failure
+    return streams.find(RETAINED_STREAM)
+
+
+def _retain(request: Request, call: Call) -> None:
+    """Replace the message of a subject, which follows its time to live in seconds. An empty payload removes the message."""
+    ttl_s, _, subject = call.rest.partition(b".")
+    if not request.payload:
+        stream = request.partition.streams.streams.get(RETAINED_STREAM)
+        if stream is None:
+            request.finish(None)
+        else:
+            stream.remove(filter(None, stream.writer.head(subject)[:1]), request.finish)
+        return
+    stream = _stream(request)
+    header = request.header if request.broker.access.checks is None else screen_publication(request, stream.mailbox)
+    message = stream.new_message(subject, with_account(header, request.account.name), request.payload, int(ttl_s))
+    RetainedSpace.of(stream).check(message, request.broker.access.quota_of(request.account).bytes)
+    check_room(stream, message, b"")
+    store(stream, message, {}, lambda failure, _: request.finish(failure))
+
+
+def _read(request: Request, _: Call) -> None:
+    asked = msgspec.msgpack.decode(request.payload, type=Read)
+    stream = request.partition.streams.streams.get(RETAINED_STREAM)
+    if stream is None:
+        request.respond(msgspec.msgpack.encode(Page()))
+    else:
+        run_scan(request, stream, _send_page(request, stream, asked))
+
+
+def _send_page(request: Request, stream: Stream, asked: Read) -> Scan:
+    heads, position = stream.heads_from(Filter(asked.patterns), asked.position)
+    page, size = Page([], position), 0
+    for head in heads:
+        if size >= MQTT_RETAINED_PAGE_BYTES:
+            page.position = head.subject
+            break
+        if (message := stream.read(head.last)) is not None:
+            page.messages.append((head.subject, without_account(message.header), message.payload))
+            size += len(head.subject) + len(message.header) + len(message.payload)
+    request.respond(msgspec.msgpack.encode(page))
+    yield len(heads) + 1
+
+
+HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {"MQTT.RETAIN": _retain, "MQTT.READ": _read}

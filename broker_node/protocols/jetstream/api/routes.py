@@ -1,0 +1,109 @@
+"""The way from the subject of a JetStream request to its handler, and the way back for its errors.
+
+Every request becomes a `Command` about the mailbox `$js.NAME`. So it finds the leader of its slot as an mq9 command does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.base.subjects import JS_API_PREFIX, JS_PUBLISH_PREFIX, STREAM_PREFIX
+from broker_node.commands.content import screen_publication
+from broker_node.commands.request import Command, Repeat, Request, Route, Scope
+from broker_node.protocols.jetstream.api import account_api, consumer_api, retained, stream_api
+from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
+from broker_node.protocols.jetstream.streams.api_levels import check_required_level
+from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, converted
+from mq9.errors import Mq9Error
+from mq9.features import JETSTREAM
+from mq9.nats.encoder import NO_RESPONDERS
+
+_HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = (
+    account_api.HANDLERS | stream_api.HANDLERS | consumer_api.HANDLERS | retained.HANDLERS
+)
+_NOT_FOUND: Final = (10059, 10014)  # the stream, the consumer
+_UNAVAILABLE: Final = 10008
+_MESSAGE_ID: Final = b"\r\nNats-Msg-Id:"
+_BATCH_ID: Final = b"\r\nNats-Batch-Id:"
+_CONDITION: Final = b"\r\nnats-expected-last-"
+
+
+def resolve(subject: bytes, payload: bytes = b"") -> Route:
+    """The route of a subject that begins with `$JS.`. An unknown subject gets a command that rejects it."""
+    call = parse(subject)
+    command = _COMMANDS[call.name]
+    if call.name == "ACK" and payload.startswith(ACK_AND_PULL):
+        command = command._replace(repeat=Repeat.NEVER)
+    return Route(subject, command, STREAM_PREFIX + call.stream.encode() if call.stream else b"")
+
+
+def publication_route(stream: bytes, subject: bytes, header: bytes) -> Route:
+    """The route of a message for a stream."""
+    command = _REPEATABLE_PUBLISH if header and _is_repeatable(header) else _PUBLISH
+    return Route(b"%b%b.%b" % (JS_PUBLISH_PREFIX, stream, subject), command, STREAM_PREFIX + stream)
+
+
+def _is_repeatable(header: bytes) -> bool:
+    """A stream recognises a message by its id. With a condition or in a batch, a stored message could be reported as rejected."""
+    message_id = header.partition(_MESSAGE_ID)[2].partition(b"\r\n")[0]
+    return bool(message_id.strip()) and _CONDITION not in header.lower() and _BATCH_ID not in header
+
+
+def _run(name: str, request: Request) -> None:
+    handler = _HANDLERS.get(name)
+    if handler is None:
+        hint = "; use `mq9 backup`" if b".SNAPSHOT." in request.subject or b".RESTORE." in request.subject else ""
+        raise bad_request(f"mq9 does not support {request.subject.decode(errors='replace')}{hint}")
+    if request.header and name != "PUBLISH":
+        check_required_level(request.header)
+    if name == "PUBLISH":
+        if request.broker.access.checks is not None and (mailbox := request.partition.mailboxes.lookup(request.argument)):
+            request.header = screen_publication(request, mailbox)
+    elif name == "STREAM.CREATE":
+        request.partition.check_level(JETSTREAM, "streams")
+    handler(request, parse(request.subject))
+    if name in {"CONSUMER.MSG.NEXT", "FC"} or (name == "ACK" and not request.reply_to):
+        request.end()
+
+
+def _reject(request: Request, failure: Mq9Error) -> None:
+    """Reply with an error, in the form in which clients expect it for this request."""
+    name, error = name_of(request), converted(failure)
+    request.broker.stream_directory.errors += request.subject.startswith(JS_API_PREFIX)
+    is_missing = error.err_code in _NOT_FOUND
+    if name in {"ACK", "FC"} or (is_missing and name in {"PUBLISH", "DIRECT.GET", "CONSUMER.MSG.NEXT"}):
+        request.respond(b"", NO_RESPONDERS)  # clients take any other reply to an ACK for a success
+    elif name == "PUBLISH":
+        stream = request.argument.removeprefix(STREAM_PREFIX).decode()
+        request.respond(msgspec.json.encode({"error": error.body, "stream": stream, "seq": 0}))
+    elif name in {"DIRECT.GET", "CONSUMER.MSG.NEXT"}:
+        request.respond(b"", _status(name, error))
+    else:
+        request.respond(encode(request, {"error": error.body}))
+
+
+def _status(name: str, error: JetStreamError) -> bytes:
+    """An error as a header. Clients show 503 as "no responders", without its text."""
+    text = " ".join(error.text.split()).encode()
+    if name == "CONSUMER.MSG.NEXT" and error.err_code == _UNAVAILABLE:
+        return b"NATS/1.0 409 Leadership Change\r\nmq9-reason: %b\r\n\r\n" % text  # after this status, clients pull again
+    return b"NATS/1.0 %d %b\r\n\r\n" % (500 if error.status == 503 else error.status, text)
+
+
+_COMMANDS: Final = {
+    name: Command(
+        partial(_run, name),
+        Scope.ADDRESS if kind.names else Scope.BROKER,
+        kind.permission,
+        repeat=kind.repeat,
+        name=COMMAND_NAME_PREFIX + name,
+        reject=_reject,
+    )
+    for name, kind in KINDS.items()
+} | {"": Command(partial(_run, ""), Scope.BROKER, None, name=COMMAND_NAME_PREFIX + "UNKNOWN", reject=_reject)}
+_PUBLISH: Final = _COMMANDS["PUBLISH"]
+_REPEATABLE_PUBLISH: Final = _PUBLISH._replace(repeat=Repeat.ALWAYS)

@@ -1,0 +1,205 @@
+"""Consecutive publications, direct gets or ACKs of one client, without a `Request` for each.
+
+A run takes only requests that succeed on this broker. It ends before any other one, which then takes the way of routes.py. Both
+ways have the same results: tests/jetstream/test_runs.py compares them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Final, Protocol
+
+import msgspec
+
+from broker_node.base.subjects import JS_ACK_PREFIX, JS_API_PREFIX, JS_PREFIX, STREAM_PREFIX
+from broker_node.client import Client, ReplyToRun
+from broker_node.commands.request import Broker, Permission, Request
+from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
+from broker_node.partition import Partition
+from broker_node.protocols.jetstream.api import acks, routes, stream_gets
+from broker_node.protocols.jetstream.streams import publish_runs
+from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.pubsub.router import CoreRouter
+from mq9.errors import Mq9Error, error
+from mq9.limits import STREAM_REMOVED_ROWS, STREAM_SUBJECT_BYTES_MAX
+from mq9.nats.frames import Publish
+
+log = logging.getLogger("mq9.jetstream")
+
+_RUN_MAX: Final = STREAM_REMOVED_ROWS // 2  # so that one step can remove the messages that a run replaces or acknowledges
+_GET_PREFIX: Final = JS_API_PREFIX + b"DIRECT.GET."
+_ODD_BYTES: Final = bytes(range(33)) + b"*>"
+
+
+class Host(Broker, Protocol):
+    """What runs need of the broker."""
+
+    core: CoreRouter
+
+    def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
+        """The slot of a mailbox, and its partition if it is on this broker."""
+
+
+def process(broker: Host, client: Client, reply: ReplyToRun, run: list[Publish]) -> int:
+    """Process the first messages of a client, and return how many."""
+    subject = run[0].subject
+    if len(run) == 1 and not subject.startswith(JS_PREFIX):
+        return 0  # for one publication, the usual way is faster
+    runs = _Run(broker, client, reply)
+    if subject.startswith(_GET_PREFIX):
+        return runs.guarded(runs.get, run, subject.split(b".", 5)[4])
+    if subject.startswith(JS_ACK_PREFIX):
+        return runs.guarded(runs.acknowledge, run, subject.split(b".", 3)[2])
+    name = b"" if subject.startswith(JS_PREFIX) else broker.stream_directory.stream_of(subject)
+    return runs.guarded(runs.publish, run, name) if name else 0
+
+
+def store_published(broker: Host, client: Client, run: list[Publish], name: bytes) -> int:
+    """`process` for permitted messages with one subject, which subscribers have got."""
+
+    def reply(*parts: list[bytes]) -> None:
+        for subject, header, payload in zip(*parts, strict=True):
+            if subject:
+                client.reply(subject, header, payload)
+
+    runs = _Run(broker, client, reply)
+    return runs.guarded(runs.store, run, name)
+
+
+def _count_plain(subjects: list[bytes]) -> int:
+    """How many of the first subjects a stream can have, and have no character of a wildcard."""
+    if max(map(len, subjects), default=0) <= STREAM_SUBJECT_BYTES_MAX and not _is_odd(b".".join(subjects)):
+        return len(subjects)
+    return next((at for at, each in enumerate(subjects) if len(each) > STREAM_SUBJECT_BYTES_MAX or _is_odd(each)), 0)
+
+
+def _is_odd(subject: bytes) -> bool:
+    return len(subject.translate(None, _ODD_BYTES)) < len(subject) or b".." in b".%b." % subject
+
+
+class _Run:
+    """Each kind of run is a function that returns how many messages it has processed."""
+
+    __slots__ = ("_broker", "_client", "_reply")
+
+    def __init__(self, broker: Host, client: Client, reply: ReplyToRun) -> None:
+        self._broker, self._client, self._reply = broker, client, reply
+
+    def guarded(self, kind: Callable[[Stream, list[Publish]], int], run: list[Publish], name: bytes) -> int:
+        """Find the stream, and process the run. Never raises."""
+        broker, run = self._broker, run[:_RUN_MAX]
+        partition = broker.find_partition(STREAM_PREFIX + name)[1]
+        stream = partition.streams.streams.get(name.decode("utf-8", "surrogateescape")) if partition is not None else None
+        try:
+            count = kind(stream, run) if stream is not None else 0
+        except Mq9Error:
+            return 0  # a read has failed before the first change
+        except Exception:  # as in `Broker.process_run`: the usual way would take staged messages for stored ones
+            log.exception("a bug in a run of JetStream requests")
+            broker.counters.errors += 1
+            self._fail(name, run, error("INTERNAL"))
+            return len(run)
+        broker.counters.commands += count
+        return count
+
+    def _fail(self, name: bytes, run: list[Publish], failure: Mq9Error) -> None:
+        for each in run:
+            is_request = each.subject.startswith(JS_PREFIX)
+            route = routes.resolve(each.subject) if is_request else routes.publication_route(name, each.subject, each.header)
+            Request(self._broker, self._client, route, each.reply, each.header, each.payload).reply_error(failure)
+
+    def _may_receive(self, stream: Stream) -> bool:
+        access = self._client.access
+        return access is None or access.decide(Permission.RECEIVE, stream.mailbox.address).is_permitted
+
+    def _add_events(self, stream: Stream, command: str, run: list[Publish], *, is_change: bool) -> None:
+        if (audit := stream.partition.audit) is not None:
+            add, actor = audit.add_change if is_change else audit.add, self._client.actor
+            for each in run:
+                add(AuditEvent(actor, command, stream.mailbox.address, len(each.payload), trace_id=trace_id_in(each.header)))
+
+    # --- Publications ---------------------------------------------------------------------------------------------
+
+    def publish(self, stream: Stream, run: list[Publish]) -> int:
+        """Messages that the client may publish without conditions, and that no subscriber gets."""
+        access, has_subscribers = self._client.access, self._broker.core.has_subscribers
+        subjects = [each.subject for each in run]
+        for subject in dict.fromkeys(subjects):
+            is_taken = not subject.startswith(JS_PREFIX) and not has_subscribers(subject)
+            if is_taken and access is not None:
+                decision = access.decide("publish", subject)
+                is_taken = decision.is_permitted and not decision.is_conditional
+            if not is_taken:
+                run = run[: subjects.index(subject)]
+                break
+        return self.store(stream, run)
+
+    def store(self, stream: Stream, run: list[Publish]) -> int:
+        """Messages that are permitted."""
+        if self._broker.access.checks is not None:
+            return 0
+        subjects = [each.subject for each in run]
+        distinct = list(dict.fromkeys(subjects))
+        accepted = list(map(stream.accepted.matches, distinct[: _count_plain(distinct)]))
+        if (count := [*accepted, False].index(False)) < len(distinct):
+            run = run[: subjects.index(distinct[count])]
+        if not run:
+            return 0
+        backend = stream.mailbox.backend
+        with backend.commit.atomic():
+            count = publish_runs.store(stream, run, partial(self._on_stored, stream.name))
+            self._add_events(stream, "JS.PUBLISH", run[:count], is_change=not backend.is_memory)
+        return count
+
+    def _on_stored(self, name: str, run: list[Publish], first: int, failure: Mq9Error | None) -> None:
+        if failure is not None:
+            self._fail(name.encode(), run, failure)
+            return
+        form = b'{"stream":%b,"seq":%%d}' % msgspec.json.encode(name).replace(b"%", b"%%")
+        self._reply([each.reply for each in run], [b""] * len(run), [form % seq for seq in range(first, first + len(run))])
+
+    # --- Requests -------------------------------------------------------------------------------------------------
+
+    def get(self, stream: Stream, run: list[Publish]) -> int:
+        """Requests for the last values of keys, which no subscriber follows."""
+        start, subjects = b"%b%b." % (_GET_PREFIX, stream.name.encode()), []
+        size, has_subscribers = len(start), self._broker.core.has_subscribers
+        for each in run:
+            if each.payload or each.header or not each.subject.startswith(start) or has_subscribers(each.subject):
+                break
+            subjects.append(each.subject[size:])
+        del subjects[_count_plain(subjects) :]
+        if not subjects or not self._may_receive(stream):
+            return 0
+        headers, payloads = stream_gets.last_values(stream, subjects)
+        if run := run[: len(headers)]:
+            self._broker.stream_directory.requests += len(run)
+            self._add_events(stream, "JS.DIRECT.GET", run, is_change=False)
+            self._reply([each.reply for each in run], headers, payloads)
+        return len(run)
+
+    def acknowledge(self, stream: Stream, run: list[Publish]) -> int:
+        """ACKs for one consumer. Those with a reply subject are confirmed after one commit."""
+        tokens = run[0].subject.split(b".", 4)
+        consumer = stream.consumers.by_name.get(tokens[3].decode("utf-8", "surrogateescape")) if len(tokens) > 4 else None
+        if consumer is None or not self._may_receive(stream):
+            return 0
+        seqs = acks.plain_seqs(consumer, b".".join([*tokens[:4], b""]), run)
+        if run := run[: len(seqs)]:
+            waiting, backend = [each for each in run if each.reply], stream.mailbox.backend
+            consumer.active_s = consumer.now_s()
+            with backend.commit.atomic():
+                consumer.acknowledge_all(seqs)
+                if waiting:
+                    consumer.save(partial(self._on_acknowledged, stream.name, waiting))
+                is_change = bool(waiting or consumer.owner.removes_acked) and not backend.is_memory
+                self._add_events(stream, "JS.ACK", run, is_change=is_change)
+        return len(run)
+
+    def _on_acknowledged(self, name: str, run: list[Publish], failure: Mq9Error | None) -> None:
+        if failure is not None:
+            self._fail(name.encode(), run, failure)
+        else:
+            self._reply([each.reply for each in run], [b""] * len(run), [b""] * len(run))

@@ -1,0 +1,194 @@
+"""The requests about one stream."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.base.scans import Scan
+from broker_node.commands.request import Request
+from broker_node.protocols.jetstream.api.calls import Call, respond
+from broker_node.protocols.jetstream.api.publish import publish
+from broker_node.protocols.jetstream.api.stream_gets import filter_of, get_directly, get_message, run_scan
+from broker_node.protocols.jetstream.streams.config import Sequence, StreamConfig, fields_in, parse_config, typed
+from broker_node.protocols.jetstream.streams.copy_config import OriginCheck, check_copies
+from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, invalid_json, stream_not_found
+from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.stream_trimmer import Purge
+from mq9.errors import Mq9Error
+from mq9.limits import (
+    STREAM_INFO_BYTES_MAX,
+    STREAM_INFO_ENTRIES_MAX,
+    STREAM_PURGES_MAX,
+    STREAM_STEP_ROWS,
+)
+
+
+class _Info(msgspec.Struct):
+    subjects_filter: str = ""
+    deleted_details: bool = False
+    offset: Sequence = 0
+
+
+class _Purge(msgspec.Struct, forbid_unknown_fields=True):  # with a misspelled filter, it would remove everything
+    filter: str = ""
+    seq: Sequence = 0
+    keep: Sequence = 0
+
+
+class _Delete(msgspec.Struct):
+    seq: Sequence = 0
+
+
+def _with_config(request: Request, call: Call, then: Callable[[StreamConfig], None]) -> None:
+    """Call `then` with the configuration of the request, when its origins are checked."""
+    if not request.payload.strip():
+        raise invalid_json("the request has no body")
+    config = parse_config(call.stream, request.payload, is_clustered=request.partition.slot is not None)
+    check_copies(config)
+    audit = request.partition.audit
+    run = audit.bind(partial(then, config)) if audit is not None else partial(then, config)
+
+    def on_checked(failure: Mq9Error | None) -> None:
+        try:
+            if failure is not None:
+                raise failure
+            request.partition.check_open()
+            run()
+        except Mq9Error as raised:
+            request.fail(raised)
+
+    OriginCheck(request.broker.stream_directory, config, on_checked).follow(config.origins)
+
+
+def _finish(request: Request, body: Callable[[], dict[str, Any]], failure: Mq9Error | None) -> None:
+    """Reply when a change is durable, or has failed."""
+    try:
+        if failure is not None:
+            request.fail(failure)
+        else:
+            respond(request, body())
+    except Mq9Error as raised:
+        request.fail(raised)
+
+
+def _create(request: Request, call: Call) -> None:
+    streams = request.partition.streams
+
+    def body() -> dict[str, Any]:
+        info = streams.find(call.stream).info()
+        if request.partition.slot is None:  # as nats-server does without a cluster
+            del info["cluster"]
+        return info | {"did_create": True}
+
+    done = partial(_finish, request, body)
+    _with_config(request, call, lambda config: streams.create(config, request.account, request.author, done))
+
+
+def _update(request: Request, call: Call) -> None:
+    streams = request.partition.streams
+    done = partial(_finish, request, lambda: streams.find(call.stream).info())
+    _with_config(request, call, lambda config: streams.update(config, request.author, done))
+
+
+def _delete(request: Request, call: Call) -> None:
+    if request.payload.strip() not in (b"", b"{}"):
+        raise JetStreamError(400, 10038, "expected an empty request payload")
+    mailboxes = request.partition.mailboxes
+    mailbox = mailboxes.lookup(request.argument)  # also if the stream is damaged
+    if mailbox is None or not mailbox.definition.stream:
+        raise stream_not_found()
+    mailboxes.remove(mailbox, partial(_finish, request, lambda: {"success": True}))
+
+
+def _info(request: Request, call: Call) -> None:
+    stream, asked = request.partition.streams.find(call.stream), typed(fields_in(request.payload), _Info)
+
+    def scan() -> Scan:
+        subjects, total = (yield from _subjects(stream, asked)) if asked.subjects_filter else ({}, 0)
+        deleted = (yield from _deleted(stream)) if asked.deleted_details else []
+        body = stream.info()
+        body["state"] |= {name: value for name, value in (("subjects", subjects), ("deleted", deleted)) if value}
+        page = {"total": total, "offset": min(asked.offset, total), "limit": STREAM_INFO_ENTRIES_MAX if total else 0}
+        respond(request, page | body)
+
+    run_scan(request, stream, scan())
+
+
+def _subjects(stream: Stream, asked: _Info) -> Generator[int, None, tuple[dict[str, int], int]]:
+    """A scan whose result is one page of subjects with their numbers of messages, and how many subjects match."""
+    page: dict[str, int] = {}
+    total = size = 0
+    for heads in stream.heads(filter_of(asked.subjects_filter)):
+        for head in heads[max(asked.offset - total, 0) :]:
+            if len(page) < STREAM_INFO_ENTRIES_MAX and size < STREAM_INFO_BYTES_MAX:
+                page[head.subject.decode("utf-8", "replace")] = head.total
+                size += len(head.subject)
+        total += len(heads)
+        yield STREAM_STEP_ROWS
+    return page, total
+
+
+def _deleted(stream: Stream) -> Generator[int, None, list[int]]:
+    """A scan whose result is the missing sequences after the first message."""
+    deleted: list[int] = []
+    previous, last = stream.first_seq, stream.last_seq
+    while previous < last and len(deleted) < STREAM_INFO_ENTRIES_MAX:
+        for seq in stream.seqs_after(previous, STREAM_STEP_ROWS) or [last + 1]:
+            deleted += range(previous + 1, seq)[: STREAM_INFO_ENTRIES_MAX - len(deleted)]
+            previous = seq
+        yield STREAM_STEP_ROWS
+    return deleted
+
+
+def _changeable(request: Request, call: Call) -> Stream:
+    stream = request.partition.streams.find(call.stream)
+    if stream.config.sealed:
+        raise JetStreamError(400, 10109, "invalid operation on sealed stream")
+    return stream
+
+
+def _purge(request: Request, call: Call) -> None:
+    asked = typed(fields_in(request.payload), _Purge)
+    if asked.seq and asked.keep:
+        raise bad_request()
+    stream = _changeable(request, call)
+    if stream.config.deny_purge:
+        raise JetStreamError(500, 10110, "stream purge not permitted")
+    if len(stream.trimmer.waiting) >= STREAM_PURGES_MAX:
+        raise JetStreamError(429, 10167, "too many requests")
+    last = stream.mailbox.last_id
+    purge = Purge(filter_of(asked.filter), min(asked.seq - 1, last) if asked.seq else last, asked.keep)
+    stream.trimmer.run_in_turn(
+        stream.trimmer.purge(purge), partial(_finish, request, lambda: {"success": True, "purged": purge.purged})
+    )
+
+
+def _delete_message(request: Request, call: Call) -> None:
+    if not request.payload.strip():
+        raise bad_request()
+    seq = typed(fields_in(request.payload), _Delete).seq
+    stream = _changeable(request, call)
+    if stream.config.deny_delete:
+        raise JetStreamError(500, 10057, "message delete not permitted")
+    if seq > stream.mailbox.last_id:
+        raise JetStreamError(500, 10057, "stream store EOF")
+    if stream.writer.find(seq) is None:
+        raise JetStreamError(400, 10043, f"sequence {seq} not found")
+    stream.remove((seq,), partial(_finish, request, lambda: {"success": True}))
+
+
+HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {
+    "STREAM.CREATE": _create,
+    "STREAM.UPDATE": _update,
+    "STREAM.DELETE": _delete,
+    "STREAM.INFO": _info,
+    "STREAM.PURGE": _purge,
+    "STREAM.MSG.GET": get_message,
+    "STREAM.MSG.DELETE": _delete_message,
+    "DIRECT.GET": get_directly,
+    "PUBLISH": publish,
+}

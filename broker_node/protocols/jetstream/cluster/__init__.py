@@ -1,0 +1,1 @@
+"""What brokers tell each other about streams and consumers."""

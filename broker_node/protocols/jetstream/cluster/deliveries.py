@@ -1,0 +1,175 @@
+"""Brings the messages of consumers (protocols/jetstream/consumers/outlet.py) to subscribers on other brokers.
+
+They travel like replies, over the link that the broker of the subscriber opened. So a client gets them in the same order as from
+a single broker: clients compare what they have received with the reply to CONSUMER.INFO.
+
+Unlike core messages, they are never dropped while the link exists. Instead, the consumer waits: after each part of a window, the
+sender asks for a confirmation, which the other broker gives when its subscribers can take more.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Final, cast
+
+import msgspec
+
+from broker_node.base.loop_hooks import LoopHooks
+from broker_node.cluster.pubsub.interest import CONGESTED_RETRY_S, Interest, RemoteSub
+from broker_node.cluster.routing.envelopes import ROW_BYTES, Reply
+from broker_node.cluster.view import PeerLink
+from broker_node.protocols.jetstream.consumers.outlet import Outgoing, Outlet
+from broker_node.pubsub.sublist import NO_MATCH
+from mq9.limits import REMOTE_DELIVERY_BYTES_MAX
+
+DELIVERY: Final = b"$mq9.IN.DELIVERY"
+QUESTION: Final = b"$mq9.IN.DELIVERY.READY?"
+CONFIRMATION: Final = b"$mq9.IN.DELIVERY.READY"
+
+_PARTS_MAX: Final = 4  # without a confirmation
+_PART_BYTES: Final = REMOTE_DELIVERY_BYTES_MAX // _PARTS_MAX  # for one subject, between two questions
+_SUBJECTS_MAX: Final = 4096  # whose bytes are counted; most are reply subjects that are used once
+_decode: Final = msgspec.msgpack.Decoder(tuple[Outgoing, list[bytes], bool]).decode
+
+Way = tuple[PeerLink, bytes]  # to the subscribers of one subject on one broker
+
+
+class RemoteDeliveries:
+    """The `OtherBrokers` of the outlet. `notices` contains the functions for their messages."""
+
+    def __init__(
+        self, outlet: Outlet, interest: Interest, hooks: LoopHooks, random_unit: Callable[[], float] = random.random
+    ) -> None:
+        self._outlet = outlet
+        self._interest = interest
+        self._hooks = hooks
+        self._random = random_unit
+        self._sent: Counter[Way] = Counter()  # bytes since the last question
+        self._unconfirmed: Counter[Way] = Counter()  # questions
+        self._congested: set[bytes] = set()  # subjects that wait for room on a link
+        self._questions: dict[Way, tuple[int, Callable[[], None]]] = {}  # of other brokers: how many, and the watcher
+        self.notices = {DELIVERY: self._on_delivery, QUESTION: self._on_question, CONFIRMATION: self._on_confirmation}
+        outlet.others = self
+        interest.watch(outlet.on_interest_changed)
+
+    def _match(self, to: bytes) -> tuple[list[RemoteSub], list[list[RemoteSub]]]:
+        """The plain subscriptions and the queue groups."""
+        match = (self._interest.match(to) if to else None) or NO_MATCH
+        if match is NO_MATCH:
+            return [], []
+        plain, *queues = [
+            [sub for sub in cast("tuple[RemoteSub, ...]", each) if sub.count] for each in (match.plain, *match.queues)
+        ]
+        return plain, [members for members in queues if members]
+
+    # --- The broker of the consumer -------------------------------------------------------------------------------
+
+    def has_interest(self, to: bytes) -> bool:
+        return any(self._match(to))
+
+    def has_subscriber(self, to: bytes, queue: bytes) -> bool:
+        plain, queues = self._match(to)
+        return any(sub.subject == to and queue in (b"", sub.queue) for subs in (plain, *queues) for sub in subs)
+
+    def count_members(self, to: bytes, queue: bytes) -> int:
+        return sum(sub.count for members in self._match(to)[1] if members[0].queue == queue for sub in members)
+
+    def is_ready(self, to: bytes) -> bool:
+        plain, queues = self._match(to)
+        groups = [*[[sub] for sub in plain if sub.subject == to], *queues] or [plain]  # as in `Outlet.is_ready_here`
+        return all(any(self._has_room(sub, to) for sub in members) for members in groups if members)
+
+    def _has_room(self, sub: RemoteSub, to: bytes) -> bool:
+        link = _link_of(sub)
+        if link.is_half_full:
+            if not self._congested:
+                self._hooks.call_later(CONGESTED_RETRY_S, self._wake_congested)
+            self._congested.add(to)
+            return False
+        return self._unconfirmed[link, to] < _PARTS_MAX
+
+    def _wake_congested(self) -> None:
+        congested, self._congested = self._congested, set()
+        for to in congested:
+            self._outlet.wake(to)
+
+    def send(self, message: Outgoing, served: list[bytes]) -> bool:
+        plain, queues = self._match(message.to)
+        with_plain = {_link_of(sub) for sub in plain}
+        groups: dict[PeerLink, list[bytes]] = {link: [] for link in with_plain}
+        for members in queues:
+            if members[0].queue not in served:
+                chosen = self._choose([sub for sub in members if self._has_room(sub, message.to)] or members)
+                groups.setdefault(_link_of(chosen), []).append(chosen.queue)
+        for link, names in groups.items():
+            row = Reply(0, subject=DELIVERY, payload=msgspec.msgpack.encode((message, names, link in with_plain)))
+            link.send_row("replies", row, row.size)
+            self._count((link, message.to), row.size)
+        return bool(groups)
+
+    def _choose(self, members: list[RemoteSub]) -> RemoteSub:
+        number = int(self._random() * sum(sub.count for sub in members))
+        for sub in members[:-1]:
+            number -= sub.count
+            if number < 0:
+                return sub
+        return members[-1]
+
+    def _count(self, way: Way, size: int) -> None:
+        if len(self._sent) >= _SUBJECTS_MAX and way not in self._sent:
+            self._sent.clear()
+        self._sent[way] += size
+        if self._sent[way] >= _PART_BYTES:
+            del self._sent[way]
+            self._unconfirmed[way] += 1
+            _notify(way, QUESTION)
+
+    def _on_confirmation(self, link: PeerLink, to: bytes) -> None:
+        self._unconfirmed[link, to] -= 1
+        if self._unconfirmed[link, to] <= 0:
+            del self._unconfirmed[link, to]
+        self._outlet.wake(to)
+
+    # --- The broker of the subscriber -----------------------------------------------------------------------------
+
+    def _on_delivery(self, _: PeerLink, body: bytes) -> None:
+        message, queues, is_plain = _decode(body)
+        self._outlet.deliver_from_other(message, queues, is_plain=is_plain)
+
+    def _on_question(self, link: PeerLink, to: bytes) -> None:
+        way = link, to
+        count, watcher = self._questions.get(way) or (0, partial(self._confirm, way))
+        self._questions[way] = count + 1, watcher
+        self._outlet.watch(to, watcher)
+        watcher()
+
+    def _confirm(self, way: Way) -> None:
+        if self._outlet.is_ready_here(way[1]):
+            for _ in range(self._forget(way)):
+                _notify(way, CONFIRMATION)
+
+    def _forget(self, way: Way) -> int:
+        count, watcher = self._questions.pop(way)
+        self._outlet.unwatch(way[1], watcher)
+        return count
+
+    def on_link_down(self, link: PeerLink) -> None:
+        """A link closed, whichever broker had opened it. Clients notice lost messages as after a lost connection."""
+        for way in [way for way in self._questions if way[0] is link]:
+            self._forget(way)
+        for counter in (self._sent, self._unconfirmed):
+            for way in [way for way in counter if way[0] is link]:
+                del counter[way]
+
+
+def _link_of(sub: RemoteSub) -> PeerLink:
+    assert sub.peer.source is not None, "the interest of a broker ends with its link"
+    return sub.peer.source
+
+
+def _notify(way: Way, subject: bytes) -> None:
+    link, to = way
+    link.send_row("replies", Reply(0, subject=subject, payload=to), 2 * ROW_BYTES + len(to))

@@ -1,0 +1,236 @@
+"""Keeps the directory of streams (protocols/jetstream/streams/directory.py) the same on all brokers.
+
+    a stream changes, or its slot opens   the leader sends the streams of the slot to all brokers
+    a link opens                          each broker sends all that it knows, also of slots without a leader
+    a reservation, or a new leader        a broker reads the slots from their leaders
+
+A cluster without streams sends nothing.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from broker_node.base.subjects import STREAM_PREFIX
+from broker_node.cluster.partitions import ServedPartitions
+from broker_node.cluster.view import ClusterView
+from broker_node.commands.forwardable import InternalRequest
+from broker_node.protocols.jetstream.streams.directory import Described, Directory, Done, SlotStreams
+from broker_node.storage.layout import slot_of
+from mq9.clock import Clock
+from mq9.errors import Mq9Error, error
+from mq9.features import JETSTREAM
+from mq9.limits import FORWARD_RETRY_S, STREAM_DIRECTORY_WAIT_S
+
+TELL: Final = b"$mq9.IN.STREAMS.TELL"
+READ: Final = b"$mq9.IN.STREAMS.READ"
+DESCRIBE: Final = b"$mq9.IN.STREAMS.DESCRIBE"
+
+_Replied = Callable[[Mq9Error | None, bytes], None]
+_encode: Final = msgspec.msgpack.encode
+
+
+class Requests(Protocol):
+    """Sends requests to other brokers (mailbox_router.py)."""
+
+    partitions_here: ServedPartitions
+
+    @property
+    def linked_nodes(self) -> Collection[str]: ...
+
+    def request_node(self, node: str, request: InternalRequest) -> None: ...
+
+    def request_slot(self, slot: int, subject: bytes, body: bytes, done: _Replied) -> None: ...
+
+
+class _Reading:
+    """One `refresh`."""
+
+    def __init__(self, slots: int, deadline_s: float, done: Done) -> None:
+        self.missing = set(range(slots))
+        self.asked: set[str] = set()  # brokers that have not replied yet
+        self.deadline_s = deadline_s
+        self.done: Done | None = done
+
+    def end(self, failure: Mq9Error | None) -> None:
+        done, self.done = self.done, None
+        if done is not None:
+            done(failure)
+
+
+class DirectoryCopies:
+    """The `OtherBrokers` of the directory. `handlers` contains the functions for their requests."""
+
+    def __init__(self, directory: Directory, view: ClusterView, requests: Requests, clock: Clock) -> None:
+        self._directory = directory
+        self._hooks = directory.hooks
+        self._view = view
+        self._requests = requests
+        self._clock = clock
+        self._has_read_all = False
+        self._is_repairing = False
+        self._used: set[int] = set()  # slots that have had streams
+        self._changed: set[int] = set()  # slots of this broker that the others do not know yet
+        self.handlers = {TELL: self._on_tell, READ: self._on_read, DESCRIBE: self._on_describe}
+        directory.others = self
+
+    @property
+    def is_complete(self) -> bool:
+        return self._has_read_all or self._view.feature_level < JETSTREAM
+
+    def first_version(self, slot: int) -> tuple[int, int]:
+        """The time makes it higher than the versions of an earlier process in the same epoch."""
+        return self._view.epoch(slot), self._clock.wall_ms() * 1000
+
+    # --- Sending changes ------------------------------------------------------------------------------------------
+
+    def on_changed(self, slot: int) -> None:
+        self._used.add(slot)
+        if not self._changed:
+            self._hooks.call_soon(self._tell_changes)
+        self._changed.add(slot)
+
+    def _tell_changes(self) -> None:
+        if self._changed:
+            self.when_known(lambda: None)
+
+    def when_known(self, then: Callable[[], None]) -> None:
+        """A link keeps the order, so the reply also confirms earlier changes. A broker without a link gets them later."""
+        changed, self._changed = self._changed, set()
+        body = _encode([self._directory.slots[slot] for slot in changed])
+        waiting = {"", *self._requests.linked_nodes}
+
+        def on_replied(node: str, *_: object) -> None:
+            if node in waiting:
+                waiting.remove(node)
+                if not waiting:
+                    timer.cancel()
+                    then()
+
+        def give_up() -> None:
+            waiting.clear()
+            then()
+
+        timer = self._hooks.call_later(STREAM_DIRECTORY_WAIT_S, give_up)
+        for node in waiting - {""}:
+            self._requests.request_node(node, InternalRequest(TELL, body, partial(on_replied, node)))
+        on_replied("")
+
+    def on_link_up(self, node: str) -> None:
+        """The other broker may have missed changes."""
+        if self._used:
+            body = _encode([self._directory.slots[slot] for slot in self._used])
+            self._requests.request_node(node, InternalRequest(TELL, body, lambda *_: None))
+
+    def _on_tell(self, _slot: int, body: bytes, done: _Replied) -> None:
+        copies = msgspec.msgpack.decode(body, type=list[SlotStreams])
+        self._used.update(copy.slot for copy in copies)
+        self._accept(copies)
+        done(None, b"")
+
+    def _accept(self, copies: Iterable[SlotStreams]) -> None:
+        directory = self._directory
+        for copy in copies:
+            known = directory.slots.get(copy.slot)
+            if known is None or (copy.version > known.version and copy.slot not in directory.served):
+                directory.replace(copy)
+                if copy.streams:
+                    self._used.add(copy.slot)
+
+    # --- Reading all slots ----------------------------------------------------------------------------------------
+
+    def on_leader(self, slot: int) -> None:
+        """A slot has a new leader. The former one may have ended before it could send its last change."""
+        if slot in self._used and not self._is_repairing:
+            self._is_repairing = True
+            self._hooks.call_later(FORWARD_RETRY_S, self._repair)
+
+    def _repair(self) -> None:
+        self._is_repairing = False
+        self.refresh(lambda _: None)
+
+    def refresh(self, done: Done) -> None:
+        self._read(_Reading(self._view.slots, self._clock.monotonic_s() + STREAM_DIRECTORY_WAIT_S, done))
+
+    def _read(self, reading: _Reading) -> None:
+        if reading.done is None:
+            return
+        if self._clock.monotonic_s() >= reading.deadline_s:
+            reading.end(error("UNAVAILABLE", reason=f"{len(reading.missing)} slots have no broker at the moment, retry"))
+            return
+        leaderless = (slot for slot in reading.missing if not self._view.leader(slot))
+        if cause := next(filter(None, map(self._view.shortage, leaderless)), ""):
+            reading.end(error("UNAVAILABLE", reason=cause))
+            return
+        slots = self._directory.slots
+        for node in {self._view.leader(slot) for slot in reading.missing} - reading.asked - {"", self._view.node}:
+            reading.asked.add(node)
+            known = {slot: slots[slot].version for slot in reading.missing if slot in slots}
+            self._requests.request_node(node, InternalRequest(READ, _encode(known), partial(self._on_slots, reading, node)))
+        self._count(reading, self._served())
+        if reading.done is not None:
+            self._hooks.call_later(FORWARD_RETRY_S, partial(self._read, reading))
+
+    def _served(self) -> list[int]:
+        """The slots that no other broker can change at this moment."""
+        return [slot for slot in self._directory.served if self._requests.partitions_here.get(slot) is not None]
+
+    def _on_read(self, _slot: int, body: bytes, done: _Replied) -> None:
+        known, served = msgspec.msgpack.decode(body, type=dict[int, tuple[int, int]]), self._served()
+        slots = self._directory.slots
+        done(None, _encode((served, [slots[slot] for slot in served if slots[slot].version != known.get(slot)])))
+
+    def _on_slots(self, reading: _Reading, node: str, failure: Mq9Error | None, body: bytes) -> None:
+        reading.asked.discard(node)
+        if failure is None:
+            served, copies = msgspec.msgpack.decode(body, type=tuple[list[int], list[SlotStreams]])
+            self._accept(copies)
+            # A partition here that has lost its lease is still open for a moment, and hides the copy of its successor.
+            self._count(reading, [slot for slot in served if slot not in self._directory.served])
+
+    def _count(self, reading: _Reading, slots: Iterable[int]) -> None:
+        reading.missing.difference_update(slots)
+        if not reading.missing:
+            self._has_read_all = True
+            reading.end(None)
+
+    # --- Descriptions ---------------------------------------------------------------------------------------------
+
+    def describe(self, names: list[str], done: Described, *, is_brief: bool) -> None:
+        by_slot: defaultdict[int, list[str]] = defaultdict(list)
+        for name in names:
+            by_slot[slot_of(STREAM_PREFIX + name.encode(), self._view.slots)].append(name)
+        found: dict[str, Any] = {}
+        missing: list[str] = []
+
+        def on_replied(slot: int, failure: Mq9Error | None, body: bytes) -> None:
+            if slot not in by_slot:  # too late
+                return
+            asked = by_slot.pop(slot)
+            if failure is None:
+                found.update(msgspec.json.decode(body))
+            else:
+                missing.extend(asked)
+            if not by_slot:
+                timer.cancel()
+                done(found, sorted(missing))
+
+        def give_up() -> None:
+            for slot in list(by_slot):
+                on_replied(slot, error("UNAVAILABLE", reason="the slot has no broker"), b"")
+
+        if not names:
+            done(found, missing)
+            return
+        timer = self._hooks.call_later(STREAM_DIRECTORY_WAIT_S, give_up)
+        for slot, asked in list(by_slot.items()):
+            self._requests.request_slot(slot, DESCRIBE, _encode((asked, is_brief)), partial(on_replied, slot))
+
+    def _on_describe(self, slot: int, body: bytes, done: _Replied) -> None:
+        names, is_brief = msgspec.msgpack.decode(body)
+        done(None, msgspec.json.encode(self._directory.served[slot].describe(names, is_brief=is_brief)))

@@ -1,0 +1,1 @@
+"""Consumers of streams: what they deliver, and to whom."""

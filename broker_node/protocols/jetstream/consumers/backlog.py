@@ -1,0 +1,88 @@
+"""Finds the stored messages that a consumer has not delivered. Later messages reach its backlog as events of the stream."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from typing import TYPE_CHECKING, Final
+
+from broker_node.protocols.jetstream.consumers.sequences import Sequences
+from broker_node.protocols.jetstream.streams.subjects import Filter
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import pack_u64, subject_key, tier_range
+from mq9.protocol.priority import NORMAL
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+Steps = Generator[int, None, None]  # yields the number of rows that it has read
+
+_STEP_ROWS: Final = 1000
+_FEW_MESSAGES: Final = 200  # to read so many takes less time than a search in a large index
+_SEQ_BYTES: Final = 8
+_SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
+
+
+def fill_all(backlog: Sequences, stream: Stream, wanted: Filter, after: int) -> Steps:
+    """Add the messages after a sequence that match the filter."""
+    after, last = max(after, stream.first_seq - 1), stream.last_seq
+    if after >= last:
+        return
+    if wanted.is_all and stream.messages == last - stream.first_seq + 1:
+        backlog.add_range(after + 1, last)
+    elif wanted.is_all:
+        for keys in _keys(stream, Table.MESSAGE, *tier_range(stream.mailbox.id, NORMAL, after, last)):
+            backlog.add_all(map(_seq_in, keys))
+            yield len(keys)
+    elif last - after <= _FEW_MESSAGES:
+        while after < last:
+            found, after = stream.read_after(after, wanted, _FEW_MESSAGES)
+            backlog.add_all(seq for seq, _ in found)
+            yield _FEW_MESSAGES
+    else:
+        for keys in _index_keys(stream, wanted):
+            backlog.add_all(seq for key in keys if after < (seq := _seq_in(key)) <= last and wanted.matches(_subject_in(key)))
+            yield len(keys)
+
+
+def fill_last(backlog: Sequences, stream: Stream, wanted: Filter, between: tuple[int, int], *, per_subject: bool) -> Steps:
+    """Add the last matching message in the range (after, last], or that of each subject."""
+    after, last = between
+    if not per_subject and wanted.is_all and stream.read(last) is not None:
+        backlog.add(last)
+        return
+    subject, chosen = b"", 0  # `chosen` is in the backlog at once, so that its removal from the stream is noticed
+    for keys in _index_keys(stream, wanted):
+        for key in keys:
+            seq = _seq_in(key)
+            if not after < seq <= last or not wanted.matches(current := _subject_in(key)):
+                continue
+            if per_subject and current != subject:
+                subject, chosen = current, 0
+            if seq > chosen:
+                backlog.discard(chosen)
+                backlog.add(chosen := seq)
+        yield len(keys)
+
+
+def _index_keys(stream: Stream, wanted: Filter) -> Iterator[list[bytes]]:
+    """The parts of the index that can contain subjects of the filter. The rows of a subject are neighbours, and ascend."""
+    for start in wanted.starts():
+        prefix = subject_key(stream.mailbox.id, b"", 0)[:_SUBJECT_AT] + start
+        yield from _keys(stream, Table.SUBJECT, prefix, prefix[:-1] + bytes((prefix[-1] + 1,)))
+
+
+def _keys(stream: Stream, table: Table, start: bytes, stop: bytes) -> Iterator[list[bytes]]:
+    store = stream.mailbox.backend.store
+    while keys := store.keys(table, start, stop, _STEP_ROWS):
+        yield keys
+        if len(keys) < _STEP_ROWS:
+            return
+        start = keys[-1][:-_SEQ_BYTES] + pack_u64(_seq_in(keys[-1]) + 1)
+
+
+def _seq_in(key: bytes) -> int:
+    return int.from_bytes(key[-_SEQ_BYTES:])
+
+
+def _subject_in(key: bytes) -> bytes:
+    return key[_SUBJECT_AT : -_SEQ_BYTES - 1]

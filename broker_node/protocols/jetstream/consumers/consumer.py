@@ -1,0 +1,409 @@
+"""One consumer: which message is next, what is acknowledged, and when its rows are written.
+
+push.py and pull.py decide where a message goes. All work that no request causes runs in `_run`, in bounded steps, with one timer.
+"""
+
+from __future__ import annotations
+
+import logging
+from math import inf
+from typing import TYPE_CHECKING, Any, Final
+
+from broker_node.base.scans import Scan
+from broker_node.base.timers import Timer
+from broker_node.mailbox.mailboxes import Done
+from broker_node.protocols.jetstream.consumers.backlog import Steps, fill_all, fill_last
+from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, ConsumerConfig, parse_time_ms
+from broker_node.protocols.jetstream.consumers.consumer_store import Head
+from broker_node.protocols.jetstream.consumers.delivery_runs import deliver_run
+from broker_node.protocols.jetstream.consumers.pull import Pull
+from broker_node.protocols.jetstream.consumers.push import Push
+from broker_node.protocols.jetstream.consumers.sequences import Sequences
+from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
+from broker_node.protocols.jetstream.streams.advisories import advise
+from broker_node.protocols.jetstream.streams.subjects import Filter
+from mq9.errors import Mq9Error, StorageError, error
+from mq9.limits import CONSUMER_SAVE_S, CONSUMER_UNACKED_MAX, CONSUMER_WAITING_MAX
+from mq9.protocol.message import StoredMessage
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+    from broker_node.protocols.jetstream.consumers.consumers import Consumers
+
+log = logging.getLogger("mq9.jetstream")
+
+_STEP_MESSAGES: Final = 256
+_STEP_BYTES: Final = 1024 * 1024
+_STEP_DEADLINES: Final = 1000
+_RETRY_S: Final = 1.0  # after a failure of the store, or while the broker has too many scans or unacknowledged messages
+_WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
+
+
+class Consumer:
+    """`backlog` contains the messages that wait for their first delivery; it is complete when `is_filled`."""
+
+    def __init__(
+        self, owner: Consumers, config: ConsumerConfig, head: Head, unacked: Unacked, *, is_loaded: bool = False
+    ) -> None:
+        self.is_loaded = is_loaded  # from its rows
+        self.owner, self.stream, self.name = owner, owner.stream, config.name
+        self.config, self.head, self.unacked = config, head, unacked
+        self.partition: Partition = self.stream.partition
+        self.now_s = self.partition.clock.monotonic_s
+        self.filter = Filter(config.filters)
+        self.backlog = Sequences()
+        self.is_filled = False
+        self.is_closed = False
+        self.active_s = self.now_s()  # when a client last used the consumer
+        self.sender: Push | Pull = Push(self) if config.deliver_subject else Pull(self)
+        self._ack_subject = f"$JS.ACK.{self.stream.name}.{self.name}.".encode().replace(b"%", b"%%") + b"%d.%d.%d.%d.%d"
+        self._has_acks = config.ack_policy != "none"
+        may_move = self.partition.slot is not None and self.stream.mailbox.backend.is_writable
+        self.has_rows = is_loaded or config.is_stored or may_move  # the next leader continues every consumer
+        self._pause_ms = parse_time_ms(config.pause_until)
+        self._fill_s = inf  # when to start the search for the backlog
+        self._waiting: list[Done] = []  # for the complete backlog
+        self._delivered_ms = self._acked_ms = 0
+        self._items = 0  # as counted by the owner
+        self._save_s = inf
+        self._timer: Timer | None = None
+        self._timer_s = inf
+        self._refill()
+
+    def configure(self, config: ConsumerConfig, head: Head) -> None:
+        """Use a configuration that the rules for updates permit."""
+        if isinstance(self.sender, Pull) and config.priority_policy != self.config.priority_policy:
+            self.sender.priorities.unpin("admin")
+        old, self.config, self.head = self.config, config, head
+        self._pause_ms = parse_time_ms(config.pause_until)
+        if config.deliver_subject != old.deliver_subject:
+            self.sender.close(is_deleted=False)
+            self.sender = Push(self)
+        if config.filters != old.filters:
+            self.filter = Filter(config.filters)
+            self._refill()
+        self.active_s = self.now_s()
+        self.wake()
+
+    def close(self, *, is_deleted: bool) -> None:
+        """End all work, and tell the clients that wait."""
+        self.is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        self.sender.close(is_deleted=is_deleted)
+        self.owner.items.add(self.head.account, -self._items)
+        self._end_waiting(None)
+
+    # --- The backlog ----------------------------------------------------------------------------------------------
+
+    def _refill(self) -> None:
+        self.backlog, self.is_filled, self._fill_s = Sequences(), False, 0.0
+        self.wake()
+
+    def _start_filling(self) -> None:
+        """The search takes turns with the scans of other users. It belongs to no connection."""
+        backlog, self._fill_s = self.backlog, inf
+
+        def on_failed(failure: Mq9Error) -> None:
+            if backlog is self.backlog:
+                self._fill_s = self.now_s() + _RETRY_S
+                self._run_at(self._fill_s)
+            if isinstance(failure, StorageError):
+                self._end_waiting(failure)
+
+        self.partition.mailboxes.scans.run(-1 - self.head.number, self._fill(backlog), on_failed, self.head.account)
+
+    def _fill(self, backlog: Sequences) -> Scan:
+        steps = self._fill_steps()
+        while not self.is_closed and backlog is self.backlog and (rows := next(steps, None)) is not None:
+            yield rows
+        mailbox = self.stream.mailbox
+        if mailbox.staged_ops and not self.is_closed:  # the index may lack a message whose successor is not reported yet
+            mailbox.backend.commit.then(self._on_filled, backlog)
+        else:
+            self._on_filled(None, backlog)
+
+    def _fill_steps(self) -> Steps:
+        after, last, policy = self.unacked.after, self.head.last_seq, self.config.deliver_policy
+        if policy in ("last", "last_per_subject") and after < last:
+            yield from fill_last(self.backlog, self.stream, self.filter, (after, last), per_subject=policy != "last")
+            after = last
+        yield from fill_all(self.backlog, self.stream, self.filter, after)
+
+    def _on_filled(self, _: Mq9Error | None, backlog: Sequences) -> None:
+        if self.is_closed or backlog is not self.backlog:
+            return
+        self.is_filled = True
+        self.active_s = self.now_s()
+        if self.config.deliver_policy in ("last", "last_per_subject") and not self.unacked.consumer_seq:
+            self.unacked.after = backlog.first() - 1 if backlog.count else self.stream.last_seq
+        self._end_waiting(None)
+        self.owner.clean_soon()
+        self.wake()
+
+    def when_filled(self, done: Done) -> None:
+        """Call `done` when the number of pending messages is known, or the consumer is closed."""
+        if self.is_filled or self.is_closed:
+            done(None)
+        elif len(self._waiting) >= CONSUMER_WAITING_MAX:
+            done(error("LIMIT_EXCEEDED", reason="requests that wait for the consumer"))
+        else:
+            self._waiting.append(done)
+
+    def _end_waiting(self, failure: Mq9Error | None) -> None:
+        waiting, self._waiting = self._waiting, []
+        for done in waiting:
+            done(failure)
+
+    def on_stored(self, first: int, last: int) -> None:
+        """The stream has these new messages, which match the filter."""
+        self.backlog.add_range(max(first, self.unacked.after + 1), last)
+        if not self.sender.is_wanted:
+            self._count_items()
+        elif self._timer_s:
+            self.wake()
+
+    def on_removed(self, seq: int) -> None:
+        """The stream does not have this message any more."""
+        if seq > self.unacked.after:
+            self.backlog.discard(seq)
+        elif self.unacked.finish(seq) is not None:
+            self._save_soon()
+            self.wake()
+
+    def needs(self, seq: int) -> bool:
+        """Whether the message must stay in the stream for this consumer."""
+        return seq in self.backlog or seq in self.unacked
+
+    # --- Steps ----------------------------------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        """Something has changed: run a step soon."""
+        self._run_at(0.0)
+
+    def _run_at(self, time_s: float) -> None:
+        if time_s >= self._timer_s or self.is_closed:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        now_s = self.now_s()  # an earlier time would run before the timers that are due
+        self._timer_s = min(time_s, now_s + _WAIT_S_MAX)
+        self._timer = self.partition.timers.at(max(self._timer_s, now_s), self._on_timer)
+
+    def _on_timer(self) -> int:
+        self._timer, self._timer_s = None, inf
+        return self.run()
+
+    def run(self) -> int:
+        """Do one step of everything that is due, and set the timer. Returns the amount of work."""
+        try:
+            return self._run()
+        except StorageError as failure:
+            log.error("a consumer cannot read its stream: %s", failure.text)  # noqa: TRY400  # damaged data, not a bug
+            self._run_at(self.now_s() + _RETRY_S)
+            self.partition.on_damaged(failure)
+            return 1
+
+    def _run(self) -> int:
+        now_s = self.now_s()
+        work = 0
+        if self._fill_s <= now_s:
+            self._start_filling()
+        for seq, deliveries in self.unacked.expire(now_s, self.config.max_deliver, _STEP_DEADLINES):
+            self._save_soon()
+            self.advise("ADVISORY.CONSUMER.MAX_DELIVERIES", "advisory.v1.max_deliver", stream_seq=seq, deliveries=deliveries)
+        self.sender.begin()
+        pause_s = self.pause_s()
+        next_s = now_s + pause_s if pause_s else inf
+        if self.is_filled and not pause_s:
+            sent = self.unacked.consumer_seq
+            next_s = self._deliver(now_s)
+            if sent := self.unacked.consumer_seq - sent:
+                self._delivered_ms = self.partition.clock.wall_ms()
+                self._save_soon()
+                work += sent
+        next_s = min(next_s, self.sender.tick(now_s), self.unacked.next_deadline_s())
+        if self._save_s <= now_s:
+            self.save()
+        self._count_items()
+        if threshold_s := self.config.inactive_threshold / SECOND_NS:
+            if not self.is_filled or self.sender.has_client():
+                self.active_s = now_s
+            elif pause_s:
+                self.active_s = now_s + pause_s
+            elif self.active_s + threshold_s <= now_s:
+                self.owner.remove(self)
+            next_s = min(next_s, max(self.active_s + threshold_s, now_s + CONSUMER_SAVE_S))
+        self._run_at(min(next_s, self._save_s, self._fill_s))
+        return work
+
+    def _count_items(self) -> None:
+        items = len(self.unacked) + self.backlog.blocks + self.sender.waiting
+        if items != self._items and not self.is_closed:
+            self.owner.items.add(self.head.account, items - self._items)
+            self._items = items
+
+    def pause_s(self) -> float:
+        """How much longer the consumer is paused."""
+        return max(0, self._pause_ms - self.partition.clock.real_ms()) / 1000 if self._pause_ms else 0.0
+
+    # --- Delivering -----------------------------------------------------------------------------------------------
+
+    def _deliver(self, now_s: float) -> float:
+        """Send some messages. Returns when to continue."""
+        unacked, sender = self.unacked, self.sender
+        limit = self.config.max_ack_pending
+        limit = min(limit, CONSUMER_UNACKED_MAX) if limit > 0 else CONSUMER_UNACKED_MAX
+        is_crowded = self._has_acks and not self.owner.items.has_room(self.head.account, _STEP_MESSAGES)
+        room = min(_STEP_MESSAGES, (1 if is_crowded else limit) - len(unacked.open))
+        count, size = deliver_run(self, self._ack_subject, room, _STEP_BYTES, now_s)
+        for _ in range(_STEP_MESSAGES - count):
+            if size >= _STEP_BYTES:
+                break
+            if unacked.due.count:
+                seq = unacked.due.first()
+            elif self.backlog.count and len(unacked.open) < (1 if is_crowded else limit):
+                seq = self.backlog.first()
+            else:
+                return now_s + _RETRY_S if is_crowded and self.backlog.count else inf
+            if not sender.is_ready(now_s):
+                return inf
+            message = self.stream.read(seq)
+            if message is None:  # it is damaged
+                self.on_removed(seq)
+            else:
+                size += len(message.header) + len(message.payload)
+                self._send(seq, message, now_s)
+        return 0.0
+
+    def _send(self, seq: int, message: StoredMessage, now_s: float) -> None:
+        """Offer a message to the sender."""
+        unacked = self.unacked
+        is_new = seq > unacked.after
+        deliveries = 1 if is_new else unacked.open[seq].deliveries + 1
+        created_ns = (message.create_ms + self.partition.clock.shift_ms) * 1_000_000
+        reply = self._ack_subject % (deliveries, seq, unacked.consumer_seq + 1, created_ns, self.backlog.count - is_new)
+        header, payload = message.header, message.payload
+        if self.config.headers_only:
+            header, payload = (header[:-2] or b"NATS/1.0\r\n") + b"Nats-Msg-Size: %d\r\n\r\n" % len(payload), b""
+        if not self.sender.send(message.reply, reply, header, payload, now_s):
+            return
+        unacked.consumer_seq += 1
+        if is_new:
+            unacked.after = seq
+            self.backlog.discard(seq)
+        if self._has_acks:
+            unacked.on_delivered(seq, now_s + self.config.ack_wait_s(deliveries))
+        elif self.owner.removes_acked:
+            self.owner.release_soon(seq)
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether `max_ack_pending` permits no delivery."""
+        return 0 < self.config.max_ack_pending <= len(self.unacked.open) and not self.unacked.due.count
+
+    @property
+    def available(self) -> int:
+        """The messages that wait for a delivery."""
+        return self.backlog.count + self.unacked.due.count
+
+    # --- Acknowledgements -----------------------------------------------------------------------------------------
+
+    def acknowledge(self, seq: int) -> Delivered | None:
+        """A client has finished a message; with `ack_policy: all`, also the earlier ones. Returns it, if it was unfinished."""
+        message = self.unacked.open.get(seq) or self.unacked.exhausted.get(seq)
+        self.acknowledge_all([seq])
+        return message
+
+    def acknowledge_all(self, seqs: list[int]) -> None:
+        """`acknowledge` for several messages."""
+        finished = self.unacked.finish_all(self.unacked.up_to(max(seqs)) if self.config.ack_policy == "all" else seqs)
+        self._acked_ms = self.partition.clock.wall_ms()
+        if finished and self.owner.removes_acked:
+            with self.owner.store.commit.atomic():
+                self.save()
+                self.owner.release(finished)
+        elif finished:
+            self._save_soon()
+        if self.backlog.count and self.sender.is_wanted:
+            self.wake()
+
+    def postpone(self, seq: int, delay_s: float | None) -> None:
+        """Deliver a message again after this time. None: the client is still working, and gets its whole time again."""
+        message = self.unacked.open.get(seq)
+        if message is not None:
+            due_s = self.now_s() + (self.config.ack_wait_s(message.deliveries) if delay_s is None else delay_s)
+            self.unacked.postpone(seq, due_s)
+            self._save_soon()
+            self._run_at(due_s)
+
+    def advise(self, event: str, kind: str, **fields: object) -> None:
+        """Report an event to the subscribers of `$JS.EVENT.`, if there are any."""
+        advise(
+            self.partition, f"{event}.{self.stream.name}.{self.name}", kind, stream=self.stream.name, consumer=self.name, **fields
+        )
+
+    # --- Rows -----------------------------------------------------------------------------------------------------
+
+    def _save_soon(self, delay_s: float = CONSUMER_SAVE_S) -> None:
+        if not self.has_rows:
+            self.unacked.changed.clear()
+        elif self._save_s == inf:
+            self._save_s = self.now_s() + delay_s
+            self._run_at(self._save_s)
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether all changes are staged or durable."""
+        return self._save_s == inf
+
+    def save(self, done: Done | None = None) -> None:
+        """Stage the position and the changed rows. `done` runs when they are durable, with all earlier changes."""
+        store, unacked = self.owner.store, self.unacked
+        if self.has_rows:
+            store.stage_state(self.head.number, unacked)
+        changed, unacked.changed, self._save_s = unacked.changed, {}, inf
+        if self.has_rows or done is not None:
+            store.commit.then(self._on_saved, changed, done)
+
+    def _on_saved(self, failure: Mq9Error | None, changed: dict[int, Delivered | None], done: Done | None) -> None:
+        if failure is not None:  # the next position must not be stored without these rows
+            unacked = self.unacked
+            unacked.changed |= {seq: unacked.open.get(seq) or unacked.exhausted.get(seq) for seq in changed}
+            self._save_soon(_RETRY_S)
+        if done is not None:
+            done(failure)
+
+    # --- CONSUMER.INFO --------------------------------------------------------------------------------------------
+
+    def _time(self, time_ms: int = 0) -> str:
+        return self.stream.time_of(time_ms or self.partition.clock.wall_ms())
+
+    def _position(self, consumer_seq: int, seq: int, active_ms: int) -> dict[str, Any]:
+        position = {"consumer_seq": consumer_seq, "stream_seq": seq}
+        return {**position, "last_active": self._time(active_ms)} if active_ms else position
+
+    def info(self) -> dict[str, Any]:
+        """The body of the reply."""
+        unacked, has_client = self.unacked, self.sender.has_client()
+        info = {
+            "stream_name": self.stream.name,
+            "name": self.name,
+            "created": self._time(self.head.created_ms),
+            "config": self.config.shown(),
+            "delivered": self._position(unacked.consumer_seq, unacked.after, self._delivered_ms),
+            "ack_floor": self._position(*unacked.floor(), self._acked_ms),
+            "num_ack_pending": len(unacked.open),
+            "num_redelivered": unacked.redelivered,
+            "num_waiting": self.sender.waiting,
+            "num_pending": self.backlog.count,
+            "ts": self._time(),
+        }
+        if has_client and self.config.deliver_subject:
+            info["push_bound"] = True
+        return info | self.pause_info() | (self.sender.priorities.info() if isinstance(self.sender, Pull) else {})
+
+    def pause_info(self) -> dict[str, Any]:
+        """The fields of a consumer that is paused."""
+        pause_s = self.pause_s()
+        return {"paused": True, "pause_remaining": min(round(pause_s * SECOND_NS), (1 << 63) - 1)} if pause_s else {}

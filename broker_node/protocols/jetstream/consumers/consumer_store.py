@@ -1,0 +1,111 @@
+"""The rows of the consumers of one stream. Decision 0051 describes them."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from enum import IntEnum
+from math import inf
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import StorageBackend
+from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
+from broker_node.storage.interface import Table
+from broker_node.storage.records import seal, unseal
+from mq9.clock import Clock
+
+_KIND: Final = struct.Struct(">QB")
+_POSITION: Final = struct.Struct(">QBQ")
+_DELIVERED: Final = struct.Struct(">QBQQ")
+_ALL: Final = 1 << 62
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class _Kind(IntEnum):
+    """The kind in a CONSUMER key. The numbers are on disk: append, never renumber."""
+
+    HEAD = 0
+    POSITION = 1
+    DELIVERED = 2
+
+
+class Head(msgspec.Struct, array_like=True, frozen=True):
+    """The definition of a consumer. Stored as a msgpack array: append fields with defaults."""
+
+    number: int  # in the keys of its other rows
+    config: bytes  # JSON
+    created_ms: int
+    last_seq: int  # of the stream at that time
+    account: str = ""
+
+
+class ConsumerStore:
+    """Reads the rows, and puts changes into the open batch. The caller waits for the commit."""
+
+    def __init__(self, backend: StorageBackend, mailbox_id: int, clock: Clock) -> None:
+        self.commit = backend.commit
+        self._store = backend.store
+        self._id = mailbox_id
+        self._clock = clock
+
+    def heads(self) -> Iterator[Head]:
+        """All stored consumers."""
+        start, stop = _KIND.pack(self._id, _Kind.HEAD), _KIND.pack(self._id, _Kind.POSITION)
+        for key, value in self._store.scan(Table.CONSUMER, start, stop, _ALL):
+            yield msgspec.msgpack.decode(unseal(key, value), type=Head)
+
+    def numbers(self) -> list[int]:
+        """The consumers that have a position. This row is the last one that a removed consumer loses."""
+        start, stop = _KIND.pack(self._id, _Kind.POSITION), _KIND.pack(self._id, _Kind.DELIVERED)
+        return [_POSITION.unpack(key)[2] for key in self._store.keys(Table.CONSUMER, start, stop, _ALL)]
+
+    def load(self, number: int) -> Unacked:
+        """The position of a consumer, and its unfinished messages."""
+        key = _POSITION.pack(self._id, _Kind.POSITION, number)
+        after, consumer_seq, *_ = msgspec.msgpack.decode(unseal(key, self._store.get(Table.CONSUMER, key) or b""))
+        unacked = Unacked(after)
+        unacked.consumer_seq = consumer_seq
+        now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
+        for key, value in self._store.scan(Table.CONSUMER, *self._delivered_range(number), _ALL):
+            consumer_seq, deliveries, due_ms, *_ = msgspec.msgpack.decode(unseal(key, value))
+            due_s = now_s + (due_ms - now_ms) / 1000 if due_ms else inf
+            unacked.restore(_DELIVERED.unpack(key)[3], Delivered(consumer_seq, deliveries, due_s, has_row=True))
+        return unacked
+
+    def _delivered_range(self, number: int) -> tuple[bytes, bytes]:
+        return _POSITION.pack(self._id, _Kind.DELIVERED, number), _POSITION.pack(self._id, _Kind.DELIVERED, number + 1)
+
+    def stage_head(self, name: str, head: Head | None) -> None:
+        """None removes the consumer; `stage_cleanup` deletes its other rows after the commit."""
+        key = _KIND.pack(self._id, _Kind.HEAD) + name.encode()
+        if head is None:
+            self.commit.batch.delete(Table.CONSUMER, key)
+        else:
+            self.commit.batch.put(Table.CONSUMER, key, seal(key, _encode(head)))
+
+    def stage_state(self, number: int, unacked: Unacked) -> None:
+        """Write the position, and the rows in `unacked.changed`."""
+        batch = self.commit.batch
+        key = _POSITION.pack(self._id, _Kind.POSITION, number)
+        batch.put(Table.CONSUMER, key, seal(key, _encode((unacked.after, unacked.consumer_seq))))
+        now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
+        for seq, message in unacked.changed.items():
+            key = _DELIVERED.pack(self._id, _Kind.DELIVERED, number, seq)
+            if message is None:
+                batch.delete(Table.CONSUMER, key)
+                continue
+            message.has_row = True
+            due_ms = 0 if message.due_s == inf else max(1, now_ms + round((message.due_s - now_s) * 1000))
+            batch.put(Table.CONSUMER, key, seal(key, _encode((message.consumer_seq, message.deliveries, due_ms))))
+
+    def stage_cleanup(self, number: int, limit: int) -> bool:
+        """Delete up to `limit` rows of a consumer that is removed. Returns whether these were the last ones."""
+        keys = self._store.keys(Table.CONSUMER, *self._delivered_range(number), limit)
+        is_done = len(keys) < limit
+        if is_done:
+            keys.append(_POSITION.pack(self._id, _Kind.POSITION, number))
+        for key in keys:
+            self.commit.batch.delete(Table.CONSUMER, key)
+        return is_done

@@ -1,0 +1,35 @@
+"""The status that ends a pull request when its consumer moves to another broker (decision 0076).
+
+Some clients, such as nats-py, ignore `409 Leadership Change`, and wait until their own time is over. So the status contains the
+rest of the request, and the broker of the client sends it to the next leader. An older broker passes the status on.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from broker_node.base.subjects import JS_API_PREFIX
+from broker_node.pubsub.sublist import Subscription
+from mq9.nats.frames import Publish
+
+MOVED: Final = b"NATS/1.0 409 Leadership Change\r\n"
+
+_PENDING: Final = b"Nats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d\r\n"
+# It must match the whole header. A republished message has other lines too, so no publisher can cause a request.
+_WITH_REST: Final = re.compile(re.escape(MOVED + _PENDING).replace(b"%d", rb"\d+") + rb"mq9-pull: (\S+) ([^\r\n]+)\r\n\r\n")
+
+
+def moved_status(messages: int, size_bytes: int, names: str = "", rest: bytes = b"") -> bytes:
+    """The header block. `names`: STREAM.CONSUMER. `rest`: the body of a request for what is missing."""
+    line = b"mq9-pull: %b %b\r\n" % (names.encode(), rest) if rest else b""
+    return MOVED + _PENDING % (messages, size_bytes) + line + b"\r\n"
+
+
+def next_request(to: bytes, header: bytes, sub: Subscription) -> Publish | None:
+    """The request that replaces this status for a subscription. None: the subscription gets the status."""
+    found, inbox = _WITH_REST.fullmatch(header), to.rpartition(b".")[0]
+    is_own = sub.subject == to or (b"." in inbox and sub.subject.rpartition(b".")[0] == inbox)  # others only observe
+    if found is None or not is_own:
+        return None
+    return Publish(JS_API_PREFIX + b"CONSUMER.MSG.NEXT." + found[1], to, b"", found[2])

@@ -1,0 +1,242 @@
+"""Delivers the messages of consumers to subscriptions, on this broker and on others.
+
+A delivery differs from a core message: the client sees another subject than the one to which it has subscribed, no stream
+stores it, and the sender waits while the receiver is slow. With access control, only clients that may receive the stream get it.
+Advisories, such as that about a message with too many deliveries, take the same way. A stream can store them.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final, NamedTuple, Protocol, cast
+
+from broker_node.base.loop_hooks import LoopHooks
+from broker_node.base.loops import Parts
+from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX, JS_EVENT_PREFIX, STREAM_PREFIX
+from broker_node.client import Client
+from broker_node.protocols.jetstream.consumers.moved_pulls import MOVED, next_request
+from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.pubsub.sublist import Match, Sublist, Subscription
+from mq9.nats.frames import Publish
+from mq9.nats.subjects import has_wildcard
+
+_MATCHES_MAX: Final = 4096  # cached results; all are dropped when a subscription changes
+
+
+class Outgoing(NamedTuple):
+    """A message of a consumer."""
+
+    to: bytes  # selects the subscriptions
+    subject: bytes  # the client sees this one
+    reply: bytes
+    header: bytes
+    payload: bytes
+
+
+class OtherBrokers(Protocol):
+    """The subscriptions on the other brokers of a cluster."""
+
+    def has_interest(self, to: bytes) -> bool: ...
+
+    def has_subscriber(self, to: bytes, queue: bytes) -> bool: ...
+
+    def is_ready(self, to: bytes) -> bool:
+        """After False, `Outlet.wake` follows."""
+
+    def count_members(self, to: bytes, queue: bytes) -> int:
+        """The members of a queue group."""
+
+    def send(self, message: Outgoing, served: list[bytes]) -> bool:
+        """Send to plain subscriptions, and to the queue groups that are not `served`. Returns whether there are any."""
+
+
+class Outlet:
+    """The way from all consumers of a broker to their clients."""
+
+    def __init__(
+        self,
+        sublist: Sublist,
+        hooks: LoopHooks,
+        directory: Directory,
+        store: Callable[[Publish, bytes], None],
+        request: Callable[[Client, Publish], None],
+        random_unit: Callable[[], float] = random.random,
+    ) -> None:
+        """`store` publishes a message to the stream with this name. `request` processes a JetStream request of a client."""
+        self.others: OtherBrokers | None = None
+        self._directory = directory
+        self._store = store
+        self._request = request
+        self._sublist = sublist
+        self._hooks = hooks
+        self._random = random_unit
+        self._matches: dict[bytes, Match] = {}
+        self._watchers: dict[bytes, dict[Callable[[], None], None]] = {}
+        self._due: dict[bytes, None] = {}  # subjects whose watchers are called soon
+        self._blocked: dict[int, set[bytes]] = {}  # by the id of a slow client: the subjects that wait for it
+        sublist.on_change = self.on_interest_changed
+
+    # --- For consumers --------------------------------------------------------------------------------------------
+
+    def send(self, to: bytes, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> bool:
+        """Deliver to the subscriptions to `to`, and to one member of each queue group. Returns whether there are any."""
+        message, match = Outgoing(to, subject, reply, header, payload), self._match(to)
+        if stream := self._stream_of(to):
+            self._hooks.call_soon(lambda: self._store(Publish(to, b"", header, payload), stream))
+        if self.others is None:
+            return self.deliver(message, match.plain, match.queues)
+        here = [members for members in match.queues if self._is_turn_here(self.others, to, members)]
+        is_sent = self.others.send(message, [members[0].queue for members in here])
+        return self.deliver(message, match.plain, here) or is_sent
+
+    def only_receiver(self, to: bytes, reply: bytes) -> Callable[[Parts], None] | None:
+        """What delivers many messages with reply subjects like this one, if only one subscription gets them, and is ready."""
+        match = self._match(to)
+        if len(match.plain) != 1 or match.queues or (self.others is not None and self.others.has_interest(to)):
+            return None
+        [sub] = match.plain
+        receive = getattr(sub.client, "receive_parts", None)  # of a session
+        if receive is None or sub.limit or self._stream_of(to) or not _may_read(sub, reply) or not _client(sub).is_ready():
+            return None
+        return partial(receive, sub)
+
+    def has_interest(self, to: bytes) -> bool:
+        """Whether a client has subscribed to the subject, or a stream stores these advisories."""
+        match = self._match(to)
+        is_here = bool(match.plain or match.queues or self._stream_of(to))
+        return is_here or (self.others is not None and self.others.has_interest(to))
+
+    def store(self, message: Publish) -> None:
+        """Publish to the stream that has the subject of the message, if there is one."""
+        if stream := self._directory.stream_of(message.subject):
+            self._hooks.call_soon(lambda: self._store(message, stream))
+
+    def _stream_of(self, to: bytes) -> bytes:
+        return self._directory.stream_of(to) if to.startswith(JS_EVENT_PREFIX) else b""
+
+    def has_subscriber(self, to: bytes, queue: bytes = b"") -> bool:
+        """`has_interest` without subscriptions with wildcards. With `queue`, only the members of this group count."""
+        match = self._match(to)
+        if any(sub.subject == to and queue in (b"", sub.queue) for subs in (match.plain, *match.queues) for sub in subs):
+            return True
+        return self.others is not None and self.others.has_subscriber(to, queue)
+
+    def is_ready(self, to: bytes) -> bool:
+        """Whether the subscribers can take more. If not, the watchers of the subject are called when they can."""
+        return self.is_ready_here(to) and (self.others is None or self.others.is_ready(to))
+
+    def watch(self, to: bytes, callback: Callable[[], None]) -> None:
+        """Call `callback` when `has_interest` or `is_ready` may have changed; never during another call of this class."""
+        self._watchers.setdefault(to, {})[callback] = None
+
+    def unwatch(self, to: bytes, callback: Callable[[], None]) -> None:
+        """End a `watch`, if it exists."""
+        callbacks = self._watchers.get(to, {})
+        callbacks.pop(callback, None)
+        if not callbacks:
+            self._watchers.pop(to, None)
+
+    # --- The subscriptions here -----------------------------------------------------------------------------------
+
+    def _match(self, to: bytes) -> Match:
+        match = self._matches.get(to)
+        if match is None:
+            if len(self._matches) >= _MATCHES_MAX:
+                self._matches.clear()
+            match = self._matches[to] = self._sublist.select(to, lambda sub: _may_get(sub, to))
+        return match
+
+    def _is_turn_here(self, others: OtherBrokers, to: bytes, members: tuple[Subscription, ...]) -> bool:
+        """Every member of a queue group has the same chance, on whatever broker it is."""
+        return self._random() * (len(members) + others.count_members(to, members[0].queue)) < len(members)
+
+    def deliver(self, message: Outgoing, plain: Iterable[Subscription], queues: Iterable[tuple[Subscription, ...]]) -> bool:
+        """Deliver to subscriptions of this broker. Returns whether one has got the message."""
+        _, subject, reply, header, payload = message
+        receivers = [sub for sub in plain if _may_read(sub, reply)]
+        for members in queues:
+            permitted = [sub for sub in members if _may_read(sub, reply)]
+            ready = [sub for sub in permitted if _client(sub).is_ready()] or permitted
+            if ready:
+                receivers.append(ready[int(self._random() * len(ready))])
+        for sub in receivers:
+            if not reply and header.startswith(MOVED) and (request := next_request(message.to, header, sub)):
+                self._hooks.call_soon(partial(self._pull_again, _client(sub), request))  # the partition may be closing now
+            else:
+                sub.client.receive(sub, subject, reply, header, payload)
+        return bool(receivers)
+
+    def _pull_again(self, client: Client, request: Publish) -> None:
+        if client.presence.is_connected:
+            self._request(client, request)
+
+    def deliver_from_other(self, message: Outgoing, queues: list[bytes], *, is_plain: bool) -> None:
+        """Deliver the message of a consumer on another broker, which has chosen the queue groups."""
+        match = self._match(message.to)
+        self.deliver(message, match.plain if is_plain else (), [each for each in match.queues if each[0].queue in queues])
+
+    def is_ready_here(self, to: bytes) -> bool:
+        """`is_ready` for the subscriptions of this broker. A subscriber with a wildcard cannot stop the others."""
+        match = self._match(to)
+        exact = [sub for sub in match.plain if sub.subject == to]
+        groups = [*[(sub,) for sub in exact], *match.queues] or [match.plain]
+        for members in groups:
+            if members and not any(_client(sub).is_ready() for sub in members):
+                for sub in members:
+                    self._blocked.setdefault(_client(sub).id, set()).add(to)
+                return False
+        return True
+
+    # --- Events ---------------------------------------------------------------------------------------------------
+
+    def on_interest_changed(self, pattern: bytes) -> None:
+        """A subscription has begun or ended, here or on another broker."""
+        self._matches.clear()
+        if not self._watchers:
+            return
+        if not has_wildcard(pattern):
+            self.wake(pattern)
+            return
+        prefix = pattern.partition(b"*")[0].removesuffix(b">")
+        for to in [to for to in self._watchers if to.startswith(prefix)]:
+            self.wake(to)
+
+    def on_client_changed(self, client: Client) -> None:
+        """The socket of a client has accepted queued bytes, or has closed."""
+        for to in self._blocked.pop(client.id, ()):
+            self.wake(to)
+
+    def wake(self, to: bytes) -> None:
+        """Call the watchers of a subject soon."""
+        if to in self._watchers:
+            if not self._due:
+                self._hooks.call_soon(self._call_watchers)
+            self._due[to] = None
+
+    def _call_watchers(self) -> None:
+        due, self._due = self._due, {}
+        for to in due:
+            for callback in list(self._watchers.get(to, ())):
+                if callback in self._watchers.get(to, ()):  # an earlier one may have ended it
+                    callback()
+
+
+def _client(sub: Subscription) -> Client:
+    return cast("Client", sub.client)
+
+
+def _may_get(sub: Subscription, to: bytes) -> bool:
+    """A client needs no grant to subscribe to its own inbox, whose name has no wildcard."""
+    if sub.may_receive is None or sub.may_receive(to):
+        return True
+    return sub.subject.startswith(INBOX_PREFIX) and not has_wildcard(sub.subject.split(b".")[1])
+
+
+def _may_read(sub: Subscription, reply: bytes) -> bool:
+    """The reply subject of a stored message names its stream. Other messages only have a status."""
+    access = _client(sub).access
+    if access is None or not reply.startswith(JS_ACK_PREFIX):
+        return True
+    return access.decide("receive", STREAM_PREFIX + reply.split(b".", 3)[2]).is_permitted

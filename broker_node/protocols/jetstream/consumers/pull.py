@@ -1,0 +1,365 @@
+"""The open requests of a pull consumer. They get its messages in turns, and end with the statuses of nats-server."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from broker_node.base.timers import Timer
+from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, Number
+from broker_node.protocols.jetstream.consumers.moved_pulls import moved_status
+from broker_node.protocols.jetstream.consumers.priorities import WRONG_PIN, Claim, Priorities
+from broker_node.protocols.jetstream.consumers.push import HEARTBEAT
+from mq9.limits import CONSUMER_WAITING_MAX
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.consumers.consumer import Consumer
+
+_ENDED: Final = b"NATS/1.0 %b\r\nNats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d\r\n\r\n"
+_RANKED_MAX: Final = 512  # requests of a consumer with priorities: each message may have to examine all
+_HEARTBEAT_S_MIN: Final = 0.01  # so that one request cannot keep the broker busy
+_ABSENT_S: Final = 10.0  # in a cluster, a request waits this long for its client to subscribe again at another broker
+_WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
+
+
+class _Body(msgspec.Struct, omit_defaults=True):
+    """The body of CONSUMER.MSG.NEXT. Durations are nanoseconds."""
+
+    batch: Number | None = None
+    expires: Number | None = None
+    max_bytes: Number | None = None
+    no_wait: bool | None = None
+    idle_heartbeat: Number | None = None
+    min_pending: Number | None = None
+    min_ack_pending: Number | None = None
+    id: str | None = None
+    group: str | None = None
+    priority: Number | None = None
+
+
+_bodies: Final = msgspec.json.Decoder(_Body)
+
+
+@dataclass(slots=True, eq=False)
+class _Request:
+    """An open request. Times are monotonic."""
+
+    to: bytes
+    messages: int  # that it still wants
+    size: int  # bytes that it still accepts; 0: any number
+    is_no_wait: bool
+    expires_s: float
+    heartbeat_s: float  # the interval; infinite without heartbeats
+    sent_s: float  # of the latest message or heartbeat
+    claim: Claim
+    body: _Body
+    has_messages: bool = False
+    timer: Timer | None = None
+
+
+def status(text: str) -> bytes:
+    """The header block of a message that only has a status, such as `404 No Messages`."""
+    return f"NATS/1.0 {text}\r\n\r\n".encode()
+
+
+def _parse(payload: bytes) -> _Body:
+    """Older clients send only a number, or nothing."""
+    payload = payload.strip()
+    if payload.startswith(b"{"):
+        return _bodies.decode(payload)
+    return _Body(batch=int(payload) if payload.isdigit() and len(payload) < 19 else 1)
+
+
+class Pull:
+    """The requests, in the order of their turns."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._outlet = consumer.partition.outlet
+        self._requests: OrderedDict[_Request, None] = OrderedDict()
+        self._no_wait: dict[_Request, None] = {}  # those that end when there are no more messages
+        self._subjects: dict[bytes, int] = {}  # how many requests have each reply subject
+        self._absent: dict[bytes, _Request] = {}  # by reply subject: requests whose client may be moving to another broker
+        self._wanted = 0  # messages, by all requests
+        self.priorities = Priorities(consumer)
+
+    @property
+    def waiting(self) -> int:
+        return len(self._requests)
+
+    @property
+    def is_wanted(self) -> bool:
+        return bool(self._requests)
+
+    @property
+    def has_absent(self) -> bool:
+        """Whether a request waits for its client to return."""
+        return bool(self._absent)
+
+    def close(self, *, is_deleted: bool) -> None:
+        self._resume_returned()
+        for request in list(self._absent.values()):
+            self._end_absence(request)
+        for request in list(self._requests):
+            self._end(request, status("409 Consumer Deleted") if is_deleted else self._moved_status(request))
+
+    def _moved_status(self, request: _Request) -> bytes:
+        """The client asks again for what is missing. In a cluster, its broker does that."""
+        consumer, body = self._consumer, request.body
+        if consumer.partition.slot is None:
+            return moved_status(request.messages, request.size)
+        rest = msgspec.structs.replace(body, batch=request.messages, max_bytes=request.size or None)
+        if (body.expires or 0) > 0:
+            rest.expires = max(1, min(body.expires or 0, int((request.expires_s - consumer.now_s()) * SECOND_NS)))
+            rest.idle_heartbeat = min(body.idle_heartbeat or 0, rest.expires // 2) or None
+        names = f"{consumer.stream.name}.{consumer.name}"
+        return moved_status(request.messages, request.size, names, msgspec.json.encode(rest))
+
+    def on_shutdown(self, is_leaving: Callable[[bytes], bool]) -> None:
+        """End the requests of clients that the broker disconnects. Without a status, some never pull again."""
+        for request in [each for each in self._requests if is_leaving(each.to)]:
+            self._end(request, _ENDED % (b"409 Server Shutdown", request.messages, request.size))
+
+    # --- Requests -------------------------------------------------------------------------------------------------
+
+    def add(self, to: bytes, payload: bytes) -> None:
+        """A client asks for messages."""
+        consumer = self._consumer
+        now_s = consumer.active_s = consumer.now_s()
+        try:
+            body = _parse(payload)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            self._send_status(to, status("400 Bad Request - the body is not a pull request in JSON"))
+            return
+        claim = Claim(body.group or "", body.min_pending or 0, body.min_ack_pending or 0, body.priority or 0, body.id or "")
+        if refusal := self.priorities.refusal(claim) or self._refusal(body) or self._lack_of_room():
+            if not (body.idle_heartbeat and "MaxWaiting" in refusal):  # this client would repeat its request at once
+                self._send_status(to, status(refusal))
+            return
+        request = _Request(
+            to=to,
+            messages=max(body.batch or 1, 1),
+            size=max(body.max_bytes or 0, 0),
+            is_no_wait=bool(body.no_wait),
+            expires_s=now_s + body.expires / SECOND_NS if body.expires else inf,
+            heartbeat_s=max(body.idle_heartbeat / SECOND_NS, _HEARTBEAT_S_MIN) if body.idle_heartbeat else inf,
+            sent_s=now_s,
+            claim=claim if consumer.config.priority_groups else Claim("", 0, 0, 0, ""),
+            body=body,
+        )
+        self.priorities.on_request(claim, now_s)
+        if to in self._absent:  # the client has returned, and asks again by itself
+            self._end_absence(self._absent[to])
+        self._open(request)
+        if consumer.config.priority_groups:
+            consumer.wake()  # a request with a higher priority may have arrived at the same time
+        else:
+            consumer.run()
+        if request in self._requests:
+            self._set_timer(request)
+
+    def _open(self, request: _Request) -> None:
+        self._requests[request] = None
+        self._wanted += request.messages
+        if request.is_no_wait:
+            self._no_wait[request] = None
+        self._subjects[request.to] = self._subjects.get(request.to, 0) + 1
+        self._outlet.watch(request.to, self._consumer.wake)
+
+    def _refusal(self, body: _Body) -> str:
+        """The status for a request that is wrong, or that would only wait in vain."""
+        consumer, config = self._consumer, self._consumer.config
+        if (body.idle_heartbeat or 0) > 0 and 2 * (body.idle_heartbeat or 0) > (body.expires or 0):
+            return "400 Bad Request - heartbeat value too large"
+        if (body.idle_heartbeat or 0) < 0:
+            return "400 Bad Request - heartbeat value is negative"
+        if 0 < config.max_batch < (body.batch or 0):
+            return f"409 Exceeded MaxRequestBatch of {config.max_batch}"
+        if 0 < config.max_expires < (body.expires or 0):
+            return f"409 Exceeded MaxRequestExpires of {_duration(config.max_expires)}"
+        if 0 < config.max_bytes < (body.max_bytes or 0):
+            return f"409 Exceeded MaxRequestMaxBytes of {config.max_bytes}"
+        if body.no_wait and consumer.is_filled:
+            if not consumer.available and not body.expires:
+                return "404 No Messages"
+            if self.has_client() and 0 < consumer.available < self._wanted:
+                return "408 Requests Pending"
+        return ""
+
+    def _lack_of_room(self) -> str:
+        consumer = self._consumer
+        limit = min(consumer.config.max_waiting, _RANKED_MAX if consumer.config.priority_groups else CONSUMER_WAITING_MAX)
+        if len(self._requests) >= limit:
+            self._drop_abandoned()
+        has_room = not self._requests or consumer.owner.items.has_room(consumer.head.account)
+        return "" if has_room and len(self._requests) < limit else "409 Exceeded MaxWaiting"
+
+    def _drop_abandoned(self) -> None:
+        gone = {to for to in self._subjects if not self._outlet.has_interest(to)}
+        for request in [each for each in self._requests if each.to in gone] if gone else ():
+            self._end(request)
+
+    def has_client(self) -> bool:
+        """Whether a client waits for messages. Ends the first requests if no client has subscribed to their replies."""
+        while self._requests and not self._outlet.has_interest((request := next(iter(self._requests))).to):
+            self._set_aside(request)
+        return bool(self._requests)
+
+    def _end(self, request: _Request, header: bytes = b"") -> None:
+        consumer, to = self._consumer, request.to
+        del self._requests[request]
+        self._no_wait.pop(request, None)
+        self._wanted -= request.messages
+        consumer.active_s = consumer.now_s()
+        if request.timer is not None:
+            request.timer.cancel()
+        self._subjects[to] -= 1
+        if not self._subjects[to]:
+            del self._subjects[to]
+            self._outlet.unwatch(to, consumer.wake)
+        if header:
+            self._send_status(to, header)
+
+    def _send_status(self, to: bytes, header: bytes) -> None:
+        self._outlet.send(to, to, b"", header, b"")
+
+    # --- Clients that move to another broker ----------------------------------------------------------------------
+
+    def _set_aside(self, request: _Request) -> None:
+        """No client gets the replies now. One that connects again expects its request to continue."""
+        consumer, to = self._consumer, request.to
+        self._end(request)
+        has_room = to not in self._absent and len(self._absent) < min(consumer.config.max_waiting, _RANKED_MAX)
+        if consumer.partition.slot is not None and has_room and not self._outlet.has_interest(to):
+            self._absent[to] = request
+            self._outlet.watch(to, self._resume_returned)
+            until_s = min(request.expires_s, consumer.now_s() + _ABSENT_S)
+            request.timer = consumer.partition.timers.at(until_s, self._end_absence, request)
+
+    def _resume_returned(self) -> None:
+        for request in [each for to, each in self._absent.items() if self._outlet.has_interest(to)]:
+            self._end_absence(request)
+            if not self._lack_of_room():
+                self._open(request)
+                self._set_timer(request)
+                self._consumer.wake()
+
+    def _end_absence(self, request: _Request) -> None:
+        del self._absent[request.to]
+        self._outlet.unwatch(request.to, self._resume_returned)
+        if request.timer is not None:
+            request.timer.cancel()
+
+    # --- Messages -------------------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """A step begins: the first request must have a client."""
+        self.has_client()
+
+    def is_ready(self, now_s: float) -> bool:
+        """Whether a request can take a message now. This request is then the first one."""
+        requests = self._requests
+        while requests and (request := next(iter(requests))).expires_s <= now_s and request.timer is not None:
+            self._end(request, _ENDED % (b"408 Request Timeout", request.messages, request.size))  # its timer is late
+        if self._consumer.config.priority_groups:
+            return self._choose()
+        for _ in range(len(requests)):
+            request = next(iter(requests))
+            if self._outlet.is_ready(request.to):
+                return True
+            requests.move_to_end(request)
+        return False
+
+    def _choose(self) -> bool:
+        """`is_ready` with priorities."""
+        best: tuple[int, _Request] | None = None
+        for request in list(self._requests):
+            if self.priorities.is_outdated(request.claim):
+                self._end(request, _ENDED % (WRONG_PIN.encode(), request.messages, request.size))
+                continue
+            rank = self.priorities.rank(request.claim)
+            if rank is not None and (best is None or rank < best[0]) and self._outlet.is_ready(request.to):
+                best = rank, request
+                if not rank:
+                    break
+        if best is not None:
+            self._requests.move_to_end(best[1], last=False)
+        return best is not None
+
+    def send(self, subject: bytes, reply: bytes, header: bytes, payload: bytes, now_s: float) -> bool:
+        """Offer a message to the first request. Returns whether it has taken it; if not, it has ended."""
+        request = next(iter(self._requests))
+        if pin := self.priorities.pin_for_message():
+            header = (header[:-2] or b"NATS/1.0\r\n") + b"Nats-Pin-Id: %b\r\n\r\n" % pin.encode()
+        size = len(subject) + len(reply) + len(header) + len(payload)
+        if 0 < request.size < size:
+            self._end(request, _ENDED % (b"409 Message Size Exceeds MaxBytes", request.messages, request.size))
+            return False
+        if not self._outlet.send(request.to, subject, reply, header, payload):
+            self._set_aside(request)
+            return False
+        if pin:
+            self.priorities.on_sent(request.claim, pin, now_s)
+        is_full = request.size == size
+        request.size = max(request.size - size, 0)
+        request.messages -= 1
+        self._wanted -= 1
+        request.sent_s, request.has_messages = now_s, True
+        if is_full or not request.messages:
+            self._end(request, _ENDED % (b"409 Batch Completed", 0, request.size) if request.size else b"")
+        else:
+            self._requests.move_to_end(request)
+        return True
+
+    def only_request(self, now_s: float) -> tuple[bytes, int]:
+        """The reply subject of the only request, and how many messages of any size it takes. Otherwise these are 0."""
+        if len(self._requests) != 1 or self._consumer.config.priority_groups:
+            return b"", 0
+        request = next(iter(self._requests))
+        return request.to, 0 if request.size or request.expires_s <= now_s else request.messages
+
+    def on_run_sent(self, count: int, now_s: float) -> None:
+        """The only request has got so many messages."""
+        request = next(iter(self._requests))
+        request.messages -= count
+        self._wanted -= count
+        request.sent_s, request.has_messages = now_s, True
+        if not request.messages:
+            self._end(request)
+
+    # --- Time -----------------------------------------------------------------------------------------------------
+
+    def tick(self, now_s: float) -> float:
+        """End a step: requests with `no_wait` end if there are no more messages. Each request has a timer of its own."""
+        consumer = self._consumer
+        if self._no_wait and consumer.is_filled and (not consumer.available or consumer.is_blocked or consumer.pause_s()):
+            for request in [each for each in self._no_wait if each.has_messages or each.expires_s == inf]:
+                self._end(request, status("404 No Messages"))
+        return self.priorities.tick(now_s)
+
+    def _set_timer(self, request: _Request) -> None:
+        due_s = min(request.expires_s, request.sent_s + request.heartbeat_s, self._consumer.now_s() + _WAIT_S_MAX)
+        request.timer = self._consumer.partition.timers.at(due_s, self._on_timer, request)
+
+    def _on_timer(self, request: _Request) -> None:
+        now_s, unacked = self._consumer.now_s(), self._consumer.unacked
+        if request.expires_s <= now_s:
+            self._end(request, _ENDED % (b"408 Request Timeout", request.messages, request.size))
+        elif not self._outlet.has_interest(request.to):
+            self._set_aside(request)
+        if request not in self._requests:
+            self._consumer.wake()
+            return
+        if request.sent_s + request.heartbeat_s <= now_s:
+            request.sent_s = now_s
+            self._send_status(request.to, HEARTBEAT % (unacked.consumer_seq, unacked.after, b""))
+        self._set_timer(request)
+
+
+def _duration(time_ns: int) -> str:
+    return f"{time_ns / SECOND_NS:g}s" if time_ns >= SECOND_NS else f"{time_ns / 1_000_000:g}ms"

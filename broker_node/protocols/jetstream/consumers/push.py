@@ -1,0 +1,114 @@
+"""Sends the messages of a push consumer to its deliver subject, with heartbeats, flow control and a rate limit."""
+
+from __future__ import annotations
+
+import secrets
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS
+from mq9.limits import CONSUMER_FLOW_BYTES
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.consumers.consumer import Consumer
+
+HEARTBEAT: Final = b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: %d\r\nNats-Last-Stream: %d\r\n%b\r\n"
+_FLOW_REQUEST: Final = b"NATS/1.0 100 FlowControl Request\r\n\r\n"
+_DELETED: Final = b"NATS/1.0 409 Consumer Deleted\r\n\r\n"
+_BURST_S: Final = 0.1  # with a rate limit, the bytes of this time can be sent at once
+
+
+class Push:
+    """`is_wanted`: a client subscribes to the deliver subject."""
+
+    waiting: Final = 0  # only pull consumers have requests
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._outlet = consumer.partition.outlet
+        self._to = consumer.config.deliver_subject.encode()
+        self.is_wanted = False
+        self._is_refused = False  # no subscriber may read the stream
+        self._sent_s = 0.0  # of the latest message or heartbeat
+        self._rate_s = 0.0  # the rate limit permits the next message at this time
+        self._flow_bytes = 0  # sent, and not confirmed by an answer to a flow control request
+        self._asked_bytes = 0  # the part of them before the open request
+        self._flow_subject = b""  # of the open request
+        self._outlet.watch(self._to, consumer.wake)
+
+    def close(self, *, is_deleted: bool) -> None:
+        self._outlet.unwatch(self._to, self._consumer.wake)
+        if is_deleted and self._consumer.config.idle_heartbeat:  # other clients do not expect a status
+            self._outlet.send(self._to, self._to, b"", _DELETED, b"")
+
+    def has_client(self) -> bool:
+        """Whether a client subscribes without a wildcard. A new subscriber knows nothing of earlier flow control requests."""
+        has_interest = self._outlet.has_subscriber(self._to, self._consumer.config.deliver_group.encode())
+        if has_interest != self.is_wanted:
+            self.is_wanted = has_interest
+            self._sent_s = self._consumer.active_s = self._consumer.now_s()
+            self._flow_bytes, self._flow_subject = 0, b""
+            if has_interest and self._may_have_gap():
+                self._sent_s = -inf  # the heartbeat shows the gap, and the client creates a new consumer at once
+        return has_interest
+
+    def _may_have_gap(self) -> bool:
+        """Whether this is an ordered consumer that has moved to another broker, or whose client has."""
+        consumer = self._consumer
+        is_ordered = consumer.config.ack_policy == "none" and not consumer.config.durable_name
+        return is_ordered and consumer.partition.slot is not None and (consumer.is_loaded or consumer.unacked.consumer_seq > 0)
+
+    def begin(self) -> None:
+        """A step begins. Subscriptions may have changed since the last one."""
+        self._is_refused = False
+        self.has_client()
+
+    def is_ready(self, now_s: float) -> bool:
+        """Whether a message can be sent now."""
+        if self._is_refused or not self.is_wanted:
+            return False
+        return self._flow_bytes <= CONSUMER_FLOW_BYTES and self._rate_s <= now_s and self._outlet.is_ready(self._to)
+
+    def send(self, subject: bytes, reply: bytes, header: bytes, payload: bytes, now_s: float) -> bool:
+        """Returns whether a client gets the message."""
+        if not self._outlet.send(self._to, subject, reply, header, payload):
+            self._is_refused = True
+            return False
+        consumer, size = self._consumer, len(subject) + len(reply) + len(header) + len(payload)
+        self._sent_s = now_s
+        if consumer.config.rate_limit_bps:
+            self._rate_s = max(self._rate_s, now_s - _BURST_S) + 8 * size / consumer.config.rate_limit_bps
+        if consumer.config.flow_control:
+            self._flow_bytes += size
+            self._ask_if_due()
+        return True
+
+    def _ask_if_due(self) -> None:
+        if not self._flow_subject and 2 * self._flow_bytes > CONSUMER_FLOW_BYTES:
+            consumer = self._consumer
+            self._flow_subject = f"$JS.FC.{consumer.stream.name}.{consumer.name}.{secrets.token_hex(4)}".encode()
+            self._asked_bytes = self._flow_bytes
+            self._outlet.send(self._to, self._to, self._flow_subject, _FLOW_REQUEST, b"")
+
+    def on_flow_answer(self, token: bytes) -> None:
+        """The client has processed the messages before a flow control request."""
+        if self._flow_subject.endswith(b"." + token):
+            self._flow_bytes -= self._asked_bytes
+            self._flow_subject = b""
+            self._ask_if_due()
+            self._consumer.wake()
+
+    def tick(self, now_s: float) -> float:
+        """End a step: send a heartbeat if it is due. Returns when the next step is needed."""
+        if not self.is_wanted:
+            return inf
+        next_s = self._rate_s if self._rate_s > now_s else inf
+        interval_s = self._consumer.config.idle_heartbeat / SECOND_NS
+        if not interval_s:
+            return next_s
+        if self._sent_s + interval_s <= now_s:
+            self._sent_s = now_s
+            unacked = self._consumer.unacked
+            stalled = b"Nats-Consumer-Stalled: %b\r\n" % self._flow_subject if self._flow_subject else b""
+            self._outlet.send(self._to, self._to, b"", HEARTBEAT % (unacked.consumer_seq, unacked.after, stalled), b"")
+        return min(next_s, self._sent_s + interval_s)

@@ -1,0 +1,1 @@
+"""Streams: their configuration, messages, subjects and copies."""

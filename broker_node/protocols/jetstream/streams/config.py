@@ -1,0 +1,357 @@
+"""The configuration of a stream, with the defaults, rules and error codes of nats-server."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from itertools import combinations
+from typing import Annotated, Any, Final, Literal, TypeVar
+
+import msgspec
+
+from broker_node.protocols.jetstream.streams.errors import JetStreamError, invalid_json
+from broker_node.protocols.jetstream.streams.subjects import is_valid, matches, overlap
+from broker_node.protocols.jetstream.streams.transform import Transform
+from mq9 import limits
+
+SECOND_NS: Final = 1_000_000_000
+MILLISECOND_NS: Final = 1_000_000
+
+Number = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
+Sequence = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+
+_T = TypeVar("_T")
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_WINDOW_NS: Final = 120 * SECOND_NS
+_DURATION_NS_MIN: Final = 100 * MILLISECOND_NS
+_REPLICAS_MAX: Final = 5
+_FIRST_SEQ_MAX: Final = 1 << 62
+NOT_IN_NAMES: Final = frozenset(".*>/\\~ \x7f" + "".join(map(chr, range(32))))
+_UNLIMITED: Final = ("max_consumers", "max_msgs", "max_bytes", "max_msgs_per_subject", "max_msg_size")
+_UNSUPPORTED: Final = ("template_owner",)
+_OMITTED_IF_EMPTY: Final = (
+    "description", "no_ack", "placement", "first_seq", "discard_new_per_subject", "subject_delete_marker_ttl", "persist_mode",
+    "metadata", "republish", "subject_transform", "subjects", "mirror", "sources", "allow_atomic", "allow_batched",
+    "allow_msg_counter", "allow_msg_schedules",
+)  # fmt: skip
+_RESERVED: Final = (b"$JS.>", b"$JSC.>", b"$NRG.>", b"$SYS.>", b"$mq9.>")
+_EVENTS: Final = (b"$JS.EVENT.>", b"$SYS.ACCOUNT.>")
+
+
+class Mapping(msgspec.Struct, omit_defaults=True):
+    """A subject that matches `src` becomes `dest`."""
+
+    src: str = ""
+    dest: str = ""
+
+    def transform(self) -> Transform:
+        """Raises ValueError."""
+        return Transform(self.src.encode() or b">", self.dest.encode())
+
+
+class Republish(Mapping):
+    """Stored messages go to the subscribers of the new subject."""
+
+    headers_only: bool = False
+
+
+class SourceConsumer(msgspec.Struct):
+    """A consumer of the origin. Only its filter applies."""
+
+    name: str = ""
+    deliver_subject: str = ""
+
+
+class Source(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):  # with a misspelled filter, it would copy all
+    """Which messages of another stream, the origin, a stream copies. copy_config.py has the rules."""
+
+    name: str = ""
+    opt_start_seq: Sequence | None = None
+    opt_start_time: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
+    filter_subject: str | None = None
+    subject_transforms: list[Mapping] | None = None
+    consumer: SourceConsumer | None = None
+    external: dict[str, Any] | None = None  # this and `domain` are refused
+    domain: str | None = None
+
+    @property
+    def _mappings(self) -> list[Mapping]:
+        return self.subject_transforms or ([Mapping(self.filter_subject)] if self.filter_subject else [])
+
+    @property
+    def patterns(self) -> list[bytes]:
+        """The filters; empty for all messages."""
+        return [each.src.encode() or b">" for each in self._mappings]
+
+    def transforms(self) -> list[Transform | None]:
+        """One for each filter; None keeps the subject. Raises ValueError."""
+        return [each.transform() if each.dest else None for each in self._mappings]
+
+    @property
+    def mapping_text(self) -> bytes:
+        """The filters and the destinations, as the header Nats-Stream-Source has them."""
+        destinations = [each.dest.encode() or b">" for each in self._mappings]
+        return b"%b %b" % (b"\f".join(self.patterns) or b">", b"\f".join(destinations) or b">")
+
+    @property
+    def identity(self) -> bytes:
+        """What distinguishes the sources of a stream. Its hash is on disk."""
+        return b"%b %b %b" % (self.name.encode(), self.mapping_text, self.consumer.name.encode() if self.consumer else b"")
+
+
+class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
+    """The fields have the names of JetStream. Durations are nanoseconds, and -1 means no limit."""
+
+    name: str = ""
+    description: str = ""
+    subjects: list[str] = []
+    retention: Literal["limits", "interest", "workqueue"] = "limits"
+    max_consumers: Number = -1
+    max_msgs: Number = -1
+    max_bytes: Number = -1
+    max_age: Number = 0
+    max_msgs_per_subject: Number = -1
+    max_msg_size: Number = -1
+    discard: Literal["old", "new"] = "old"
+    storage: Literal["file", "memory"] = "file"
+    num_replicas: Number = 1  # only shown: the cluster decides how many replicas a slot has
+    no_ack: bool = False
+    duplicate_window: Number = 0
+    placement: dict[str, Any] = {}  # only shown
+    compression: Literal["none", "s2"] = "none"  # only shown
+    first_seq: Sequence = 0
+    subject_transform: Mapping | None = None
+    republish: Republish | None = None
+    mirror: Source | None = None
+    sources: list[Source] = []
+    allow_direct: bool = False
+    mirror_direct: bool = False  # only shown: every broker reaches the origin
+    discard_new_per_subject: bool = False
+    sealed: bool = False
+    deny_delete: bool = False
+    deny_purge: bool = False
+    allow_rollup_hdrs: bool = False
+    consumer_limits: dict[str, Number] = {}
+    allow_msg_ttl: bool = False
+    allow_atomic: bool = False
+    allow_batched: bool = False
+    allow_msg_counter: bool = False
+    allow_msg_schedules: bool = False
+    subject_delete_marker_ttl: Number = 0
+    persist_mode: Literal["", "default", "async"] = ""  # only shown: each acknowledged message is durable
+    metadata: dict[str, str] = {}
+
+    @property
+    def patterns(self) -> list[bytes]:
+        """The subjects, as the router has them."""
+        return [subject.encode() for subject in self.subjects]
+
+    @property
+    def origins(self) -> list[Source]:
+        """The mirror, or the sources."""
+        return self.sources if self.mirror is None else [self.mirror]
+
+    def as_dict(self) -> dict[str, Any]:
+        """The field `config` of a reply."""
+        return {name: value for name, value in msgspec.structs.asdict(self).items() if value or name not in _OMITTED_IF_EMPTY}
+
+    def as_json(self) -> str:
+        """The field `stream` of the MAILBOX row."""
+        return msgspec.json.encode(self.as_dict()).decode()
+
+
+def stored_config(text: str) -> StreamConfig:
+    """The inverse of `StreamConfig.as_json`."""
+    return msgspec.json.decode(text, type=StreamConfig)
+
+
+def timestamp(time_ms: int) -> str:
+    """A real time in the form of RFC 3339. 0 means none."""
+    if not time_ms:
+        return "0001-01-01T00:00:00Z"
+    return (_EPOCH + timedelta(milliseconds=time_ms)).isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+def milliseconds(time: datetime) -> int:
+    """The first millisecond at or after a time, and at least 1."""
+    return max(-((_EPOCH - time) // timedelta(milliseconds=1)), 1)
+
+
+def decoded(payload: bytes, kind: type[_T]) -> _T:
+    """The JSON of a request; an empty one is an object without fields. Raises 10025."""
+    try:
+        return msgspec.json.decode(payload.strip() or b"{}", type=kind)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as failure:
+        raise invalid_json(failure) from None
+
+
+def fields_in(payload: bytes) -> dict[str, Any]:
+    """The fields of a request that are not empty: JetStream treats null, 0, false and "" as a missing field. Raises 10025."""
+    try:
+        fields = msgspec.json.decode(payload.strip() or b"{}", type=dict[str, Any] | None)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as failure:
+        raise invalid_json(failure) from None
+    return {name: value for name, value in (fields or {}).items() if value}
+
+
+def typed(fields: dict[str, Any], kind: type[_T]) -> _T:
+    """The fields as a struct. Raises 10025."""
+    try:
+        return msgspec.convert(fields, kind)
+    except msgspec.ValidationError as failure:
+        raise invalid_json(failure) from None
+
+
+def _invalid(reason: str) -> JetStreamError:
+    return JetStreamError(500, 10052, reason)
+
+
+def _require(*rules: tuple[object, str]) -> None:
+    """Raise 10052 for the first rule whose problem is present."""
+    for problem, reason in rules:
+        if problem:
+            raise _invalid(reason)
+
+
+def parse_config(name: str, payload: bytes, *, is_clustered: bool) -> StreamConfig:
+    """The complete configuration in a CREATE or UPDATE of the stream `name`."""
+    _require((len(payload) > limits.STREAM_CONFIG_BYTES_MAX, f"configuration exceeds {limits.STREAM_CONFIG_BYTES_MAX} bytes"))
+    fields = fields_in(payload)
+    is_pedantic = bool(fields.pop("pedantic", False))
+    _require(*((field in fields, f"mq9 does not support {field}") for field in _UNSUPPORTED))
+    config = typed(fields, StreamConfig)
+    config.name = config.name or name
+    if config.name != name:
+        raise JetStreamError(400, 10056, "stream name in subject does not match request")
+    if "/" in name or "\\" in name:
+        raise JetStreamError(400, 10128, "Stream name can not contain path separators")
+    if config.num_replicas < 0:
+        raise JetStreamError(400, 10133, "replicas count cannot be negative")
+    if config.num_replicas > 1 and not is_clustered:
+        raise JetStreamError(500, 10074, "replicas > 1 not supported in non-clustered mode")
+    _set_defaults(config, is_pedantic=is_pedantic)
+    _check(config)
+    _check_subjects(config)
+    if config.subject_transform is not None:
+        _check_transform(config.subject_transform)
+    if config.republish is not None:
+        _check_republish(config, config.republish)
+    return config
+
+
+def _set_defaults(config: StreamConfig, *, is_pedantic: bool) -> None:
+    for field in _UNLIMITED:
+        if getattr(config, field) < -1 and is_pedantic:
+            raise JetStreamError(400, 10157, f"pedantic mode: {field} must be set to -1")
+        setattr(config, field, max(getattr(config, field), -1))
+    if not config.origins:
+        config.subjects = config.subjects or [config.name]
+        config.duplicate_window = config.duplicate_window or min(config.max_age or _WINDOW_NS, _WINDOW_NS)
+    config.metadata = {key: value for key, value in config.metadata.items() if not key.startswith("_nats.")}
+    config.consumer_limits = {key: value for key, value in config.consumer_limits.items() if value}
+    if config.persist_mode == "default":
+        config.persist_mode = ""
+    if config.allow_msg_schedules and not config.allow_rollup_hdrs:
+        _require((is_pedantic, "message scheduling cannot be set if roll-ups are disabled"))
+        config.allow_rollup_hdrs, config.deny_purge = True, False
+    if config.subject_delete_marker_ttl > 0:
+        is_complete = config.allow_msg_ttl and config.allow_rollup_hdrs
+        _require((is_pedantic and not is_complete, "subject delete markers need allow_msg_ttl and allow_rollup_hdrs"))
+        if not config.allow_rollup_hdrs:
+            config.allow_rollup_hdrs, config.deny_purge = True, False
+        config.allow_msg_ttl = True
+
+
+def _check(config: StreamConfig) -> None:
+    name, window, marker_ttl = config.name, config.duplicate_window, config.subject_delete_marker_ttl
+    name_max, description_max = limits.STREAM_NAME_BYTES_MAX, limits.STREAM_DESCRIPTION_BYTES_MAX
+    per_subject, is_counter = config.discard_new_per_subject, config.allow_msg_counter
+    _require(
+        (not name or NOT_IN_NAMES & set(name), "stream name is required and can not contain '.', '*', '>', '~' or spaces"),
+        (len(name.encode()) > name_max, f"stream name is too long, maximum allowed is {name_max}"),
+        (len(config.description.encode()) > description_max, f"stream description is longer than {description_max} bytes"),
+        (config.num_replicas > _REPLICAS_MAX, f"maximum replicas is {_REPLICAS_MAX}"),
+        (config.first_seq > _FIRST_SEQ_MAX, f"maximum first_seq is {_FIRST_SEQ_MAX}"),
+        (config.mirror_direct and config.mirror is None, "stream has no mirror but does have mirror direct"),
+        (config.max_age < 0, "max age can not be negative"),
+        (0 < config.max_age < _DURATION_NS_MIN, "max age needs to be >= 100ms"),
+        (window < 0, "duplicates window can not be negative"),
+        (0 < config.max_age < window, "duplicates window can not be larger then max age"),
+        (0 < window < _DURATION_NS_MIN, "duplicates window needs to be >= 100ms"),
+        (config.deny_purge and config.allow_rollup_hdrs, "roll-ups require the purge permission"),
+        (per_subject and config.discard != "new", "discard new per subject requires discard new policy to be set"),
+        (per_subject and config.max_msgs_per_subject <= 0, "discard new per subject requires max msgs per subject > 0"),
+        (marker_ttl and marker_ttl < SECOND_NS, "subject delete marker TTL must be at least 1 second"),
+        (config.persist_mode and config.storage != "file", "async persist mode is only supported on file storage"),
+        (config.persist_mode and config.allow_atomic, "async persist mode is not supported with atomic batch publish"),
+        (is_counter and config.discard == "new", "counter stream cannot use discard new"),
+        (is_counter and config.allow_msg_ttl, "counter stream cannot use message TTLs"),
+        (is_counter and config.allow_msg_schedules, "counter stream cannot use message schedules"),
+        (is_counter and config.retention != "limits", "counter stream can only use limits retention"),
+        (config.allow_msg_schedules and config.discard == "new", "message scheduling cannot use discard new"),
+    )
+
+
+def _check_subjects(config: StreamConfig) -> None:
+    patterns = config.patterns
+    _require((len(patterns) > limits.STREAM_SUBJECTS_MAX, f"a stream can have up to {limits.STREAM_SUBJECTS_MAX} subjects"))
+    for pattern in patterns:
+        _require(
+            (not is_valid(pattern), "invalid subject"),
+            (len(pattern) > limits.STREAM_SUBJECT_BYTES_MAX, f"a subject can have up to {limits.STREAM_SUBJECT_BYTES_MAX} bytes"),
+        )
+        is_reserved = any(overlap(pattern, each) for each in _RESERVED) and not any(matches(each, pattern) for each in _EVENTS)
+        _require(
+            (pattern.startswith(b"$mq9."), "a stream can not capture the commands of mailboxes"),
+            (pattern == b">" and not config.no_ack, "capturing all subjects requires no-ack to be true"),
+            (is_reserved and not config.no_ack, "subjects that overlap with jetstream api require no-ack to be true"),
+        )
+    for first, second in combinations(patterns, 2):
+        if first == second:
+            raise _invalid("duplicate subjects detected")
+        if overlap(first, second):
+            raise _invalid(f'subject "{first.decode()}" overlaps with "{second.decode()}"')
+
+
+def _check_transform(mapping: Mapping) -> None:
+    try:
+        mapping.transform()
+    except ValueError as failure:
+        is_source = mapping.src and not is_valid(mapping.src.encode())
+        raise JetStreamError(400, 10155 if is_source else 10156, f"stream transform: {failure}") from None
+
+
+def _check_republish(config: StreamConfig, republish: Republish) -> None:
+    republish.src = republish.src or ">"
+    try:
+        pattern = republish.transform().pattern
+    except ValueError as failure:
+        raise _invalid(f"stream configuration for republish is not valid: {failure}") from None
+    if any(overlap(pattern, subject) for subject in config.patterns):
+        raise _invalid("stream configuration for republish destination forms a cycle")
+
+
+def check_new(config: StreamConfig) -> None:
+    """Raise 10052 if a stream cannot begin with this configuration."""
+    _require((config.sealed, "stream configuration for create can not be sealed"))
+
+
+def updated(old: StreamConfig, new: StreamConfig) -> StreamConfig:
+    """The configuration after an UPDATE. Raises 10052 for a change that is not permitted."""
+    if new.mirror is not None and new.mirror != old.mirror:
+        raise JetStreamError(400, 10055, "stream mirror configuration can not be updated")
+    cannot = "stream configuration update can not"
+    is_queue_changed = (old.retention == "workqueue") != (new.retention == "workqueue")
+    _require(
+        (old.storage != new.storage, f"{cannot} change storage type"),
+        (is_queue_changed, f"{cannot} change retention policy to/from workqueue"),
+        (old.sealed and not new.sealed, f"{cannot} unseal a sealed stream"),
+        (old.deny_delete and not new.deny_delete, f"{cannot} cancel deny message deletes"),
+        (old.deny_purge and not new.deny_purge, f"{cannot} cancel deny purge"),
+        (old.allow_msg_ttl and not new.allow_msg_ttl, "message TTL status can not be disabled"),
+        (old.allow_msg_counter != new.allow_msg_counter, f"{cannot} change message counter setting"),
+        (old.allow_msg_schedules and not new.allow_msg_schedules, "message schedules can not be disabled"),
+        (old.persist_mode != new.persist_mode, f"{cannot} change persist mode"),
+    )
+    if not new.sealed:
+        return new
+    return msgspec.structs.replace(new, max_age=0, discard="new", deny_delete=True, deny_purge=True, allow_rollup_hdrs=False)

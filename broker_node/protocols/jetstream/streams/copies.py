@@ -1,0 +1,176 @@
+"""A stream with `mirror` or `sources`: requests the messages of each origin, and stores its position (decision 0054)."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from broker_node.mailbox.model import STREAM_PREFIX
+from broker_node.protocols.jetstream.streams.config import SECOND_NS, Source, StreamConfig, milliseconds
+from broker_node.protocols.jetstream.streams.copy_reads import READ, Part, Read, on_read
+from broker_node.protocols.jetstream.streams.copy_writer import CopyWriter
+from broker_node.protocols.jetstream.streams.errors import JetStreamError, converted
+from broker_node.protocols.jetstream.streams.stream_trimmer import Job
+from broker_node.protocols.jetstream.streams.stream_writer import PAIR
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import copy_position_key
+from broker_node.storage.records import seal, unseal
+from mq9.errors import Mq9Error, error
+from mq9.limits import STREAM_COPY_RETRY_S, STREAM_POSITIONS_MAX, STREAM_REMOVED_ROWS
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+_DIGEST_BYTES: Final = 16
+
+
+def check_places(partition: Partition, account: str, more: int) -> None:
+    """Raise 10026 if the account cannot have so many more origins. Each causes work like a consumer, and counts as one."""
+    if more > 0 and not partition.consumer_places.has_room(account, more):
+        raise JetStreamError(400, 10026, "maximum consumers limit reached: each mirror and each source counts as a consumer")
+
+
+class Copies:
+    """The copiers of one stream."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._copiers: list[Copier] = []
+
+    def use(self, config: StreamConfig) -> None:
+        """Begin again at the stored positions, with this configuration."""
+        self.stop()
+        if self._stream.is_closed:
+            return
+        self._copiers = [Copier(self._stream, source) for source in config.origins]
+        self._stream.partition.consumer_places.add(self._stream.mailbox.definition.account, len(self._copiers))
+        if self._copiers and not config.sealed:
+            self._stream.partition.hooks.call_soon(partial(self._start, self._copiers))  # the partition may still be loading
+
+    def _start(self, copiers: list[Copier]) -> None:
+        if copiers is not self._copiers or self._stream.is_closed:
+            return
+        mailbox = self._stream.mailbox
+        first, end = copy_position_key(mailbox.id, b""), copy_position_key(mailbox.id, b"\xff" * (_DIGEST_BYTES + 1))
+        keys = mailbox.backend.store.keys(Table.SUBJECT, first, end, 2 * STREAM_POSITIONS_MAX)
+        for key in set(keys) - {each.key for each in copiers} if len(keys) > STREAM_POSITIONS_MAX else ():
+            mailbox.backend.commit.batch.delete(Table.SUBJECT, key)
+        for copier in copiers:
+            self._stream.writer.commit(copier.on_stored)  # then the store has the positions that earlier copiers have staged
+
+    def stop(self) -> None:
+        """Store no more copies."""
+        for copier in self._copiers:
+            if not copier.is_stopped:
+                copier.is_stopped = True
+                self._stream.partition.consumer_places.add(self._stream.mailbox.definition.account, -1)
+
+    def info(self) -> dict[str, Any]:
+        """The fields `mirror` and `sources` of STREAM.INFO."""
+        infos = [copier.info() for copier in self._copiers]
+        if infos and self._stream.config.mirror is not None:
+            return {"mirror": infos[0]}
+        return {"sources": infos} if infos else {}
+
+
+class Copier:
+    """Repeats three steps for one origin: read the stored position, request the next messages, commit them."""
+
+    def __init__(self, stream: Stream, source: Source) -> None:
+        self._stream = stream
+        self._source = source
+        self._origin = STREAM_PREFIX + source.name.encode()
+        self._writer = CopyWriter(stream, source)
+        self.key = copy_position_key(stream.mailbox.id, hashlib.sha256(source.identity).digest()[:_DIGEST_BYTES])
+        self.is_stopped = False
+        self._lag = 0
+        self._replied_s: float | None = None
+        self._failure: Mq9Error | None = None
+
+    def info(self) -> dict[str, Any]:
+        """The state, as STREAM.INFO shows it. `active` is the time since the last reply of the origin."""
+        source, now_s = self._source, self._stream.partition.clock.monotonic_s()
+        active = -1 if self._replied_s is None else max(int((now_s - self._replied_s) * SECOND_NS), 1)
+        optional = {
+            "filter_subject": source.filter_subject,
+            "subject_transforms": source.subject_transforms,
+            "error": self._failure and converted(self._failure).body,
+        }
+        return {"name": source.name, "lag": self._lag, "active": active} | {name: each for name, each in optional.items() if each}
+
+    def on_stored(self, failure: Mq9Error | None) -> None:
+        """Nothing of this origin is staged any more."""
+        if failure is None:
+            self._request()
+        else:
+            self._retry(failure)
+
+    def _retry(self, failure: Mq9Error) -> None:
+        self._failure, partition = failure, self._stream.partition
+        if not self.is_stopped:
+            partition.timers.at(partition.clock.monotonic_s() + STREAM_COPY_RETRY_S, self._request)
+
+    def _check_grant(self) -> None:
+        author = self._stream.mailbox.definition.author
+        if author is not None and not self._stream.partition.mailboxes.access.may_later(author, "receive", self._origin):
+            raise error("FORBIDDEN", reason=f"{author.name} may not receive {self._origin.decode()}")
+
+    def _request(self) -> None:
+        if self.is_stopped:
+            return
+        partition, source = self._stream.partition, self._source
+        try:
+            self._check_grant()
+            row = self._stream.writer.store.get(Table.SUBJECT, self.key)
+            created_ms, position = (0, 0) if row is None else PAIR.unpack(unseal(self.key, row))
+        except Mq9Error as failure:
+            self._retry(failure)
+            return
+        start_ms = milliseconds(source.opt_start_time) if source.opt_start_time is not None else 0
+        consumer = source.consumer.name if source.consumer is not None else ""
+        may_wait = self._replied_s is not None and self._failure is None
+        read = Read(source.name, created_ms, position, source.patterns, source.opt_start_seq or 0, start_ms, consumer, may_wait)
+        body, done = msgspec.msgpack.encode(read), partial(self._on_reply, read)
+        if partition.slot is None:
+            on_read(partition, body, done)
+        else:
+            partition.request_leader(self._origin, READ, body, done)
+
+    def _on_reply(self, read: Read, failure: Mq9Error | None, body: bytes) -> None:
+        if self.is_stopped:
+            return
+        part = msgspec.msgpack.decode(body, type=Part) if failure is None else Part()
+        failure = failure if part.refusal is None else JetStreamError(*part.refusal)
+        if failure is not None:
+            self._retry(failure)
+            return
+        self._replied_s, self._failure = self._stream.partition.clock.monotonic_s(), None
+        self._lag = part.remaining + len(part.messages)
+        if self._stream.config.mirror is not None and part.last_seq < self._stream.last_seq:
+            self._retry(JetStreamError(500, 10029, f"the mirror is ahead of {read.origin}, which was created again or restored"))
+        elif (part.created_ms, part.position) == (read.created_ms, read.position):
+            self._stream.partition.hooks.call_soon(self._request)
+        else:
+            with self._stream.mailbox.backend.commit.atomic():
+                self._stream.trimmer.run(self._store(part), self.on_stored)
+
+    def _store(self, part: Part) -> Job:
+        """Each commit has the position of its last message. A message for which the stream has no room ends the job."""
+        self._check_grant()
+        for original in part.messages:
+            removals = self._writer.add(original)
+            self._stage_position(part.created_ms, original.seq)
+            self._lag -= 1
+            yield from removals
+            if len(self._stream.writer.removed) >= STREAM_REMOVED_ROWS:
+                yield 0
+            if self.is_stopped:
+                return
+        self._stage_position(part.created_ms, part.position)
+
+    def _stage_position(self, created_ms: int, position: int) -> None:
+        self._stream.mailbox.backend.commit.batch.put(Table.SUBJECT, self.key, seal(self.key, PAIR.pack(created_ms, position)))

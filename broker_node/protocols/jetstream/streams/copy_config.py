@@ -1,0 +1,154 @@
+"""The rules for `mirror` and `sources` in the configuration of a stream, with the error codes of nats-server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import combinations
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from broker_node.protocols.jetstream.streams.config import NOT_IN_NAMES, Source, StreamConfig
+from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid, matches, overlap
+from mq9.errors import Mq9Error
+from mq9.limits import STREAM_COPY_HOPS_MAX, STREAM_NAME_BYTES_MAX, STREAM_SOURCES_MAX, STREAM_SUBJECT_BYTES_MAX
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.streams.directory import Directory
+
+
+class _Codes(NamedTuple):
+    """The error for each part that can be wrong."""
+
+    word: str
+    name: int
+    two_filters: int
+    filter: int
+    destination: int
+    overlap: int
+    consumer: int
+
+
+_MIRROR: Final = _Codes("mirror", 10142, 10150, 10151, 10154, 10152, 10213)
+_SOURCE: Final = _Codes("source", 10141, 10144, 10145, 10146, 10147, 10215)
+_NOT_IN_MIRRORS: Final = (
+    ("first_seq", 10143, "have first sequence configured"),
+    ("subjects", 10034, "contain subjects"),
+    ("sources", 10031, "also contain other sources"),
+    ("allow_msg_counter", 10173, "also calculate counters"),
+    ("allow_atomic", 10198, "also use atomic publishing"),
+    ("allow_batched", 10209, "also use batch publishing"),
+    ("allow_msg_schedules", 10186, "also schedule messages"),
+    ("subject_delete_marker_ttl", 10052, "have subject delete markers"),
+)
+
+
+def check_copies(config: StreamConfig) -> None:
+    """Raise an error if the mirror or a source is wrong."""
+    fields = config.as_dict()
+    if config.mirror is not None:
+        for field, err_code, text in _NOT_IN_MIRRORS:
+            if fields.get(field):
+                raise JetStreamError(400, err_code, f"stream mirrors can not {text}")
+        _check_source(config.mirror, _MIRROR)
+    if config.sources and fields.get("allow_msg_schedules"):
+        raise JetStreamError(400, 10187, "stream source can not also schedule messages")
+    if config.sources and fields.get("allow_msg_counter"):
+        raise JetStreamError(500, 10052, "mq9 does not support sources in a stream with counters")
+    if len(config.sources) > STREAM_SOURCES_MAX:
+        raise JetStreamError(500, 10052, f"a stream can have up to {STREAM_SOURCES_MAX} sources")
+    for source in config.sources:
+        _check_source(source, _SOURCE)
+    if len({source.identity for source in config.sources}) < len(config.sources):
+        raise JetStreamError(400, 10140, "duplicate source configuration detected")
+
+
+def _is_name(name: str) -> bool:
+    return 0 < len(name.encode()) <= STREAM_NAME_BYTES_MAX and not NOT_IN_NAMES & set(name)
+
+
+def _check_source(source: Source, codes: _Codes) -> None:
+    word, patterns, consumer = codes.word, source.patterns, source.consumer
+    if source.domain or any((source.external or {}).values()):
+        raise JetStreamError(500, 10052, f"mq9 does not support an external {word}: it has no accounts and no domains")
+    source.external = source.domain = None
+    if not _is_name(source.name):
+        raise JetStreamError(400, codes.name, f"{word.removesuffix('e')}ed stream name is invalid")
+    if source.filter_subject and source.subject_transforms:
+        text = f"{word} with multiple subject transforms cannot also have a single subject filter"
+        raise JetStreamError(400, codes.two_filters, text)
+    if len(patterns) > STREAM_SOURCES_MAX:
+        raise JetStreamError(500, 10052, f"a {word} can have up to {STREAM_SOURCES_MAX} subject transforms")
+    for pattern in patterns:
+        if not is_valid(pattern) or len(pattern) > STREAM_SUBJECT_BYTES_MAX:
+            raise JetStreamError(400, codes.filter, f"{word} transform source: invalid subject {pattern.decode()}")
+    is_overlap = overlap if codes is _MIRROR else lambda a, b: matches(a, b) or matches(b, a)
+    if any(is_overlap(a, b) for a, b in combinations(patterns, 2)):
+        raise JetStreamError(400, codes.overlap, f"{word} filters can not overlap")
+    try:
+        source.transforms()
+    except ValueError as failure:
+        raise JetStreamError(400, codes.destination, f"{word} transform: {failure}") from None
+    if consumer is not None:
+        to, has_own = consumer.deliver_subject.encode(), source.opt_start_seq or source.opt_start_time or source.filter_subject
+        if has_own or not (_is_name(consumer.name) and is_valid(to) and is_literal(to)):
+            raise JetStreamError(400, codes.consumer, f"stream {word} consumer config is invalid")
+
+
+def wrong_retention(name: str, retention: str) -> JetStreamError:
+    """The error for an origin that can remove a message before its copies have it."""
+    return JetStreamError(500, 10052, f"mq9 copies only from streams with the retention limits, and {name} has {retention}")
+
+
+class _Origin(StreamConfig, forbid_unknown_fields=False):
+    """The configuration of an origin, whose broker can have a later release."""
+
+
+class OriginCheck:
+    """Compares a new configuration with the origins that exist, and with their origins. Sets `mirror_direct`."""
+
+    def __init__(self, directory: Directory, config: StreamConfig, done: Callable[[Mq9Error | None], None]) -> None:
+        self._directory = directory
+        self._config = config
+        self._done = done
+        self._seen = {config.name}
+        self._depth = 0
+
+    def follow(self, sources: list[Source]) -> None:
+        """Check these origins, and call `done` at the end. A cycle that is too far away ends by the headers of its messages."""
+        if any(self._is_cycle(source) for source in sources):
+            self._done(JetStreamError(500, 10052, "detected cycle"))
+            return
+        names = sorted({source.name for source in sources} - self._seen)[:STREAM_SOURCES_MAX]
+        self._seen.update(names)
+        self._depth += 1
+        if names and self._depth <= STREAM_COPY_HOPS_MAX:
+            self._directory.describe(names, self._on_described, is_brief=False)
+        else:
+            self._done(None)
+
+    def _is_cycle(self, source: Source) -> bool:
+        """Streams can be sources of each other if their filters exclude the messages that would return."""
+        own, wanted = self._config.patterns, source.patterns
+        is_returning = not wanted or any(overlap(a, b) for a in own for b in wanted)
+        return source.name == self._config.name and (self._depth == 0 or self._config.mirror is not None or is_returning)
+
+    def _on_described(self, infos: dict[str, Any], _missing: list[str]) -> None:
+        origins = [msgspec.json.decode(msgspec.json.encode(info["config"]), type=_Origin) for info in infos.values()]
+        for origin in origins if self._depth == 1 else ():
+            if (failure := self._obstacle(origin)) is not None:
+                self._done(failure)
+                return
+            if self._config.mirror is not None:
+                self._config.mirror_direct = origin.allow_direct
+        self.follow([source for origin in origins for source in origin.origins])
+
+    def _obstacle(self, origin: StreamConfig) -> JetStreamError | None:
+        if origin.retention != "limits":
+            return wrong_retention(origin.name, origin.retention)
+        if not 0 < self._config.max_msg_size < origin.max_msg_size:
+            return None
+        if self._config.mirror is not None:
+            return JetStreamError(400, 10030, "stream mirror must have max message size >= source")
+        return JetStreamError(400, 10046, "stream source must have max message size >= target")

@@ -1,0 +1,135 @@
+"""The origin of a mirror or a source: replies with the messages after a position, and waits if there are none (decision 0054)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from broker_node.protocols.jetstream.streams.copy_config import wrong_retention
+from broker_node.protocols.jetstream.streams.errors import JetStreamError, converted
+from broker_node.protocols.jetstream.streams.subjects import Filter
+from mq9.clock import stored_ms
+from mq9.errors import Mq9Error
+from mq9.limits import STREAM_COPY_BYTES, STREAM_COPY_WAIT_S, STREAM_STEP_ROWS
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+READ: Final = b"STREAM.COPY"  # the subject of the request between brokers
+
+Replied = Callable[[Mq9Error | None, bytes], None]
+
+
+class Read(msgspec.Struct, array_like=True):
+    """The request of a copy. Append fields with defaults, never reorder or remove."""
+
+    origin: str
+    created_ms: int  # of the origin to which `position` refers; 0: the copy has read nothing
+    position: int
+    patterns: list[bytes]
+    start_seq: int
+    start_ms: int  # a real time
+    consumer: str  # its filter applies instead of `patterns`
+    may_wait: bool
+
+
+class Original(msgspec.Struct, array_like=True):
+    """A message of the origin."""
+
+    seq: int
+    create_ms: int
+    subject: bytes
+    header: bytes
+    payload: bytes
+
+
+class Part(msgspec.Struct, array_like=True):
+    """The reply: all matching messages up to `position`, or a refusal."""
+
+    created_ms: int = 0
+    position: int = 0
+    last_seq: int = 0
+    remaining: int = 0  # at most so many messages follow
+    messages: list[Original] = []
+    refusal: tuple[int, int, str] | None = None  # the arguments of a JetStreamError
+
+
+def on_read(partition: Partition, body: bytes, done: Replied) -> None:
+    """Reply to a `Read`."""
+    read = msgspec.msgpack.decode(body, type=Read)
+    stream = partition.streams.streams.get(read.origin)
+    is_current = stream is not None and (read.created_ms, read.position) == (_created_ms(stream), stream.last_seq)
+    if stream is not None and is_current and read.may_wait:
+        _Wait(stream, read, done)
+    else:
+        _reply(partition, read, done)
+
+
+def _created_ms(stream: Stream) -> int:
+    return stream.mailbox.definition.created_ms
+
+
+def _reply(partition: Partition, read: Read, done: Replied) -> None:
+    try:
+        partition.check_open()
+        part = _part(partition.streams.find(read.origin), read)
+    except Mq9Error as failure:
+        refusal = converted(failure)
+        part = Part(refusal=(refusal.status, refusal.err_code, refusal.text))
+    done(None, msgspec.msgpack.encode(part))
+
+
+def _part(stream: Stream, read: Read) -> Part:
+    if stream.is_closed:
+        raise stream.closed_error()
+    if stream.config.retention != "limits":
+        raise wrong_retention(stream.name, stream.config.retention)
+    if read.consumer and read.consumer not in stream.consumers.by_name:
+        raise JetStreamError(404, 10014, "consumer not found")
+    wanted = stream.consumers.by_name[read.consumer].filter if read.consumer else Filter(read.patterns)
+    last, position = stream.last_seq, read.position if read.created_ms == _created_ms(stream) else 0
+    if not read.created_ms or read.created_ms == _created_ms(stream):  # a new origin has other sequences
+        position = max(position, read.start_seq - 1)
+    start_ms = stored_ms(stream.partition.clock, read.start_ms) if read.start_ms and not read.start_seq else 0
+    if start_ms and not position:
+        position = stream.seq_at(start_ms) - 1
+    entries, position = stream.read_after(min(position, last), wanted, STREAM_STEP_ROWS, STREAM_COPY_BYTES)
+    messages = [
+        Original(seq, each.create_ms, each.reply, each.header, each.payload)
+        for seq, each in entries
+        if each.create_ms >= start_ms
+    ]
+    return Part(_created_ms(stream), position, last, min(last - position, stream.messages), messages)
+
+
+class _Wait:
+    """A listener of the origin until its next message. It also ends after some time, because its copy may be gone."""
+
+    def __init__(self, stream: Stream, read: Read, done: Replied) -> None:
+        self._stream, self._read, self._done = stream, read, done
+        self._is_over = False
+        self._timer = stream.partition.timers.at(stream.partition.clock.monotonic_s() + STREAM_COPY_WAIT_S, self._end)
+        stream.listeners.append(self)
+
+    def on_stored(self, first: int, last: int) -> None:
+        self._end()
+
+    def on_removed(self, seq: int, subject: bytes) -> None:
+        """A copy keeps its messages."""
+
+    def on_closed(self, is_deleted: bool) -> None:
+        self._end()
+
+    def _end(self) -> None:
+        if not self._is_over:
+            self._is_over = True
+            self._timer.cancel()
+            self._stream.partition.hooks.call_soon(self._reply)  # after the other messages of the commit
+
+    def _reply(self) -> None:
+        if not self._stream.is_closed:
+            self._stream.listeners.remove(self)
+        _reply(self._stream.partition, self._read, self._done)

@@ -1,0 +1,127 @@
+"""Stages a message of an origin in a mirror, or in a stream with sources: its subject, its headers, and what it replaces."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final
+
+from broker_node.mailbox.model import STREAM_PREFIX
+from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, Source
+from broker_node.protocols.jetstream.streams.copy_reads import Original
+from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from broker_node.protocols.jetstream.streams.storing import ID_START, check_room
+from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in
+from broker_node.protocols.jetstream.streams.stream_trimmer import Job
+from broker_node.protocols.jetstream.streams.stream_writer import Entry
+from broker_node.protocols.jetstream.streams.subjects import matches
+from mq9.errors import Mq9Error
+from mq9.limits import STREAM_COPY_HOPS_MAX, STREAM_SUBJECT_BYTES_MAX
+from mq9.policy.marks import tagged
+from mq9.protocol.headers import with_lines, without_lines
+from mq9.protocol.message import StoredMessage
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+_PASSED: Final = re.compile(rb"\r\nmq9-copied-from:([^\r\n]*)")
+_TAGS: Final = re.compile(rb"\r\nmq9-tags:([^\r\n]*)")
+_OF_ORIGIN: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|Nats-Stream-Source:|mq9-copied-from:)[^\r\n]*")
+
+
+class CopyWriter:
+    """Stores the messages of one origin."""
+
+    def __init__(self, stream: Stream, source: Source) -> None:
+        self._stream = stream
+        self._origin = source.name.encode()
+        self._transforms = list(zip(source.patterns, source.transforms(), strict=True))
+        self._source_line = b"Nats-Stream-Source: %b %%d %b %%b\r\n" % (
+            self._origin.replace(b"%", b"%%"),
+            source.mapping_text.replace(b"%", b"%%"),
+        )
+
+    def add(self, original: Original) -> Job:
+        """Stage the message, unless it is left out. The result removes what it replaces. Raises if the stream has no room."""
+        stream, config = self._stream, self._stream.config
+        mailbox, writer, is_mirror = stream.mailbox, stream.writer, config.mirror is not None
+        subject, header = self._subject(original.subject), self._header(original)
+        options = options_in(original.header) if original.header else {}
+        msg_id = options.get(b"Nats-Msg-Id", b"")
+        key, ids = ID_START + msg_id if msg_id and config.duplicate_window else b"", stream.partition.writer.ids
+        is_known = original.seq <= mailbox.last_id if is_mirror else key and ids.find(mailbox, key) is not None
+        if is_known or header is None or len(subject) > STREAM_SUBJECT_BYTES_MAX:
+            return _nothing()
+        if 0 < config.max_msg_size < len(original.header) + len(original.payload):
+            raise JetStreamError(400, 10054, f"message size exceeds maximum allowed: sequence {original.seq} of the origin")
+        message = self._message(original, subject, header, options.get(b"Nats-TTL", b""))
+        rollup = options.get(b"Nats-Rollup", b"").lower() if config.allow_rollup_hdrs else b""
+        rollup = rollup if rollup in (b"sub", b"all") else b""
+        check_room(stream, message, rollup)
+        previous = writer.head(subject)[0]
+        if is_mirror:
+            mailbox.last_id = original.seq - 1
+        seq = writer.add(message, previous)
+        writer.last_msg_id = msg_id
+        if key:
+            ids.stage(mailbox, key, seq, message.create_ms + config.duplicate_window // MILLISECOND_NS)
+        stream.trimmer.watch_age()
+        return self._remove_replaced(Entry(seq, message), rollup)
+
+    def _subject(self, subject: bytes) -> bytes:
+        changed = (
+            each.apply(subject) if each is not None else subject
+            for pattern, each in self._transforms
+            if matches(pattern, subject)
+        )
+        subject, own = next(changed, b"") or subject, self._stream.transform
+        return (own.apply(subject) or subject) if own is not None else subject
+
+    def _header(self, original: Original) -> bytes | None:
+        """None: the message has passed this stream before, or the content policy rejects it."""
+        stream, header = self._stream, original.header
+        try:
+            access = stream.partition.mailboxes.access
+            if findings := access.screen_later(STREAM_PREFIX + self._origin, stream.mailbox.address, header, original.payload):
+                header = tagged(header, b",".join(each.strip() for each in _TAGS.findall(header)), findings)[0]
+        except Mq9Error:  # the metrics count it; to wait would stop all later messages
+            return None
+        if stream.config.mirror is not None:
+            return header
+        passed = b" ".join(_PASSED.findall(header)).split()
+        if stream.name.encode() in passed or self._origin in passed or len(passed) >= STREAM_COPY_HOPS_MAX:
+            return None
+        lines = self._source_line % (original.seq, original.subject)
+        return with_lines(
+            without_lines(header, _OF_ORIGIN), b"%bmq9-copied-from: %b\r\n" % (lines, b" ".join([*passed, self._origin]))
+        )
+
+    def _message(self, original: Original, subject: bytes, header: bytes, ttl: bytes) -> StoredMessage:
+        stream, ttl_s = self._stream, 0
+        if ttl and stream.config.allow_msg_ttl:
+            with suppress(JetStreamError):  # the origin has decided about the message
+                ttl_s = ttl_in(ttl)
+        message = stream.new_message(subject, header, original.payload, ttl_s)
+        if stream.config.mirror is None:
+            return message
+        create_ms = max(original.create_ms, stream.mailbox.last_ms)
+        return message._replace(create_ms=create_ms, expires_ms=create_ms + 1000 * ttl_s if ttl_s > 0 else 0)
+
+    def _remove_replaced(self, new: Entry, rollup: bytes) -> Job:
+        trimmer = self._stream.trimmer
+        while not trimmer.remove_some(self._replaced(new, rollup)):
+            yield 0
+        yield from trimmer.apply_limits(of_subjects=False)
+
+    def _replaced(self, new: Entry, rollup: bytes) -> Iterator[Entry]:
+        trimmer, subject, kept = self._stream.trimmer, new.message.reply, self._stream.config.max_msgs_per_subject
+        if not rollup:
+            return trimmer.excess_of(subject, kept) if kept > 0 else iter(())
+        entries = trimmer.everything() if rollup == b"all" else trimmer.excess_of(subject, 1)
+        return takewhile(lambda entry: entry.seq < new.seq, entries)
+
+
+def _nothing() -> Job:
+    yield from ()

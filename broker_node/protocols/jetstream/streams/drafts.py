@@ -1,0 +1,79 @@
+"""From a publication to the message that a stream stores: with the new value of a counter, or with a schedule."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.protocols.jetstream.streams.counters import next_total, payload_of
+from broker_node.protocols.jetstream.streams.storing import (
+    ID_START,
+    Options,
+    Stored,
+    check_message,
+    check_options,
+    check_room,
+    store,
+)
+from mq9.access.principal import Author
+from mq9.protocol.headers import with_lines
+from mq9.protocol.message import StoredMessage
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+
+class Publication(NamedTuple):
+    """A message of a client, with the subject under which the stream would store it."""
+
+    subject: bytes
+    header: bytes
+    payload: bytes
+    options: Options
+    author: Author | None
+
+
+class Draft(NamedTuple):
+    """A message that has passed all checks."""
+
+    message: StoredMessage
+    options: Options
+    author: Author | None
+    total: int | None  # the new value of a counter
+    due_ms: int  # the first time of a schedule; 0: it is none
+
+
+def is_duplicate(stream: Stream, options: Options) -> bool:
+    """Whether the stream knows the `Nats-Msg-Id`."""
+    msg_id = options.get(b"Nats-Msg-Id")
+    return msg_id is not None and stream.partition.writer.ids.find(stream.mailbox, ID_START + msg_id) is not None
+
+
+def check_draft(stream: Stream, publication: Publication, earlier_total: int | None = None) -> Draft:
+    """Raise an error if the stream cannot store the message now. `earlier_total`: its counter so far in a batch."""
+    subject, header, payload, options, author = publication
+    total, due_ms, ttl_s = None, 0, 0
+    if stream.config.allow_msg_counter or b"Nats-Incr" in options:
+        total = next_total(stream, subject, payload, options, earlier_total)
+        payload = payload_of(total)
+        check_message(stream, subject, header, payload, options)
+    if options:
+        if b"Nats-Schedule" in header:
+            due_ms = stream.scheduler.check(subject, len(payload), options, author)
+        if due_ms and b"Nats-Rollup" not in options:  # a schedule replaces the previous one of its subject
+            header, options = with_lines(header, b"Nats-Rollup: sub\r\n"), options | {b"Nats-Rollup": b"sub"}
+        ttl_s = check_options(stream, subject, options)
+    message = stream.new_message(subject, header, payload, ttl_s)
+    check_room(stream, message, options.get(b"Nats-Rollup", b""))
+    return Draft(message, options, author, total, due_ms)
+
+
+def store_draft(stream: Stream, draft: Draft, done: Stored) -> None:
+    """Stage the message, and what it changes about schedules."""
+    if not stream.config.allow_msg_schedules:
+        store(stream, draft.message, draft.options, done)
+        return
+    with stream.mailbox.backend.commit.atomic():
+        store(stream, draft.message, draft.options, done)
+        stream.scheduler.on_staged(stream.mailbox.last_id, draft.options, draft.due_ms, draft.author)
+        stream.writer.commit(ignore_result)

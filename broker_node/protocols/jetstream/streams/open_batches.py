@@ -1,0 +1,113 @@
+"""The batches of a stream that have begun and not ended: counts their memory, and abandons those whose client is silent."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from broker_node.base.timers import Timer
+from broker_node.protocols.jetstream.streams.advisories import advise
+from broker_node.protocols.jetstream.streams.drafts import Publication
+from mq9.limits import STREAM_BATCH_IDLE_S
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+_BATCH_BYTES: Final = 2048  # the memory of a batch without messages, rounded up
+
+
+class BatchKey(NamedTuple):
+    """Names a batch. No other user can add to it, or end it."""
+
+    is_atomic: bool
+    user: str
+    id: bytes
+
+
+@dataclass(slots=True)
+class Batch:
+    """An atomic batch, or a fast one."""
+
+    key: BatchKey
+    account: str
+    size_bytes: int = 0  # of memory
+    active_s: float = 0.0
+    timer: Timer | None = None
+    publications: list[Publication] = field(default_factory=list)  # of an atomic batch
+    last: int = 0  # of a fast batch: the number of its last message,
+    confirmed: int = 0  # the number in its last confirmation,
+    flow: int = 0  # how many messages the next one needs,
+    seq: int = 0  # and the sequence of its last message in the stream
+
+    @property
+    def name(self) -> str:
+        """The id, for replies."""
+        return self.key.id.decode("utf-8", "replace")
+
+
+class OpenBatches:
+    """The open batches of one stream."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._partition = stream.partition
+        self._batches: dict[BatchKey, Batch] = {}
+        self.atomic: dict[str, int] = {}  # how many each account has
+        self.fast = 0
+
+    def find(self, key: BatchKey) -> Batch | None:
+        """The batch that gets a message now."""
+        batch = self._batches.get(key)
+        if batch is not None:
+            batch.active_s = self._partition.clock.monotonic_s()
+        return batch
+
+    def begin(self, key: BatchKey, account: str) -> Batch | None:
+        """A new batch. None if the account has no memory left."""
+        batch = Batch(key, account, active_s=self._partition.clock.monotonic_s())
+        if not self.grow(batch, _BATCH_BYTES):
+            return None
+        self._batches[key] = batch
+        self._count(batch, 1)
+        self._watch(batch)
+        return batch
+
+    def grow(self, batch: Batch, size_bytes: int) -> bool:
+        """Count more memory for a batch. False if its account has none left."""
+        shares = self._partition.batch_bytes
+        if not shares.has_room(batch.account, size_bytes):
+            return False
+        shares.add(batch.account, size_bytes)
+        batch.size_bytes += size_bytes
+        return True
+
+    def end(self, batch: Batch, reason: str = "") -> None:
+        """Forget a batch, if it is open. With a reason, an advisory reports that an atomic batch is abandoned."""
+        if self._batches.get(batch.key) is not batch:
+            return
+        del self._batches[batch.key]
+        self._count(batch, -1)
+        self._partition.batch_bytes.add(batch.account, -batch.size_bytes)
+        if batch.timer is not None:
+            batch.timer.cancel()
+        if reason and batch.key.is_atomic:
+            name, kind = self._stream.name, "advisory.v1.stream_batch_abandoned"
+            advise(self._partition, f"ADVISORY.STREAM.BATCH_ABANDONED.{name}", kind, stream=name, batch=batch.name, reason=reason)
+
+    def close(self) -> None:
+        """The stream closes."""
+        for batch in list(self._batches.values()):
+            self.end(batch)
+
+    def _count(self, batch: Batch, difference: int) -> None:
+        if not batch.key.is_atomic:
+            self.fast += difference
+        elif count := self.atomic.pop(batch.account, 0) + difference:
+            self.atomic[batch.account] = count
+
+    def _watch(self, batch: Batch) -> None:
+        deadline_s = batch.active_s + STREAM_BATCH_IDLE_S
+        if deadline_s <= self._partition.clock.monotonic_s():
+            self.end(batch, "timeout")
+        else:
+            batch.timer = self._partition.timers.at(deadline_s, self._watch, batch)

@@ -1,0 +1,107 @@
+"""Consecutive publications that a stream stores in one step. A message that may be rejected ends the run: see publish.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from broker_node.base.loops import PLAIN_RECORD_BYTES
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.mailbox.writing.idempotency import NewIds
+from broker_node.mailbox.writing.writer import ROWS_MAX
+from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS
+from broker_node.protocols.jetstream.streams.run_writer import RunWriter
+from broker_node.protocols.jetstream.streams.storing import ID_START
+from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.stream_headers import number_in, options_in
+from broker_node.storage.interface import Table
+from mq9.errors import Mq9Error
+from mq9.limits import HEADERS_BYTES_MAX
+from mq9.nats.frames import Publish
+from mq9.protocol.message import StoredMessage
+
+Stored = Callable[[list[Publish], int, Mq9Error | None], None]  # gets the messages, and the first sequence
+
+_ID: Final = b"Nats-Msg-Id"
+_STREAM: Final = b"Nats-Expected-Stream"
+_LAST: Final = b"Nats-Expected-Last-Subject-Sequence"
+_KNOWN: Final = frozenset((_ID, _STREAM, _LAST))
+_BEFORE_ID: Final = b"NATS/1.0\r\nNats-Msg-Id: "
+
+
+def store(stream: Stream, run: list[Publish], done: Stored) -> int:
+    """Stage the first messages, whose subjects the stream accepts. Returns how many, and calls `done` after their commit."""
+    if not _is_plain(stream) or b".$FI" in b"".join([each.reply for each in run]):  # it ends a reply subject of fast ingest
+        return 0
+    headers = [each.header for each in run if each.header]
+    joined = b"".join(headers)
+    if len(joined) > HEADERS_BYTES_MAX and max(map(len, headers)) > HEADERS_BYTES_MAX:
+        return 0
+    config, writer, commit = stream.config, stream.writer, stream.mailbox.backend.commit
+    size = sum([len(each.subject) + len(each.payload) for each in run]) + len(joined) + len(run) * PLAIN_RECORD_BYTES
+    size = writer.size_of_records(len(run), size, len(headers))
+    is_over = 0 < config.max_msgs < stream.mailbox.messages + len(run) or 0 < config.max_bytes < writer.size_bytes + size
+    if is_over and (config.discard == "new" or config.max_msgs_per_subject > 0 or _LAST in joined):
+        return 0  # the result depends on the order of additions and removals
+    if b"mq9-" in joined.lower() or not _has_room(stream, run, size):
+        return 0
+    create_ms, change = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms), RunWriter(stream)
+    options = _Options(stream, create_ms) if b"Nats-" in joined else None
+    with commit.atomic():
+        count = change.stage(run, create_ms, options.admit if options is not None else None)
+        if not count:
+            return 0
+        writer.last_msg_id = options.last_id if options is not None else b""
+        on_stored = partial(done, run[:count], change.first)
+        change.commit(ignore_result if is_over else on_stored)
+        if is_over:
+            stream.trimmer.run(stream.trimmer.apply_limits(of_subjects=False), on_stored)
+        if len(commit.batch.tables[Table.MESSAGE]) > ROWS_MAX:
+            commit.seal()
+    if config.max_age:
+        stream.trimmer.watch_age()
+    return count
+
+
+def _is_plain(stream: Stream) -> bool:
+    """Whether the stream only stores a publication, and replies with its sequence."""
+    config = stream.config
+    if config.allow_msg_counter or config.allow_msg_schedules:
+        return False
+    return not (config.sealed or config.no_ack or config.republish or stream.transform is not None)
+
+
+def _has_room(stream: Stream, run: list[Publish], size: int) -> bool:
+    config, backend, account = stream.config, stream.mailbox.backend, stream.mailbox.definition.account
+    if not backend.is_writable or account in stream.partition.writer.full_accounts or not backend.has_room(account, size):
+        return False
+    if config.max_msg_size > 0 and any(len(each.header) + len(each.payload) > config.max_msg_size for each in run):
+        return False
+    return not 0 < config.max_bytes < size
+
+
+class _Options:
+    """Checks the conditions of messages, and stages their ids."""
+
+    def __init__(self, stream: Stream, create_ms: int) -> None:
+        self._mailbox, self._name = stream.mailbox, stream.name.encode()
+        self._ids = NewIds(stream.partition.writer.ids, ID_START, create_ms + stream.config.duplicate_window // MILLISECOND_NS)
+        self._keeps_ids = bool(stream.config.duplicate_window)
+        self.last_id = b""
+
+    def admit(self, message: StoredMessage, seq: int, last: int) -> bool:
+        header = message.header
+        if header.startswith(_BEFORE_ID) and header.count(b"\r") == header.count(b"\n") == 3:  # it has no other line
+            msg_id = header[len(_BEFORE_ID) :].strip()
+        else:
+            options = options_in(header)
+            if not options.keys() <= _KNOWN or options.get(_STREAM, self._name) != self._name:
+                return False
+            if _LAST in options and number_in(options[_LAST]) != last:
+                return False
+            msg_id = options.get(_ID, b"")
+        if msg_id and not (self._keeps_ids and self._ids.add(self._mailbox, msg_id, seq)):
+            return False
+        self.last_id = msg_id
+        return True

@@ -1,0 +1,252 @@
+"""The schedules of a stream: messages with `Nats-Schedule`, which cause messages on another subject of the stream.
+
+A schedule ends with its message, or when its subject gets a later one. Decision 0055 describes its row.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+from sortedcontainers import SortedList
+
+from broker_node.base.timers import Timer
+from broker_node.mailbox.audit_log import AuditEvent
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.protocols.jetstream.streams.config import timestamp
+from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from broker_node.protocols.jetstream.streams.schedule_times import is_single, next_ms
+from broker_node.protocols.jetstream.streams.storing import Options, check_message, check_options, check_room, store
+from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in
+from broker_node.protocols.jetstream.streams.stream_writer import Entry
+from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import stream_schedule_key
+from broker_node.storage.records import seal, unseal
+from mq9.access.principal import NO_ACTOR, Actor, Author
+from mq9.errors import Mq9Error, error
+from mq9.limits import SCHEDULE_RETRY_S_MAX, STREAM_STEP_BYTES, STREAM_SUBJECT_BYTES_MAX
+from mq9.policy.marks import tagged
+from mq9.protocol.headers import with_lines, without_lines
+from mq9.protocol.message import StoredMessage
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+_ORDER_LINES: Final = re.compile(rb"\r\nNats-(?:Schedule|Expected-|Batch-|Msg-Id:|TTL:|Rollup:)[^\r\n]*")
+_WAIT_S_MAX: Final = 10.0  # the real time can jump meanwhile
+_STEP_RUNS: Final = 50  # then other clients have their turn
+_RUN_WORK: Final = 40  # of a run, for the timers
+_LAST_SEQ: Final = (1 << 64) - 1
+
+
+class _Schedule(NamedTuple):
+    """Stored as a msgpack array: append fields with defaults."""
+
+    due_ms: int
+    author: Author | None
+
+
+class Scheduler:
+    """The schedules of one stream, in the staged state."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._partition = stream.partition
+        self._account = stream.mailbox.definition.account
+        self._schedules: dict[int, _Schedule] = {}
+        self._queue: SortedList[tuple[int, int]] = SortedList()  # time, sequence
+        self._failing: set[int] = set()  # the audit log has their problem
+        self._timer: Timer | None = None
+        self.load()
+
+    def load(self) -> None:
+        """Read the stored schedules."""
+        self.close()
+        if self._stream.config.allow_msg_schedules and not self._stream.is_closed:
+            number = self._stream.mailbox.id
+            start, stop = stream_schedule_key(number, 0), stream_schedule_key(number, _LAST_SEQ)
+            rows = self._stream.writer.store.scan(Table.SUBJECT, start, stop, 1 << 30)
+            stored = {int.from_bytes(key[-8:]): msgspec.msgpack.decode(unseal(key, row), type=_Schedule) for key, row in rows}
+            for seq, schedule in stored.items():
+                self._keep(seq, schedule)
+            self._watch()
+
+    def close(self) -> None:
+        """Forget all schedules. Their rows stay."""
+        for seq in list(self._schedules):
+            self._forget(seq)
+        self._watch()
+
+    # --- Publications ---------------------------------------------------------------------------------------------
+
+    def check(self, subject: bytes, size_bytes: int, options: Options, author: Author | None) -> int:
+        """Check the headers about schedules. Returns the first time if the message is a schedule, otherwise 0."""
+        stream, access = self._stream, self._partition.mailboxes.access
+        is_schedule, is_cancel = b"Nats-Schedule" in options, b"Nats-Scheduler" in options or b"Nats-Schedule-Next" in options
+        if (is_schedule or is_cancel) and not stream.config.allow_msg_schedules:
+            raise JetStreamError(400, 10188, "message schedules is disabled")
+        if is_cancel:
+            other = options.get(b"Nats-Scheduler", b"")
+            is_wrong = options.get(b"Nats-Schedule-Next") != b"purge" or other == subject or not _is_subject(other)
+            if is_wrong or stream.writer.head(other)[0] not in (0, self._seq_of(other)):
+                raise JetStreamError(400, 10212, "message schedules invalid scheduler")
+            access.check_publication(author, other, 0, is_counted=True)
+        if not is_schedule:
+            return 0
+        now_ms = self._partition.clock.real_ms()
+        due_ms = next_ms(options, now_ms, now_ms)
+        self._check_orders(subject, options)
+        access.check_publication(author, options[b"Nats-Schedule-Target"], size_bytes, is_counted=True)
+        self.check_room(0 if self._seq_of(subject) else 1)
+        return due_ms
+
+    def _check_orders(self, subject: bytes, options: Options) -> None:
+        stream = self._stream
+        if (ttl := options.get(b"Nats-Schedule-TTL")) is not None:
+            try:
+                ttl_in(ttl)
+            except JetStreamError:
+                raise JetStreamError(400, 10191, "message schedules invalid per-message TTL") from None
+            if not stream.config.allow_msg_ttl:
+                raise JetStreamError(400, 10166, "per-message TTL is disabled")
+        if {options.get(b"Nats-Schedule-Rollup", b"sub"), options.get(b"Nats-Rollup", b"sub")} != {b"sub"}:
+            raise JetStreamError(400, 10192, "message schedules invalid rollup")
+        target, source = options.get(b"Nats-Schedule-Target", b""), options.get(b"Nats-Schedule-Source")
+        if target == subject or not (_is_subject(target) and stream.accepted.matches(target)):
+            raise JetStreamError(400, 10190, "message schedules target is invalid")
+        if source is not None and (source in (subject, target) or not (_is_subject(source) and stream.accepted.matches(source))):
+            raise JetStreamError(400, 10203, "message schedules source is invalid")
+
+    def check_room(self, count: int) -> None:
+        """Raise LIMIT_EXCEEDED unless the stream can have so many more schedules."""
+        if count and not self._partition.schedule_places.has_room(self._account, count):
+            raise error("LIMIT_EXCEEDED", reason="schedules in the streams of this broker")
+
+    def on_staged(self, seq: int, options: Options, due_ms: int, author: Author | None) -> None:
+        """A checked message is staged: begin its schedule, and end the one that it cancels."""
+        if due_ms:
+            self._set(seq, _Schedule(due_ms, author))
+            if self._queue[0][1] == seq:
+                self._watch()
+        other = options.get(b"Nats-Scheduler")
+        if other is not None and (entry := self._stream.writer.find(self._seq_of(other))) is not None:
+            self._stream.writer.remove(entry)
+
+    # --- Rows -----------------------------------------------------------------------------------------------------
+
+    def _seq_of(self, subject: bytes) -> int:
+        last = self._stream.writer.head(subject)[0]
+        return last if last in self._schedules else 0
+
+    def _keep(self, seq: int, schedule: _Schedule) -> None:
+        if (previous := self._schedules.get(seq)) is not None:
+            self._queue.remove((previous.due_ms, seq))
+        else:
+            self._partition.schedule_places.add(self._account)
+        self._schedules[seq] = schedule
+        self._queue.add((schedule.due_ms, seq))
+        self._stream.writer.on_remove = self._delete
+
+    def _forget(self, seq: int) -> None:
+        self._queue.remove((self._schedules.pop(seq).due_ms, seq))
+        self._failing.discard(seq)
+        self._partition.schedule_places.add(self._account, -1)
+
+    def _set(self, seq: int, schedule: _Schedule) -> None:
+        self._keep(seq, schedule)
+        key = stream_schedule_key(self._stream.mailbox.id, seq)
+        self._stream.mailbox.backend.commit.batch.put(Table.SUBJECT, key, seal(key, msgspec.msgpack.encode(schedule)))
+
+    def _delete(self, seq: int) -> None:
+        if seq in self._schedules:
+            self._forget(seq)
+            self._stream.mailbox.backend.commit.batch.delete(Table.SUBJECT, stream_schedule_key(self._stream.mailbox.id, seq))
+
+    # --- Runs -----------------------------------------------------------------------------------------------------
+
+    def _watch(self, wait_s_min: float = 0.0) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._queue:
+            clock = self._partition.clock
+            wait_s = min(max((self._queue[0][0] - clock.real_ms()) / 1000, wait_s_min), _WAIT_S_MAX)
+            self._timer = self._partition.timers.at(clock.monotonic_s() + wait_s, self._on_timer)
+
+    def _on_timer(self) -> int:
+        now_ms, backend, runs = self._partition.clock.real_ms(), self._stream.mailbox.backend, 0
+        if not backend.is_writable:
+            self._watch(1.0)
+            return 0
+        enough_bytes = backend.commit.staged_bytes + STREAM_STEP_BYTES
+        while self._queue and self._queue[0][0] <= now_ms and runs < _STEP_RUNS and backend.commit.staged_bytes < enough_bytes:
+            runs += 1
+            with backend.commit.atomic():
+                self._run(self._queue[0][1], now_ms)
+                self._stream.writer.commit(ignore_result)
+        if runs:  # the next step waits for the disk
+            self._stream.writer.commit(lambda failure: self._watch(0.001 if failure is None else 1.0))
+        else:
+            self._watch(0.001)
+        return runs * _RUN_WORK
+
+    def _run(self, seq: int, now_ms: int) -> None:
+        stream, schedule, following_ms = self._stream, self._schedules[seq], 0
+        author = schedule.author
+        actor = NO_ACTOR if author is None else Actor(author.name, "schedule", author.address)
+        event = AuditEvent(actor, "SCHEDULE.RUN", stream.mailbox.address)
+        try:
+            entry = stream.writer.find(seq)
+            if entry is None or self._seq_of(entry.message.reply) != seq:
+                self._delete(seq)
+                return
+            options, event.detail = options_in(entry.message.header), entry.message.reply.decode(errors="replace")
+            following_ms = 0 if is_single(options) else next_ms(options, schedule.due_ms, now_ms)
+            message, orders = self._message_of(entry, options, author, following_ms)
+            if following_ms:
+                self._set(seq, _Schedule(following_ms, author))
+            else:
+                stream.writer.remove(entry)
+            store(stream, message, orders, lambda *_: None)
+        except Mq9Error as failure:
+            wait_s = 1 if failure.code == "LIMIT_EXCEEDED" else SCHEDULE_RETRY_S_MAX
+            if seq in self._schedules:
+                self._keep(seq, _Schedule(following_ms or now_ms + 1000 * wait_s, author))
+            stream.partition.mailboxes.counters.schedule_failures += 1
+            if seq in self._failing:
+                return
+            self._failing.add(seq)
+            event.result = failure.code
+        else:
+            stream.partition.mailboxes.counters.schedule_runs += 1
+            self._failing.discard(seq)
+            event.size = len(message.payload)
+            event.set_ids((stream.mailbox.last_id,))
+        if (audit := self._partition.audit) is not None:
+            (audit.add if stream.mailbox.backend.is_memory else audit.add_change)(event)
+
+    def _message_of(self, entry: Entry, options: Options, author: Author | None, due_ms: int) -> tuple[StoredMessage, Options]:
+        """The message of a run, checked as if its author published it now. `due_ms` is the next run, or 0."""
+        stream, access, target = self._stream, self._partition.mailboxes.access, options[b"Nats-Schedule-Target"]
+        source = options.get(b"Nats-Schedule-Source")
+        content = ((source and stream.writer.find(stream.writer.head(source)[0])) or entry).message
+        header, payload = without_lines(content.header, _ORDER_LINES), content.payload
+        access.check_publication(author, target, len(payload), is_counted=False)
+        if findings := access.screen_again(author, stream.mailbox.address, header, payload):
+            header = tagged(header, b"", findings)[0]
+        following = timestamp(due_ms).encode() if due_ms else b"purge"
+        orders = {b"Nats-Scheduler": entry.message.reply, b"Nats-Schedule-Next": following}
+        orders |= {b"Nats-" + name: value for name in (b"TTL", b"Rollup") if (value := options.get(b"Nats-Schedule-" + name))}
+        header = with_lines(header, b"".join(b"%b: %b\r\n" % each for each in orders.items()))
+        if stream.transform is not None:
+            target = stream.transform.apply(target) or target
+        check_message(stream, target, header, payload, orders)
+        message = stream.new_message(target, header, payload, check_options(stream, target, orders))
+        check_room(stream, message, orders.get(b"Nats-Rollup", b""))
+        return message, orders
+
+
+def _is_subject(subject: bytes) -> bool:
+    return 0 < len(subject) <= STREAM_SUBJECT_BYTES_MAX and b"\0" not in subject and is_valid(subject) and is_literal(subject)

@@ -1,0 +1,177 @@
+"""Checks the conditions and the limits for a new message of a stream, and stages it.
+
+All checks come before the first change, and refer to the staged state. So of two conditional updates of one key, the second one
+fails, also if both are in one commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, SECOND_NS
+from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from broker_node.protocols.jetstream.streams.stream_headers import number_in, ttl_in
+from broker_node.protocols.jetstream.streams.stream_trimmer import Purge
+from broker_node.protocols.jetstream.streams.stream_writer import Entry
+from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, is_literal, is_valid
+from mq9.errors import Mq9Error, error
+from mq9.limits import STREAM_CONDITION_STEPS_MAX, STREAM_HEADER_BYTES_MAX, STREAM_PURGES_MAX, STREAM_SUBJECT_BYTES_MAX
+from mq9.protocol.message import StoredMessage
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+Options = dict[bytes, bytes]
+Stored = Callable[[Mq9Error | None, int], None]  # gets the sequence when the message is durable
+
+ID_START: Final = b"j"  # before a Nats-Msg-Id, whose first character could have a meaning for idempotency.py
+
+
+# --- Checks -----------------------------------------------------------------------------------------------------------
+
+
+def check_message(stream: Stream, subject: bytes, header: bytes, payload: bytes, options: Options) -> None:
+    """Raise an error if the stream never takes such a message."""
+    if stream.config.sealed:
+        raise JetStreamError(400, 10109, "invalid operation on sealed stream")
+    if options and options.get(b"Nats-Expected-Stream", stream.name.encode()) != stream.name.encode():
+        raise JetStreamError(400, 10060, "expected stream does not match")
+    if 0 < stream.config.max_msg_size < len(header) + len(payload):
+        raise JetStreamError(400, 10054, "message size exceeds maximum allowed")
+    if len(header) > STREAM_HEADER_BYTES_MAX:
+        raise JetStreamError(400, 10097, "header size exceeds maximum allowed of 64k")
+    if len(subject) > STREAM_SUBJECT_BYTES_MAX or b"\0" in subject:
+        raise JetStreamError(400, 10003, f"a subject in a stream has no zero byte, and up to {STREAM_SUBJECT_BYTES_MAX} bytes")
+
+
+def check_options(stream: Stream, subject: bytes, options: Options) -> int:
+    """Check the conditions. Returns the time to live in seconds."""
+    config, writer = stream.config, stream.writer
+    other = options.get(b"Nats-Expected-Last-Subject-Sequence-Subject")
+    if (expected := options.get(b"Nats-Expected-Last-Subject-Sequence")) is not None:
+        _check_sequence(expected, writer.head(subject)[0] if other is None else _last_staged(stream, other))
+    elif other is not None:
+        raise JetStreamError(400, 10193, "missing sequence for expected last sequence per subject")
+    if (expected := options.get(b"Nats-Expected-Last-Sequence")) is not None:
+        last = stream.mailbox.last_id
+        _check_sequence(expected, stream.last_seq if last == stream.mailbox.definition.id_floor else last)
+    if options.get(b"Nats-Expected-Last-Msg-Id", writer.last_msg_id) != writer.last_msg_id:
+        raise JetStreamError(400, 10070, f"wrong last msg ID: {writer.last_msg_id.decode('utf-8', 'replace')}")
+    if (rollup := options.get(b"Nats-Rollup")) is not None:
+        if not config.allow_rollup_hdrs or config.deny_purge:
+            raise JetStreamError(500, 10111, "rollup not permitted")
+        if rollup.lower() not in (b"sub", b"all"):
+            raise JetStreamError(500, 10111, f'rollup value invalid: "{rollup.decode("utf-8", "replace")}"')
+        if not is_literal(subject) and len(stream.trimmer.waiting) >= STREAM_PURGES_MAX:
+            raise JetStreamError(429, 10167, "too many requests")
+    if b"Nats-TTL" not in options:
+        return 0
+    if not config.allow_msg_ttl:
+        raise JetStreamError(400, 10166, "per-message TTL is disabled")
+    ttl_s = ttl_in(options[b"Nats-TTL"])
+    # A message that expires before an older one of its subject would leave no marker.
+    return max(ttl_s, config.subject_delete_marker_ttl // SECOND_NS) if ttl_s > 0 and config.max_msgs_per_subject != 1 else ttl_s
+
+
+def _check_sequence(expected: bytes, last: int) -> None:
+    if number_in(expected) != last:
+        raise JetStreamError(400, 10071, f"wrong last sequence: {last}")
+
+
+def _last_staged(stream: Stream, pattern: bytes) -> int:
+    """The last sequence that matches, in the staged state. A condition must be decided at once, so it has only a few steps."""
+    writer = stream.writer
+    if not is_valid(pattern) or len(pattern) > STREAM_SUBJECT_BYTES_MAX:
+        raise JetStreamError(400, 10003, "invalid subject in Nats-Expected-Last-Subject-Sequence-Subject")
+    if is_literal(pattern):
+        return writer.head(pattern)[0]
+    wanted = Filter((pattern,))
+    last = max((each.last for subject, each in writer.changing.items() if wanted.matches(subject)), default=0)
+    for steps, heads in enumerate(stream.heads(wanted)):
+        if steps >= STREAM_CONDITION_STEPS_MAX:
+            raise JetStreamError(400, 10003, "Nats-Expected-Last-Subject-Sequence-Subject includes too many subjects")
+        last = max([last, *(head.last for head in heads if head.subject not in writer.changing)])
+    return last
+
+
+def check_room(stream: Stream, message: StoredMessage, rollup: bytes) -> None:
+    """Raise an error if the limits of the stream, a quota or the disk do not permit the message."""
+    config, writer, mailbox = stream.config, stream.writer, stream.mailbox
+    size = writer.size_of(message)
+    if 0 < config.max_bytes < size:
+        raise JetStreamError(503, 10077, "maximum bytes exceeded" if config.discard == "new" else "message too large")
+    if config.discard == "new" and not rollup:
+        is_replacing = 0 < config.max_msgs_per_subject <= writer.head(message.reply)[1]
+        if is_replacing and config.discard_new_per_subject:
+            raise JetStreamError(503, 10077, "maximum messages per subject exceeded")
+        if 0 < config.max_msgs <= mailbox.messages and not is_replacing:
+            raise JetStreamError(503, 10077, "maximum messages exceeded")
+    excess = writer.size_bytes + size - config.max_bytes if config.discard == "new" and config.max_bytes > 0 else 0
+    if excess > 0 and _replaced_bytes(stream, message.reply, rollup, excess) < excess:
+        raise JetStreamError(503, 10077, "maximum bytes exceeded")
+    backend, account, full = mailbox.backend, mailbox.definition.account, stream.partition.writer.full_accounts
+    if not backend.is_writable:
+        raise error("STORAGE_FULL")
+    if (account in full or not backend.has_room(account, size)) and _replaced_bytes(stream, message.reply, rollup, size) < size:
+        reason = f"bytes in all mailboxes and streams of {account}; retry when messages are deleted or have expired"
+        raise error(full.get(account, "STORAGE_FULL"), reason=reason)
+
+
+def _replaced_bytes(stream: Stream, subject: bytes, rollup: bytes, enough: int) -> int:
+    """The bytes that a new message of this subject removes, counted until they are enough."""
+    if rollup.lower() == b"all":
+        return stream.writer.size_bytes
+    size = 0
+    for entry in _replaced(stream, subject, rollup):
+        size += stream.writer.size_of(entry.message)
+        if size >= enough:
+            break
+    return size
+
+
+def _replaced(stream: Stream, subject: bytes, rollup: bytes) -> Iterator[Entry]:
+    limit = 1 if rollup else stream.config.max_msgs_per_subject
+    return stream.trimmer.excess_of(subject, limit - 1) if limit > 0 else iter(())
+
+
+# --- Storing ----------------------------------------------------------------------------------------------------------
+
+
+def store(stream: Stream, message: StoredMessage, options: Options, done: Stored) -> None:
+    """Stage a checked message, and remove what it replaces."""
+    config, writer, trimmer, subject = stream.config, stream.writer, stream.trimmer, message.reply
+    rollup = options.get(b"Nats-Rollup", b"").lower()
+    previous = writer.head(subject)[0] if config.republish is not None else 0
+    is_rolled_up = is_within_limits = True
+    with stream.mailbox.backend.commit.atomic():
+        try:
+            if rollup or config.max_msgs_per_subject > 0:
+                is_rolled_up = trimmer.remove_some(
+                    trimmer.everything() if rollup == b"all" else _replaced(stream, subject, rollup)
+                )
+            if config.discard == "old" and (config.max_msgs > 0 or config.max_bytes > 0):
+                is_within_limits = trimmer.remove_some(trimmer.excess(1, writer.size_of(message)))
+            seq = writer.add(message, previous)
+        except Mq9Error:  # a damaged row: the removals so far are complete, and need their commit
+            writer.commit(ignore_result)
+            raise
+        stage_id(stream, message, options, seq)
+        if rollup and not (is_rolled_up and is_literal(subject)):  # as in nats-server, `a.*` replaces all subjects that match
+            purge = Purge(ALL if rollup == b"all" else Filter((subject,)), seq - 1)
+            trimmer.run_in_turn(trimmer.purge(purge), lambda failure: done(failure, seq))
+        elif not is_within_limits:
+            trimmer.run(trimmer.apply_limits(of_subjects=False), lambda failure: done(failure, seq))
+        else:
+            writer.commit(done, seq)
+    if config.max_age:
+        trimmer.watch_age()
+
+
+def stage_id(stream: Stream, message: StoredMessage, options: Options, seq: int) -> None:
+    """Remember the `Nats-Msg-Id` of a staged message."""
+    stream.writer.last_msg_id = msg_id = options.get(b"Nats-Msg-Id", b"")
+    if msg_id and stream.config.duplicate_window:
+        until_ms = message.create_ms + stream.config.duplicate_window // MILLISECOND_NS
+        stream.partition.writer.ids.stage(stream.mailbox, ID_START + msg_id, seq, until_ms)

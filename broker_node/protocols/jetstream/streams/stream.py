@@ -1,0 +1,196 @@
+"""One stream: its configuration, its messages, and the events for its consumers."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Protocol
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.mailbox.model import STREAM_PREFIX, Mailbox, MessageRef
+from broker_node.protocols.jetstream.consumers.consumers import Consumers
+from broker_node.protocols.jetstream.streams.api_levels import with_levels
+from broker_node.protocols.jetstream.streams.config import StreamConfig, stored_config, timestamp
+from broker_node.protocols.jetstream.streams.copies import Copies
+from broker_node.protocols.jetstream.streams.errors import stream_not_found
+from broker_node.protocols.jetstream.streams.open_batches import OpenBatches
+from broker_node.protocols.jetstream.streams.republish import Republisher
+from broker_node.protocols.jetstream.streams.scheduler import Scheduler
+from broker_node.protocols.jetstream.streams.stream_reader import StreamReader
+from broker_node.protocols.jetstream.streams.stream_trimmer import Trimmer
+from broker_node.protocols.jetstream.streams.stream_writer import Step, StreamWriter
+from broker_node.protocols.jetstream.streams.subjects import Filter
+from mq9.access.principal import Author
+from mq9.clock import shown_ms
+from mq9.errors import Mq9Error, error
+from mq9.protocol.message import StoredMessage
+from mq9.protocol.priority import NORMAL
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+
+log = logging.getLogger("mq9.streams")
+
+
+class Listener(Protocol):
+    """Gets each change of a stream when it is durable, in order. Reads of the stream agree with the events so far."""
+
+    def on_stored(self, first: int, last: int) -> None: ...
+
+    def on_removed(self, seq: int, subject: bytes) -> None: ...
+
+    def on_closed(self, is_deleted: bool) -> None: ...
+
+
+class Stream(StreamReader):
+    """A mailbox that is a stream. It stays in memory while its partition is open."""
+
+    def __init__(self, partition: Partition, mailbox: Mailbox) -> None:
+        super().__init__(StreamWriter(mailbox, partition.reader, self._on_durable))
+        self.partition: Partition = partition
+        self.name = mailbox.address.removeprefix(STREAM_PREFIX).decode()
+        self.listeners: list[Listener] = []
+        self.resumed: dict[int, None] = {}  # see resumption.py
+        self.is_closed = False
+        self.trimmer = Trimmer(self)
+        self._copies = Copies(self)
+        self._use(stored_config(mailbox.definition.stream))
+        self.batches = OpenBatches(self)
+        self.scheduler = Scheduler(self)
+        self.consumers = Consumers(self)
+
+    def _use(self, config: StreamConfig) -> None:
+        self.config = config
+        self.accepted = Filter(config.patterns or [b""])  # a copy can have no subjects
+        self._copies.use(config)
+        self.transform = config.subject_transform.transform() if config.subject_transform is not None else None
+        self._republisher = Republisher(self, config.republish) if config.republish is not None else None
+        self.trimmer.stop()
+        self.trimmer.watch_age()
+
+    def closed_error(self) -> Mq9Error:
+        """The error for a request that has waited while the stream was closed."""
+        return (
+            stream_not_found()
+            if self.mailbox.is_removed
+            else error("UNAVAILABLE", reason="the stream is moving to another broker")
+        )
+
+    def time_of(self, time_ms: int) -> str:
+        """A stored time, as clients read it."""
+        return timestamp(shown_ms(self.partition.clock, time_ms))
+
+    def info(self) -> dict[str, Any]:
+        """The body of STREAM.INFO."""
+        mailbox, last, settings = self.mailbox, self.last_seq, self.partition.settings
+        first = self.first_seq if last else 0
+        oldest = self.read(first)
+        state = {
+            "messages": self.messages,
+            "bytes": self.size_bytes,
+            "first_seq": first,
+            "first_ts": self.time_of(oldest.create_ms if oldest is not None else 0),
+            "last_seq": last,
+            "last_ts": self.time_of(mailbox.last_ms),
+            "consumer_count": len(self.consumers),
+        }
+        optional = {"num_subjects": self.subjects, "num_deleted": last - first + 1 - self.messages if self.messages else 0}
+        return {
+            "config": with_levels(self.config.as_dict()),
+            "created": self.time_of(mailbox.definition.created_ms),
+            "state": state | {name: value for name, value in optional.items() if value},
+            "cluster": {"leader": settings.node_id or settings.server_name or "mq9"},
+            "ts": self.time_of(self.partition.clock.wall_ms()),
+        } | self._copies.info()
+
+    # --- Changes --------------------------------------------------------------------------------------------------
+
+    def new_message(self, subject: bytes, header: bytes, payload: bytes, ttl_s: int = 0) -> StoredMessage:
+        """The next message, for `StreamWriter.add`."""
+        now_ms = self.partition.clock.wall_ms()
+        expires_ms = now_ms + 1000 * ttl_s if ttl_s > 0 else 0
+        return StoredMessage(max(now_ms, self.mailbox.last_ms), expires_ms, header, b"", b"", subject, payload)
+
+    def remove(self, seqs: Iterable[int], done: Done = ignore_result) -> None:
+        """Remove those of these messages that exist. Listeners get their events after the commit."""
+        if self.is_closed:
+            done(self.closed_error())
+            return
+        try:
+            for entry in filter(None, map(self.writer.find, seqs)):
+                self.writer.remove(entry)
+        finally:
+            self.writer.commit(done)
+
+    def configure(self, config: StreamConfig, author: Author | None, done: Done) -> None:
+        """Use another configuration, and call `done` when it is durable."""
+        mailbox = self.mailbox
+        mailbox.define(msgspec.structs.replace(mailbox.definition, stream=config.as_json(), author=author))
+        self.partition.mailboxes.stage_definition(mailbox)
+        self._use(config)
+        self.writer.commit(done)
+
+    def _on_durable(self, steps: list[Step]) -> None:
+        mailbox, partition = self.mailbox, self.partition
+        for step in steps:
+            self.settle(step)
+            if step.is_added and self._republisher is not None:
+                tell(self._republisher.on_added, step)
+            if step.is_added:
+                partition.writer.counters.sends += step.difference
+                partition.writer.on_committed(None, mailbox, b"", step.last, None)
+            elif mailbox.groups:
+                partition.deleter.on_deleted(mailbox, MessageRef(NORMAL, step.seq, 0))
+            for listener in self.listeners:
+                if step.is_added:
+                    tell(listener.on_stored, step.seq, step.last)
+                else:
+                    tell(listener.on_removed, step.seq, step.message.reply)
+
+    def close(self, *, is_deleted: bool) -> None:
+        """The stream is deleted, or this broker does not serve it any more."""
+        if not self.is_closed:
+            self.is_closed = True
+            self._copies.stop()
+            self.batches.close()
+            self.scheduler.close()
+            self.trimmer.stop()
+            listeners, self.listeners = self.listeners, []
+            for listener in listeners:
+                tell(listener.on_closed, is_deleted)
+
+    # --- Events of the mailbox: see `StreamHooks` -----------------------------------------------------------------
+
+    def write_state(self) -> None:
+        """The open batch closes."""
+        self.writer.write_state()
+
+    def on_reset(self) -> None:
+        """A commit has failed."""
+        self.writer.reset()
+        self.load_counters()
+        self._use(stored_config(self.mailbox.definition.stream))
+        self.scheduler.load()
+
+    def on_retired(self) -> None:
+        """The removal of the mailbox is staged."""
+        self.partition.streams.on_retired(self)
+
+    def expire(self, seqs: list[int]) -> None:
+        """The time to live of these messages is over."""
+        try:
+            for entry in filter(None, map(self.writer.find, seqs)):
+                self.trimmer.expire(entry)
+        finally:
+            self.writer.commit(ignore_result)
+        self.trimmer.watch_age()
+
+
+def tell(event: Callable[..., None], *args: object) -> None:
+    """Pass an event to a listener."""
+    try:
+        event(*args)
+    except Exception:  # the stream must apply the other steps of the commit, whatever happens in a consumer
+        log.exception("a consumer has failed")

@@ -1,0 +1,325 @@
+"""Reads the durable state of a stream, which agrees with the events that its listeners have got.
+
+No function reads much at once. Those that may need many rows are generators for `scans.py`: they yield after each step.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Generator, Iterator
+from itertools import islice, repeat
+from typing import Final, NamedTuple
+
+from broker_node.base.loops import read_heads, read_messages
+from broker_node.protocols.jetstream.streams.stream_writer import PAIR, Entry, Step, StreamWriter
+from broker_node.protocols.jetstream.streams.subjects import Filter
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import message_key, subject_head_key, subject_key, tier_range
+from broker_node.storage.records import unseal
+from mq9.limits import STREAM_STEP_BYTES, STREAM_STEP_ROWS
+from mq9.protocol.message import StoredMessage
+from mq9.protocol.priority import NORMAL
+
+_SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
+_FEW_SUBJECTS: Final = 16  # a filter that includes no more is faster with the index than with the messages
+_SORTED_ROWS: Final = 16 * STREAM_STEP_ROWS  # numbers that one step sorts
+_ROWS_AT_ONCE: Final = 32  # messages that are read before their size is known
+_AFTER_ALL: Final = b"\xff" * 512  # greater than the rest of any key
+
+
+class Head(NamedTuple):
+    """A subject, its last sequence and the number of its messages."""
+
+    subject: bytes
+    last: int
+    total: int
+
+
+class StreamReader:
+    """The durable state of a stream."""
+
+    def __init__(self, writer: StreamWriter) -> None:
+        self.writer = writer
+        self.mailbox = writer.mailbox
+        self._store = writer.store
+        self._floor = 0  # there is no message up to this sequence
+        self.watchers: list[Callable[[Step], None]] = []  # of counts that must include each change
+        self.load_counters()
+
+    def load_counters(self) -> None:
+        """Take the counters of the writer, which has no staged changes."""
+        self.messages = self.mailbox.messages
+        self.size_bytes = self.writer.size_bytes
+        self.subjects = self.writer.subjects
+
+    def settle(self, step: Step) -> None:
+        """Show a step whose commit has returned."""
+        self.writer.settle(step)
+        difference = step.difference
+        self.messages += difference
+        self.size_bytes += step.size_bytes if step.is_added else -step.size_bytes
+        self.subjects += (step.total > 0) - (step.total > difference)
+        for on_step in self.watchers:
+            on_step(step)
+
+    # --- Sequences ------------------------------------------------------------------------------------------------
+
+    @property
+    def last_seq(self) -> int:
+        """The last sequence that a message got, also if it is removed."""
+        return self.mailbox.visible_id
+
+    @property
+    def first_seq(self) -> int:
+        """The sequence of the first message. Without messages, that of the next one."""
+        seqs = self.seqs_after(self._floor, 1) if self.messages else []
+        self._floor = seqs[0] - 1 if seqs else self.last_seq  # this only shortens the next search
+        return self._floor + 1
+
+    def seqs_after(self, after: int, limit: int) -> list[int]:
+        """The sequences of the next messages."""
+        last = self.last_seq
+        if after >= last:
+            return []
+        keys = self._store.keys(Table.MESSAGE, *tier_range(self.mailbox.id, NORMAL, after, last), limit)
+        seqs = [int.from_bytes(key[-8:]) for key in keys]
+        until = seqs[-1] if len(seqs) == limit else last
+        removed = self._removed_between(after, until)
+        return sorted({*seqs, *removed})[:limit] if removed else seqs
+
+    def _removed_between(self, after: int, until: int) -> list[int]:
+        """Durable messages that the store may lack already."""
+        removed = self.writer.removed
+        if until - after < len(removed):
+            return [seq for seq in range(after + 1, until + 1) if seq in removed]
+        return [seq for seq in removed if after < seq <= until]
+
+    def seq_at(self, time_ms: int) -> int:
+        """The first sequence whose message was stored at or after this broker time; by default the next one."""
+        low, high = self.first_seq, self.last_seq + 1
+        while low < high:
+            middle = (low + high) // 2
+            seqs = self.seqs_after(middle - 1, 1)
+            message = self.read(seqs[0]) if seqs else None
+            if not seqs or (message is not None and message.create_ms >= time_ms):
+                high = middle
+            else:
+                low = seqs[0] + 1
+        return next(iter(self.seqs_after(low - 1, 1)), self.last_seq + 1)
+
+    # --- Messages -------------------------------------------------------------------------------------------------
+
+    def read(self, seq: int) -> StoredMessage | None:
+        """One message. Its subject is the field `reply`."""
+        if not 0 < seq <= self.mailbox.visible_id:
+            return None
+        return self.writer.removed.get(seq) or self.writer.stored_message(seq)
+
+    def read_many(self, seqs: list[int], bytes_max: int) -> list[StoredMessage]:
+        """`read` for durable messages. They can end early: before an absent one, or at about `bytes_max`."""
+        found: list[StoredMessage] = []
+        start, table = message_key(self.mailbox.id, NORMAL, 0)[:-8], Table.MESSAGE
+        if len(seqs) > _ROWS_AT_ONCE and seqs == list(range(seqs[0], seqs[0] + len(seqs))):
+            bounds = tier_range(self.mailbox.id, NORMAL, seqs[0] - 1, seqs[-1])
+            fetched = read_messages(self._store.scan(table, *bounds, len(seqs), bytes_max), 0)[0]
+            if fetched and fetched[-1].msg_id == seqs[len(fetched) - 1]:  # no row is missing
+                return [each[2] for each in fetched]
+        for position in range(0, len(seqs), _ROWS_AT_ONCE):
+            part = seqs[position : position + _ROWS_AT_ONCE]
+            keys = [start + seq.to_bytes(8) for seq in part]
+            rows = [row or b"" for row in self._store.get_many(zip(repeat(table), keys))]
+            fetched, size = read_messages(list(zip(keys, rows, strict=True)), 0)
+            if size < bytes_max:
+                found += [each[2] for each in fetched]
+                bytes_max -= size
+                part = part[len(fetched) :]
+            for seq in part:
+                if (message := self.read(seq)) is None:
+                    return found
+                found.append(message)
+                if (bytes_max := bytes_max - len(message.header) - len(message.payload)) <= 0:
+                    return found
+        return found
+
+    def read_after(self, after: int, wanted: Filter, limit: int, bytes_max: int = STREAM_STEP_BYTES) -> tuple[list[Entry], int]:
+        """One step: up to `limit` messages after a sequence, and the sequence up to which no other message matches.
+
+        The list can be empty although later messages match. Its last message may exceed `bytes_max`.
+        """
+        last = self.last_seq
+        if after >= last or limit <= 0:
+            return [], after
+        limit, bytes_max = min(limit, STREAM_STEP_ROWS), min(bytes_max, STREAM_STEP_BYTES)
+        subjects = None if wanted.is_all or last - after <= _FEW_SUBJECTS else self._few_subjects(wanted)
+        if subjects is None:
+            rows = limit if wanted.is_all else STREAM_STEP_ROWS
+            seqs = self.seqs_after(after, rows) if last - after > 1 else [last]
+        else:
+            rows = limit
+            seqs = list(islice(heapq.merge(*(self.seqs_of(subject, after, limit) for subject in subjects)), limit))
+        found: list[Entry] = []
+        read_bytes = 0
+        for seq in seqs:
+            if (message := self.read(seq)) is None:
+                continue
+            size = len(message.header) + len(message.payload)
+            read_bytes += size
+            if wanted.matches(message.reply):
+                found.append(Entry(seq, message))
+                bytes_max -= size
+            if len(found) == limit or (found and bytes_max <= 0) or read_bytes >= STREAM_STEP_BYTES:
+                return found, seq
+        return found, seqs[-1] if len(seqs) == rows else last
+
+    def _few_subjects(self, wanted: Filter) -> list[bytes] | None:
+        """The subjects that the filter includes; None if there may be many."""
+        if len(wanted.patterns) > _FEW_SUBJECTS:
+            return None
+        if wanted.is_literal:
+            return list(wanted.literals)
+        found: list[bytes] = []
+        for start in wanted.starts():
+            heads, position = self._heads_from(start, start, _FEW_SUBJECTS + 1)
+            found += [head.subject for head in heads if wanted.matches(head.subject)]
+            if position is not None or len(found) > _FEW_SUBJECTS:
+                return None
+        return found
+
+    # --- Subjects -------------------------------------------------------------------------------------------------
+
+    def head(self, subject: bytes) -> tuple[int, int]:
+        """The last sequence of a subject or 0, and the number of its messages."""
+        changing = self.writer.changing.get(subject)
+        return self.writer.stored_head(subject) if changing is None else changing.durable
+
+    def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
+        """`head` for subjects without staged changes. They end before a damaged row."""
+        form = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT].replace(b"%", b"%%") + b"%b\0"
+        keys = [form % subject for subject in subjects]
+        return read_heads(keys, self._store.get_many(zip(repeat(Table.SUBJECT), keys)))
+
+    def last_of(self, subject: bytes) -> int:
+        """The last sequence of a subject, or 0."""
+        return self.head(subject)[0]
+
+    def last_until(self, subject: bytes, until: int) -> int:
+        """The last sequence of a subject that is not greater than `until`, or 0."""
+        number, until = self.mailbox.id, min(until, self.last_seq)
+        row = self._store.last(Table.SUBJECT, subject_key(number, subject, 0), subject_key(number, subject, until + 1))
+        changing = self.writer.changing.get(subject)
+        removed = [seq for seq in changing.removed if seq <= until] if changing is not None else []
+        return max([int.from_bytes(row[0][-8:]) if row else 0, *removed])
+
+    def seqs_of(self, subject: bytes, after: int, limit: int) -> list[int]:
+        """The next sequences of a subject."""
+        seqs = self.writer.stored_seqs(subject, after, limit)
+        changing = self.writer.changing.get(subject)
+        if changing is None or not changing.removed:
+            return seqs
+        last = self.last_seq
+        return sorted({*seqs, *(seq for seq in changing.removed if after < seq <= last)})[:limit]
+
+    def _heads_from(self, start: bytes, position: bytes, limit: int) -> tuple[list[Head], bytes | None]:
+        """The subjects from `position` that begin with `start`, and the next position; None at the end."""
+        prefix = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT]
+        rows = self._store.scan(Table.SUBJECT, prefix + position, prefix + start + _AFTER_ALL, limit)
+        heads: dict[bytes, tuple[int, int]] = {key[_SUBJECT_AT:-1]: PAIR.unpack(unseal(key, row)) for key, row in rows}
+        following = rows[-1][0][_SUBJECT_AT:-1] + b"\1" if len(rows) == limit else None
+        stop = following or start + _AFTER_ALL
+        heads.update(
+            {subject: each.durable for subject, each in self.writer.changing.items() if position <= subject + b"\0" < stop}
+        )
+        return [Head(subject, *head) for subject, head in sorted(heads.items()) if head[1]], following
+
+    def heads(self, wanted: Filter) -> Iterator[list[Head]]:
+        """The subjects that match, ascending, in steps. A step can be empty."""
+        for start in wanted.starts():
+            position: bytes | None = start
+            while position is not None:
+                heads, position = self._heads_from(start, position, STREAM_STEP_ROWS)
+                yield [head for head in heads if wanted.matches(head.subject)]
+
+    def heads_from(self, wanted: Filter, position: bytes) -> tuple[list[Head], bytes | None]:
+        """One step of `heads`, which begins at `position`, and the position of the next step; None at the end."""
+        found: list[Head] = []
+        for start in wanted.starts():
+            if position < start + _AFTER_ALL:
+                heads, following = self._heads_from(start, max(start, position), STREAM_STEP_ROWS)
+                found += [head for head in heads if wanted.matches(head.subject)]
+                if following is not None:
+                    return found, following
+        return found, None
+
+    def last_match(self, wanted: Filter) -> Generator[int, None, int]:
+        """A scan whose result is the last sequence that matches, or 0."""
+        while not wanted.is_literal:
+            newest = self.read(self.last_seq)
+            if newest is not None and wanted.matches(newest.reply):
+                return self.last_seq
+            best = Head(b"", 0, 0)
+            for heads in self.heads(wanted):
+                best = max([best, *heads], key=lambda head: head.last)
+                yield STREAM_STEP_ROWS
+            if not best.last or (last := self.last_of(best.subject)) >= best.last:  # otherwise it was removed meanwhile
+                return last if best.last else 0
+        return max(map(self.last_of, wanted.literals))
+
+    def last_seqs(self, wanted: Filter) -> Generator[int, None, list[int]]:
+        """A scan whose result is the last sequence of each subject that matches, ascending."""
+        parts: list[list[int]] = [[]]
+        for heads in self.heads(wanted):
+            parts[-1] += [head.last for head in heads]
+            if len(parts[-1]) >= _SORTED_ROWS:
+                parts[-1].sort()
+                parts.append([])
+            yield max(len(heads), _FEW_SUBJECTS)
+        parts[-1].sort()
+        merged = heapq.merge(*parts)
+        found = list(islice(merged, _SORTED_ROWS))
+        while part := list(islice(merged, _SORTED_ROWS)):
+            found += part
+            yield _SORTED_ROWS // 4
+        return found
+
+    # --- Counting -------------------------------------------------------------------------------------------------
+
+    def count(self, wanted: Filter, after: int = 0) -> Generator[int, None, int]:
+        """A scan whose result is the number of matching messages after a sequence, at the moment when it ends."""
+        if after >= self.last_seq:
+            return 0
+        if after < self.first_seq and (wanted.is_all or wanted.is_literal):
+            return self.messages if wanted.is_all else sum(self.head(subject)[1] for subject in wanted.literals)
+        if self.last_seq - after <= STREAM_STEP_ROWS:
+            found, position = self.read_after(after, wanted, STREAM_STEP_ROWS)
+            if position >= self.last_seq:
+                return len(found)
+        return (yield from self._count_rows(wanted, after))
+
+    def _count_rows(self, wanted: Filter, after: int) -> Generator[int, None, int]:
+        number = self.mailbox.id
+        prefix = subject_key(number, b"", 0)[:_SUBJECT_AT]
+        total, position = 0, b""  # the rows before this key are counted
+
+        def on_step(step: Step) -> None:
+            nonlocal total
+            subject = step.message.reply
+            if wanted.matches(subject):
+                passed = sum(seq > after and subject_key(number, subject, seq) < position for seq in step.seqs)
+                total += passed if step.is_added else -passed
+
+        self.watchers.append(on_step)
+        try:
+            for start in wanted.starts():
+                position, end = prefix + start, prefix + start + _AFTER_ALL
+                while position < end:
+                    keys = self._store.keys(Table.SUBJECT, position, end, STREAM_STEP_ROWS)
+                    stop = keys[-1] + b"\0" if len(keys) == STREAM_STEP_ROWS else end
+                    removed = (subject_key(number, message.reply, seq) for seq, message in self.writer.removed.items())
+                    rows = {*keys, *(key for key in removed if position <= key < stop)}
+                    last = self.last_seq
+                    total += sum(after < int.from_bytes(key[-8:]) <= last and wanted.matches(key[_SUBJECT_AT:-9]) for key in rows)
+                    position = stop
+                    yield len(keys) + 1
+        finally:
+            self.watchers.remove(on_step)
+        return total

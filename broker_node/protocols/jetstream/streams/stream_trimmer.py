@@ -1,0 +1,225 @@
+"""Removes messages of a stream: for its limits, because they are old, and for a purge.
+
+A *job* is a generator that stages a few removals and yields. It continues when they are durable.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from broker_node.base.timers import Timer
+from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, SECOND_NS
+from broker_node.protocols.jetstream.streams.stream_headers import is_kept_forever, is_marker, marker_header
+from broker_node.protocols.jetstream.streams.stream_writer import Entry, Step
+from broker_node.protocols.jetstream.streams.subjects import ALL, Filter
+from mq9.errors import Mq9Error
+from mq9.limits import STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+Job = Generator[int, None, None]
+
+_AGE_PAUSE_S: Final = 0.05  # messages that become too old in this time share a commit
+_RETRY_S: Final = 1.0  # after a failed commit
+
+
+@dataclass(slots=True)
+class Purge:
+    """Removes the matching messages up to a sequence, except the last `keep` ones."""
+
+    wanted: Filter
+    until: int
+    keep: int = 0
+    purged: int = 0
+
+
+class Trimmer:
+    """The removals of one stream."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._writer = stream.writer
+        self._clock = stream.partition.clock
+        self._timer: Timer | None = None
+        self._is_aging = False
+        self.waiting: deque[tuple[Job, Done]] = deque()  # long jobs; the first one runs
+        self._aged = 0  # the messages up to this sequence never become too old
+
+    def run(self, job: Job, done: Done) -> None:
+        """Run a job, and call `done` when its last step is durable."""
+
+        def step(failure: Mq9Error | None) -> None:
+            if failure is not None or self._stream.is_closed:
+                job.close()
+                done(failure or self._stream.closed_error())
+                return
+            try:
+                next(job)
+            except StopIteration:
+                self._writer.commit(done)
+            except Mq9Error as raised:
+                self._writer.commit(lambda _, problem: done(problem), raised)
+            else:
+                self._writer.commit(step)
+
+        step(None)
+
+    def run_in_turn(self, job: Job, done: Done) -> None:
+        """`run` for a job that may read the whole stream. Many of them at once would delay all other clients."""
+        self.waiting.append((job, done))
+        if len(self.waiting) == 1:
+            self._run_first()
+        else:
+            self._writer.commit(ignore_result)  # of what the caller has staged
+
+    def _run_first(self) -> None:
+        self.run(self.waiting[0][0], self._on_first_done)
+
+    def _on_first_done(self, failure: Mq9Error | None) -> None:
+        ended = [self.waiting.popleft() for _ in range(1 if failure is None else len(self.waiting))]  # they need what has failed
+        if self.waiting:
+            self._run_first()
+        for _, done in ended:
+            done(failure)
+
+    def remove_some(self, entries: Iterable[Entry]) -> bool:
+        """Stage the removal of as many messages as one step may have. False: there may be more."""
+        size = 0
+        for count, entry in enumerate(entries, 1):
+            self._writer.remove(entry)
+            size += len(entry.message.payload)
+            if count >= STREAM_REMOVED_ROWS or size >= STREAM_STEP_BYTES:
+                return False
+        return True
+
+    # --- Limits ---------------------------------------------------------------------------------------------------
+
+    def excess(self, messages: int = 0, size: int = 0) -> Iterator[Entry]:
+        """The first message, as long as the stream has no room for so many more messages and bytes."""
+        config, writer = self._stream.config, self._writer
+        while 0 < config.max_msgs < writer.mailbox.messages + messages or 0 < config.max_bytes < writer.size_bytes + size:
+            if (entry := writer.after(0)) is None:
+                return
+            yield entry
+
+    def excess_of(self, subject: bytes, kept: int) -> Iterator[Entry]:
+        """The messages of a subject before its last `kept` ones, for one call of `remove_some`."""
+        count = self._writer.head(subject)[1] - kept
+        return self._writer.oldest(subject, min(count, STREAM_REMOVED_ROWS)) if count > 0 else iter(())
+
+    def everything(self) -> Iterator[Entry]:
+        """The first message, as long as there is one."""
+        while (entry := self._writer.after(0)) is not None:
+            yield entry
+
+    def apply_limits(self, *, of_subjects: bool) -> Job:
+        """A job that removes what the limits do not permit."""
+        if of_subjects:
+            yield 0  # the index shows only durable subjects
+            for heads in self._stream.heads(ALL):
+                for head in heads:
+                    yield from self._limit_subject(head.subject, head.total)
+                yield 0
+        while not self.remove_some(self.excess()):
+            yield 0
+
+    def _limit_subject(self, subject: bytes, total: int) -> Job:
+        while 0 < (kept := self._stream.config.max_msgs_per_subject) < total:
+            is_complete = self.remove_some(self.excess_of(subject, kept))
+            staged_bytes = self._writer.mailbox.backend.commit.staged_bytes
+            if len(self._writer.removed) >= STREAM_REMOVED_ROWS or staged_bytes >= STREAM_STEP_BYTES:
+                yield 0
+            if is_complete:
+                break
+
+    # --- Purges ---------------------------------------------------------------------------------------------------
+
+    def purge(self, purge: Purge) -> Job:
+        """A job that counts its removals in `purge`."""
+        stream, writer, wanted = self._stream, self._writer, purge.wanted
+        if stream.last_seq < purge.until:
+            yield 0
+        total = (yield from stream.count(wanted)) if purge.keep else 0
+
+        def on_step(step: Step) -> None:
+            nonlocal total
+            total += step.difference * wanted.matches(step.message.reply)
+
+        stream.watchers.append(on_step)
+        try:
+            position = 0
+            while position < min(purge.until, stream.last_seq):
+                limit = STREAM_REMOVED_ROWS
+                if purge.keep:
+                    limit = total - purge.keep - sum(wanted.matches(message.reply) for message in writer.removed.values())
+                if limit <= 0:
+                    return
+                entries, position = stream.read_after(position, wanted, limit)
+                for entry in entries:
+                    if entry.seq <= purge.until and entry.seq not in writer.removed:
+                        writer.remove(entry)
+                        purge.purged += 1
+                if position < purge.until:
+                    yield 0
+        finally:
+            stream.watchers.remove(on_step)
+
+    # --- Time -----------------------------------------------------------------------------------------------------
+
+    def expire(self, entry: Entry) -> None:
+        """Stage the removal of a message that is too old. If it is the last one of its subject, a marker can replace it."""
+        stream, subject = self._stream, entry.message.reply
+        self._writer.remove(entry)
+        ttl_s = stream.config.subject_delete_marker_ttl // SECOND_NS
+        if ttl_s and not stream.config.sealed and not is_marker(entry.message.header) and not self._writer.head(subject)[1]:
+            self._writer.add(stream.new_message(subject, marker_header(ttl_s), b"", ttl_s))
+
+    def watch_age(self, wait_s: float = 0.0) -> None:
+        """Remove messages that exceed `max_age`, from now on, until the stream is empty."""
+        if self._timer is None and not self._is_aging and self._stream.config.max_age and not self._stream.is_closed:
+            self._timer = self._stream.partition.timers.at(self._clock.monotonic_s() + wait_s, self._on_timer)
+
+    def stop(self) -> None:
+        """Cancel the timer, because the stream or its configuration has ended."""
+        self._aged = 0
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _on_timer(self) -> None:
+        self._timer, self._is_aging = None, True
+        self.run(self._remove_old(), self._on_aged)
+
+    def _remove_old(self) -> Job:
+        size = count = 0
+        while (entry := self._writer.after(self._aged)) is not None and self._left_s(entry) <= 0 < self._stream.config.max_age:
+            if is_kept_forever(entry.message.header):
+                self._aged = entry.seq
+            else:
+                self.expire(entry)
+                self._aged = entry.seq if self._aged else 0
+            size, count = size + len(entry.message.payload), count + 1
+            if count >= STREAM_REMOVED_ROWS or size >= STREAM_STEP_BYTES:
+                size = count = 0
+                yield 0
+
+    def _left_s(self, entry: Entry) -> float:
+        return (entry.message.create_ms + self._stream.config.max_age // MILLISECOND_NS - self._clock.wall_ms()) / 1000
+
+    def _on_aged(self, failure: Mq9Error | None) -> None:
+        self._is_aging = False
+        if failure is not None:
+            self.watch_age(_RETRY_S)
+        elif not self._stream.is_closed and (entry := self._writer.after(self._aged)) is not None:
+            self.watch_age(max(self._left_s(entry), _AGE_PAUSE_S))
+
+    def start(self) -> None:
+        """The stream is loaded: continue what a crash may have interrupted."""
+        self.watch_age()
+        if next(self.excess(), None) is not None:
+            self.run(self.apply_limits(of_subjects=False), ignore_result)

@@ -1,0 +1,186 @@
+"""The streams of a partition: loads, creates, changes and deletes them, and tells the directory their subjects."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from broker_node.mailbox.mailboxes import Done, ignore_result
+from broker_node.mailbox.model import FOREVER, STREAM_PREFIX, Definition, Mailbox
+from broker_node.protocols.jetstream.streams.advisories import advise_stream
+from broker_node.protocols.jetstream.streams.config import StreamConfig, check_new, updated
+from broker_node.protocols.jetstream.streams.copies import check_places
+from broker_node.protocols.jetstream.streams.errors import JetStreamError, stream_not_found
+from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import mailbox_key
+from mq9.access.principal import Author, Principal
+from mq9.errors import Mq9Error, StorageError
+from mq9.limits import SLOTS, STREAMS_MAX
+from mq9.shares import share_of_one
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+
+log = logging.getLogger("mq9.streams")
+
+
+class Streams:
+    """All streams of one partition."""
+
+    def __init__(self, partition: Partition) -> None:
+        self._partition = partition
+        self.streams: dict[str, Stream] = {}
+
+    def load(self) -> None:
+        """Open the stored streams. The partition calls this before it serves clients."""
+        partition = self._partition
+        for slot in range(SLOTS) if partition.slot is None else (partition.slot,):
+            start = mailbox_key(STREAM_PREFIX, slot)
+            for key in partition.durable.store.keys(Table.MAILBOX, start, start + b"\xff", 1 << 30):
+                self._load(key[2:])
+        for name, stream in self.streams.items():
+            partition.directory.set(name, stream.config.patterns, stream.mailbox.definition.account)
+
+    def _load(self, address: bytes) -> None:
+        try:
+            self._partition.mailboxes.lookup(address)  # this calls `on_active`
+        except StorageError as failure:
+            log.error("a stream cannot be opened: %s; run `mq9 verify`", failure.text)  # noqa: TRY400  # damaged data, not a bug
+
+    def on_active(self, mailbox: Mailbox) -> None:
+        """The mailbox of a stream was created or loaded."""
+        mailbox.stream = stream = Stream(self._partition, mailbox)
+        self.streams[stream.name] = stream
+        stream.trimmer.start()
+
+    def find(self, name: str) -> Stream:
+        """The stream with this name. Raises 10059."""
+        stream = self.streams.get(name)
+        if stream is None:
+            raise stream_not_found()
+        return stream
+
+    def info_of(self, name: str) -> dict[str, Any]:
+        """The body of STREAM.INFO; empty if the stream does not exist."""
+        return self.streams[name].info() if name in self.streams else {}
+
+    def close(self) -> None:
+        """The partition closes."""
+        for stream in self.streams.values():
+            stream.close(is_deleted=False)
+
+    def _reserve(self, config: StreamConfig, account: str, then: Callable[[], None], done: Done) -> None:
+        """Call `then` when no other stream can get the subjects. `done` gets an error of both."""
+
+        def on_reserved(failure: Mq9Error | None) -> None:
+            if failure is not None:
+                done(failure)
+                return
+            try:
+                then()
+            except Mq9Error as raised:
+                done(raised)
+
+        audit = self._partition.audit
+        then = audit.bind(then) if audit is not None else then
+        self._partition.directory.reserve(config.name, config.patterns, on_reserved, account)
+
+    # --- Creating -------------------------------------------------------------------------------------------------
+
+    def create(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
+        """Create a stream, unless it exists with the same configuration. Calls `done` when it is durable."""
+        check_new(config)
+        if config.name in self.streams:
+            self._create(config, account, author, done)
+        else:
+            self._reserve(config, account.name, partial(self._create, config, account, author, done), done)
+
+    def _create(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
+        partition, address = self._partition, STREAM_PREFIX + config.name.encode()
+        is_taken = partition.mailboxes.lookup(address) is not None
+        existing = self.streams.get(config.name)
+        if existing is not None and existing.config == config:
+            existing.writer.commit(done)
+            return
+        if is_taken:
+            raise JetStreamError(400, 10058, "stream name already in use with a different configuration")
+        own = sum(each.mailbox.definition.account == account.name for each in self.streams.values())
+        if len(self.streams) >= STREAMS_MAX or own >= share_of_one(STREAMS_MAX, len(self.streams) - own):
+            raise JetStreamError(400, 10027, "maximum number of streams reached")
+        check_places(partition, account.name, len(config.origins))
+        is_memory = config.storage == "memory"
+        definition = Definition(
+            0, partition.clock.wall_ms(), memory=is_memory, retention=FOREVER, stream=config.as_json(), author=author
+        )
+
+        def on_durable(failure: Mq9Error | None) -> None:
+            if failure is None:
+                partition.directory.set(config.name, config.patterns, account.name)
+                advise_stream(partition, config.name, "create")
+            else:
+                self._forget(stream)
+            done(failure)
+
+        partition.check_open()
+        with (partition.memory if is_memory else partition.durable).commit.atomic():
+            mailbox = partition.mailboxes.create(address, definition, ignore_result, account)
+            mailbox.last_id = mailbox.visible_id = max(config.first_seq - 1, 0)
+            stream = self.streams[config.name]
+            stream.writer.commit(on_durable)
+
+    # --- Changing -------------------------------------------------------------------------------------------------
+
+    def update(self, config: StreamConfig, author: Author | None, done: Done) -> None:
+        """Change the configuration. Calls `done` when it is durable, and the stream is within its new limits."""
+        stream = self.find(config.name)
+        updated(stream.config, config)
+        self._reserve(config, stream.mailbox.definition.account, partial(self._update, stream, config, author, done), done)
+
+    def _update(self, stream: Stream, config: StreamConfig, author: Author | None, done: Done) -> None:
+        if stream.is_closed:
+            raise stream.closed_error()
+        old, new = stream.config, updated(stream.config, config)
+        stream.consumers.check_limits(new.consumer_limits)
+        check_places(self._partition, stream.mailbox.definition.account, len(new.origins) - len(old.origins))
+        is_lower = new.max_msgs_per_subject > 0 and not 0 < old.max_msgs_per_subject <= new.max_msgs_per_subject
+
+        def on_durable(failure: Mq9Error | None) -> None:
+            if failure is not None:
+                done(failure)
+                return
+            self._partition.directory.set(stream.name, new.patterns, stream.mailbox.definition.account)
+            advise_stream(self._partition, stream.name, "modify")
+            if new.retention != old.retention and not stream.is_closed:
+                stream.consumers.search_unneeded()
+            stream.trimmer.run_in_turn(stream.trimmer.apply_limits(of_subjects=is_lower), done)
+
+        stream.configure(new, author, on_durable)
+
+    # --- Deleting -------------------------------------------------------------------------------------------------
+
+    def on_retired(self, stream: Stream) -> None:
+        """The removal of the mailbox of a stream is staged."""
+        self._forget(stream)
+        stream.mailbox.backend.commit.then(self._on_deleted, stream)
+
+    def _forget(self, stream: Stream) -> None:
+        if self.streams.get(stream.name) is stream:
+            del self.streams[stream.name]
+        stream.close(is_deleted=True)
+
+    def _on_deleted(self, failure: Mq9Error | None, stream: Stream) -> None:
+        if failure is None:
+            advise_stream(self._partition, stream.name, "delete")
+        if failure is not None:  # later completions may still have to forget a new stream with this name
+            self._partition.hooks.call_soon(partial(self._restore, stream.mailbox.address))
+        elif stream.name not in self.streams or self.streams[stream.name].mailbox.backend is stream.mailbox.backend:
+            self._partition.directory.remove(stream.name)  # a new stream in the other backend can be durable already
+
+    def _restore(self, address: bytes) -> None:
+        with suppress(Mq9Error):
+            self._partition.check_open()
+            self._load(address)

@@ -1,0 +1,120 @@
+"""Makes one subject from another: `a.*.>` to `b.{{wildcard(1)}}.>` turns `a.x.y.z` into `b.x.y.z`."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid, matches
+from mq9.limits import STREAM_SUBJECT_BYTES_MAX
+
+_CALL: Final = re.compile(rb"\{\{([A-Za-z]{1,20})\(([^()]{0,500})\)\}\}")
+_OF_BROKER: Final = (b"$mq9.", b"$JS.", b"$SYS.")
+_NUMBER_MAX: Final = (1 << 31) - 1
+_FNV_START: Final = 0x811C9DC5  # of the hash FNV-1a with 32 bits, so that a subject has the same partition as in nats-server
+_FNV_PRIME: Final = 0x01000193
+
+
+def _slices(token: bytes, first: int, size: int) -> list[bytes]:
+    return [token[:first], *(token[start : start + size] for start in range(first, len(token), size))]
+
+
+# Each gets a token, and a size that is between 0 and its length.
+_CUTS: Final[dict[bytes, Callable[[bytes, int], list[bytes]]]] = {
+    b"left": lambda token, size: [token[:size]],
+    b"right": lambda token, size: [token[-size:]],
+    b"splitfromleft": lambda token, size: [token[:size], token[size:]],
+    b"splitfromright": lambda token, size: [token[:-size], token[-size:]],
+    b"slicefromleft": lambda token, size: _slices(token, size, size),
+    b"slicefromright": lambda token, size: _slices(token, len(token) % size or size, size),
+}
+
+
+class _Part(NamedTuple):
+    """One token of a destination."""
+
+    pattern: bytes  # includes its results; `>` if they can have several tokens
+    make: Callable[[list[bytes]], bytes]  # gets the tokens of the subject
+
+
+def _number(text: bytes) -> int:
+    if not text.isdigit() or int(text) > _NUMBER_MAX:
+        raise ValueError(f'"{text.decode()}" is not a number from 0 to {_NUMBER_MAX}')
+    return int(text)
+
+
+def _position(text: bytes, stars: list[int]) -> int:
+    """Where the wildcard with this number is in the source."""
+    if not 0 < _number(text) <= len(stars):
+        raise ValueError(f"the source has no wildcard {int(text)}")
+    return stars[int(text) - 1]
+
+
+def _partition(tokens: list[bytes], positions: list[int], count: int) -> bytes:
+    value = _FNV_START
+    for byte in b"".join([tokens[each] for each in positions]) if positions else b".".join(tokens):
+        value = (value ^ byte) * _FNV_PRIME & 0xFFFFFFFF
+    return b"%d" % (value % count)
+
+
+def _function(token: bytes, stars: list[int]) -> _Part:
+    found = _CALL.fullmatch(token.replace(b" ", b""))
+    name, (first, *others) = (found[1].lower(), found[2].split(b",")) if found else (b"", [b""])
+    if name == b"partition":
+        count, positions = _number(first) or 1, [_position(each, stars) for each in others]
+        return _Part(b"*", lambda tokens: _partition(tokens, positions, count))
+    if name == b"random" and not others:
+        count = _number(first) or 1
+        return _Part(b"*", lambda _: b"%d" % random.randrange(count))
+    if name == b"wildcard" and not others:
+        at = _position(first, stars)
+        return _Part(b"*", lambda tokens: tokens[at])
+    if name == b"split" and len(others) == 1 and others[0]:
+        at = _position(first, stars)
+        return _Part(b">", lambda tokens: b".".join(filter(None, tokens[at].split(others[0]))))
+    if name in _CUTS and len(others) == 1:
+        at, size, cut = _position(first, stars), _number(others[0]), _CUTS[name]
+        pattern = b"*" if name in (b"left", b"right") else b">"
+        return _Part(pattern, lambda tokens: b".".join(cut(tokens[at], size)) if 0 < size < len(tokens[at]) else tokens[at])
+    raise ValueError(f"{token.decode()} is an unknown function, or has the wrong number of arguments")
+
+
+def _part(token: bytes, source: list[bytes]) -> _Part:
+    stars = [position for position, each in enumerate(source) if each == b"*"]
+    if token.startswith(b"{{"):
+        return _function(token, stars)
+    if token.startswith(b"$") and token[1:].isdigit():
+        return _function(b"{{wildcard(%b)}}" % token[1:], stars)
+    if token == b"*":
+        raise ValueError("write {{wildcard(N)}} instead of * in a destination")
+    return _Part(token, lambda tokens: b".".join(tokens[len(source) - 1 :]) if token == b">" else token)
+
+
+class Transform:
+    """A source and a destination. `pattern` includes all results."""
+
+    def __init__(self, source: bytes, destination: bytes) -> None:
+        """Raises ValueError."""
+        if max(len(source), len(destination)) > STREAM_SUBJECT_BYTES_MAX or not is_valid(source):
+            raise ValueError("invalid source or destination")
+        self._source = source
+        tokens, wanted = source.split(b"."), destination.split(b".")
+        self._parts = [_part(token, tokens) for token in wanted]
+        shape = b".".join(b"*" if token.startswith(b"{{") else token for token in wanted)
+        if not is_valid(shape) or destination.startswith(_OF_BROKER):
+            raise ValueError("invalid destination")
+        if (tokens[-1] == b">") != (wanted[-1] == b">"):
+            raise ValueError("both or neither of source and destination must end with >")
+        patterns = [part.pattern for part in self._parts]
+        self.pattern = b".".join(patterns[: patterns.index(b">") + 1] if b">" in patterns else patterns)
+
+    def apply(self, subject: bytes) -> bytes:
+        """The new subject; empty if the source does not match, or if the result would be invalid or a subject of the broker."""
+        if not matches(self._source, subject):
+            return b""
+        tokens = subject.split(b".")
+        result = b".".join([part.make(tokens) for part in self._parts])
+        is_wrong = not is_valid(result) or (not is_literal(result) and is_literal(subject))  # a piece of a token can be `*`
+        return b"" if is_wrong or result.startswith(_OF_BROKER) else result

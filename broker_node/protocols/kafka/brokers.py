@@ -1,0 +1,108 @@
+"""Which broker leads a topic or coordinates a group, and where Kafka clients reach it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final, Protocol
+from zlib import crc32
+
+from broker_node.partition import Partition
+from broker_node.protocols.kafka.messages import BrokerAddress
+from broker_node.storage.layout import slot_of
+from mq9.features import FEATURE_LEVEL
+from mq9.limits import SLOTS
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+    from broker_node.cluster.membership.isolation import IsolationDetector
+    from broker_node.cluster.routing.mailbox_router import MailboxRouter
+
+NO_BROKER: Final = -1  # the number of the leader of a slot that has none
+
+
+class ClusterNode(Protocol):
+    """What this package uses of cluster/node.py."""
+
+    router: MailboxRouter
+    isolation: IsolationDetector
+
+    @property
+    def node(self) -> str: ...
+
+    @property
+    def slots(self) -> int: ...
+
+    @property
+    def cluster_id(self) -> str: ...
+
+    @property
+    def feature_level(self) -> int: ...
+
+    def leader(self, slot: int) -> str: ...
+
+    def partition(self, slot: int) -> Partition | None: ...
+
+    def shortage(self, slot: int) -> str: ...
+
+    def is_congested_to(self, node: str) -> bool: ...
+
+    def kafka_addresses(self) -> Mapping[str, str]:
+        """The addresses of all brokers for Kafka clients, by name. Brokers without this interface are not there."""
+
+
+def number_of(node: str) -> int:
+    """Kafka identifies a broker by a number, which must not change. mq9 identifies it by its name."""
+    return crc32(node.encode()) & 0x7FFF_FFFF
+
+
+class Brokers:
+    """All brokers that serve Kafka clients."""
+
+    def __init__(self, broker: Broker, node: ClusterNode | None, address: str) -> None:
+        """`address`: of a single broker, host:port."""
+        self._broker = broker
+        self._node = node
+        self._address = address
+        self.slots = node.slots if node is not None else SLOTS
+        self.number = number_of(node.node if node is not None else "")
+
+    @property
+    def is_cluster(self) -> bool:
+        return self._node is not None
+
+    @property
+    def feature_level(self) -> int:
+        return self._node.feature_level if self._node is not None else FEATURE_LEVEL
+
+    @property
+    def cluster_id(self) -> str | None:
+        return self._node.cluster_id if self._node is not None else None
+
+    def addresses(self) -> list[BrokerAddress]:
+        """All brokers."""
+        addresses = self._node.kafka_addresses() if self._node is not None else {"": self._address}
+        return [_parse_address(node, address) for node, address in sorted(addresses.items())]
+
+    def leader(self, slot: int) -> int:
+        """The number of the broker that leads a slot; NO_BROKER if clients cannot reach it now."""
+        if self._node is None:
+            return self.number
+        name = self._node.leader(slot)
+        return number_of(name) if name in self._node.kafka_addresses() else NO_BROKER
+
+    def shortage(self, slot: int) -> str:
+        """Cause and remedy if too few brokers run for this slot; otherwise empty."""
+        return self._node.shortage(slot) if self._node is not None else ""
+
+    def slot_of_group(self, group: str) -> int:
+        """The leader of this slot coordinates the group and stores its offsets."""
+        return slot_of(group.encode(), self.slots)
+
+    def partition(self, slot: int) -> Partition | None:
+        """The partition of a slot, if this broker serves it."""
+        return self._node.partition(slot) if self._node is not None else self._broker.partition
+
+
+def _parse_address(node: str, address: str) -> BrokerAddress:
+    host, _, port = address.rpartition(":")
+    return BrokerAddress(number_of(node), host.strip("[]"), int(port))

@@ -1,0 +1,187 @@
+"""The client of a Kafka connection, as the rest of the broker sees it: its identity, its grants, and its requests."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections.abc import Generator, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from broker_node.base.scans import Scan
+from broker_node.client import Client
+from broker_node.commands.forwardable import NO_SLOT, NullClient
+from broker_node.commands.gate import admit
+from broker_node.commands.request import Request
+from broker_node.mailbox.audit_log import AuditEvent
+from broker_node.protocols.kafka.messages import GroupProtocol
+from broker_node.protocols.kafka.records import Record
+from mq9.access.policy import ANONYMOUS
+from mq9.access.principal import Actor, Identity
+from mq9.errors import Mq9Error, NotLoaded, from_reply
+from mq9.limits import KAFKA_MEMBERS_PER_CONNECTION_MAX
+from mq9.shares import network_of
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+    from broker_node.mailbox.model import Mailbox
+    from broker_node.partition import Partition
+
+T = TypeVar("T")
+
+_QUERY: Final = b"$mq9.AI.MSG.QUERY."
+_NOTHING: Final = msgspec.json.encode({"from_id": 1 << 63, "limit": 1})  # no message has this id
+_DETAIL: Final = "kafka"  # in the events of the audit log
+_TOKEN: Final = re.compile(rb"~[\w-]+")
+_AUDIT: Final = b"$audit"  # what the grant to read the audit log names
+
+
+class ClientState(msgspec.Struct, array_like=True):
+    """What another broker needs to process a request of a client. Append fields with defaults, never reorder or remove."""
+
+    connection: int
+    address: str
+    identity: Identity
+    tokens: dict[str, str]
+    has_read_audit: bool
+
+
+class KafkaClient(NullClient):
+    """One connected client. It reads mailboxes with the permissions of QUERY."""
+
+    def __init__(self, broker: Broker, number: int, address: str) -> None:
+        super().__init__()
+        self.id = number
+        self.connection = number  # for a client of another broker, `id` changes with each request, and this does not
+        self.address = address
+        self.network = network_of(address)
+        self.identity: Identity = ANONYMOUS
+        self._broker = broker
+        self._policy: object = None
+        self.has_read_audit = False
+        self._tokens: dict[str, str] = {}  # by group: the hash of the owner tokens of its topics
+        self._reply: asyncio.Future[bytes] | None = None
+
+    # --- Access ---------------------------------------------------------------------------------------------------
+
+    def begin(self, identity: Identity) -> None:
+        """The client has authenticated."""
+        control = self._broker.access
+        self.identity = identity
+        self.account = control.account_of(identity, self.network)
+        self.actor = Actor(identity.principal.name, identity.method, self.address)
+        self._policy = control.policy
+        self.access = control.access_of(identity, self.address)
+
+    def state(self, broker: int, group: str) -> ClientState:
+        """For a request that another broker processes. `broker`: the number of this one."""
+        tokens = {group: self._tokens[group]} if group in self._tokens else {}
+        return ClientState(broker << 32 ^ self.id, self.address, self.identity, tokens, self.has_read_audit)
+
+    def resume(self, state: ClientState) -> None:
+        """The client has authenticated at another broker."""
+        self.connection, self._tokens, self.has_read_audit = state.connection, state.tokens, state.has_read_audit
+        self.begin(state.identity)
+
+    def is_current(self) -> bool:
+        """Whether the credentials are still valid. Later decisions use the newest access document."""
+        control = self._broker.access
+        if control.policy is not self._policy:
+            self.begin(self.identity)
+        is_expired = 0 < self.identity.expires_ms <= self._broker.clock.real_ms()
+        return not is_expired and control.is_current(self.identity)
+
+    @property
+    def user(self) -> str:
+        """To whom the consumer groups of the client belong; empty without access control: then everybody can use them."""
+        return self.identity.principal.name if self.access is not None else ""
+
+    def on_join(self, group: str, protocols: Sequence[GroupProtocol]) -> None:
+        """The client joins a group. The metadata contain the names of its topics, with their owner tokens."""
+        tokens = sorted({token for each in protocols for token in _TOKEN.findall(each.metadata)})
+        if group not in self._tokens and len(self._tokens) >= KAFKA_MEMBERS_PER_CONNECTION_MAX:
+            self._tokens.clear()
+        self._tokens[group] = hashlib.sha256(b" ".join(tokens)).hexdigest() if tokens else ""
+
+    def circle(self, group: str) -> str:
+        """Who can be in the same group: the clients of a user or, without access control, those with the same owner tokens.
+
+        One member of a group sees the complete addresses of all topics, and assigns them to the others.
+        """
+        return self.user or self._tokens.get(group, "")
+
+    def may_read_audit(self) -> bool:
+        """Whether the client may read the audit log. This needs access control, or the operator key."""
+        return self.access is not None and self.access.decide("receive", _AUDIT).is_permitted
+
+    def on_audit_read(self) -> None:
+        """The client reads the audit log. Only the first time is an event: else a client that follows the log never ends."""
+        if not self.has_read_audit and self._broker.audit is not None:
+            self.has_read_audit = True
+            self._broker.audit.add(AuditEvent(self.actor, "AUDIT.READ", detail=_DETAIL))
+
+    def on_mailbox_read(self, request: Request, partition: Partition, records: Sequence[Record]) -> None:
+        """The client gets these messages of a mailbox."""
+        if self._broker.audit is not None:
+            event = request.new_event()
+            event.set_ids(record.offset for record in records)
+            event.size, event.detail = sum(len(record.value or b"") for record in records), _DETAIL
+            self._broker.audit.add(event, partition)
+
+    def may_read(self, address: str) -> bool:
+        """Whether a grant permits the client to read a public mailbox."""
+        return self.access is None or self.access.decide("receive", address.encode()).is_permitted
+
+    # --- Mailboxes ------------------------------------------------------------------------------------------------
+
+    def slot_of(self, topic: str) -> int:
+        """The slot of the mailbox with this name, also if the client may not read it; NO_SLOT if the name is not valid."""
+        try:
+            return self._broker.cluster.find_partition(self._broker.route(_QUERY + topic.encode()).argument)[0]
+        except Mq9Error:
+            return NO_SLOT
+
+    def query(self, topic: str) -> Request:
+        """A QUERY of the mailbox with this name, which the client may read. Raises an Mq9Error if it may not."""
+        request = Request(self._broker, self, self._broker.route(_QUERY + topic.encode()), b"", b"", b"")
+        admit(request)
+        return request
+
+    async def find(self, topic: str) -> None:
+        """Return if the mailbox exists, on any broker, and the client may read it. Otherwise raise an Mq9Error."""
+        self._reply = asyncio.get_running_loop().create_future()
+        self._broker.on_command(self, _QUERY + topic.encode(), b"reply", b"", _NOTHING)
+        reply = msgspec.json.decode(await self._reply)
+        if reply["error"]:
+            raise from_reply(reply.get("code"), reply["error"])
+
+    def reply(self, subject: bytes, header: bytes, payload: bytes) -> None:
+        """The reply to `find`."""
+        if self._reply is not None and not self._reply.done():
+            self._reply.set_result(payload)
+
+    async def scan(self, partition: Partition, mailbox: Mailbox, scan: Generator[int | NotLoaded, None, T]) -> T:
+        """Run a scan of a mailbox, and return its result. Raises the Mq9Error with which it fails."""
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+
+        def run() -> Scan:
+            value = yield from scan
+            if not result.done():
+                result.set_result(value)
+
+        partition.run_scan(_Scan(self, result), mailbox, run())
+        return await result
+
+
+class _Scan:
+    """The `Requester` of a scan."""
+
+    def __init__(self, client: KafkaClient, result: asyncio.Future[Any]) -> None:
+        self.client: Client = client
+        self._result = result
+
+    def fail(self, failure: Mq9Error) -> None:
+        if not self._result.done():
+            self._result.set_exception(failure)

@@ -1,0 +1,212 @@
+"""One connection of a Kafka client: reads a request, sends the reply, and only then reads the next request."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from broker_node.clients.authenticator import options_of
+from broker_node.clients.connect import ConnectOptions
+from broker_node.protocols.kafka.client import KafkaClient
+from broker_node.protocols.kafka.codec import ProtocolError
+from broker_node.protocols.kafka.messages import (
+    API_VERSIONS,
+    ErrorCode,
+    FetchRequest,
+    FindCoordinatorRequest,
+    HeartbeatRequest,
+    JoinGroupRequest,
+    LeaveGroupRequest,
+    ListOffsetsRequest,
+    MetadataRequest,
+    OffsetCommitRequest,
+    OffsetFetchRequest,
+    ProduceRequest,
+    Request,
+    SaslAuthenticateRequest,
+    SaslAuthenticateResponse,
+    SaslHandshakeRequest,
+    SaslHandshakeResponse,
+    SyncGroupRequest,
+    api_versions,
+    encode_reply,
+    parse_request,
+)
+from broker_node.protocols.kafka.topic_requests import produce
+from mq9.access.passwords import PasswordCheck
+from mq9.access.principal import Identity
+from mq9.limits import KAFKA_IDLE_S, KAFKA_LOGIN_BYTES_MAX, KAFKA_LOGIN_S, KAFKA_REQUEST_BYTES_MAX, KAFKA_TRANSFER_S
+
+if TYPE_CHECKING:
+    from broker_node.protocols.kafka.server import KafkaServer
+
+log = logging.getLogger("mq9.kafka")
+
+_MECHANISMS: Final = ["PLAIN", "OAUTHBEARER"]
+_SIZE_BYTES: Final = 4
+
+
+class Connection:
+    """The requests of one client. `held_bytes` is the size of the request or the reply that is in memory."""
+
+    def __init__(
+        self, server: KafkaServer, client: KafkaClient, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self.client = client
+        self.held_bytes = 0
+        self.is_open = False  # the client needs no credentials, or has sent valid ones
+        self.is_replying = False  # a request is read, and its reply is not sent yet
+        self._server = server
+        self._reader = reader
+        self._writer = writer
+        self._mechanism = ""
+
+    async def run(self) -> None:
+        """Serve the client until it disconnects, breaks a rule, or loses its access, or until the broker stops.
+
+        Raises OSError, EOFError, TimeoutError or ProtocolError.
+        """
+        async with asyncio.timeout(KAFKA_LOGIN_S) as login:
+            identity = await self._verify(ConnectOptions())  # no credentials, but perhaps a certificate
+            while not self._server.is_closing:
+                if identity is not None:
+                    self.client.begin(identity)
+                    self.is_open, identity = True, None
+                    self._server.on_authenticated(self)
+                    login.reschedule(None)
+                frame = await self._read()
+                request = parse_request(frame)
+                if self.is_open and not self.client.is_current():
+                    raise ProtocolError("the credentials are not valid any more")
+                if isinstance(request.body, SaslAuthenticateRequest):
+                    identity = await self._log_in(request)
+                else:
+                    self.is_replying = True
+                    await self._write(await self._reply(request, frame))
+                    self.is_replying = False
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether one side has closed the connection."""
+        return self._reader.at_eof() or self._writer.is_closing()
+
+    def abort(self) -> None:
+        """Close now, without the bytes that wait."""
+        self._writer.transport.abort()
+
+    # --- Bytes ----------------------------------------------------------------------------------------------------
+
+    async def _read(self) -> bytes:
+        """The next request, without its size."""
+        async with asyncio.timeout(KAFKA_IDLE_S):
+            size = int.from_bytes(await self._reader.readexactly(_SIZE_BYTES), "big")
+        if size > (KAFKA_REQUEST_BYTES_MAX if self.is_open else KAFKA_LOGIN_BYTES_MAX):
+            raise ProtocolError(f"a request of {size} bytes")
+        self._server.hold(self, size)
+        async with asyncio.timeout(KAFKA_TRANSFER_S):
+            return await self._reader.readexactly(size)
+
+    async def _write(self, data: bytes) -> None:
+        """Send a reply, and wait until the socket has accepted it."""
+        if self._writer.is_closing():  # uvloop would raise RuntimeError
+            raise ConnectionResetError
+        self._server.hold(self, len(data))
+        self._writer.write(data)
+        async with asyncio.timeout(KAFKA_TRANSFER_S):
+            await self._writer.drain()
+        self.held_bytes = 0
+
+    # --- Credentials ----------------------------------------------------------------------------------------------
+
+    async def _log_in(self, request: Request) -> Identity | None:
+        """Check the credentials of a SaslAuthenticate, and reply."""
+        options = _parse_credentials(self._mechanism, request.body.credentials)
+        identity = await self._verify(options)
+        if identity is None:
+            await self._server.delay_error(self.client, hash((options.user, options.password, options.auth_token)))
+            log.warning("a Kafka client from %s sent wrong credentials", self.client.address)
+            failed = SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, "wrong credentials")
+            await self._write(encode_reply(request, failed))
+            raise ProtocolError("wrong credentials")
+        await self._write(encode_reply(request, SaslAuthenticateResponse(ErrorCode.NONE, None)))
+        return identity
+
+    async def _verify(self, options: ConnectOptions) -> Identity | None:
+        """Who the client is. None: its credentials are wrong."""
+        result = self._server.auth.authenticate(options, "", self._writer.get_extra_info("peercert"))
+        if not isinstance(result, PasswordCheck):
+            return result
+        verified: asyncio.Future[Identity | None] = asyncio.get_running_loop().create_future()
+
+        def on_verified(identity: Identity | None) -> None:
+            if not verified.done():
+                verified.set_result(identity)
+
+        self._server.broker.access.verify_password(result, self.client.network, on_verified, lambda: not verified.done())
+        return await verified
+
+    # --- Requests -------------------------------------------------------------------------------------------------
+
+    async def _reply(self, request: Request, frame: bytes) -> bytes:
+        """The encoded reply of this broker, or of another one with the same address."""
+        relay = self._server.relay
+        relayed = await relay.ask(self, request.body, frame) if relay is not None and self.is_open else None
+        return relayed or encode_reply(request, await self._process(request))
+
+    async def _process(self, request: Request) -> tuple[Any, ...]:
+        """The reply to a request."""
+        body = request.body
+        if request.api == API_VERSIONS:
+            return api_versions(request)
+        if isinstance(body, SaslHandshakeRequest):
+            self._mechanism = body.mechanism
+            is_known = body.mechanism in _MECHANISMS
+            return SaslHandshakeResponse(ErrorCode.NONE if is_known else ErrorCode.UNSUPPORTED_SASL_MECHANISM, _MECHANISMS)
+        if not self.is_open:
+            raise ProtocolError("a request without authentication")
+        return await process(self._server, self.client, body)
+
+
+async def process(server: KafkaServer, client: KafkaClient, body: Any) -> tuple[Any, ...]:  # one case for each request
+    """The reply to a request of a client that has authenticated, here or at another broker."""
+    topics, groups = server.topics, server.groups
+    match body:
+        case FetchRequest():
+            return await topics.fetch(client, body)
+        case MetadataRequest():
+            return await topics.metadata(client, body)
+        case ListOffsetsRequest():
+            return await topics.list_offsets(client, body)
+        case FindCoordinatorRequest():
+            return groups.find_coordinator(body)
+        case OffsetCommitRequest():
+            return await groups.commit_offsets(client, body)
+        case OffsetFetchRequest():
+            return groups.fetch_offsets(client, body)
+        case HeartbeatRequest():
+            return groups.heartbeat(client, body)
+        case JoinGroupRequest():
+            return await groups.join(client, body)
+        case SyncGroupRequest():
+            return await groups.sync(client, body)
+        case LeaveGroupRequest():
+            return groups.leave(client, body)
+        case ProduceRequest() if body.acks:
+            return produce(body)
+    raise ProtocolError("a message for a topic, which is read-only")  # with `acks=0`, there is no reply
+
+
+def _parse_credentials(mechanism: str, credentials: bytes) -> ConnectOptions:
+    """The credentials of SASL PLAIN (RFC 4616) or OAUTHBEARER (RFC 7628). Raises ProtocolError."""
+    try:
+        text = credentials.decode()
+    except UnicodeDecodeError:
+        raise ProtocolError("the credentials are not UTF-8") from None
+    if mechanism == "PLAIN":
+        _, _, rest = text.partition("\0")
+        user, _, password = rest.partition("\0")
+        return options_of(user, password)
+    fields = [field.partition("=") for field in text.split("\1")]
+    value = next((value for name, _, value in fields if name == "auth"), "")
+    return ConnectOptions(auth_token=value.removeprefix("Bearer "))

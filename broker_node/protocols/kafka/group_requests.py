@@ -1,0 +1,236 @@
+"""The requests for consumer groups and their offsets. Each function returns the reply."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from broker_node.partition import Partition
+from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
+from broker_node.protocols.kafka.client import KafkaClient
+from broker_node.protocols.kafka.codec import Input, ProtocolError, decode
+from broker_node.protocols.kafka.groups import Group, Groups, Owner
+from broker_node.protocols.kafka.messages import (
+    CommittedTopic,
+    ErrorCode,
+    ErrorResponse,
+    FindCoordinatorRequest,
+    FindCoordinatorResponse,
+    GroupOffset,
+    GroupOffsets,
+    HeartbeatRequest,
+    JoinGroupRequest,
+    JoinGroupResponse,
+    LeaveGroupRequest,
+    OffsetCommitRequest,
+    OffsetCommitResponse,
+    OffsetFetchRequest,
+    OffsetFetchResponse,
+    OffsetFetchTopic,
+    PartitionError,
+    Subscription,
+    SyncGroupRequest,
+    SyncGroupResponse,
+    TopicErrors,
+)
+from broker_node.protocols.kafka.offsets import Offset, Place, StoredOffsets, delete_unused
+from broker_node.protocols.kafka.topic_requests import error_code
+from broker_node.protocols.kafka.topics import AUDIT
+from mq9.errors import Mq9Error, StorageError, UnavailableError, error
+from mq9.features import KAFKA_OFFSETS
+from mq9.limits import (
+    ADDRESS_BYTES_MAX_EXTENDED,
+    GROUP_NAME_BYTES_MAX,
+    KAFKA_OFFSET_METADATA_BYTES_MAX,
+    KAFKA_OFFSETS_PER_GROUP_MAX,
+)
+from mq9.protocol.address import public_address
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+_NO_OFFSET: Final = Offset(-1)
+_SEARCHED_TOPICS_MAX: Final = 8  # of the first member of a group
+_GROUP: Final = 0  # the kind of coordinator in FindCoordinator; transactions have another one
+
+
+class GroupRequests:
+    """Processes these requests for all clients."""
+
+    def __init__(self, broker: Broker, brokers: Brokers) -> None:
+        self._brokers = brokers
+        self._groups = Groups(broker.clock.monotonic_s)
+        self._next_slot = 0  # whose unused offsets are deleted next
+
+    def tick(self) -> None:
+        """Called a few times a second: ends the sessions of silent members, and deletes the unused offsets of one slot."""
+        self._groups.expire(lambda partition: self._brokers.partition(partition.slot or 0) is partition)
+        slot, self._next_slot = self._next_slot, (self._next_slot + 1) % self._brokers.slots
+        partition = self._brokers.partition(slot)
+        if partition is not None:
+            try:
+                delete_unused(partition, slot)
+            except StorageError as failure:
+                partition.on_damaged(failure)
+
+    def find_coordinator(self, request: FindCoordinatorRequest) -> FindCoordinatorResponse:
+        """The broker that coordinates a group. No other reply about groups or topics has a text for the cause of an error."""
+        slot = self._brokers.slot_of_group(request.key)
+        shortage = self._brokers.shortage(slot)
+        number = self._brokers.leader(slot) if request.kind == _GROUP and not shortage else NO_BROKER
+        for broker in self._brokers.addresses():
+            if broker.node == number:
+                return FindCoordinatorResponse(ErrorCode.NONE, None, number, broker.host, broker.port)
+        return FindCoordinatorResponse(ErrorCode.COORDINATOR_NOT_AVAILABLE, shortage or None, NO_BROKER, "", -1)
+
+    # --- Members --------------------------------------------------------------------------------------------------
+
+    async def join(self, client: KafkaClient, request: JoinGroupRequest) -> JoinGroupResponse:
+        """Wait until all members have joined."""
+        client.on_join(request.group, request.protocols)
+        try:
+            group, _ = self._find(client, request.group)
+        except Mq9Error as failure:
+            return JoinGroupResponse(_error_code(failure), member=request.member)
+        name, is_first = (client.circle(request.group), request.group), not group.members
+        reply = self._groups.join(name, group, request, Owner(client.connection, client.account.name))
+        if is_first and not reply.done() and await _has_only_missing_topics(client, request) and not reply.done():
+            group.end_first_wait()
+        return await reply
+
+    async def sync(self, client: KafkaClient, request: SyncGroupRequest) -> SyncGroupResponse:
+        """Wait until the leader of the group has distributed the partitions."""
+        try:
+            group, _ = self._find(client, request.group)
+        except Mq9Error as failure:
+            return SyncGroupResponse(_error_code(failure))
+        return await group.sync(request)
+
+    def heartbeat(self, client: KafkaClient, request: HeartbeatRequest) -> ErrorResponse:
+        """Extend the session of a member."""
+        try:
+            group, offsets = self._find(client, request.group)
+            offsets.keep()
+        except Mq9Error as failure:
+            return ErrorResponse(_error_code(failure))
+        return ErrorResponse(group.check(request.member, request.generation, request.instance))
+
+    def leave(self, client: KafkaClient, request: LeaveGroupRequest) -> ErrorResponse:
+        """Remove a member."""
+        try:
+            group, _ = self._find(client, request.group)
+        except Mq9Error as failure:
+            return ErrorResponse(_error_code(failure))
+        return ErrorResponse(group.leave(request.member))
+
+    # --- Offsets --------------------------------------------------------------------------------------------------
+
+    async def commit_offsets(self, client: KafkaClient, request: OffsetCommitRequest) -> OffsetCommitResponse:
+        """Store the offsets of the topics that the client may read."""
+        errors: dict[Place, ErrorCode] = {}
+        offsets: dict[Place, Offset] = {}
+        try:
+            group, stored = self._find(client, request.group)
+            _check_count(request.topics)
+            for topic in request.topics:
+                for number, offset, _, metadata in topic.partitions:
+                    errors[topic.name, number] = failure = _reject_offset(client, topic.name, number, metadata or "")
+                    if not failure:
+                        offsets[public_address(topic.name), number] = Offset(offset, metadata or "")
+            failure = group.check_commit(request.member, request.generation, request.instance)
+            if offsets and not failure:
+                await stored.commit(offsets)
+        except Mq9Error as raised:
+            failure = _error_code(raised)
+        return OffsetCommitResponse([_topic_errors(topic, failure, errors) for topic in request.topics])
+
+    def fetch_offsets(self, client: KafkaClient, request: OffsetFetchRequest) -> OffsetFetchResponse:
+        """The stored offsets of a group, for the topics that the client may read."""
+        topics = request.topics or []
+        offsets: dict[Place, Offset] = {}
+        failure = ErrorCode.NONE
+        try:
+            _, stored = self._find(client, request.group)
+            stored.keep()
+            if request.topics is None:
+                numbers: defaultdict[str, list[int]] = defaultdict(list)
+                for name, number in stored.all():
+                    numbers[name].append(number)
+                topics = [OffsetFetchTopic(*item) for item in numbers.items()]
+            _check_count(topics)
+            places = [(topic.name, number) for topic in topics for number in topic.partitions]
+            permitted = [place for place in places if not _reject_offset(client, *place)]
+            offsets = stored.find((public_address(name), number) for name, number in permitted)
+        except Mq9Error as raised:
+            failure = _error_code(raised)
+        found = []
+        for topic in topics:
+            rows = [(number, offsets.get((public_address(topic.name), number), _NO_OFFSET)) for number in topic.partitions]
+            found.append(
+                GroupOffsets(topic.name, [GroupOffset(number, row.offset, row.metadata, failure) for number, row in rows])
+            )
+        return OffsetFetchResponse(found, failure)
+
+    def _find(self, client: KafkaClient, name: str) -> tuple[Group, StoredOffsets]:
+        """A group that this broker coordinates, and its offsets. Raises an Mq9Error.
+
+        The groups of different circles have nothing in common, also if their names are equal: see `KafkaClient.circle`.
+        """
+        if not 0 < len(name.encode()) <= GROUP_NAME_BYTES_MAX:
+            raise error("INVALID_REQUEST", reason=f"the name of a group has 1 to {GROUP_NAME_BYTES_MAX} bytes")
+        slot = self._brokers.slot_of_group(name)
+        partition: Partition | None = self._brokers.partition(slot)
+        if partition is None or self._brokers.feature_level < KAFKA_OFFSETS:
+            raise error("UNAVAILABLE", reason="another broker coordinates the group")
+        offsets = StoredOffsets(partition, slot, name, client.user, client.account.name)
+        return self._groups.find((client.circle(name), name), partition), offsets
+
+
+async def _has_only_missing_topics(client: KafkaClient, request: JoinGroupRequest) -> bool:
+    """Whether a consumer has few topics, and it is certain that none of them exists for this client."""
+    try:
+        topics = decode(Subscription, 0, Input(request.protocols[0].metadata)).topics
+    except ProtocolError:
+        return False
+    if not 0 < len(topics) <= _SEARCHED_TOPICS_MAX or AUDIT in topics:
+        return False
+    for topic in topics:
+        try:
+            await client.find(topic)
+        except Mq9Error as failure:
+            if error_code(failure) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+                continue
+        return False
+    return True
+
+
+def _error_code(failure: Mq9Error) -> ErrorCode:
+    """The Kafka error for a group."""
+    if isinstance(failure, UnavailableError):
+        return ErrorCode.NOT_COORDINATOR
+    return ErrorCode.INVALID_GROUP_ID if failure.code == "INVALID_REQUEST" else ErrorCode.COORDINATOR_NOT_AVAILABLE
+
+
+def _check_count(topics: Sequence[CommittedTopic | OffsetFetchTopic]) -> None:
+    """Raise LIMIT_EXCEEDED for more offsets than a group can have."""
+    if sum(len(topic.partitions) for topic in topics) > KAFKA_OFFSETS_PER_GROUP_MAX:
+        raise error("LIMIT_EXCEEDED", reason=f"{KAFKA_OFFSETS_PER_GROUP_MAX} offsets in one request")
+
+
+def _topic_errors(topic: CommittedTopic, failure: ErrorCode, errors: Mapping[Place, ErrorCode]) -> TopicErrors:
+    """The result of a commit: the failure of the whole request, or the errors of its partitions."""
+    numbers = [number for number, *_ in topic.partitions]
+    return TopicErrors(topic.name, [PartitionError(number, failure or errors[topic.name, number]) for number in numbers])
+
+
+def _reject_offset(client: KafkaClient, topic: str, number: int, metadata: str = "") -> ErrorCode:
+    """The reason why a client may not have an offset for a partition; NONE if it may."""
+    if number < 0 or len(topic.encode()) > ADDRESS_BYTES_MAX_EXTENDED or (topic == AUDIT and not client.may_read_audit()):
+        return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    try:
+        if topic != AUDIT:
+            client.query(topic)
+    except Mq9Error:
+        return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    return ErrorCode.OFFSET_METADATA_TOO_LARGE if len(metadata.encode()) > KAFKA_OFFSET_METADATA_BYTES_MAX else ErrorCode.NONE

@@ -1,0 +1,454 @@
+"""The Kafka messages that the broker understands: their fields, and the versions that it serves.
+
+The broker serves the oldest versions that librdkafka, aiokafka, kafka-python and the Java client all accept, because they are
+the simplest, and for groups also those that Java consumers with a `group.instance.id` need. Two rules come from the clients:
+
+- The table contains Produce, although the broker rejects every message. Without it, librdkafka uses Fetch 0.
+- The reply to an unknown version of ApiVersions has the layout of version 0. Clients then ask again with a version of the list.
+"""
+
+from __future__ import annotations
+
+import struct
+from enum import IntEnum
+from typing import Annotated, Any, Final, NamedTuple
+
+from broker_node.protocols.kafka.codec import Bool, Input, Int8, Int16, Int32, Int64, ProtocolError, Since, Until, decode, encode
+
+
+class ErrorCode(IntEnum):
+    """What a reply says about a failure. Clients retry the ones that name a leader or a coordinator."""
+
+    NONE = 0
+    OFFSET_OUT_OF_RANGE = 1
+    UNKNOWN_TOPIC_OR_PARTITION = 3
+    LEADER_NOT_AVAILABLE = 5
+    NOT_LEADER_OR_FOLLOWER = 6
+    OFFSET_METADATA_TOO_LARGE = 12
+    COORDINATOR_NOT_AVAILABLE = 15
+    NOT_COORDINATOR = 16
+    ILLEGAL_GENERATION = 22
+    INCONSISTENT_GROUP_PROTOCOL = 23
+    INVALID_GROUP_ID = 24
+    UNKNOWN_MEMBER_ID = 25
+    INVALID_SESSION_TIMEOUT = 26
+    REBALANCE_IN_PROGRESS = 27
+    TOPIC_AUTHORIZATION_FAILED = 29
+    UNSUPPORTED_SASL_MECHANISM = 33
+    UNSUPPORTED_VERSION = 35
+    KAFKA_STORAGE_ERROR = 56
+    SASL_AUTHENTICATION_FAILED = 58
+    GROUP_MAX_SIZE_REACHED = 81
+    FENCED_INSTANCE_ID = 82
+
+
+# --- Reading ----------------------------------------------------------------------------------------------------------
+
+
+class MetadataRequest(NamedTuple):
+    topics: list[str] | None  # None: all
+    may_create: Bool
+
+
+class BrokerAddress(NamedTuple):
+    node: Int32
+    host: str
+    port: Int32
+    rack: str | None = None
+
+
+class PartitionMetadata(NamedTuple):
+    error: Int16
+    partition: Int32
+    leader: Int32  # -1: none
+    replicas: list[Int32]
+    in_sync: list[Int32]
+    offline: Annotated[list[Int32], Since(5)] = []  # noqa: RUF012  # never changed
+
+
+class TopicMetadata(NamedTuple):
+    error: Int16
+    name: str
+    is_internal: Bool
+    partitions: list[PartitionMetadata]
+
+
+class MetadataResponse(NamedTuple):
+    brokers: list[BrokerAddress]
+    cluster_id: str | None
+    controller: Int32
+    topics: list[TopicMetadata]
+
+
+class ListedPartition(NamedTuple):
+    partition: Int32
+    time_ms: Int64  # -1: the end, -2: the beginning
+
+
+class ListedTopic(NamedTuple):
+    name: str
+    partitions: list[ListedPartition]
+
+
+class ListOffsetsRequest(NamedTuple):
+    replica: Int32
+    isolation: Annotated[Int8, Since(2)]
+    topics: list[ListedTopic]
+
+
+class PartitionOffset(NamedTuple):
+    partition: Int32
+    error: Int16
+    time_ms: Int64 = -1
+    offset: Int64 = -1
+
+
+class TopicOffsets(NamedTuple):
+    name: str
+    partitions: list[PartitionOffset]
+
+
+class ListOffsetsResponse(NamedTuple):
+    topics: list[TopicOffsets]
+
+
+class FetchPartition(NamedTuple):
+    partition: Int32
+    offset: Int64
+    bytes_max: Int32
+
+
+class FetchTopic(NamedTuple):
+    name: str
+    partitions: list[FetchPartition]
+
+
+class FetchRequest(NamedTuple):
+    replica: Int32
+    wait_ms: Int32
+    bytes_min: Int32
+    bytes_max: Int32
+    isolation: Int8
+    topics: list[FetchTopic]
+
+
+class AbortedTransaction(NamedTuple):
+    producer: Int64
+    first_offset: Int64
+
+
+class FetchedPartition(NamedTuple):
+    partition: Int32
+    error: Int16
+    next_offset: Int64 = -1  # after the last record of the topic ("high watermark")
+    stable_offset: Int64 = -1  # the same without open transactions
+    aborted: list[AbortedTransaction] | None = None
+    records: bytes | None = b""
+
+
+class FetchedTopic(NamedTuple):
+    name: str
+    partitions: list[FetchedPartition]
+
+
+class FetchResponse(NamedTuple):
+    topics: list[FetchedTopic]
+
+
+# --- Groups -----------------------------------------------------------------------------------------------------------
+
+
+class FindCoordinatorRequest(NamedTuple):
+    key: str
+    kind: Annotated[Int8, Since(1)] = 0  # 0: a group
+
+
+class FindCoordinatorResponse(NamedTuple):
+    error: Int16
+    text: Annotated[str | None, Since(1)]
+    node: Int32
+    host: str
+    port: Int32
+
+
+class CommittedPartition(NamedTuple):
+    partition: Int32
+    offset: Int64
+    leader_epoch: Annotated[Int32, Since(6)]
+    metadata: str | None
+
+
+class CommittedTopic(NamedTuple):
+    name: str
+    partitions: list[CommittedPartition]
+
+
+class OffsetCommitRequest(NamedTuple):
+    group: str
+    generation: Int32  # -1: a client that is no member
+    member: str
+    instance: Annotated[str | None, Since(7)]
+    retention_ms: Annotated[Int64, Until(4)]
+    topics: list[CommittedTopic]
+
+
+class PartitionError(NamedTuple):
+    partition: Int32
+    error: Int16
+
+
+class TopicErrors(NamedTuple):
+    name: str
+    partitions: list[PartitionError]
+
+
+class OffsetCommitResponse(NamedTuple):
+    topics: list[TopicErrors]
+
+
+class OffsetFetchTopic(NamedTuple):
+    name: str
+    partitions: list[Int32]
+
+
+class OffsetFetchRequest(NamedTuple):
+    group: str
+    topics: list[OffsetFetchTopic] | None  # None: all
+
+
+class GroupOffset(NamedTuple):
+    partition: Int32
+    offset: Int64 = -1  # -1: the group has no offset
+    metadata: str | None = ""
+    error: Int16 = 0
+
+
+class GroupOffsets(NamedTuple):
+    name: str
+    partitions: list[GroupOffset]
+
+
+class OffsetFetchResponse(NamedTuple):
+    topics: list[GroupOffsets]
+    error: Annotated[Int16, Since(2)]
+
+
+class GroupProtocol(NamedTuple):
+    """A way to assign partitions that a member supports, with the topics of the member."""
+
+    name: str
+    metadata: bytes
+
+
+class Subscription(NamedTuple):
+    """How the `metadata` of a consumer begins."""
+
+    version: Int16
+    topics: list[str]
+
+
+class JoinGroupRequest(NamedTuple):
+    group: str
+    session_ms: Int32
+    rebalance_ms: Int32
+    member: str
+    instance: Annotated[str | None, Since(5)]  # a name that the client keeps when it starts again (`group.instance.id`)
+    kind: str
+    protocols: list[GroupProtocol]
+
+
+class JoinedMember(NamedTuple):
+    member: str
+    instance: Annotated[str | None, Since(5)]
+    metadata: bytes
+
+
+class JoinGroupResponse(NamedTuple):
+    error: Int16
+    generation: Int32 = -1
+    protocol: str = ""
+    leader: str = ""
+    member: str = ""
+    members: list[JoinedMember] = []  # noqa: RUF012  # never changed
+
+
+class Assignment(NamedTuple):
+    member: str
+    content: bytes
+
+
+class SyncGroupRequest(NamedTuple):
+    group: str
+    generation: Int32
+    member: str
+    instance: Annotated[str | None, Since(3)]
+    assignments: list[Assignment]
+
+
+class SyncGroupResponse(NamedTuple):
+    error: Int16
+    assignment: bytes = b""
+
+
+class HeartbeatRequest(NamedTuple):
+    group: str
+    generation: Int32
+    member: str
+    instance: Annotated[str | None, Since(3)] = None
+
+
+class LeaveGroupRequest(NamedTuple):
+    group: str
+    member: str
+
+
+class ErrorResponse(NamedTuple):
+    error: Int16
+
+
+# --- Others -----------------------------------------------------------------------------------------------------------
+
+
+class ApiVersionsRequest(NamedTuple):
+    """The name of the client library, which version 3 contains, is not used."""
+
+
+class ApiVersion(NamedTuple):
+    api: Int16
+    first: Int16
+    last: Int16
+
+
+class ApiVersionsResponse(NamedTuple):
+    error: Int16
+    apis: list[ApiVersion]
+    throttle_ms: Annotated[Int32, Since(1)] = 0
+
+
+class SaslHandshakeRequest(NamedTuple):
+    mechanism: str
+
+
+class SaslHandshakeResponse(NamedTuple):
+    error: Int16
+    mechanisms: list[str]
+
+
+class SaslAuthenticateRequest(NamedTuple):
+    credentials: bytes
+
+
+class SaslAuthenticateResponse(NamedTuple):
+    error: Int16
+    text: str | None
+    reply: bytes = b""
+    session_ms: Annotated[Int64, Since(1)] = 0
+
+
+class ProducedPartition(NamedTuple):
+    partition: Int32
+    records: bytes | None
+
+
+class ProducedTopic(NamedTuple):
+    name: str
+    partitions: list[ProducedPartition]
+
+
+class ProduceRequest(NamedTuple):
+    transaction: str | None
+    acks: Int16  # 0: the client expects no reply
+    timeout_ms: Int32
+    topics: list[ProducedTopic]
+
+
+class ProduceResult(NamedTuple):
+    partition: Int32
+    error: Int16
+    offset: Int64 = -1
+    time_ms: Int64 = -1
+
+
+class ProduceResults(NamedTuple):
+    name: str
+    partitions: list[ProduceResult]
+
+
+class ProduceResponse(NamedTuple):
+    topics: list[ProduceResults]
+    throttle_ms: Int32 = 0
+
+
+# --- The table --------------------------------------------------------------------------------------------------------
+
+
+class Api(NamedTuple):
+    """A kind of request, and the versions that the broker serves."""
+
+    first: int
+    last: int
+    request: type[tuple[Any, ...]]
+    throttle_since: int = 99  # from this version on, the reply begins with the time for which the client must pause: always 0
+
+
+API_VERSIONS: Final = 18
+APIS: Final = {
+    0: Api(3, 3, ProduceRequest),
+    1: Api(4, 4, FetchRequest, 1),
+    2: Api(1, 2, ListOffsetsRequest, 2),
+    3: Api(4, 5, MetadataRequest, 3),
+    8: Api(2, 7, OffsetCommitRequest, 3),
+    9: Api(1, 3, OffsetFetchRequest, 3),
+    10: Api(0, 1, FindCoordinatorRequest, 1),
+    11: Api(2, 5, JoinGroupRequest, 2),
+    12: Api(1, 3, HeartbeatRequest, 1),
+    13: Api(1, 1, LeaveGroupRequest, 1),
+    14: Api(1, 3, SyncGroupRequest, 1),
+    17: Api(0, 1, SaslHandshakeRequest),
+    API_VERSIONS: Api(0, 3, ApiVersionsRequest),
+    36: Api(0, 1, SaslAuthenticateRequest),
+}
+
+_HEADER: Final = struct.Struct(">hhi")
+_REPLY: Final = struct.Struct(">ii")
+_COMPACT_ROW: Final = struct.Struct(">hhhx")  # the last byte says that there are no tagged fields
+
+
+class Request(NamedTuple):
+    """A request with its header."""
+
+    api: int
+    version: int
+    number: int  # the reply contains it
+    body: Any
+
+
+def parse_request(frame: bytes) -> Request:
+    """Read a request, without the four bytes of its size. Raises ProtocolError."""
+    data = Input(frame)
+    key, version, number = _HEADER.unpack(data.take(_HEADER.size))
+    api = APIS.get(key)
+    if key == API_VERSIONS and not 0 <= version <= APIS[API_VERSIONS].last:
+        return Request(key, 0, number, None)
+    if api is None or not api.first <= version <= api.last:
+        raise ProtocolError(f"API {key} in version {version}")
+    data.take(max(0, data.length(struct.Struct(">h"), is_nullable=True)))  # the name of the client
+    return Request(key, version, number, decode(api.request, version, data))
+
+
+def api_versions(request: Request) -> ApiVersionsResponse:
+    """The reply to ApiVersions. Its body is None if the version is unknown."""
+    error = ErrorCode.UNSUPPORTED_VERSION if request.body is None else ErrorCode.NONE
+    return ApiVersionsResponse(error, [ApiVersion(key, api.first, api.last) for key, api in APIS.items()])
+
+
+def encode_reply(request: Request, reply: tuple[Any, ...]) -> bytes:
+    """The bytes of a reply, with its size and its header."""
+    if isinstance(reply, ApiVersionsResponse) and request.version >= 3:
+        rows = b"".join(_COMPACT_ROW.pack(*row) for row in reply.apis)
+        body = struct.pack(">hB", reply.error, len(reply.apis) + 1) + rows + struct.pack(">ix", reply.throttle_ms)
+    else:
+        body = encode(reply, request.version)
+    if request.version >= APIS[request.api].throttle_since:
+        body = bytes(4) + body
+    return _REPLY.pack(4 + len(body), request.number) + body

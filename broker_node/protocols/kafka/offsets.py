@@ -1,0 +1,185 @@
+"""The committed offsets of consumer groups on disk.
+
+The rows belong to the slot of the group's name, so a cluster replicates them with this slot. Besides its offsets, each
+group has a row with the day on which it was last used, and a digest of the account that created it and pays for its place.
+`delete_unused` finds old groups with these rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from broker_node.partition import Partition
+from broker_node.protocols.kafka.futures import finish
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import (
+    kafka_group_key,
+    kafka_group_range,
+    kafka_offset_key,
+    kafka_use_key,
+    kafka_use_range,
+    pack_u64,
+    unpack_kafka_offset_key,
+    unpack_u64,
+)
+from broker_node.storage.records import seal, unseal
+from mq9.errors import Mq9Error, error
+from mq9.limits import KAFKA_GROUPS_PER_SLOT_MAX, KAFKA_GROUPS_PER_USER_MAX, KAFKA_OFFSETS_KEPT_DAYS, KAFKA_OFFSETS_PER_GROUP_MAX
+from mq9.shares import has_room
+
+_DAY_MS: Final = 86_400_000
+_DAY_BITS: Final = 32
+
+Place = tuple[str, int]  # a topic and the number of its partition
+
+
+class Offset(msgspec.Struct, array_like=True, frozen=True):
+    """A KAFKA_OFFSET row. Stored as a msgpack array: append fields with defaults, never reorder or remove."""
+
+    offset: int
+    metadata: str = ""
+    day: int = 0  # of the commit, counted from 1970
+
+
+_offsets: Final = msgspec.msgpack.Decoder(Offset)
+
+
+class StoredOffsets:
+    """The offsets of one group.
+
+    Earlier releases stored them without the user. A group continues from these offsets until it has committed its own.
+    """
+
+    def __init__(self, partition: Partition, slot: int, group: str, user: str, account: str = "") -> None:
+        """`account`: who pays for the group if it is new."""
+        self._partition = partition
+        self._slot = slot
+        self._group = group.encode()
+        self._user = user.encode()
+        self._account = account
+        self._store = partition.durable.store
+
+    def find(self, places: Iterable[Place]) -> dict[Place, Offset]:
+        """The offsets of these partitions. Those without an offset are missing."""
+        places = list(places)
+        found: dict[Place, Offset] = {}
+        for user in dict.fromkeys((b"", self._user)):
+            keys = [self._key(place, user) for place in places]
+            rows = self._store.get_many((Table.KAFKA_OFFSET, key) for key in keys)
+            for place, key, row in zip(places, keys, rows, strict=True):
+                if row is not None:
+                    found[place] = _offsets.decode(unseal(key, row))
+        return found
+
+    def all(self) -> dict[Place, Offset]:
+        """All offsets of the group."""
+        return {place: offset for user in dict.fromkeys((b"", self._user)) for place, offset in self._of_user(user).items()}
+
+    def _of_user(self, user: bytes) -> dict[Place, Offset]:
+        start_stop = kafka_group_range(self._slot, self._group, user)
+        offsets = {}
+        for key, row in self._store.scan(Table.KAFKA_OFFSET, *start_stop, KAFKA_OFFSETS_PER_GROUP_MAX):
+            topic, number = unpack_kafka_offset_key(key)
+            offsets[topic.decode(), number] = _offsets.decode(unseal(key, row))
+        return offsets
+
+    async def commit(self, offsets: Mapping[Place, Offset]) -> None:
+        """Store these offsets, and return when they are durable. Raises an Mq9Error if they cannot be stored."""
+        self._partition.check_open()
+        self._make_room(offsets)
+        commit = self._partition.durable.commit
+        self._stage_use(is_new=True)
+        for place, offset in offsets.items():
+            key = self._key(place)
+            row = msgspec.structs.replace(offset, day=self._today())
+            commit.batch.put(Table.KAFKA_OFFSET, key, seal(key, msgspec.msgpack.encode(row)))
+        await finish(commit.then)
+
+    def keep(self) -> None:
+        """The group is in use, so its offsets must not expire."""
+        self._partition.check_open()
+        if self._stage_use(is_new=False):
+            self._partition.durable.commit.then(_ignore)
+
+    def _key(self, place: Place, user: bytes | None = None) -> bytes:
+        return kafka_offset_key(self._slot, self._group, place[0].encode(), place[1], self._user if user is None else user)
+
+    def _make_room(self, offsets: Mapping[Place, Offset]) -> None:
+        """Raise LIMIT_EXCEEDED if there are too many groups or offsets. New offsets replace old ones, for example those of
+        mailboxes that do not exist any more."""
+        known = self._of_user(self._user)
+        if known.keys() >= offsets.keys():
+            return
+        if not known:
+            self._check_groups()
+        if len(known.keys() | offsets.keys()) <= KAFKA_OFFSETS_PER_GROUP_MAX:
+            return
+        oldest_day = self._today() - KAFKA_OFFSETS_KEPT_DAYS
+        old = [place for place, offset in known.items() if offset.day < oldest_day and place not in offsets]
+        if len(known.keys() | offsets.keys()) - len(old) > KAFKA_OFFSETS_PER_GROUP_MAX:
+            raise error("LIMIT_EXCEEDED", reason=f"{KAFKA_OFFSETS_PER_GROUP_MAX} offsets of one group")
+        for place in old:
+            self._partition.durable.commit.batch.delete(Table.KAFKA_OFFSET, self._key(place))
+
+    def _check_groups(self) -> None:
+        """Raise LIMIT_EXCEEDED if the slot, or the user in it, has too many groups."""
+        keys, limit = self._store.keys, KAFKA_GROUPS_PER_SLOT_MAX
+        of_user = KAFKA_GROUPS_PER_USER_MAX if self._user else limit
+        used = len(keys(Table.KAFKA_OFFSET, *kafka_use_range(self._slot), limit))
+        used_by_user = len(keys(Table.KAFKA_OFFSET, *kafka_use_range(self._slot, self._user), of_user))
+        if used_by_user >= of_user or not has_room(_digest(self._account), limit, used, self._payers()):
+            raise error("LIMIT_EXCEEDED", reason="groups of Kafka clients")
+
+    def _payers(self) -> Iterator[str]:
+        """The accounts that have created the groups in the slot."""
+        for key, row in self._store.scan(Table.KAFKA_OFFSET, *kafka_use_range(self._slot), KAFKA_GROUPS_PER_SLOT_MAX):
+            yield _unpack_use(unseal(key, row))[1]
+
+    def _today(self) -> int:
+        return self._partition.clock.wall_ms() // _DAY_MS
+
+    def _stage_use(self, *, is_new: bool) -> bool:
+        """Put the day into the open batch, unless it is stored. `is_new`: also if the group has no such row."""
+        key = kafka_use_key(kafka_group_key(self._slot, self._group, self._user))
+        row = self._store.get(Table.KAFKA_OFFSET, key)
+        today = self._today()
+        day, payer = _unpack_use(unseal(key, row)) if row is not None else (0, _digest(self._account))
+        is_due = is_new if row is None else day < today
+        if is_due:
+            use = pack_u64(int(payer or "0", 16) << _DAY_BITS | today)
+            self._partition.durable.commit.batch.put(Table.KAFKA_OFFSET, key, seal(key, use))
+        return is_due
+
+
+def _digest(account: str) -> str:
+    """32 bits that identify an account in the row with the last use of a group."""
+    return blake2b(account.encode(), digest_size=4).hexdigest() if account else ""
+
+
+def _unpack_use(use: bytes) -> tuple[int, str]:
+    """The day of the last use of a group, and the digest of the account that created it. Earlier releases store only the day."""
+    number = unpack_u64(use)
+    payer = number >> _DAY_BITS
+    return number & (1 << _DAY_BITS) - 1, f"{payer:08x}" if payer else ""
+
+
+def delete_unused(partition: Partition, slot: int) -> None:
+    """Delete the offsets of the groups of a slot that nobody has used for some days."""
+    durable = partition.durable
+    oldest_day = partition.clock.wall_ms() // _DAY_MS - KAFKA_OFFSETS_KEPT_DAYS
+    for use_key, row in durable.store.scan(Table.KAFKA_OFFSET, *kafka_use_range(slot), KAFKA_GROUPS_PER_SLOT_MAX):
+        if _unpack_use(unseal(use_key, row))[0] >= oldest_day:
+            continue
+        start = use_key[:2] + use_key[-16:]
+        for key in durable.store.keys(Table.KAFKA_OFFSET, start, start + b"\xff" * 5, KAFKA_OFFSETS_PER_GROUP_MAX):
+            durable.commit.batch.delete(Table.KAFKA_OFFSET, key)
+        durable.commit.batch.delete(Table.KAFKA_OFFSET, use_key)
+        durable.commit.then(_ignore)
+
+
+def _ignore(_: Mq9Error | None) -> None:
+    """A failure changes nothing, and the next step repeats the change."""

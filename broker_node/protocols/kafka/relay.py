@@ -1,0 +1,185 @@
+"""Passes requests between brokers that advertise the same address, because a client cannot choose which of them it reaches.
+
+    client --> load balancer --> any broker: `ask` --link--> the leader or coordinator: `_on_request`
+
+Each request contains all that is known about its client, so the second broker keeps nothing between requests. It never passes a
+request on. If it cannot reply, the first broker processes the request, and so tells the client to look for the leader again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from broker_node.commands.forwardable import InternalRequest
+from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
+from broker_node.protocols.kafka.client import ClientState, KafkaClient
+from broker_node.protocols.kafka.codec import ProtocolError
+from broker_node.protocols.kafka.connection import process
+from broker_node.protocols.kafka.messages import FetchRequest, JoinGroupRequest, ListOffsetsRequest, encode_reply, parse_request
+from broker_node.protocols.kafka.topics import AUDIT
+from mq9.errors import Mq9Error, error
+from mq9.limits import PEER_QUEUE_BYTES_MAX
+
+if TYPE_CHECKING:
+    from broker_node.protocols.kafka.connection import Connection
+    from broker_node.protocols.kafka.server import KafkaServer
+
+log = logging.getLogger("mq9.kafka")
+
+REQUEST: Final = b"$mq9.IN.KAFKA.REQUEST"
+CANCEL: Final = b"$mq9.IN.KAFKA.CANCEL"
+_PARTITIONS_EXAMINED: Final = 16  # of a request, to find its broker
+_SMALL_BYTES: Final = 4096  # larger requests share PEER_QUEUE_BYTES_MAX: while they wait, they count as load of the broker
+
+_Done = Callable[[Mq9Error | None, bytes], None]
+
+
+class _Question(msgspec.Struct, array_like=True):
+    """The payload of REQUEST. Append fields with defaults, never reorder or remove."""
+
+    node: str
+    client: ClientState
+    frame: bytes
+
+
+class _Answer(msgspec.Struct, array_like=True):
+    """The payload of its reply."""
+
+    frame: bytes
+    has_read_audit: bool
+
+
+class _Running(NamedTuple):
+    """Whose request a task processes. Also the payload of CANCEL."""
+
+    node: str
+    connection: int
+
+
+class KafkaRelay:
+    """Both sides. A connection has one request at a time, so the limits for connections also limit these requests."""
+
+    def __init__(self, server: KafkaServer, brokers: Brokers, node: ClusterNode, new_id: Callable[[], int]) -> None:
+        self._server = server
+        self._brokers = brokers
+        self._node = node
+        self._new_id = new_id
+        self._has_shared_address = False  # stays when the links to the others break
+        self._asked: dict[Connection, asyncio.Future[bytes | None]] = {}
+        self.running: dict[asyncio.Task[bytes], _Running] = {}
+        node.router.internal_handlers.update({REQUEST: self._on_request, CANCEL: self._on_cancel})
+
+    def tick(self) -> None:
+        """End the requests whose client or broker has disconnected."""
+        for connection, reply in self._asked.items():
+            if connection.has_ended and not reply.done():
+                reply.set_exception(ConnectionResetError())
+        linked = self._node.kafka_addresses()
+        for task, running in self.running.items():
+            if running.node not in linked:
+                task.cancel()
+
+    # --- The broker of the client ---------------------------------------------------------------------------------
+
+    async def ask(self, connection: Connection, body: Any, frame: bytes) -> bytes | None:
+        """The encoded reply of another broker. None: this broker must reply. Raises ConnectionError or ProtocolError."""
+        node, client = self._node, connection.client
+        addresses = node.kafka_addresses()
+        others = {name for name, address in addresses.items() if address == addresses[node.node] and name != node.node}
+        self._has_shared_address |= bool(others)
+        if self._has_shared_address and node.isolation.is_isolated:  # only a new connection can reach another broker
+            raise ProtocolError("this broker is cut off from the cluster")
+        if not others or (leader := self._leader(client, body)) not in others:
+            return None
+        if len(frame) > _SMALL_BYTES and sum(each.held_bytes for each in self._asked) > PEER_QUEUE_BYTES_MAX:
+            return None
+        if isinstance(body, JoinGroupRequest):
+            client.on_join(body.group, body.protocols)
+        question = _Question(node.node, client.state(self._brokers.number, getattr(body, "group", "")), frame)
+        reply = self._asked[connection] = asyncio.get_running_loop().create_future()
+
+        def on_reply(failure: Mq9Error | None, payload: bytes) -> None:
+            if not reply.done():
+                reply.set_result(payload if failure is None else None)
+
+        try:
+            self._send(leader, REQUEST, question, on_reply)
+            payload = await reply
+        except (asyncio.CancelledError, ConnectionError):
+            self._send(leader, CANCEL, _Running(node.node, question.client.connection), on_reply)
+            raise
+        finally:
+            del self._asked[connection]
+        if payload is None:
+            return None
+        answer = msgspec.msgpack.decode(payload, type=_Answer)
+        client.has_read_audit = answer.has_read_audit
+        return answer.frame
+
+    def _send(self, node: str, subject: bytes, content: object, done: _Done) -> None:
+        self._node.router.request_node(node, InternalRequest(subject, msgspec.msgpack.encode(content), done))
+
+    def _leader(self, client: KafkaClient, body: Any) -> str:
+        """The broker that the client wanted to reach; empty if any broker can reply.
+
+        A client sends one request for each leader. If some partitions have moved, their errors make it ask for the new leaders.
+        """
+        if not isinstance(body, FetchRequest | ListOffsetsRequest):
+            return self._node.leader(self._brokers.slot_of_group(body.group)) if hasattr(body, "group") else ""
+        places = ((topic.name, each.partition) for topic in body.topics for each in topic.partitions)
+        slots = (number if name == AUDIT else client.slot_of(name) for name, number in islice(places, _PARTITIONS_EXAMINED))
+        leaders = Counter(filter(None, map(self._node.leader, slots)))
+        return max(leaders, key=leaders.__getitem__, default="")
+
+    # --- The leader or coordinator --------------------------------------------------------------------------------
+
+    def _on_request(self, _slot: int, payload: bytes, done: _Done) -> None:
+        if self._server.is_closing:
+            raise error("UNAVAILABLE", reason="the broker is stopping")
+        question = msgspec.msgpack.decode(payload, type=_Question)
+        task = asyncio.create_task(self._answer(question))
+        self.running[task] = _Running(question.node, question.client.connection)
+        task.add_done_callback(partial(self._on_ended, done))
+
+    async def _answer(self, question: _Question) -> bytes:
+        client = KafkaClient(self._server.broker, self._new_id(), question.client.address)
+        try:
+            client.resume(question.client)
+            if not client.is_current():
+                raise ProtocolError("the credentials are not valid any more")
+            request = parse_request(question.frame)
+            reply = await process(self._server, client, request.body)
+            return msgspec.msgpack.encode(_Answer(encode_reply(request, reply), client.has_read_audit))
+        finally:
+            self._server.broker.client_closed(client)
+
+    def _on_ended(self, done: _Done, task: asyncio.Task[bytes]) -> None:
+        """Every request gets a reply, because the other broker keeps it until then."""
+        node = self.running.pop(task).node
+        try:
+            payload = task.result()
+            # Otherwise many readers could fill the link until it closes, and replication needs it too.
+            if len(payload) <= _SMALL_BYTES or not self._node.is_congested_to(node):
+                done(None, payload)
+                return
+        except (asyncio.CancelledError, ProtocolError, Mq9Error) as failure:
+            log.debug("no reply for a Kafka client of %s: %r", node, failure)
+        except Exception:  # a bug in one request must not end the others
+            log.exception("a bug in a request of a Kafka client")
+            self._server.broker.counters.errors += 1
+        done(error("UNAVAILABLE", reason="this broker cannot reply to the Kafka client now"), b"")
+
+    def _on_cancel(self, _slot: int, payload: bytes, done: _Done) -> None:
+        ended = msgspec.msgpack.decode(payload, type=_Running)
+        for task, running in self.running.items():
+            if running == ended:
+                task.cancel()
+        done(None, b"")

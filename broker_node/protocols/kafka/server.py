@@ -1,0 +1,172 @@
+"""Serves Kafka clients: accepts their connections, and limits how many there are and how much memory they use."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import socket
+import ssl
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from broker_node.base.memory import available_bytes
+from broker_node.clients.manager import ConnectionManager
+from broker_node.clients.tls_first import take_socket
+from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
+from broker_node.protocols.kafka.client import KafkaClient
+from broker_node.protocols.kafka.codec import ProtocolError
+from broker_node.protocols.kafka.connection import Connection
+from broker_node.protocols.kafka.group_requests import GroupRequests
+from broker_node.protocols.kafka.relay import KafkaRelay
+from broker_node.protocols.kafka.topic_requests import TopicRequests
+from mq9.access.principal import Actor
+from mq9.limits import KAFKA_CONNECTIONS_MAX, KAFKA_MEMORY_SHARE
+from mq9.shares import has_room
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+log = logging.getLogger("mq9.kafka")
+
+
+class KafkaServer:
+    """All connections of Kafka clients. The owner calls `tick` a few times a second."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        clients: ConnectionManager,
+        node: ClusterNode | None,
+        address: str,
+        tls: Callable[[], ssl.SSLContext | None],
+    ) -> None:
+        """`address`: where clients reach this broker. `tls` returns the certificate for a new connection."""
+        self.broker = broker
+        self.auth = clients.auth
+        brokers = Brokers(broker, node, address)
+        self.topics = TopicRequests(broker, brokers, clients.new_id)
+        self.groups = GroupRequests(broker, brokers)
+        self.relay = KafkaRelay(self, brokers, node, clients.new_id) if node is not None else None
+        self.is_closing = False
+        self._clients = clients
+        self._tls = tls
+        self._memory_bytes = int((broker.settings.max_memory or available_bytes()) * KAFKA_MEMORY_SHARE)
+        # By their task, oldest first. During the TLS handshake, the value is None.
+        self.connections: dict[asyncio.Task[None], Connection | None] = {}
+
+    def accept(self) -> asyncio.Protocol:
+        """The protocol of a new socket."""
+        return _NewSocket(self)
+
+    def on_accepted(self, plain: socket.socket, address: str) -> None:
+        """A client has connected. If there are too many, the oldest one without valid credentials is closed."""
+        if len(self.connections) >= KAFKA_CONNECTIONS_MAX:
+            oldest = next(
+                (task for task, connection in self.connections.items() if connection is None or not connection.is_open), None
+            )
+            if oldest is None:
+                plain.close()
+                return
+            del self.connections[oldest]
+            oldest.cancel()
+        task = asyncio.get_running_loop().create_task(self._serve(plain, address))
+        self.connections[task] = None
+        task.add_done_callback(lambda _: self.connections.pop(task, None))
+
+    async def _serve(self, plain: socket.socket, address: str) -> None:
+        """One connection, from the handshake to its end."""
+        client = KafkaClient(self.broker, self._clients.new_id(), address)
+        context = self._tls()
+        handshake_s = self._clients.timing.handshake_s if context is not None else None
+        loop = asyncio.get_running_loop()
+        reader = asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        transport: asyncio.Transport | None = None
+        try:
+            transport, _ = await loop.connect_accepted_socket(
+                lambda: protocol, plain, ssl=context, ssl_handshake_timeout=handshake_s
+            )
+            # Then `drain` returns when the socket has accepted everything. With TLS, zero would be never.
+            transport.set_write_buffer_limits(1 if context is not None else 0, 0)
+            connection = Connection(self, client, reader, asyncio.StreamWriter(transport, protocol, reader, loop))
+            task = asyncio.current_task()
+            assert task is not None, "`on_accepted` has created it"
+            self.connections[task] = connection
+            await connection.run()
+        except (EOFError, ConnectionError):
+            log.debug("Kafka client %d from %s has disconnected", client.id, address)
+        except (OSError, ProtocolError) as failure:  # OSError: also TimeoutError and errors of TLS
+            log.info("closing Kafka client %d from %s: %s", client.id, address, str(failure) or type(failure).__name__)
+        except Exception:  # a bug in one request must not end the others
+            log.exception("a bug in a request of a Kafka client")
+            self.broker.counters.errors += 1
+        finally:
+            if transport is not None and transport.get_write_buffer_size():
+                transport.abort()
+            elif transport is not None:
+                transport.close()
+            self.broker.client_closed(client)
+
+    def on_authenticated(self, connection: Connection) -> None:
+        """A client has authenticated. Raises ProtocolError if its account has too many connections."""
+        account = connection.client.account
+        quota = self.broker.access.quota_of(account).connections
+        open_connections = (each for each in self.connections.values() if each is not None and each.is_open)
+        others = [each.client.account.name for each in open_connections if each is not connection]
+        has_place = (
+            others.count(account.name) < quota
+            if quota < math.inf
+            else has_room(account.name, KAFKA_CONNECTIONS_MAX, len(others), others)
+        )
+        if account.name and not has_place:
+            if self.broker.audit is not None:
+                self.broker.audit.add_refusal(connection.client.actor, "CONNECT", result="LIMIT_EXCEEDED")
+            raise ProtocolError("too many connections of this account")
+
+    async def delay_error(self, client: KafkaClient, credentials: int) -> None:
+        """The credentials of the client are wrong. Return when it may learn this."""
+        self._clients.traffic.auth_failures += 1
+        if self.broker.audit is not None:
+            self.broker.audit.add_refusal(Actor("", "", client.address), "CONNECT")
+        now_s, take_turn = self.broker.clock.monotonic_s, self._clients.auth_errors.take_turn
+        while not take_turn(client.network, credentials, now_s()):  # noqa: ASYNC110  # NATS clients poll the schedule too
+            await asyncio.sleep(self._clients.timing.tick_s)
+
+    def hold(self, connection: Connection, size: int) -> None:
+        """A request or a reply of this size is in memory. If all of them are too large, close the largest one."""
+        connection.held_bytes = size
+        held = {each: each.held_bytes for each in self.connections.values() if each is not None}
+        if sum(held.values()) > self._memory_bytes:
+            largest = max(held, key=held.__getitem__)
+            log.info("closing Kafka client %d: all requests and replies together are too large", largest.client.id)
+            largest.held_bytes = 0
+            largest.abort()
+
+    def tick(self) -> None:
+        """Check the deadlines of the groups, and the requests between brokers."""
+        self.groups.tick()
+        if self.relay is not None:
+            self.relay.tick()
+
+    async def close(self, wait_s: float) -> None:
+        """End all connections. Requests that are read get this time for their replies."""
+        self.is_closing = True
+        relayed: list[asyncio.Task[object]] = list(self.relay.running) if self.relay is not None else []
+        replying = [task for task, each in self.connections.items() if each is not None and each.is_replying]
+        if replying or relayed:
+            await asyncio.wait([*replying, *relayed], timeout=wait_s)
+        for task in (*self.connections, *relayed):
+            task.cancel()
+        await asyncio.gather(*self.connections, *relayed, return_exceptions=True)
+
+
+class _NewSocket(asyncio.Protocol):
+    """Takes the socket from the transport that has accepted it: it gets another one, with TLS if there is a certificate."""
+
+    def __init__(self, server: KafkaServer) -> None:
+        self._server = server
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        address = (transport.get_extra_info("peername") or ("",))[0]
+        self._server.on_accepted(take_socket(transport), address)

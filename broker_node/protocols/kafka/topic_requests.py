@@ -1,0 +1,228 @@
+"""The requests for topics: Metadata, ListOffsets and Fetch. Each function returns the reply."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from broker_node.mailbox.reports.listing import Page
+from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
+from broker_node.protocols.kafka.client import KafkaClient
+from broker_node.protocols.kafka.messages import (
+    ErrorCode,
+    FetchedPartition,
+    FetchedTopic,
+    FetchPartition,
+    FetchRequest,
+    FetchResponse,
+    ListedPartition,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+    MetadataRequest,
+    MetadataResponse,
+    PartitionMetadata,
+    PartitionOffset,
+    ProduceRequest,
+    ProduceResponse,
+    ProduceResult,
+    ProduceResults,
+    TopicMetadata,
+    TopicOffsets,
+)
+from broker_node.protocols.kafka.records import encode_batch, encode_gap
+from broker_node.protocols.kafka.topics import AUDIT, Topic, Topics
+from mq9.errors import Mq9Error, StorageError, UnavailableError
+from mq9.limits import FETCH_BYTES_MAX, KAFKA_TOPICS_LISTED_MAX, KAFKA_WAIT_MS_MAX, QUERY_MESSAGES_MAX
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+_END: Final = -1  # instead of a time in ListOffsets
+_BEGINNING: Final = -2
+
+
+def error_code(failure: Mq9Error) -> ErrorCode:
+    """The Kafka error for a topic. A topic that the client may not read looks like one that does not exist."""
+    if isinstance(failure, UnavailableError):
+        return ErrorCode.NOT_LEADER_OR_FOLLOWER
+    return ErrorCode.KAFKA_STORAGE_ERROR if isinstance(failure, StorageError) else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+
+
+class TopicRequests:
+    """Processes these requests for all clients."""
+
+    def __init__(self, broker: Broker, brokers: Brokers, new_id: Callable[[], int]) -> None:
+        """`new_id` returns the id of a new reader, which no connection has."""
+        self._broker = broker
+        self._brokers = brokers
+        self._topics = Topics(broker, brokers)
+        self._new_id = new_id
+
+    # --- Metadata -------------------------------------------------------------------------------------------------
+
+    async def metadata(self, client: KafkaClient, request: MetadataRequest) -> MetadataResponse:
+        """Which topics exist, and which broker leads them."""
+        names = await self._list(client) if request.topics is None else request.topics
+        silent: set[int] = set()  # leaders that have not replied; else each of their topics would wait for seconds
+        topics = [await self._describe(client, name, silent, is_listed=request.topics is None) for name in names]
+        return MetadataResponse(self._brokers.addresses(), self._brokers.cluster_id, self._brokers.number, topics)
+
+    async def _list(self, client: KafkaClient) -> list[str]:
+        """The audit log and the public mailboxes, if the client may read them."""
+        found: asyncio.Future[list[dict[str, Any]]] = asyncio.get_running_loop().create_future()
+
+        def on_listed(_: Mq9Error | None, mailboxes: list[dict[str, Any]], __: bytes) -> None:
+            if not found.done():
+                found.set_result(mailboxes)  # if some brokers did not reply, it is empty
+
+        self._broker.list_public(Page(b"", b"", KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id), on_listed)
+        names = [mailbox["mail_address"] for mailbox in await found]
+        names = [name for name in names if name != AUDIT and client.may_read(name)]
+        return [AUDIT, *names] if self._topics.has_audit(client) else names
+
+    async def _describe(self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool) -> TopicMetadata:
+        await asyncio.sleep(0)  # other clients have their turn
+        if name == AUDIT:
+            leaders = [self._brokers.leader(slot) for slot in range(self._topics.audit_partitions)]
+            is_known = is_listed or self._topics.has_audit(client)
+            return _topic_metadata(name, leaders) if is_known else _missing(name)
+        leader = self._leader(client, name)
+        if leader in silent:
+            return _topic_metadata(name, [NO_BROKER])
+        try:
+            if not is_listed:
+                await client.find(name)
+        except UnavailableError:  # the partition remains, as with Kafka; otherwise the members of a group would give it up
+            silent.add(NO_BROKER if leader is None else leader)
+            return _topic_metadata(name, [NO_BROKER])
+        except Mq9Error:
+            return _missing(name)
+        leader = self._leader(client, name)  # `find` may have waited for a new one
+        return _missing(name) if leader is None else _topic_metadata(name, [leader])
+
+    def _leader(self, client: KafkaClient, name: str) -> int | None:
+        """The broker of a mailbox. None if the client may not read it."""
+        try:
+            slot, _ = self._broker.cluster.find_partition(client.query(name).argument)
+        except UnavailableError:
+            return NO_BROKER
+        except Mq9Error:
+            return None
+        return self._brokers.leader(slot)
+
+    # --- Offsets --------------------------------------------------------------------------------------------------
+
+    async def list_offsets(self, client: KafkaClient, request: ListOffsetsRequest) -> ListOffsetsResponse:
+        """The first and the last offset of a topic, or the first one of a time."""
+        topics = []
+        for topic in request.topics:
+            offsets = [await self._find_offset(client, topic.name, partition) for partition in topic.partitions]
+            topics.append(TopicOffsets(topic.name, offsets))
+        return ListOffsetsResponse(topics)
+
+    async def _find_offset(self, client: KafkaClient, name: str, wanted: ListedPartition) -> PartitionOffset:
+        await asyncio.sleep(0)  # other clients have their turn
+        try:
+            topic = self._topics.open(client, name, wanted.partition)
+            if wanted.time_ms == _END:
+                return PartitionOffset(wanted.partition, ErrorCode.NONE, offset=topic.next_offset)
+            if wanted.time_ms < 0:
+                return PartitionOffset(wanted.partition, ErrorCode.NONE, offset=topic.first_offset)
+            records, _ = await topic.read(await topic.offset_at(wanted.time_ms), 1, 1)
+        except Mq9Error as failure:
+            return PartitionOffset(wanted.partition, error_code(failure))
+        if not records:
+            return PartitionOffset(wanted.partition, ErrorCode.NONE)
+        return PartitionOffset(wanted.partition, ErrorCode.NONE, records[0].time_ms, records[0].offset)
+
+    # --- Messages -------------------------------------------------------------------------------------------------
+
+    async def fetch(self, client: KafkaClient, request: FetchRequest) -> FetchResponse:
+        """The next messages of some partitions. If there are none, the request waits for them."""
+        clock = self._broker.clock
+        until_s = clock.monotonic_s() + min(request.wait_ms, KAFKA_WAIT_MS_MAX) / 1000
+        while True:
+            waiting: list[tuple[Topic, int]] = []
+            bytes_left = min(request.bytes_max, FETCH_BYTES_MAX)
+            is_complete = request.bytes_min <= 0
+            topics = []
+            for topic in request.topics:
+                partitions = []
+                for wanted in topic.partitions:
+                    partition = await self._read(client, topic.name, wanted, bytes_left, waiting)
+                    partitions.append(partition)
+                    bytes_left -= len(partition.records or b"")
+                    is_complete |= bool(partition.records or partition.error)
+                topics.append(FetchedTopic(topic.name, partitions))
+            wait_s = until_s - clock.monotonic_s()
+            if is_complete or wait_s <= 0:
+                return FetchResponse(topics)
+            await self._wait(waiting, wait_s)
+            if not client.is_current():
+                return FetchResponse([])  # the next request of the client ends its connection
+
+    async def _read(
+        self, client: KafkaClient, name: str, wanted: FetchPartition, bytes_left: int, waiting: list[tuple[Topic, int]]
+    ) -> FetchedPartition:
+        """Read from one partition. If it has no new messages, add it to `waiting`."""
+        await asyncio.sleep(0)  # other clients have their turn
+        number, offset, _ = wanted
+        try:
+            topic = self._topics.open(client, name, number)
+            end = topic.next_offset
+            if not 0 <= offset <= end or topic.is_removed(offset):
+                return FetchedPartition(number, ErrorCode.OFFSET_OUT_OF_RANGE, end, end)
+            content = b""
+            if offset == end:
+                waiting.append((topic, offset))
+            elif bytes_left > 0:
+                records, read_offset = await topic.read(offset, QUERY_MESSAGES_MAX, min(bytes_left, wanted.bytes_max))
+                if not (records and records[0].offset == offset) and topic.is_removed(offset):  # while the read waited
+                    return FetchedPartition(number, ErrorCode.OFFSET_OUT_OF_RANGE, end, end)
+                if records:
+                    content = encode_batch(records)
+                    topic.on_delivered(records)
+                elif read_offset > offset:
+                    content = encode_gap(read_offset - 1)  # else the client would read the deleted messages again and again
+        except Mq9Error as failure:
+            return FetchedPartition(number, error_code(failure))
+        return FetchedPartition(number, ErrorCode.NONE, end, end, records=content)
+
+    async def _wait(self, waiting: list[tuple[Topic, int]], wait_s: float) -> None:
+        """Return when one of the partitions has a new message, or after this time."""
+        is_woken = asyncio.Event()
+        owner = self._new_id()
+        try:
+            async with asyncio.timeout(wait_s):
+                for topic, offset in waiting:
+                    topic.notify(owner, offset, round(wait_s * 1000), is_woken.set)
+                await is_woken.wait()
+        except TimeoutError:
+            return
+        finally:
+            for topic, _ in waiting:
+                topic.stop(owner)
+
+
+def produce(request: ProduceRequest) -> ProduceResponse:
+    """Topics are read-only. The error does not depend on whether the topic exists."""
+    forbidden = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    topics = [
+        ProduceResults(topic.name, [ProduceResult(partition.partition, forbidden) for partition in topic.partitions])
+        for topic in request.topics
+    ]
+    return ProduceResponse(topics)
+
+
+def _topic_metadata(name: str, leaders: list[int]) -> TopicMetadata:
+    partitions = []
+    for number, leader in enumerate(leaders):
+        replicas = [leader] if leader != NO_BROKER else []
+        error = ErrorCode.NONE if replicas else ErrorCode.LEADER_NOT_AVAILABLE
+        partitions.append(PartitionMetadata(error, number, leader, replicas, replicas))
+    return TopicMetadata(ErrorCode.NONE, name, is_internal=False, partitions=partitions)
+
+
+def _missing(name: str) -> TopicMetadata:
+    return TopicMetadata(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, name, is_internal=False, partitions=[])

@@ -1,0 +1,214 @@
+"""Topics: what Kafka clients read. A mailbox is a topic with one partition, and the audit log is the topic `mq9.audit`.
+
+    topic                   partitions                                offset               key
+    ADDRESS of a mailbox    1                                         id of the message    mq9-key
+    $js.NAME of a stream    1                                         sequence             subject
+    mq9.audit               1; in a cluster, one for each slot        number of the event  mailbox
+
+Ids of messages that were deleted or have expired are missing, as in a compacted topic of Kafka.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+from broker_node.broker import Broker
+from broker_node.commands.request import Request
+from broker_node.mailbox.audit_log import AuditLog
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.group_store import FROM_ID, FetchParams
+from broker_node.partition import Partition
+from broker_node.protocols.kafka.brokers import Brokers
+from broker_node.protocols.kafka.client import KafkaClient
+from broker_node.protocols.kafka.futures import finish
+from broker_node.protocols.kafka.records import Record
+from mq9.clock import stored_ms
+from mq9.errors import Mq9Error, NotLoaded, error
+from mq9.limits import QUERY_MESSAGES_MAX
+from mq9.protocol.headers import header_dict
+from mq9.protocol.message import Fetched, shifted
+
+AUDIT: Final = "mq9.audit"
+_POLL_S: Final = 0.2  # between two looks at the next offset of the audit log, which is in memory
+
+
+class Topic(Protocol):
+    """One partition of a topic, which this broker leads."""
+
+    @property
+    def first_offset(self) -> int: ...
+
+    @property
+    def next_offset(self) -> int:
+        """The offset of the next new record."""
+
+    def is_removed(self, offset: int) -> bool:
+        """Whether records from `offset` on were removed to make room, and the topic begins later."""
+
+    async def read(self, offset: int, limit: int, bytes_max: int) -> tuple[list[Record], int]:
+        """The records from `offset` on, and the offset behind the last one that was examined."""
+
+    def on_delivered(self, records: Sequence[Record]) -> None:
+        """The client gets these records: add an event to the audit log."""
+
+    async def offset_at(self, time_ms: int) -> int:
+        """The offset of the first record of this time, or of a later one."""
+
+    def notify(self, owner: int, offset: int, wait_ms: int, on_record: Callable[[], None]) -> None:
+        """Call `on_record` when there is a record from `offset` on, unless `stop` is called before."""
+
+    def stop(self, owner: int) -> None:
+        """End the calls of `notify` with this owner."""
+
+
+class MailboxTopic:
+    """A mailbox as a topic."""
+
+    def __init__(self, client: KafkaClient, request: Request, partition: Partition, mailbox: Mailbox) -> None:
+        """`request` is the QUERY that finds the mailbox."""
+        self._client = client
+        self._request = request
+        self._partition = partition
+        self._mailbox = mailbox
+
+    @property
+    def first_offset(self) -> int:
+        return self._partition.reader.first_id_at(self._mailbox, 0)
+
+    @property
+    def next_offset(self) -> int:
+        return self._mailbox.visible_id + 1
+
+    def is_removed(self, offset: int) -> bool:
+        return 0 < offset <= self._mailbox.definition.removed_id and offset < self.first_offset
+
+    async def read(self, offset: int, limit: int, bytes_max: int) -> tuple[list[Record], int]:
+        found: list[Fetched] = []
+        scan = self._partition.reader.query(self._mailbox, (), offset - 1, min(limit, QUERY_MESSAGES_MAX), found, bytes_max)
+        last_id = await self._client.scan(self._partition, self._mailbox, scan)
+        is_stream = self._mailbox.stream is not None
+        return [_message_record(item, is_stream) for item in shifted(found, self._partition.clock.shift_ms)], last_id + 1
+
+    def on_delivered(self, records: Sequence[Record]) -> None:
+        self._client.on_mailbox_read(self._request, self._partition, records)
+
+    async def offset_at(self, time_ms: int) -> int:
+        time_ms = stored_ms(self._partition.clock, time_ms)
+        while True:
+            try:
+                return self._partition.reader.first_id_at(self._mailbox, time_ms)
+            except NotLoaded as missing:
+                load = partial(missing.load, account=self._client.account.name)
+            await finish(load)
+
+    def notify(self, owner: int, offset: int, wait_ms: int, on_record: Callable[[], None]) -> None:
+        def on_fetched(failure: Mq9Error | None, _: list[Fetched]) -> None:
+            if failure is None or failure.code != "LIMIT_EXCEEDED":  # then the client gets no record before it asks again
+                on_record()
+
+        account = self._client.account.name
+        params = FetchParams(owner, group="", wait_ms=wait_ms, deliver=FROM_ID, start=offset, budget=1, account=account)
+        self._partition.fetcher.fetch(self._mailbox, params, on_fetched)
+
+    def stop(self, owner: int) -> None:
+        self._partition.fetcher.on_disconnected(owner)
+
+
+def _message_record(item: Fetched, is_stream: bool) -> Record:
+    message = item.message
+    headers = [(name, value.encode()) for name, value in header_dict(message.header).items()] if message.header else ()
+    key = message.reply if is_stream else message.key  # a stream stores the subject in place of a reply subject
+    return Record(item.msg_id, message.create_ms, key or None, message.payload, headers)
+
+
+class AuditTopic:
+    """A partition of the audit log as a topic."""
+
+    def __init__(self, client: KafkaClient, audit: AuditLog) -> None:
+        self._client = client
+        self._audit = audit
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def first_offset(self) -> int:
+        return self._audit.first_offset
+
+    @property
+    def next_offset(self) -> int:
+        return self._audit.next_offset
+
+    def is_removed(self, offset: int) -> bool:
+        return False  # `read` continues with the oldest event
+
+    async def read(self, offset: int, limit: int, bytes_max: int) -> tuple[list[Record], int]:
+        events = self._audit.read(max(offset, self._audit.first_offset), limit, bytes_max)
+        return [Record(*event) for event in events], events[-1].offset + 1 if events else offset
+
+    def on_delivered(self, records: Sequence[Record]) -> None:
+        self._client.on_audit_read()
+
+    async def offset_at(self, time_ms: int) -> int:
+        return self._audit.offset_at(time_ms)
+
+    def notify(self, owner: int, offset: int, wait_ms: int, on_record: Callable[[], None]) -> None:
+        if self._audit.next_offset > offset:
+            on_record()
+        else:
+            self._timer = asyncio.get_running_loop().call_later(_POLL_S, self.notify, owner, offset, wait_ms, on_record)
+
+    def stop(self, owner: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+class Topics:
+    """Finds topics for clients."""
+
+    def __init__(self, broker: Broker, brokers: Brokers) -> None:
+        self._broker = broker
+        self._brokers = brokers
+
+    def open(self, client: KafkaClient, name: str, number: int) -> Topic:
+        """A partition of a topic that the client may read, and that this broker leads.
+
+        Otherwise raises an Mq9Error: UNAVAILABLE if another broker leads it.
+        """
+        if name == AUDIT:
+            return self._open_audit(client, number)
+        request = client.query(name)
+        _, partition = self._broker.cluster.find_partition(request.argument)
+        if number != 0:
+            raise _unknown(name)
+        if partition is None:
+            raise _moved()
+        return MailboxTopic(client, request, partition, partition.mailboxes.find(request.argument, request.owner_hash))
+
+    def _open_audit(self, client: KafkaClient, number: int) -> AuditTopic:
+        if not client.may_read_audit() or not 0 <= number < self.audit_partitions:
+            raise _unknown(AUDIT)
+        partition = self._brokers.partition(number)
+        if partition is None:
+            raise _moved()
+        if partition.audit is None:
+            raise _unknown(AUDIT)
+        return AuditTopic(client, partition.audit)
+
+    def has_audit(self, client: KafkaClient) -> bool:
+        """Whether there is an audit log that the client may read."""
+        return client.may_read_audit() and self._broker.audit is not None
+
+    @property
+    def audit_partitions(self) -> int:
+        """The number of partitions of the audit log."""
+        return self._brokers.slots if self._brokers.is_cluster else 1
+
+
+def _unknown(name: str) -> Mq9Error:
+    return error("MAILBOX_NOT_FOUND", name=name)
+
+
+def _moved() -> Mq9Error:
+    return error("UNAVAILABLE", reason="another broker leads the topic")

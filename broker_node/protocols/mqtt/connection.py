@@ -1,0 +1,414 @@
+"""One connection of an MQTT client: its packets, its login, its keep alive, and its end. conversation.py does the rest.
+
+    new --CONNECT--> credentials are checked --> the conversation opens the session --CONNACK--> connected --> closed
+
+Packets after the CONNECT wait until the CONNACK is sent. `BaseSession` has what is the same for NATS clients: turns, limits,
+the delay after wrong credentials, and revocation.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import ClassVar, Final
+
+import msgspec
+
+from broker_node.base.timers import Timer
+from broker_node.clients.authenticator import options_of
+from broker_node.clients.base_session import BaseSession, Refusal
+from broker_node.clients.connect import ConnectOptions
+from broker_node.clients.session_access import SessionAccess
+from broker_node.protocols.mqtt.client import MqttClient
+from broker_node.protocols.mqtt.interfaces import Caller, Conversation
+from broker_node.protocols.mqtt.wire.codec import Parser, encode
+from broker_node.protocols.mqtt.wire.packets import (
+    NO_PROPERTIES,
+    V5,
+    Ack,
+    AckKind,
+    ConnAck,
+    Connect,
+    Disconnect,
+    Incoming,
+    MqttError,
+    Outgoing,
+    Ping,
+    Properties,
+    Publish,
+    Reason,
+    SubAck,
+)
+from broker_node.pubsub.sublist import Subscription
+from mq9.access.identities import API_KEY_PREFIX
+from mq9.access.principal import Identity
+from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_LEVELS_PER_FILTER, MQTT_LOGIN_S, MQTT_RUN_MAX, SUBSCRIPTION_TOKENS_MAX, TURN_S
+
+log = logging.getLogger("mq9.mqtt")
+
+_Input = Incoming | list[Publish]
+_SILENCE_MAX: Final = 1.5  # times the keep alive of the client, as the specification demands
+_NAME_CHARACTERS: Final = 256  # of a client id in monitoring, and of the text of a reason
+_RECEIPTS: Final = (AckKind.PUBACK, AckKind.PUBREC)  # the replies to a publication
+_REFUSALS: Final = {
+    Refusal.LATE: (Reason.SERVER_BUSY, "the login took too long"),
+    Refusal.WRONG_CREDENTIALS: (Reason.BAD_USER_NAME_OR_PASSWORD, "wrong credentials"),
+    Refusal.REVOKED: (Reason.NOT_AUTHORIZED, "the credentials are not valid any more"),
+    Refusal.EXPIRED: (Reason.NOT_AUTHORIZED, "the credentials have expired"),
+    Refusal.TOO_MANY_CONNECTIONS: (Reason.QUOTA_EXCEEDED, "this account has too many connections"),
+}
+
+
+@dataclass(slots=True, eq=False, repr=False, kw_only=True)
+class MqttConnection(BaseSession[_Input]):
+    """The protocol state of one socket."""
+
+    protocol: ClassVar[str] = "mqtt"
+
+    open_conversation: Callable[[MqttLink, Connect], Conversation]
+    call_soon: Callable[[Callable[[], None]], object]
+    on_count: Callable[[int], None]  # gets 1 for the CONNACK, and -1 for the end after it
+    keep_alive_s: int = 0  # 0: the client may be silent for ever
+    _caller: MqttClient = field(init=False)
+    _parser: Parser = field(init=False)
+    _connect: Connect | None = None  # until the credentials are checked
+    _asked: Properties = NO_PROPERTIES  # what the client wants of packets from the broker
+    _conversation: Conversation | None = None
+    _last: Disconnect | None = None  # of the client
+    _is_connected: bool = False  # the CONNACK is sent
+    _has_ended: bool = False
+    _is_called: bool = False  # the conversation runs, and must not learn of the end before it has returned
+    _timer: Timer | None = None  # for the keep alive
+
+    def __post_init__(self) -> None:
+        BaseSession.__post_init__(self)
+        self.lang = "mqtt"
+        self._caller = MqttClient(self._broker, self.id)
+        self._parser = Parser(self.packet_bytes_max)
+        self._deadline_s = self.started_s + MQTT_LOGIN_S
+
+    # --- Input ----------------------------------------------------------------------------------------------------
+
+    @property
+    def packet_bytes_max(self) -> int:
+        """The largest payload, and room for its topic."""
+        return self._manager.settings.max_payload + CONTROL_LINE_BYTES_MAX
+
+    @property
+    def incomplete_bytes(self) -> int:
+        return self._parser.buffered + len(self._backlog) + self.link.framed_bytes
+
+    def _feed(self, data: bytes) -> Iterator[_Input]:
+        if self._caller.presence.is_silent:
+            self._caller.presence.on_life()
+        self._parser.feed(data)
+        return _in_runs(self._parser)
+
+    def _run(self, frames: Iterator[_Input]) -> None:
+        now_s = self._manager.clock.monotonic_s
+        self._last_active_s = start_s = now_s()
+        count, bytes_before = 0, self.in_bytes
+        is_turn_over = False
+        try:
+            while not (self.holds or self.is_authenticating or self.link.is_stopped or self._ignores_input or is_turn_over):
+                frame = next(frames, None)
+                if frame is None:
+                    break
+                count += self._process(frame)
+                is_turn_over = now_s() >= start_s + TURN_S
+        except MqttError as failure:
+            self._manager.traffic.protocol_errors += 1
+            self.end(failure.reason, str(failure))
+        except Exception:  # the session of the client must end properly, also after a bug
+            log.exception("a bug in a packet of %s", self.label)
+            self.end(Reason.IMPLEMENTATION_ERROR, "internal error")
+        if not self._has_ended:
+            self._end_turn(frames, start_s, count, self.in_bytes - bytes_before, is_turn_over=is_turn_over)
+        else:
+            self._manager.traffic.in_msgs += count
+            self._manager.traffic.in_bytes += self.in_bytes - bytes_before
+
+    def _process(self, frame: _Input) -> int:
+        """Returns the number of messages in the frame."""
+        if isinstance(frame, Connect):
+            self._on_connect(frame)
+            return 0
+        assert self._conversation is not None, "CONNECT is the first packet, and the others wait for the CONNACK"
+        if isinstance(frame, list):
+            count = len(frame)
+            self.in_bytes += sum([len(packet.payload) for packet in frame])
+            if self.farewell is not None:
+                for packet in [packet for packet in frame if packet.qos]:
+                    self.farewell.on_request(packet.packet_id)
+            self._conversation.on_publications(frame)
+            return count
+        if isinstance(frame, Ping):
+            self.send(frame)
+        elif isinstance(frame, Disconnect):
+            self._last = frame
+            self.end(None, "")
+        else:
+            self._conversation.on_packet(frame)
+        return 0
+
+    def release(self) -> None:
+        """One reason to process no input has ended."""
+        self.holds -= 1
+        if not self.holds and self._pending_frames is not None and not self._is_turn_over:
+            self._wait_for_turn()  # not at once: the caller can be in the middle of a commit
+
+    # --- Login and access -----------------------------------------------------------------------------------------
+
+    def _on_connect(self, connect: Connect) -> None:
+        asked = connect.properties
+        self._connect = connect
+        if asked.maximum_packet_size is not None or asked.request_problem_information is not None:
+            self._asked = Properties(
+                maximum_packet_size=asked.maximum_packet_size, request_problem_information=asked.request_problem_information
+            )
+        self.name = self._caller.name = connect.client_id[:_NAME_CHARACTERS]
+        self.version = self._caller.version = "5.0" if connect.version == V5 else "3.1.1"
+        longest_s = self._manager.settings.mqtt_max_keep_alive_s if connect.version == V5 else 0  # 3.1.1 cannot learn it
+        self.keep_alive_s = min(connect.keep_alive_s or longest_s, longest_s or connect.keep_alive_s)
+        if asked.authentication_method is not None:
+            raise MqttError(Reason.BAD_AUTHENTICATION_METHOD, "use a user and a password, or a certificate")
+        if asked.authentication_data is not None:
+            raise MqttError(Reason.PROTOCOL_ERROR, "authentication data need a method")
+        self.holds += 1  # until the CONNACK
+        self._log_in(self._credentials(connect.user or "", (connect.password or b"").decode(errors="replace")))
+
+    def _credentials(self, user: str, password: str) -> ConnectOptions:
+        """The password can also be an API key of this user: forms such as that of Home Assistant ask for both."""
+        as_key = ConnectOptions(auth_token=password)
+        owner = self._manager.auth.authenticate(as_key, "", None) if password.startswith(API_KEY_PREFIX) else None
+        return as_key if isinstance(owner, Identity) and owner.principal.name == user else options_of(user, password)
+
+    def _on_logged_in(self, options: ConnectOptions) -> None:
+        assert self._connect is not None, "it has the credentials"
+        connect, self._connect = msgspec.structs.replace(self._connect, password=None), None
+        caller = self._caller
+        caller.access, caller.actor, caller.account = self.access, self.actor, self.account
+        if self.keep_alive_s:
+            self._watch_silence()
+        else:
+            self.link.probe_when_silent()
+        user = self.actor.name if self.access is not None else ""
+        self._is_called = True
+        try:
+            self._conversation = self.open_conversation(MqttLink(self, caller, user, connect.version, self._permissions), connect)
+        except MqttError as failure:
+            self.end(failure.reason, str(failure))
+        finally:
+            self._is_called = False
+
+    def update_access(self) -> bool:
+        is_open = BaseSession.update_access(self)
+        self._caller.access = self.access  # at once; `check_subscriptions` can come later
+        return is_open
+
+    def check_subscriptions(self) -> None:
+        if self._conversation is not None and not self._has_ended:
+            self._conversation.on_access_changed()
+
+    def on_violation(self, command: str, subject: bytes) -> None:
+        """The client may not publish (PUB) or subscribe (SUB) to this subject."""
+        self._manager.on_violation(self, command, subject)
+
+    def has_room_for(self, subject: bytes) -> bool:
+        """--max-subscriptions does not apply: Home Assistant has a filter for each of its sensors."""
+        has_tokens = self._tokens + subject.count(b".") < SUBSCRIPTION_TOKENS_MAX + MQTT_LEVELS_PER_FILTER * len(
+            self.subscriptions
+        )
+        return has_tokens and not self._has_ended and self._manager.subscriptions.has_room(self.account.name)
+
+    # --- Output ---------------------------------------------------------------------------------------------------
+
+    def send(self, packet: Outgoing) -> None:
+        """Queue a packet. After the end, nothing happens."""
+        if self._has_ended or self.link.is_closing:
+            return
+        data = encode(packet, self._parser.version)
+        if isinstance(packet, Publish):
+            self.count_sent(1, len(packet.payload))
+        elif isinstance(packet, Ack | SubAck | ConnAck | Disconnect) and self._has_unwanted_text(packet, len(data)):
+            properties = msgspec.structs.replace(packet.properties, reason_text=None)
+            data = encode(msgspec.structs.replace(packet, properties=properties), self._parser.version)
+        if self.farewell is not None and isinstance(packet, Ack) and packet.kind in _RECEIPTS:
+            self.farewell.on_reply(packet.packet_id)
+        was_called, self._is_called = self._is_called, True
+        try:
+            self.link.send(data)
+        finally:
+            self._is_called = was_called
+        if isinstance(packet, ConnAck) and packet.reason == Reason.SUCCESS and not self._has_ended:
+            self._is_connected = True
+            self.name = self.name or packet.properties.assigned_client_id or ""
+            self.on_count(1)
+            self.release()
+
+    def _has_unwanted_text(self, packet: Ack | SubAck | ConnAck | Disconnect, size: int) -> bool:
+        """Whether the packet must be without the text of its reason."""
+        if packet.properties.reason_text is None:
+            return False
+        is_declined = self._asked.request_problem_information == 0 and isinstance(packet, Ack | SubAck)
+        return is_declined or size > (self._asked.maximum_packet_size or size)
+
+    def on_writable(self) -> None:
+        if self._conversation is not None and self._is_connected and self.is_ready():
+            self._conversation.on_writable()
+
+    # --- Deadlines and the end ------------------------------------------------------------------------------------
+
+    def _watch_silence(self) -> None:
+        """End the connection if the client has been silent for too long. Otherwise look again when this is possible."""
+        now = self._manager.clock.monotonic_s()
+        if self._pending_frames is not None and self._is_connected:
+            self._last_active_s = now  # the broker does not read
+        deadline_s = self._last_active_s + self.keep_alive_s * _SILENCE_MAX
+        if now < deadline_s:
+            self._timer = self._manager.timers.at(deadline_s, self._watch_silence)
+        elif self._is_connected:
+            self._manager.traffic.stale_connections += 1
+            self.end(Reason.KEEP_ALIVE_TIMEOUT, f"no packet for {self.keep_alive_s * _SILENCE_MAX:g} s")
+        else:
+            self.end(Reason.SERVER_UNAVAILABLE, "the session did not open in time")
+
+    def check_alive(self, now: float) -> bool:
+        """MQTT has no ping of the broker."""
+        self._active_since_ping = False
+        return False
+
+    def refuse(self, refusal: Refusal) -> None:
+        reason, text = _REFUSALS[refusal]
+        if (
+            refusal is Refusal.WRONG_CREDENTIALS
+            and self._connect is not None
+            and not (self._connect.user or self._connect.password)
+        ):
+            reason, text = Reason.NOT_AUTHORIZED, "this broker needs credentials"
+        self.end(reason, text)
+
+    def close(self) -> None:
+        self.end(Reason.SERVER_SHUTTING_DOWN, "this broker stops serving clients; connect again")
+
+    def end(self, reason: Reason | None, text: str) -> None:
+        """Close the connection. The client gets the reason, if its version has a packet for this."""
+        if self._has_ended:
+            return
+        if reason is not None:
+            log.log(logging.DEBUG if reason == Reason.SERVER_SHUTTING_DOWN else logging.INFO, "closing %s: %r", self.label, text)
+        if reason is not None and self._parser.version:
+            self._send_reason(reason, Properties(reason_text=text[:_NAME_CHARACTERS] or None))
+        self.link.close(lingers=self._last is None and reason != Reason.SERVER_SHUTTING_DOWN)
+        self.on_closed(text)  # the socket may have closed before
+
+    def _send_reason(self, reason: Reason, properties: Properties) -> None:
+        is_v5 = self._parser.version == V5
+        if self._is_connected:
+            self.send(Disconnect(reason, properties))
+        elif is_v5 or reason not in (Reason.MALFORMED_PACKET, Reason.PROTOCOL_ERROR):
+            is_of_disconnect = reason in (Reason.SERVER_SHUTTING_DOWN, Reason.SESSION_TAKEN_OVER, Reason.KEEP_ALIVE_TIMEOUT)
+            self.send(ConnAck(Reason.SERVER_UNAVAILABLE if is_of_disconnect else reason, properties=properties))
+
+    def on_disconnected(self, reason: str) -> bool:
+        """The rest of the input can contain publications, and the DISCONNECT that cancels the will."""
+        if self._pending_frames is not None and self._is_connected and not self._is_turn_over:
+            self._wait_for_turn()
+        return BaseSession.on_disconnected(self, reason)
+
+    def _on_ended(self) -> None:
+        self._has_ended = self._ignores_input = True
+        if self._is_connected:
+            self.on_count(-1)
+        if self._timer is not None:
+            self._timer.cancel()
+        for sid in list(self.subscriptions):
+            self.forget_subscription(sid)
+        if self._is_called:
+            self.call_soon(self._end_conversation)
+        else:
+            self._end_conversation()
+
+    def _end_conversation(self) -> None:
+        conversation, self._conversation = self._conversation, None
+        try:
+            if conversation is not None:
+                conversation.on_closed(self._last)  # first, because it sends the last ACKs
+        finally:
+            self._broker.client_closed(self._caller)
+
+    @property
+    def label(self) -> str:
+        return f"MQTT client {self.id} {self.name!r} from {self.address}:{self.port}"
+
+
+class MqttLink:
+    """What the conversation uses of its connection: see `Link`."""
+
+    __slots__ = ("_connection", "caller", "packet_bytes_max", "permissions", "user", "version")
+
+    def __init__(self, connection: MqttConnection, caller: Caller, user: str, version: int, permissions: SessionAccess) -> None:
+        self._connection = connection
+        self.caller = caller
+        self.packet_bytes_max = connection.packet_bytes_max
+        self.user = user
+        self.version = version
+        self.permissions = permissions
+
+    @property
+    def keep_alive_s(self) -> int:
+        return self._connection.keep_alive_s
+
+    def send(self, packet: Outgoing) -> None:
+        self._connection.send(packet)
+
+    def is_ready(self) -> bool:
+        return self._connection.is_ready()
+
+    def pause(self) -> None:
+        self._connection.holds += 1
+
+    def resume(self) -> None:
+        self._connection.release()
+
+    def close(self, reason: Reason | None, text: str) -> None:
+        self._connection.end(reason, text)
+
+    def on_violation(self, command: str, subject: bytes) -> None:
+        """Count and audit that the client may not publish (PUB) or subscribe (SUB) to this subject."""
+        self._connection.on_violation(command, subject)
+
+    def add_subscription(self, sub: Subscription) -> bool:
+        """Count a core subscription for the limits and for monitoring. False if the limits do not permit it."""
+        has_room = self._connection.has_room_for(sub.subject)
+        if has_room:
+            self._connection.count_subscription(b"%d" % id(sub), sub)
+        return has_room
+
+    def remove_subscription(self, sub: Subscription) -> None:
+        """Count it no more."""
+        self._connection.forget_subscription(b"%d" % id(sub))
+
+
+def _in_runs(parser: Parser) -> Iterator[_Input]:
+    """The complete packets, with consecutive publications as a list. An error comes after the packets before it."""
+    run: list[Publish] = []
+    while True:
+        try:
+            packet = parser.next_packet()
+        except MqttError:
+            if run:
+                yield run
+            raise
+        if isinstance(packet, Publish):
+            run.append(packet)
+            if len(run) < MQTT_RUN_MAX:
+                continue
+        if run:
+            yield run
+            run = []
+        if packet is None:
+            return
+        if not isinstance(packet, Publish):
+            yield packet

@@ -1,0 +1,184 @@
+"""Everything between the login of an MQTT client and the end of its connection: opens the session, and connects the parts.
+
+publications -> receipts.py -> publishing.py        live and retained messages -> subscriptions.py -> outbox.py
+SUBSCRIBE, UNSUBSCRIBE -> filters.py                the queue and mailboxes -> feeds.py -> outbox.py
+"""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from broker_node.protocols.mqtt.feeds import MailboxFeeds
+from broker_node.protocols.mqtt.filters import Filters
+from broker_node.protocols.mqtt.interfaces import Link, Session
+from broker_node.protocols.mqtt.outbox import Outbox
+from broker_node.protocols.mqtt.publishing import checked_message
+from broker_node.protocols.mqtt.receipts import Receipts, reason_of
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions, Wanted
+from broker_node.protocols.mqtt.subscriptions import Converter, Subscriptions
+from broker_node.protocols.mqtt.wire.packets import (
+    V3,
+    Ack,
+    AckKind,
+    ConnAck,
+    Connect,
+    Disconnect,
+    MqttError,
+    Properties,
+    Publish,
+    Reason,
+    Subscribe,
+)
+from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX
+from mq9.errors import CapacityError, Mq9Error
+from mq9.limits import (
+    MQTT_ALL_WAITING_BYTES_MAX,
+    MQTT_CLIENT_ID_BYTES_MAX,
+    MQTT_RECEIVE_MAX,
+    MQTT_TOPIC_ALIASES_MAX,
+)
+from mq9.shares import Shares
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+_FOR_EVER: Final = 0xFFFFFFFF  # as the expiry of a session
+
+
+class Hub:
+    """What the conversations of a broker share."""
+
+    def __init__(self, broker: Broker, sessions: MqttSessions) -> None:
+        self.broker, self.sessions = broker, sessions
+        self.converter = Converter(broker)
+        self.waiting_bytes = Shares(MQTT_ALL_WAITING_BYTES_MAX)
+
+    def open_conversation(self, link: Link, connect: Connect) -> Conversation:
+        """Begin the conversation with a client that has logged in. It may send the CONNACK, or close the link, at once."""
+        return Conversation(self, link, connect)
+
+
+class Conversation:
+    """See `interfaces.Conversation`."""
+
+    __slots__ = ("_filters", "_has_expiry", "_hub", "_is_closed", "_link", "_outbox", "_receipts", "_session")
+
+    _filters: Filters  # these three exist when the session is open
+    _outbox: Outbox
+    _receipts: Receipts
+
+    def __init__(self, hub: Hub, link: Link, connect: Connect) -> None:
+        self._hub, self._link = hub, link
+        self._session: Session | None = None
+        self._is_closed = False
+        expiry_s = connect.properties.session_expiry_s or (_FOR_EVER if connect.version == V3 and not connect.is_clean else 0)
+        self._has_expiry = expiry_s > 0
+        try:
+            _check_client_id(connect)
+            if connect.will is not None:
+                self._check_will(connect.will)
+        except MqttError as refusal:
+            link.close(refusal.reason, str(refusal))
+            return
+        client_id = connect.client_id or f"mq9{secrets.token_hex(10)}"
+        link.pause()
+        hub.sessions.open(
+            link.caller,
+            link.user,
+            Wanted(client_id, connect.is_clean, expiry_s, connect.will),
+            on_lost=self._on_lost,
+            done=partial(self._on_opened, connect, client_id, expiry_s),
+        )
+
+    def _check_will(self, will: Publish) -> None:
+        """Only now can the client learn that its will would be dropped. Mailboxes decide when they get it."""
+        try:
+            message = checked_message(self._hub.broker, will)
+        except Mq9Error as failure:
+            raise MqttError(reason_of(failure), f"the will: {failure.text}") from None
+        access = self._link.caller.access
+        if access is not None and not will.topic.startswith(MAILBOX_PREFIX):
+            decision = access.decide("publish", message.subject)
+            if not decision.is_permitted:
+                self._link.on_violation("PUB", message.subject)
+                raise MqttError(
+                    Reason.NOT_AUTHORIZED, f"the will: {access.author.name} may not publish {message.subject.decode()}"
+                )
+
+    def _on_opened(self, connect: Connect, client_id: str, expiry_s: int, session: Session | Mq9Error) -> None:
+        link, hub = self._link, self._hub
+        if isinstance(session, Mq9Error):
+            link.close(Reason.QUOTA_EXCEEDED if isinstance(session, CapacityError) else Reason.SERVER_UNAVAILABLE, session.text)
+            return
+        if self._is_closed:
+            session.close(keeps_will=True, expiry_s=None)
+            return
+        self._outbox = outbox = Outbox(link, session, connect.properties, hub.waiting_bytes)
+        subscriptions = Subscriptions(hub.broker, hub.converter, link, session, outbox)
+        feeds = MailboxFeeds(hub.broker, link.caller, session, outbox, subscriptions.from_queue)
+        self._receipts = Receipts(hub.broker, link, session, subscriptions)
+        self._filters = Filters(hub.broker, link, session, subscriptions, feeds)
+        self._session, outbox.on_room = session, self._filters.on_room
+        properties = Properties(
+            session_expiry_s=None if session.expiry_s == expiry_s else session.expiry_s,
+            assigned_client_id=None if connect.client_id else client_id,
+            server_keep_alive_s=None if link.keep_alive_s == connect.keep_alive_s else link.keep_alive_s,
+            receive_maximum=MQTT_RECEIVE_MAX,
+            topic_alias_maximum=MQTT_TOPIC_ALIASES_MAX,
+            maximum_packet_size=link.packet_bytes_max,
+        )
+        link.send(ConnAck(Reason.SUCCESS, session.has_existed, properties))
+        outbox.start()
+        self._filters.start()
+        link.resume()
+
+    def _on_lost(self, reason: Reason) -> None:
+        is_taken = reason is Reason.SESSION_TAKEN_OVER
+        self._link.close(reason, "another connection has the same client id" if is_taken else "the session has ended or moved")
+
+    # --- Events of the link ---------------------------------------------------------------------------------------
+
+    def on_publications(self, packets: list[Publish]) -> None:
+        self._receipts.on_publications(packets)
+
+    def on_packet(self, packet: Any) -> None:
+        if isinstance(packet, Ack):
+            if packet.kind is AckKind.PUBREL:
+                self._receipts.on_released(packet.packet_id)
+            else:
+                self._outbox.on_ack(packet)
+        elif isinstance(packet, Subscribe):
+            self._filters.subscribe(packet)
+        else:
+            self._filters.unsubscribe(packet)
+
+    def on_writable(self) -> None:
+        if self._session is not None:
+            self._filters.on_room()
+
+    def on_access_changed(self) -> None:
+        if self._session is not None:
+            self._filters.on_access_changed()
+
+    def on_closed(self, last: Disconnect | None) -> None:
+        self._is_closed = True
+        session, self._session = self._session, None
+        if session is None:
+            return
+        self._receipts.close()
+        self._outbox.close()
+        self._filters.close()
+        expiry_s = last.properties.session_expiry_s if last is not None else None
+        if last is None or (expiry_s and not self._has_expiry):  # a session that ends with its connection cannot be extended
+            session.close(keeps_will=True, expiry_s=None)
+        else:
+            session.close(keeps_will=last.reason != Reason.SUCCESS, expiry_s=expiry_s)
+
+
+def _check_client_id(connect: Connect) -> None:
+    if len(connect.client_id.encode()) > MQTT_CLIENT_ID_BYTES_MAX:
+        raise MqttError(Reason.CLIENT_ID_NOT_VALID, f"a client id may have {MQTT_CLIENT_ID_BYTES_MAX} bytes")
+    if not connect.client_id and connect.version == V3 and not connect.is_clean:
+        raise MqttError(Reason.CLIENT_ID_NOT_VALID, "a persistent session needs a client id")

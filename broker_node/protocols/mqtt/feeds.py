@@ -1,0 +1,235 @@
+"""The stored messages for one MQTT client, in one order by priority: the queue of its session, and the mailboxes of its filters.
+
+Each of them is a `Feed`, and can have another leader. A feed without messages has one request that waits there. The others are
+busy, and know their *level*: the most urgent tier that had messages. While the client has room, they are asked in rounds:
+
+    one feed with the most urgent level     for this tier and those above it; these feeds take turns
+    each other one                          for the tiers above its level, in which a message may have arrived
+    a new one, or the only one              for all tiers
+
+When all have replied, the client gets the most urgent messages, and the rest returns to the mailboxes. So no message waits
+here, where it could expire, or be kept from another member of its group. A critical message is sent when it is found.
+
+    subscription                            consumer group
+    with `$share/GROUP/`                    GROUP
+    of a persistent session                 the address of the session
+    of another session                      none: the client reads all stored messages, and changes nothing
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from broker_node.base.subjects import INBOX_PREFIX
+from broker_node.mailbox.reading.ack_processor import Outcome
+from broker_node.protocols.mqtt.feed import Feed, State
+from broker_node.protocols.mqtt.interfaces import Caller, Done, Outbox, Session
+from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, is_mailbox_topic, read_filter, remove_groups
+from broker_node.protocols.mqtt.wire.messages import packet_of, with_delivery
+from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
+from broker_node.storage.layout import TIERS
+from mq9.errors import Mq9Error, error
+from mq9.limits import MQTT_MAILBOXES_PER_CLIENT_MAX, MQTT_WINDOW
+from mq9.protocol.message import Fetched
+from mq9.protocol.priority import CRITICAL, NAMES
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+_QUEUE: Final = ""  # in place of a pattern
+_INBOX: Final = INBOX_PREFIX.rstrip(b".")
+_OF_BROKER: Final = ("mq9-msg-id", "mq9-priority")
+
+
+class MailboxFeeds:
+    """Implements `Feeds`. It sends messages only in `_step`, and never inside a call of the outbox or of a mailbox."""
+
+    __slots__ = (
+        "_broker", "_caller", "_feeds", "_from_queue", "_is_closed", "_is_scheduled", "_last_number", "_outbox",
+        "_session", "_unconfirmed",
+    )  # fmt: skip
+
+    def __init__(
+        self, broker: Broker, caller: Caller, session: Session, outbox: Outbox, from_queue: Callable[[Fetched], Publish | None]
+    ) -> None:
+        """`from_queue` returns the packet for a message of the queue, or None if the client must not get it."""
+        self._broker = broker
+        self._caller = caller
+        self._session = session
+        self._outbox = outbox
+        self._from_queue = from_queue
+        self._feeds: dict[str, Feed] = {}  # by pattern; the one whose turn is next comes first
+        self._last_number = 0
+        self._unconfirmed = 0
+        self._is_scheduled = self._is_closed = False
+
+    # --- Subscriptions --------------------------------------------------------------------------------------------
+
+    def check(self, wanted: Filter, done: Done) -> None:
+        """Whether the client may subscribe to this mailbox. On success, `add` or `remove` must follow."""
+        try:
+            feed = self._feed_of(wanted.pattern)
+        except Mq9Error as failure:
+            done(failure)
+            return
+
+        def on_checked(failure: Mq9Error | None) -> None:
+            if failure is not None and feed.state is State.CHECKED:
+                self._feeds.pop(wanted.pattern, None)
+            done(failure)
+
+        feed.check(on_checked)
+
+    def start(self, filters: Sequence[Filter]) -> None:
+        """Begin with the queue, and the mailboxes among these filters."""
+        if self._session.is_persistent:
+            self._new_feed(_QUEUE, MailboxFilter(self._session.address)).state = State.NEW
+            self._schedule()
+        for each in filters:
+            if is_mailbox_topic(each.pattern):
+                self.add(each)
+
+    def add(self, wanted: Filter) -> None:
+        """Begin with a mailbox, or change the options of its subscription."""
+        feed = self._feeds.get(wanted.pattern) or self._new_feed(wanted.pattern, read_filter(wanted.pattern))
+        feed.options = wanted
+        if feed.state is State.CHECKED:
+            feed.state = State.NEW
+            self._schedule()
+
+    def remove(self, pattern: str) -> None:
+        """End a subscription. The group of the session ends with its last subscription to the mailbox."""
+        feed = self._feeds.pop(pattern, None) if pattern != _QUEUE else None
+        if feed is not None:
+            feed.end(is_connected=not self._is_closed)
+            self._remove_group(pattern, feed)
+            self._schedule()
+
+    def _remove_group(self, pattern: str, ended: Feed) -> None:
+        mailboxes = {each.source.address.partition(b"~")[0] for each in self._feeds.values() if each.group == ended.group}
+        if ended.group and ended.source.address.partition(b"~")[0] not in mailboxes:
+            remove_groups(self._broker, self._session.address, [pattern])
+
+    def _feed_of(self, pattern: str) -> Feed:
+        """Raises INVALID_ADDRESS or LIMIT_EXCEEDED."""
+        source = read_filter(pattern)
+        if pattern in self._feeds:
+            return self._feeds[pattern]
+        if len(self._feeds) - (_QUEUE in self._feeds) >= MQTT_MAILBOXES_PER_CLIENT_MAX:
+            raise error("LIMIT_EXCEEDED", reason=f"{MQTT_MAILBOXES_PER_CLIENT_MAX} subscriptions of one client to mailboxes")
+        return self._new_feed(pattern, source)
+
+    def _new_feed(self, pattern: str, source: MailboxFilter) -> Feed:
+        self._last_number += 1
+        group = source.share or (self._session.address.decode() if self._session.is_persistent else "")
+        feed = self._feeds[pattern] = Feed(self._broker, self._caller, self._last_number, source, group, self._schedule)
+        feed.stamp = self._session.stamp if group and not source.share else ()
+        return feed
+
+    def close(self) -> None:
+        """The connection has ended. The broker ends its leases and waiting requests afterwards."""
+        self._is_closed = True
+        for feed in list(self._feeds.values()):
+            feed.end(is_connected=False)
+
+    # --- Rounds ---------------------------------------------------------------------------------------------------
+
+    def on_room(self) -> None:
+        """The outbox takes more messages."""
+        if self._feeds:
+            self._schedule()
+
+    def _room(self) -> int:
+        return 0 if self._is_closed else min(MQTT_WINDOW - self._unconfirmed, self._outbox.room())
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._broker.hooks.call_soon(self._step)
+
+    def _step(self) -> None:
+        self._is_scheduled = False
+        feeds = list(self._feeds.values())
+        if any(feed.state is State.ASKING for feed in feeds):
+            self._deliver(feeds, CRITICAL)
+        else:
+            levels = [feed.level for feed in feeds if feed.state in (State.NEW, State.BUSY)]
+            self._deliver(feeds, min(levels, default=TIERS))
+            for feed in feeds:
+                feed.return_found()
+            self._ask()
+        for feed in feeds:
+            feed.acknowledge()
+
+    def _ask(self) -> None:
+        """Begin the next round."""
+        room = self._room()
+        for feed in list(self._feeds.values()):
+            if feed.state is State.BUSY and feed.level == TIERS:
+                feed.wait(max(room, 1))
+        if any(feed.found for feed in self._feeds.values()):
+            return  # a mailbox of this broker has replied at once, and the next step sends its messages
+        busy = {pattern: feed for pattern, feed in self._feeds.items() if feed.state in (State.NEW, State.BUSY)}
+        if room <= 0 or not busy:
+            return
+        first = min(busy, key=lambda pattern: busy[pattern].level)
+        self._feeds[first] = self._feeds.pop(first)
+        for pattern, feed in busy.items():
+            is_for_all = feed.state is State.NEW or len(busy) == 1
+            feed.ask(TIERS if is_for_all else feed.level + (pattern == first), room)
+
+    # --- Messages -------------------------------------------------------------------------------------------------
+
+    def _deliver(self, feeds: list[Feed], last_tier: int) -> None:
+        """Send the found messages up to this tier, while the client has room."""
+        while (holders := [feed for feed in feeds if feed.found]) and self._room() > 0:
+            feed = min(holders, key=lambda each: each.found[0].tier)
+            if feed.found[0].tier > last_tier:
+                return
+            self._send(feed, feed.found.pop(0))
+
+    def _send(self, feed: Feed, item: Fetched) -> None:
+        packet = self._from_queue(item) if feed.options is None else self._packet(feed.source, feed.options, item)
+        feed.on_sent(item)
+        if packet is None:
+            feed.on_confirmed(item.msg_id)
+            return
+        packet.is_duplicate = packet.qos > 0 and item.deliveries > 1
+        self._unconfirmed += 1
+        self._outbox.send(packet, feed.id_of(item), partial(self._on_received, feed, item.msg_id, packet.qos))
+
+    def _packet(self, source: MailboxFilter, options: Filter, item: Fetched) -> Publish | None:
+        """None: the message has expired."""
+        message, clock = item.message, self._broker.clock
+        reply = b"" if message.reply.startswith(_INBOX) else message.reply  # an inbox has got the reply to the SEND
+        packet = packet_of(source.topic_of(item.tier), reply, message.header, message.payload, clock.wall_ms(), of_mailbox=True)
+        if packet is None:
+            return None
+        properties = packet.properties
+        user = [pair for pair in properties.user if pair[0].lower() not in _OF_BROKER]
+        user += zip(_OF_BROKER, (str(item.msg_id), NAMES[item.tier]), strict=True)
+        expiry_s = (
+            max(1, -((clock.real_ms() - message.expires_ms) // 1000)) if message.expires_ms else properties.message_expiry_s
+        )
+        packet.properties = msgspec.structs.replace(properties, user=tuple(user), message_expiry_s=expiry_s)
+        return with_delivery(packet, min(options.qos, 1), retain=False, subscription_ids=(options.subscription_id,))
+
+    def _on_received(self, feed: Feed, msg_id: int, qos: int, reason: int) -> None:
+        """The client has confirmed a message, or does not take it. The message of a mailbox must not disappear unnoticed then."""
+        if self._is_closed:
+            return
+        self._unconfirmed -= 1
+        if reason < Reason.UNSPECIFIED_ERROR or feed.is_queue:
+            feed.on_confirmed(msg_id)
+        elif reason != Reason.PACKET_TOO_LARGE:
+            feed.on_refused(msg_id, Outcome.DEAD, f"the MQTT client has refused the message with the reason code {reason:#x}")
+        else:
+            outcome = Outcome.RETRY if feed.source.share else Outcome.DEAD  # another member may take larger packets
+            feed.on_refused(msg_id, outcome, "the message is larger than the maximum packet size of the MQTT client")
+        if qos > 1 or feed.state is State.ENDED:
+            feed.acknowledge()  # for QoS 2: before the session forgets the packet id
+        self._schedule()

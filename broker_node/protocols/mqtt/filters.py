@@ -1,0 +1,207 @@
+"""SUBSCRIBE and UNSUBSCRIBE of one client: checks each filter, stores it in the session, and starts its delivery."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from broker_node.protocols.mqtt.interfaces import Feeds, Link, Session
+from broker_node.protocols.mqtt.mailbox_topics import is_mailbox_topic
+from broker_node.protocols.mqtt.receipts import reason_of
+from broker_node.protocols.mqtt.subscriptions import NO_ROOM, Subscriptions
+from broker_node.protocols.mqtt.wire.packets import (
+    Filter,
+    MqttError,
+    Properties,
+    Reason,
+    SubAck,
+    Subscribe,
+    UnsubAck,
+    Unsubscribe,
+)
+from broker_node.protocols.mqtt.wire.topics import SHARE_PREFIX, split_share, to_subjects
+from mq9.errors import CapacityError, Mq9Error, RequestError
+from mq9.limits import MQTT_FILTER_LEVELS_MAX, MQTT_FILTERS_MAX
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+_RETAINED_IF_NEW: Final = 1  # a value of `Filter.retain_handling`; 0: always
+
+
+def _levels(pattern: str) -> int:
+    return pattern.count("/") + 1
+
+
+@dataclass(slots=True)
+class _Change:
+    """One SUBSCRIBE until its SUBACK."""
+
+    packet_id: int
+    results: list[int]
+    accepted: dict[int, Filter] = field(default_factory=dict)  # by position
+    new: set[str] = field(default_factory=set)  # the patterns that the client did not have
+    checked: set[str] = field(default_factory=set)  # the patterns that must be as before if they are refused
+    checks: int = 1  # that have not ended
+    text: str | None = None  # of the first refusal
+
+    def refuse(self, position: int, reason: Reason, text: str) -> None:
+        self.results[position] = reason
+        self.accepted.pop(position, None)
+        self.text = self.text or text
+
+
+class Filters:
+    """All filters of one client. While they change, the link is paused, so that later packets see the change."""
+
+    __slots__ = ("_broker", "_counted", "_feeds", "_is_closed", "_levels", "_link", "_session", "_subscriptions")
+
+    def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions, feeds: Feeds) -> None:
+        self._broker, self._link, self._session = broker, link, session
+        self._subscriptions, self._feeds = subscriptions, feeds
+        self._counted: set[str] = set()  # the patterns that count for the limits
+        self._levels = 0
+        self._is_closed = False
+
+    def start(self) -> None:
+        """After the CONNACK: continue with the filters of the session."""
+        filters = list(self._session.filters.values())
+        for wanted in filters:
+            self._count(wanted.pattern)
+            if not (self._is_closed or is_mailbox_topic(wanted.pattern)):
+                self._subscriptions.restore(wanted)
+        if not self._is_closed:
+            self._feeds.start(filters)
+
+    def on_room(self) -> None:
+        """Stored messages are first: one of them can be urgent."""
+        self._feeds.on_room()
+        self._subscriptions.retained.proceed()
+
+    def on_access_changed(self) -> None:
+        self._subscriptions.on_access_changed()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._subscriptions.close()
+        self._feeds.close()
+
+    def _count(self, pattern: str) -> None:
+        self._counted.add(pattern)
+        self._levels += _levels(pattern)
+
+    def _remove(self, pattern: str) -> None:
+        self._counted.remove(pattern)
+        self._levels -= _levels(pattern)
+        if is_mailbox_topic(pattern):
+            self._feeds.remove(pattern)
+        else:
+            self._subscriptions.remove(pattern)
+
+    # --- SUBSCRIBE ------------------------------------------------------------------------------------------------
+
+    def subscribe(self, packet: Subscribe) -> None:
+        """Raises MqttError."""
+        if any(wanted.no_local and wanted.pattern.startswith(SHARE_PREFIX) for wanted in packet.filters):
+            raise MqttError(Reason.PROTOCOL_ERROR, "a shared subscription cannot have the option No Local")
+        change = _Change(packet.packet_id, [0] * len(packet.filters))
+        self._link.pause()
+        for position, wanted in enumerate(packet.filters):
+            if self._is_closed:
+                return
+            try:
+                self._check(change, position, wanted)
+            except MqttError as refusal:
+                is_invalid = refusal.reason is Reason.TOPIC_NAME_INVALID  # the name of a group
+                change.refuse(position, Reason.TOPIC_FILTER_INVALID if is_invalid else refusal.reason, str(refusal))
+        self._broker.core.announce()
+        self._on_checked(change, 0, None)
+
+    def _check(self, change: _Change, position: int, wanted: Filter) -> None:
+        pattern = wanted.pattern
+        subject = to_subjects(split_share(pattern)[1])[0]
+        is_of_mailbox = is_mailbox_topic(pattern)
+        subs = [] if is_of_mailbox else self._subscriptions.permitted(wanted)
+        if not (is_of_mailbox or subs):
+            self._link.on_violation("SUB", subject)
+            raise MqttError(Reason.NOT_AUTHORIZED, f"{self._link.user or 'the client'} may not subscribe {subject.decode()}")
+        if pattern not in self._counted:
+            if len(self._counted) >= MQTT_FILTERS_MAX or self._levels + _levels(pattern) > MQTT_FILTER_LEVELS_MAX:
+                raise MqttError(Reason.QUOTA_EXCEEDED, NO_ROOM)
+            self._count(pattern)
+            change.new.add(pattern)
+        change.checked.add(pattern)
+        if subs and not self._subscriptions.add(wanted, subs):
+            raise MqttError(Reason.QUOTA_EXCEEDED, NO_ROOM)
+        if is_of_mailbox:
+            wanted = msgspec.structs.replace(wanted, qos=min(wanted.qos, 1))
+        change.accepted[position], change.results[position] = wanted, wanted.qos
+        if is_of_mailbox:
+            change.checks += 1
+            self._feeds.check(wanted, partial(self._on_checked, change, position))
+
+    def _on_checked(self, change: _Change, position: int, failure: Mq9Error | None) -> None:
+        if failure is not None:
+            self._refuse(change, [position], failure)
+        change.checks -= 1
+        if change.checks or self._is_closed:
+            return
+        if change.accepted:
+            self._session.subscribe(list(change.accepted.values()), partial(self._on_subscribed, change))
+        else:
+            self._on_subscribed(change, None)
+
+    def _refuse(self, change: _Change, positions: list[int], failure: Mq9Error) -> None:
+        """Clients do not repeat a refused filter. But they subscribe again on a new connection."""
+        if not isinstance(failure, RequestError | CapacityError):
+            self._link.close(Reason.SERVER_BUSY, failure.text)
+        for position in positions:
+            change.refuse(position, reason_of(failure, Reason.TOPIC_FILTER_INVALID), failure.text)
+
+    def _on_subscribed(self, change: _Change, failure: Mq9Error | None) -> None:
+        if failure is not None:
+            self._refuse(change, list(change.accepted), failure)
+        if self._is_closed:
+            return
+        for pattern in change.checked - {wanted.pattern for wanted in change.accepted.values()}:
+            if pattern in change.new:
+                self._remove(pattern)
+            elif not is_mailbox_topic(pattern):
+                self._subscriptions.restore(self._session.filters[pattern])
+        self._link.send(SubAck(change.packet_id, change.results, Properties(reason_text=change.text)))
+        for wanted in change.accepted.values():
+            is_new = wanted.pattern in change.new
+            wants_retained = not wanted.retain_handling or (wanted.retain_handling == _RETAINED_IF_NEW and is_new)
+            if is_mailbox_topic(wanted.pattern):
+                self._feeds.add(wanted)
+            elif wants_retained and not wanted.pattern.startswith(SHARE_PREFIX):
+                self._subscriptions.retained.add(wanted)
+        self._subscriptions.retained.proceed()
+        self._link.resume()
+
+    # --- UNSUBSCRIBE ----------------------------------------------------------------------------------------------
+
+    def unsubscribe(self, packet: Unsubscribe) -> None:
+        known = [pattern for pattern in dict.fromkeys(packet.patterns) if pattern in self._counted]
+        results: list[int] = [
+            Reason.SUCCESS if each in self._counted else Reason.NO_SUBSCRIPTION_EXISTED for each in packet.patterns
+        ]
+        reply = UnsubAck(packet.packet_id, results)
+        if known:
+            self._link.pause()
+            self._session.unsubscribe(known, partial(self._on_unsubscribed, known, reply))
+        else:
+            self._link.send(reply)
+
+    def _on_unsubscribed(self, patterns: list[str], reply: UnsubAck, failure: Mq9Error | None) -> None:
+        if failure is not None:
+            self._link.close(Reason.SERVER_BUSY, failure.text)
+        if self._is_closed:
+            return
+        for pattern in patterns:
+            self._remove(pattern)
+        self._link.send(reply)
+        self._link.resume()

@@ -1,0 +1,144 @@
+"""What the parts of the MQTT interface need of each other.
+
+    connection.py (Link) -> conversation.py -> sessions.py (Session)
+                                            -> feeds.py (Feeds) -> outbox.py (Outbox) -> Link
+
+A `Done` is called once, at once or later, when the change is durable or has failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+from broker_node.client import Client
+from broker_node.clients.session_access import SessionAccess
+from broker_node.protocols.mqtt.wire.packets import Disconnect, Filter, Outgoing, Publish, Reason
+from broker_node.pubsub.sublist import Subscription
+from mq9.errors import Mq9Error
+
+Done = Callable[[Mq9Error | None], None]
+
+
+class Caller(Client, Protocol):
+    """An MQTT client as the rest of the broker sees it. Its id owns the leases of the messages that it fetches."""
+
+    def call(self, subject: bytes, header: bytes, payload: bytes, done: Callable[[dict[str, Any]], None]) -> None:
+        """Send an mq9 command with the rights of the client. `done` gets the reply."""
+
+    def expect(self, done: Callable[[bytes, bytes], None]) -> bytes:
+        """A new reply subject. `done` gets the header and the payload of its one reply."""
+
+
+class Link(Protocol):
+    """The socket of a client that has logged in."""
+
+    caller: Caller
+    user: str  # empty without access control
+    version: int
+    packet_bytes_max: int
+    permissions: SessionAccess
+
+    @property
+    def keep_alive_s(self) -> int:
+        """As the broker has granted it."""
+
+    def add_subscription(self, sub: Subscription) -> bool:
+        """Count a subscription. False: a limit is reached."""
+
+    def remove_subscription(self, sub: Subscription) -> None: ...
+
+    def on_violation(self, command: str, subject: bytes) -> None:
+        """The client may not publish (PUB) or subscribe (SUB) to this subject."""
+
+    def send(self, packet: Outgoing) -> None:
+        """Queue a packet. If too many bytes wait, the connection closes."""
+
+    def is_ready(self) -> bool:
+        """Whether the socket takes more. After False, `Conversation.on_writable` follows."""
+
+    def pause(self) -> None:
+        """Pass on no packets until `resume` was called as often as `pause`."""
+
+    def resume(self) -> None: ...
+
+    def close(self, reason: Reason | None, text: str) -> None:
+        """End the connection. A client of 5.0 gets the reason, unless it is None."""
+
+
+class Conversation(Protocol):
+    """Everything after the login. It is created with the link and the CONNECT, and sends the CONNACK."""
+
+    def on_publications(self, packets: list[Publish]) -> None:
+        """Consecutive publications."""
+
+    def on_packet(self, packet: Any) -> None:
+        """An Ack, Subscribe or Unsubscribe. Raises MqttError, as `on_publications` does."""
+
+    def on_writable(self) -> None: ...
+
+    def on_access_changed(self) -> None:
+        """`Caller.access` is new."""
+
+    def on_closed(self, last: Disconnect | None) -> None:
+        """The connection has ended: with this packet of the client, or without one."""
+
+
+class Outbox(Protocol):
+    """The messages on their way to one client."""
+
+    def room(self) -> int:
+        """How many more messages the client takes now. After 0, `Feeds.on_room` follows."""
+
+    def send(self, packet: Publish, number: int, on_received: Callable[[int], None]) -> None:
+        """Send a stored message. Its packet id follows from `number`, so that a repetition has the same one.
+
+        `on_received` gets the reason code of the client, or at once PACKET_TOO_LARGE.
+        """
+
+
+class Session(Protocol):
+    """The session of one connection. After a takeover, its changes fail."""
+
+    address: bytes  # of its queue; also the name of its consumer groups
+    stamp: tuple[int, int]  # a later connection of the session has a higher one
+    is_persistent: bool
+    has_existed: bool
+    expiry_s: int  # as the broker has granted it
+    filters: Mapping[str, Filter]  # by pattern
+    received: set[int]  # QoS 2 from the client: stored, and not released yet
+    released: set[int]  # QoS 2 to the client: PUBREL is due, or not completed yet
+
+    def subscribe(self, filters: Sequence[Filter], done: Done) -> None:
+        """Add or replace filters. After `done`, publications on every broker reach the queue."""
+
+    def unsubscribe(self, patterns: Sequence[str], done: Done) -> None: ...
+
+    def once_id(self, packet: Publish) -> bytes:
+        """The same for each repetition of a publication with QoS 2, also after a crash. Empty if the session is not stored."""
+
+    def save_packet_ids(self, done: Done) -> None:
+        """Store `received` and `released` as they are now."""
+
+    def close(self, *, keeps_will: bool, expiry_s: int | None) -> None:
+        """The connection has ended. `expiry_s` replaces that of `MqttSessions.open`."""
+
+
+class Feeds(Protocol):
+    """The mailboxes from which one client gets messages: the queue of its session, and its filters below `$mq9/`."""
+
+    def check(self, wanted: Filter, done: Done) -> None:
+        """Whether the client may subscribe to this mailbox."""
+
+    def start(self, filters: Sequence[Filter]) -> None:
+        """After the CONNACK: begin with the queue, and the mailboxes among these filters."""
+
+    def add(self, wanted: Filter) -> None:
+        """After the SUBACK."""
+
+    def remove(self, pattern: str) -> None: ...
+
+    def on_room(self) -> None: ...
+
+    def close(self) -> None:
+        """The connection has ended."""

@@ -1,0 +1,192 @@
+"""Topics below `$mq9/`: which mailbox they name, and publications to them. feeds.py serves the subscriptions.
+
+$mq9/ADDRESS                 a SEND; all messages
+$mq9/ADDRESS/urgent          a SEND with this priority; only this priority
+$mq9/ADDRESS/+ or /#         all messages, each with its priority as the last level
+$share/GROUP/$mq9/...        the same as a member of the consumer group GROUP
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from functools import partial
+from itertools import groupby
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from broker_node.base.subjects import INBOX_PREFIX, SEND_PREFIX
+from broker_node.client import Client
+from broker_node.commands.feeds import FEED_PREFIX
+from broker_node.commands.forwardable import NullClient
+from broker_node.commands.request import Request
+from broker_node.mailbox.reading.group_store import ALL_TIERS
+from broker_node.protocols.mqtt.interfaces import Caller, Done
+from broker_node.protocols.mqtt.wire.packets import MqttError
+from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share
+from mq9.errors import Mq9Error, error, from_reply
+from mq9.limits import GROUP_NAME_BYTES_MAX
+from mq9.nats.frames import Publish as Message
+from mq9.protocol.address import check_public_address, check_token
+from mq9.protocol.priority import NAMES, WORDS, tier_of
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+log = logging.getLogger("mq9.mqtt")
+
+_REPLY: Final = INBOX_PREFIX + b"mqtt"  # for a request whose client gets no other reply
+_SUCCESS: Final = b'{"error":""'
+_WILDCARDS: Final = ("+", "#")
+_RETRY_S: Final = 5.0
+_ATTEMPTS: Final = 100  # to remove a group whose mailbox has no leader
+
+
+class MailboxFilter(NamedTuple):
+    """What a subscription below `$mq9/` asks for."""
+
+    address: bytes  # with its owner token, if the client has written one
+    share: str = ""  # the consumer group that the client has named
+    tiers: int = ALL_TIERS  # bit n: include tier n
+    topic: str = ""  # of its messages
+    shows_priority: bool = False  # the priority follows the topic
+
+    def topic_of(self, tier: int) -> str:
+        """The topic of a message. It matches the filter, because clients select the function for a message by it."""
+        return f"{self.topic}/{NAMES[tier]}" if self.shows_priority else self.topic
+
+
+def is_mailbox_topic(pattern: str) -> bool:
+    """Whether a topic or a filter is below `$mq9/`. It may be wrong in other ways."""
+    return (pattern.split("/", 2)[-1] if pattern.startswith("$share/") else pattern).startswith(MAILBOX_PREFIX)
+
+
+def read_filter(pattern: str) -> MailboxFilter:
+    """Raises INVALID_ADDRESS."""
+    try:
+        share, topic = split_share(pattern)
+    except MqttError as failure:
+        raise error("INVALID_ADDRESS", reason=str(failure)) from None
+    if len(share.encode()) > GROUP_NAME_BYTES_MAX:
+        raise error("INVALID_ADDRESS", reason=f"the name of the group is longer than {GROUP_NAME_BYTES_MAX} bytes")
+    start, _, last = topic.rpartition("/")
+    if last in _WILDCARDS and start.count("/") == 1:
+        return MailboxFilter(_read_topic(start)[0], share, ALL_TIERS, start, shows_priority=True)
+    address, priority = _read_topic(topic)
+    return MailboxFilter(address, share, 1 << tier_of(priority) if priority else ALL_TIERS, topic)
+
+
+def _read_topic(topic: str) -> tuple[bytes, bytes]:
+    """The address, and the priority or nothing. Raises INVALID_ADDRESS."""
+    address, slash, priority = topic.removeprefix(MAILBOX_PREFIX).encode().partition(b"/")
+    public, tilde, token = address.partition(b"~")
+    if b"+" in public or b"#" in public:
+        raise error("INVALID_ADDRESS", reason="a topic below $mq9/ names one mailbox, without wildcards")
+    if check_public_address(public).startswith(b"$"):
+        raise error("INVALID_ADDRESS", reason="addresses that begin with $ belong to the broker")
+    if tilde:
+        check_token(token)
+    if slash and priority not in WORDS:
+        reason = f"only a priority can follow the address ({', '.join(NAMES)}); the parts of an address have dots between them"
+        raise error("INVALID_ADDRESS", reason=reason)
+    return address, priority
+
+
+def failure_in(reply: bytes) -> Mq9Error | None:
+    """The error in the reply to a command."""
+    if reply.startswith(_SUCCESS):
+        return None
+    fields = msgspec.json.decode(reply)
+    return from_reply(fields.get("code"), fields["error"]) if fields.get("error") else None
+
+
+class _OneRequest(NullClient):
+    """The client of one request, with any reply subject. It gets the reply also after the end of the connection."""
+
+    def __init__(self, done: Done, client: Client | None = None) -> None:
+        super().__init__()
+        self._done = done
+        if client is not None:
+            self.access, self.actor, self.account = client.access, client.actor, client.account
+
+    def reply(self, subject: bytes, header: bytes, payload: bytes) -> None:
+        self._done(failure_in(payload))
+
+
+# --- Publications -------------------------------------------------------------------------------------------------------
+
+
+def send_to_mailboxes(broker: Broker, caller: Caller, sends: list[tuple[str, Message, Done]]) -> None:
+    """Store consecutive publications of a client, each with its topic. Their results can come in any order."""
+    for (topic, has_reply), group in groupby(sends, lambda send: (send[0], bool(send[1].reply))):
+        same = list(group)
+        if has_reply or len(same) == 1:
+            for each in same:
+                send_to_mailbox(broker, caller, *each)
+        else:
+            _send_run(broker, caller, topic, same)
+
+
+def send_to_mailbox(broker: Broker, client: Client, topic: str, message: Message, done: Done) -> None:
+    """Store one publication with the rights of `client`, which may have disconnected. The mailbox keeps its reply subject."""
+    try:
+        address, priority = _read_topic(topic)
+    except Mq9Error as failure:
+        done(failure)
+        return
+    header = _with_priority(message.header, priority)
+    broker.on_command(_OneRequest(done, client), SEND_PREFIX + address, message.reply or _REPLY, header, message.payload)
+
+
+def _send_run(broker: Broker, caller: Caller, topic: str, sends: list[tuple[str, Message, Done]]) -> None:
+    try:
+        address, priority = _read_topic(topic)
+    except Mq9Error as failure:
+        for _, _, done in sends:
+            done(failure)
+        return
+    subject = SEND_PREFIX + address
+    run = [
+        Message(subject, caller.expect(partial(_on_sent, done)), _with_priority(message.header, priority), message.payload)
+        for _, message, done in sends
+    ]
+    broker.on_run(caller, run)
+
+
+def _on_sent(done: Done, header: bytes, payload: bytes) -> None:
+    done(failure_in(payload))
+
+
+def _with_priority(header: bytes, priority: bytes) -> bytes:
+    """The priority of the topic counts more than a user property, because it is the first header."""
+    return header.replace(b"\r\n", b"\r\nmq9-priority: %b\r\n" % priority, 1) if priority else header
+
+
+# --- Groups -------------------------------------------------------------------------------------------------------------
+
+
+def remove_groups(broker: Broker, session_address: bytes, patterns: Iterable[str]) -> None:
+    """A session does not need these filters any more: remove its consumer groups. Shared groups stay."""
+    addresses = set()
+    for pattern in filter(is_mailbox_topic, patterns):
+        try:
+            wanted = read_filter(pattern)
+        except Mq9Error:
+            continue  # such a filter has no group
+        if not wanted.share:
+            addresses.add(wanted.address)
+    for address in addresses:
+        _remove_group(broker, address, session_address.decode(), _ATTEMPTS)
+
+
+def _remove_group(broker: Broker, address: bytes, group: str, attempts: int) -> None:
+    def on_done(failure: Mq9Error | None) -> None:
+        if failure is not None and failure.retryable:
+            if attempts > 1:
+                broker.hooks.call_later(_RETRY_S, partial(_remove_group, broker, address, group, attempts - 1))
+            else:
+                log.warning("the consumer group %s of an ended session stays in a mailbox: %s", group, failure.code)
+
+    route = broker.route(b"%bGROUP.REMOVE.%b" % (FEED_PREFIX, address))._replace(owner_hash=None)
+    broker.process(Request(broker, _OneRequest(on_done), route, _REPLY, b"", msgspec.json.encode({"group_name": group})))

@@ -1,0 +1,219 @@
+"""The publications of one client: resolves their aliases, passes them on, and confirms them in their order.
+
+MQTT 3.1.1 cannot refuse a publication. If a retry can help, the broker closes the connection, and the client sends it again.
+Otherwise the broker confirms and drops it, because a device would repeat it for ever; the audit log has the refusal.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from broker_node.protocols.mqtt.interfaces import Done, Link, Session
+from broker_node.protocols.mqtt.mailbox_topics import send_to_mailboxes
+from broker_node.protocols.mqtt.publishing import Publication, check_grant, checked_message, shown_subject, spread, with_id
+from broker_node.protocols.mqtt.subscriptions import Subscriptions
+from broker_node.protocols.mqtt.wire.packets import V5, Ack, AckKind, MqttError, Properties, Publish, Reason
+from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, to_subject
+from mq9.errors import CODES, CapacityError, Forbidden, Mq9Error, RequestError
+from mq9.limits import MQTT_RECEIVE_MAX, MQTT_TOPIC_ALIASES_MAX
+from mq9.nats.frames import Publish as Message
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+log = logging.getLogger("mq9.mqtt")
+
+_EXACTLY_ONCE: Final = 2
+_WRONG_TOPIC: Final = frozenset(("INVALID_ADDRESS", "MAILBOX_NOT_FOUND"))
+
+
+def reason_of(failure: Mq9Error, wrong_topic: Reason = Reason.TOPIC_NAME_INVALID) -> Reason:
+    """The reason code of a refused publication, will or filter."""
+    if isinstance(failure, Forbidden):
+        return Reason.NOT_AUTHORIZED
+    if isinstance(failure, CapacityError):
+        return Reason.QUOTA_EXCEEDED
+    return wrong_topic if failure.code in _WRONG_TOPIC else Reason.IMPLEMENTATION_ERROR
+
+
+@dataclass(slots=True)
+class _Receipt:
+    """A publication whose confirmation is not sent yet."""
+
+    packet_id: int
+    qos: int
+    topic: str
+    is_ready: bool = False
+    failure: Mq9Error | None = None
+
+
+class Receipts:
+    """Everything that one client publishes."""
+
+    __slots__ = ("_aliases", "_broker", "_due", "_has_warned", "_is_closed", "_is_paused", "_link", "_session",
+                 "_subscriptions", "_unreleased")  # fmt: skip
+
+    def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions) -> None:
+        self._broker, self._link, self._session = broker, link, session
+        self._subscriptions = subscriptions
+        self._aliases: dict[int, str] = {}
+        self._due: deque[_Receipt] | None = None  # None instead of empty: a deque needs 600 bytes
+        self._unreleased: dict[int, _Receipt] = {}  # QoS 2 on this connection, until PUBREL
+        self._is_paused = self._is_closed = self._has_warned = False
+
+    def close(self) -> None:
+        """The connection has ended. Publications that are on their way are still stored."""
+        self._is_closed = True
+
+    # --- Publications ---------------------------------------------------------------------------------------------
+
+    def on_publications(self, packets: list[Publish]) -> None:
+        """Raises MqttError."""
+        sends: list[tuple[str, Message, Done]] = []  # consecutive ones for mailboxes
+        try:
+            for packet in packets:
+                if self._is_closed:
+                    break
+                if packet.properties.topic_alias is not None:
+                    self._resolve_alias(packet, packet.properties.topic_alias)
+                if sends and not packet.topic.startswith(MAILBOX_PREFIX):
+                    self._send(sends)
+                    sends = []
+                self._publish(packet, sends)
+        finally:
+            if sends:
+                self._send(sends)
+        if self._due is not None and len(self._due) >= MQTT_RECEIVE_MAX and not self._is_paused:
+            self._is_paused = True
+            self._link.pause()
+
+    def _resolve_alias(self, packet: Publish, alias: int) -> None:
+        if not 0 < alias <= MQTT_TOPIC_ALIASES_MAX:
+            raise MqttError(Reason.TOPIC_ALIAS_INVALID, f"a topic alias is a number from 1 to {MQTT_TOPIC_ALIASES_MAX}")
+        if packet.topic:
+            self._aliases[alias] = packet.topic
+        elif alias in self._aliases:
+            packet.topic = self._aliases[alias]
+        else:
+            raise MqttError(Reason.PROTOCOL_ERROR, f"the topic alias {alias} is not defined on this connection")
+
+    def _publish(self, packet: Publish, sends: list[tuple[str, Message, Done]]) -> None:
+        if packet.properties.subscription_ids:
+            raise MqttError(Reason.PROTOCOL_ERROR, "a publication of a client has no subscription identifier")
+        done = self._begin(packet) if packet.qos else self._on_unconfirmed
+        if done is None:
+            return
+        broker, caller, is_for_mailbox = self._broker, self._link.caller, packet.topic.startswith(MAILBOX_PREFIX)
+        try:
+            message = checked_message(broker, packet)
+            if not is_for_mailbox:
+                check_grant(caller, message)
+        except Mq9Error as failure:
+            if isinstance(failure, Forbidden):
+                self._link.on_violation("PUB", to_subject(packet.topic))
+            elif broker.audit is not None:
+                broker.audit.add_refusal(caller.actor, "PUB", shown_subject(packet.topic), failure.code)
+            done(failure)
+            return
+        once_id = self._session.once_id(packet) if packet.qos == _EXACTLY_ONCE else b""
+        publication = Publication(packet, message, caller, self._session.address, once_id)
+        if is_for_mailbox:
+            sends.append((packet.topic, with_id(publication, b"mq9-msg-id"), done))
+        else:
+            self._subscriptions.own = message
+            spread(broker, publication, done)
+            self._subscriptions.own = None
+
+    def _begin(self, packet: Publish) -> Done | None:
+        """Reserve the place of the confirmation. None: the broker has this message already."""
+        receipt = _Receipt(packet.packet_id, packet.qos, packet.topic)
+        is_new = True
+        if packet.qos == _EXACTLY_ONCE:
+            if len(self._unreleased) >= MQTT_RECEIVE_MAX and self._link.version == V5:
+                raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, f"more than {MQTT_RECEIVE_MAX} publications without PUBREL")
+            first = self._unreleased.setdefault(packet.packet_id, receipt)
+            is_new = first is receipt and packet.packet_id not in self._session.received
+            receipt.is_ready, receipt = not is_new, first
+        if self._due is None:
+            self._due = deque()
+        self._due.append(receipt)
+        if is_new:
+            return partial(self._on_stored, receipt)
+        self._confirm()
+        return None
+
+    def _send(self, sends: list[tuple[str, Message, Done]]) -> None:
+        send_to_mailboxes(self._broker, self._link.caller, sends)
+
+    # --- Confirmations --------------------------------------------------------------------------------------------
+
+    def _on_unconfirmed(self, failure: Mq9Error | None) -> None:
+        """The client cannot learn that its message is dropped, so the operator must."""
+        if failure is not None and not self._has_warned:
+            self._has_warned = True
+            caller, cause = self._link.caller, CODES[failure.code].doc if failure.code in CODES else ""  # no secret address
+            log.warning(
+                "the broker drops a publication of the MQTT client %r from %s: %s. %s",
+                caller.name, caller.actor.address, failure.code, cause,
+            )  # fmt: skip
+
+    def _on_stored(self, receipt: _Receipt, failure: Mq9Error | None) -> None:
+        if failure is None and receipt.qos == _EXACTLY_ONCE and not self._is_closed:
+            self._session.received.add(receipt.packet_id)
+            if self._session.is_persistent:
+                self._session.save_packet_ids(partial(self._on_ready, receipt))
+                return
+        self._on_ready(receipt, failure)
+
+    def _on_ready(self, receipt: _Receipt, failure: Mq9Error | None) -> None:
+        receipt.is_ready, receipt.failure = True, failure
+        self._confirm()
+
+    def _confirm(self) -> None:
+        while self._due and self._due[0].is_ready and not self._is_closed:
+            receipt = self._due.popleft()
+            kind = AckKind.PUBREC if receipt.qos == _EXACTLY_ONCE else AckKind.PUBACK
+            if receipt.failure is None:
+                self._link.send(Ack(kind, receipt.packet_id))
+            else:
+                self._refuse(kind, receipt, receipt.failure)
+        if not self._due:
+            self._due = None
+        if self._is_paused and len(self._due or ()) <= MQTT_RECEIVE_MAX // 2:
+            self._is_paused = False
+            self._link.resume()
+
+    def _refuse(self, kind: AckKind, receipt: _Receipt, failure: Mq9Error) -> None:
+        has_reasons = self._link.version == V5
+        if not (isinstance(failure, RequestError) or (has_reasons and isinstance(failure, CapacityError))):
+            self._link.close(Reason.SERVER_BUSY, failure.text)
+            return
+        if kind is AckKind.PUBREC:
+            self._unreleased.pop(receipt.packet_id, None)
+        if not has_reasons:
+            self._on_unconfirmed(failure)
+        # Clients test a broker with a reserved topic, and the one of the paho suite cannot read a text in the reply.
+        is_reserved = receipt.topic.startswith("$") and not receipt.topic.startswith(MAILBOX_PREFIX)
+        properties = Properties(reason_text=None if is_reserved else failure.text)
+        self._link.send(Ack(kind, receipt.packet_id, reason_of(failure), properties))
+
+    def on_released(self, packet_id: int) -> None:
+        """PUBREL. The client uses the id again after PUBCOMP, so the session must have forgotten it by then."""
+        session = self._session
+        reason = Reason.SUCCESS if packet_id in session.received else Reason.PACKET_ID_NOT_FOUND
+        self._unreleased.pop(packet_id, None)
+        session.received.discard(packet_id)
+        if session.is_persistent and reason is Reason.SUCCESS:
+            session.save_packet_ids(partial(self._on_forgotten, packet_id))
+        else:
+            self._link.send(Ack(AckKind.PUBCOMP, packet_id, reason))
+
+    def _on_forgotten(self, packet_id: int, failure: Mq9Error | None) -> None:
+        if failure is not None:
+            self._link.close(Reason.SERVER_BUSY, failure.text)
+        elif not self._is_closed:
+            self._link.send(Ack(AckKind.PUBCOMP, packet_id))

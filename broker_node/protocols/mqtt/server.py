@@ -1,0 +1,64 @@
+"""Serves MQTT clients: selects the layers of each new socket, and owns what their conversations share.
+
+The `ConnectionManager` has these connections together with those of NATS clients, so that both have the same limits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from broker_node.clients.connection import Connection
+from broker_node.clients.manager import ConnectionManager
+from broker_node.clients.tls_first import TlsFirst
+from broker_node.protocols.mqtt.connection import MqttConnection
+from broker_node.protocols.mqtt.conversation import Hub
+from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_LOGIN_S
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+_SUBPROTOCOL: Final = "mqtt"
+
+
+class MqttServer:
+    """The MQTT interface of one broker."""
+
+    def __init__(self, broker: Broker, clients: ConnectionManager, tls: Callable[[], ssl.SSLContext | None]) -> None:
+        """`tls` returns the certificate for a new connection."""
+        self.hub = Hub(broker, broker.mqtt_sessions)
+        self.connections = 0  # of clients that have got their CONNACK
+        self._clients = clients
+        self._tls = tls
+        self._make_session = partial(
+            MqttConnection,
+            open_conversation=self.hub.open_conversation,
+            call_soon=asyncio.get_running_loop().call_soon,
+            on_count=self._on_count,
+        )
+
+    def accept(self) -> asyncio.Protocol:
+        """The protocol of a new socket on the port for MQTT."""
+        return self._secured(self._new_connection)
+
+    def accept_websocket(self) -> asyncio.Protocol:
+        """The same on the port for WebSocket."""
+        return self._secured(self._new_websocket)
+
+    def _secured(self, make_protocol: Callable[[], asyncio.Protocol]) -> asyncio.Protocol:
+        context = self._tls()
+        return make_protocol() if context is None else TlsFirst(self._clients, context, MQTT_LOGIN_S, make_protocol)
+
+    def _new_connection(self) -> Connection:
+        return Connection(self._clients, make_session=self._make_session, login_bytes_max=MQTT_CONNECT_BYTES_MAX)
+
+    def _new_websocket(self) -> asyncio.Protocol:
+        from broker_node.clients.websocket import WebSocketConnection  # noqa: PLC0415  # most brokers do not need its libraries
+
+        return WebSocketConnection(self._clients, self._new_connection(), _SUBPROTOCOL, self._clients.settings.mqtt_host)
+
+    def _on_count(self, change: int) -> None:
+        self.connections += change

@@ -1,0 +1,1 @@
+"""Persistent sessions of MQTT clients: their filters, queues and wills."""

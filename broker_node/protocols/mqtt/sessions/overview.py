@@ -1,0 +1,69 @@
+"""What operators see of a persistent session: the field `mqtt` in MAILBOX.LS and MAILBOX.INFO of its queue.
+
+It contains no payload and no owner token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any, Final
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.protocols.mqtt.sessions.session_queue import subject_in
+from broker_node.protocols.mqtt.sessions.session_rows import Head
+from broker_node.protocols.mqtt.wire.packets import Filter
+from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share, to_topic
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import TIERS, tier_range
+from broker_node.storage.records import unpack_message
+from mq9.clock import Clock, shown_ms
+from mq9.protocol.priority import NAMES
+
+_FILTERS_MAX: Final = 50  # that a reply shows, as the next one; with the longest topics, both need 140 kB
+_MESSAGES_MAX: Final = 20
+_READ_BYTES: Final = 1024 * 1024  # of each tier
+
+
+def summary_of(head: Head, filters: Mapping[str, Filter], clock: Clock) -> dict[str, Any]:
+    """The fields for a list. Times are seconds since 1970."""
+    holder = head.holder
+    return {
+        "client_id": head.client_id,
+        "user": head.user,
+        "connected": holder is not None,
+        "broker": "" if holder is None else holder.node,
+        "expires_at": shown_ms(clock, head.left_ms) // 1000 + head.expiry_s if holder is None else 0,
+        "filter_count": len(filters),
+    }
+
+
+def details_of(queue: Mailbox, filters: Mapping[str, Filter], clock: Clock) -> dict[str, Any]:
+    """The first filters, and the messages that the client gets next."""
+    shown = [{"filter": _without_token(pattern), "qos": wanted.qos} for pattern, wanted in islice(filters.items(), _FILTERS_MAX)]
+    return {"filters": shown, "next": list(islice(_messages(queue, clock), _MESSAGES_MAX))}
+
+
+def _without_token(pattern: str) -> str:
+    topic = split_share(pattern)[1]
+    if not topic.startswith(MAILBOX_PREFIX):
+        return pattern
+    address, slash, rest = topic.removeprefix(MAILBOX_PREFIX).partition("/")
+    return pattern.removesuffix(topic) + MAILBOX_PREFIX + address.partition("~")[0] + slash + rest
+
+
+def _messages(queue: Mailbox, clock: Clock) -> Iterator[dict[str, Any]]:
+    """In the order of delivery."""
+    group = queue.groups.get(queue.name)
+    for tier, floor in enumerate((0,) * TIERS if group is None else group.floors):
+        start, stop = tier_range(queue.id, tier, floor, queue.visible_id)
+        for row in queue.backend.store.scan(Table.MESSAGE, start, stop, _MESSAGES_MAX, _READ_BYTES):
+            message = unpack_message(*row)
+            if not 0 < message.expires_ms <= clock.wall_ms():
+                subject = subject_in(message.header)
+                yield {
+                    "topic": to_topic(subject) or subject.decode(errors="replace"),
+                    "priority": NAMES[tier],
+                    "bytes": len(message.payload),
+                    "created_at": shown_ms(clock, message.create_ms) // 1000,
+                }

@@ -1,0 +1,110 @@
+"""The filters of all persistent sessions that need copies, as one broker knows them.
+
+The leader of a slot is the only source for its filters. protocols/mqtt/sessions/directory.py keeps the copies of other brokers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from broker_node.protocols.mqtt.sessions.session_rows import NO_VERSION, Version
+from broker_node.protocols.mqtt.wire.packets import Filter
+from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, SHARE_PREFIX, is_hidden, starts_with_wildcard, to_subjects
+from broker_node.pubsub.sublist import Sublist, Subscription
+
+
+class Entry(NamedTuple):
+    """A filter of a session. As a change, QoS 0 removes it."""
+
+    address: bytes
+    pattern: str
+    qos: int
+    no_local: bool
+
+
+def entries_of(address: bytes, filters: Iterable[tuple[str, Filter | None]]) -> list[Entry]:
+    """The changes of the directory for new and removed filters. Mailboxes and shared subscriptions need no copies."""
+    return [
+        Entry(address, pattern, 0, False) if wanted is None else Entry(address, pattern, wanted.qos, wanted.no_local)
+        for pattern, wanted in filters
+        if not pattern.startswith((MAILBOX_PREFIX, SHARE_PREFIX))
+    ]
+
+
+class _Route:
+    """The owner of the subscriptions of one filter."""
+
+    __slots__ = ("entry", "subscriptions")
+
+    def __init__(self, entry: Entry) -> None:
+        self.entry = entry
+        self.subscriptions = tuple(Subscription(self, subject, b"", b"") for subject in to_subjects(entry.pattern))
+
+    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+        """Never called: the subscriptions only serve `match`."""
+
+
+@dataclass(slots=True)
+class SlotFilters:
+    """The filters of one slot. Of two copies, that with the higher version is newer."""
+
+    version: Version = NO_VERSION
+    routes: dict[tuple[bytes, str], _Route] = field(default_factory=dict)
+
+    def entries(self) -> list[Entry]:
+        return [route.entry for route in self.routes.values()]
+
+
+class FilterDirectory:
+    """The filters of all slots."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.slots: dict[int, SlotFilters] = {}
+        self._subjects = Sublist()
+
+    def slot(self, slot: int) -> SlotFilters:
+        """The copy of a slot, which may be empty."""
+        return self.slots.get(slot) or self.slots.setdefault(slot, SlotFilters())
+
+    def match(self, subject: bytes, sender: bytes = b"") -> dict[bytes, int]:
+        """The sessions that need a copy, each with the highest QoS of its matching filters."""
+        found: dict[bytes, int] = {}
+        match = self._subjects.match(subject)
+        if match is None or not match.plain:
+            return found
+        needs_name = is_hidden(subject)
+        for sub in match.plain:
+            route = sub.client
+            assert isinstance(route, _Route)
+            address, pattern, qos, no_local = route.entry
+            if not (no_local and address == sender) and not (needs_name and starts_with_wildcard(pattern)):
+                found[address] = max(qos, found.get(address, 0))
+        return found
+
+    def apply(self, slot: int, changes: Iterable[Entry]) -> None:
+        """Add, replace and remove filters. A repetition changes nothing."""
+        routes = self.slot(slot).routes
+        for entry in changes:
+            key = entry.address, entry.pattern
+            route = routes.get(key)
+            if route is not None and entry.qos:
+                route.entry = entry
+            elif route is not None:
+                self.count -= 1
+                for sub in routes.pop(key).subscriptions:
+                    self._subjects.remove(sub)
+            elif entry.qos:
+                self.count += 1
+                routes[key] = route = _Route(entry)
+                for sub in route.subscriptions:
+                    self._subjects.add(sub)
+
+    def replace(self, slot: int, version: Version, entries: list[Entry]) -> None:
+        """The slot has exactly these filters."""
+        known = self.slot(slot)
+        removed = known.routes.keys() - {entry[:2] for entry in entries}
+        self.apply(slot, [*(Entry(address, pattern, 0, False) for address, pattern in removed), *entries])
+        known.version = version

@@ -1,0 +1,95 @@
+"""What the MQTT sessions of all partitions of a broker share, and what they need of the other brokers."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Protocol
+
+import msgspec
+
+from broker_node.protocols.mqtt.sessions.session_filters import Entry, FilterDirectory
+from broker_node.protocols.mqtt.sessions.session_rows import Replied, SessionRequest, Version, Will
+from mq9.clock import Clock
+from mq9.errors import Mq9Error
+from mq9.limits import MQTT_FILTER_BYTES_MAX
+from mq9.nats.frames import Publish as Message
+from mq9.shares import Shares
+
+if TYPE_CHECKING:
+    from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
+
+Done = Callable[[Mq9Error | None], None]
+
+
+class Update(msgspec.Struct, array_like=True):
+    """What the leader of a slot tells all brokers."""
+
+    slot: int
+    previous: Version  # of the filters of the slot
+    version: Version
+    changes: list[Entry] = []
+    taken: tuple[bytes, Version] | None = None  # connections of this session with a lower stamp must end
+
+
+class Brokers(Protocol):
+    """The brokers of a cluster, or the only one."""
+
+    @property
+    def node(self) -> str:
+        """The name of this broker; empty outside a cluster."""
+
+    @property
+    def feature_level(self) -> int: ...
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this broker has every filter that a SUBACK has confirmed, and every stream whose creation is confirmed."""
+
+    def shortage(self, slot: int) -> str:
+        """Cause and remedy if too few brokers run for this slot; otherwise empty."""
+
+    def when_current(self, done: Done) -> None:
+        """Call `done` when `is_current` is true, or if that takes too long."""
+
+    def slot_of(self, address: bytes) -> int: ...
+
+    def epoch(self, slot: int) -> int: ...
+
+    def request(self, slot: int, request: SessionRequest, done: Replied) -> None:
+        """Run a request on the leader of the slot. It is repeated if the leader changes."""
+
+    def announce(self, update: Update, then: Callable[[], None] | None) -> None:
+        """Send the update to the other brokers, and call `then` when they have it."""
+
+    def on_opened(self, slot: int) -> None:
+        """This broker serves the slot from now on."""
+
+    def watch_holders(self) -> None:
+        """A connection of another broker has a session of this one."""
+
+
+@dataclass(slots=True, eq=False)
+class SessionHost:
+    """The state of one broker."""
+
+    clock: Clock
+    publish_will: Callable[[Will, bytes, Done], None]  # also gets the address of its session
+    remove_groups: Callable[[bytes, Iterable[str]], None]  # of an ended session, in the mailboxes that its patterns name
+    on_taken: Callable[[bytes, Version], None]  # see `Update.taken`
+    on_core_message: Callable[[Message], int]  # for a publication of the broker itself
+    brokers: Brokers = field(init=False)
+    process: int = field(default_factory=lambda: secrets.randbits(63))
+    directory: FilterDirectory = field(default_factory=FilterDirectory)
+    served: dict[int, SlotSessions] = field(default_factory=dict)  # by slot; 0 outside a cluster
+    filter_bytes: Shares = field(default_factory=lambda: Shares(MQTT_FILTER_BYTES_MAX))  # of the served slots
+    copies: int = 0  # this and the next two: since the start
+    dropped: int = 0
+    wills: int = 0
+    _count: int = 0
+
+    def next_version(self, slot: int) -> Version:
+        """The time makes it higher than the versions of an earlier process in the same epoch."""
+        self._count = max(self._count + 1, self.clock.wall_ms() * 1000)
+        return self.brokers.epoch(slot), self._count

@@ -1,0 +1,183 @@
+"""The queues of the persistent sessions of one partition: stores copies of messages, and drops old ones when a queue is full.
+
+The header of a copy begins with the line `mqtt-copy: QOS SUBJECT`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.protocols.mqtt.sessions.session_host import SessionHost
+from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
+from broker_node.protocols.mqtt.wire.messages import queue_options
+from broker_node.storage.interface import Row, Table
+from broker_node.storage.layout import TIERS, message_key, tier_range
+from broker_node.storage.records import MessageHead, unpack_head
+from mq9.errors import Mq9Error, StorageError, error
+from mq9.limits import DEDUP_WINDOW_S_MIN, MQTT_QUEUE_BYTES_MAX, MQTT_QUEUE_MESSAGES_MAX
+from mq9.nats.frames import Publish as Message
+from mq9.protocol.headers import NO_OPTIONS, parse_send_headers, without_lines
+from mq9.protocol.message import StoredMessage
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+
+_START: Final = b"NATS/1.0\r\nmqtt-copy: "
+_OPTION_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-(?!(?:priority|ttl|sealed):)[^\r\n]*")
+_has_options: Final = re.compile(rb"(?i)mq9-|mqtt-expires-at").search
+_STEP: Final = 250  # messages that are read together
+_STEP_BYTES: Final = 1024 * 1024
+
+
+def subject_in(header: bytes) -> bytes:
+    """The subject of a message in a queue."""
+    return header[len(_START) + 2 : header.index(b"\r\n", len(_START))]
+
+
+def qos_in(header: bytes) -> int:
+    """The QoS of a message in a queue: that of its publisher, or the lower one of the filters."""
+    return header[len(_START)] - ord("0")
+
+
+def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
+    """A copy for no queue yet. Of the options of a SEND, only the priority and the time to live apply."""
+    header, options = message.header, NO_OPTIONS
+    if _has_options(header):
+        options = parse_send_headers(b"NATS/1.0\r\n%b\r\n" % queue_options(header, now_ms))
+        header = without_lines(header, _OPTION_LINES)
+    lines = header.partition(b"\r\n")[2] or b"\r\n"
+    return Copy(message.subject, message.reply, lines, message.payload, options.tier, options.ttl_ms, once_id, [])
+
+
+class Queues:
+    """The only writer of the queues of a partition."""
+
+    def __init__(self, partition: Partition, host: SessionHost, head_of: Callable[[bytes], Head | None]) -> None:
+        self._partition = partition
+        self._host = host
+        self._head_of = head_of
+        self._messages_max = min(MQTT_QUEUE_MESSAGES_MAX, partition.settings.max_mailbox_messages)
+        self._bytes_max = min(MQTT_QUEUE_BYTES_MAX, partition.settings.max_mailbox_bytes)
+
+    def store(self, request: Store, done: Replied) -> None:
+        """Store all copies in one commit. Sessions that have ended get none. Raises an Mq9Error before any change."""
+        partition = self._partition
+        if not partition.durable.is_writable:
+            raise error("STORAGE_FULL")
+        ids, now_ms = partition.mailboxes.ids, partition.clock.wall_ms()
+        addresses = {address for copy in request.copies for address, _ in copy.queues}
+        queues = {address: queue for address in addresses if (queue := self._find(address, request.idempotency_id))}
+        limits = {queue: self._limit_bytes(queue) for queue in queues.values()}
+        with partition.durable.commit.atomic():
+            for copy in request.copies:
+                for address, qos in copy.queues:
+                    if (queue := queues.get(address)) is not None and self._is_wanted(queue, copy):
+                        self._stage(queue, copy, qos, now_ms)
+            for queue, bytes_max in limits.items():
+                if request.idempotency_id:
+                    ids.stage(queue, request.idempotency_id, queue.last_id, now_ms + 1000 * DEDUP_WINDOW_S_MIN)
+                queue.after_commit(self._on_stored, queue, queue.last_id, bytes_max)
+        partition.durable.commit.then(done, NO_RESULT)
+
+    def _find(self, address: bytes, idempotency_id: bytes) -> Mailbox | None:
+        """A queue that does not have the batch yet."""
+        mailboxes = self._partition.mailboxes
+        try:
+            queue = mailboxes.lookup_queue(address)
+            if queue is None or (idempotency_id and mailboxes.ids.find(queue, idempotency_id) is not None):
+                return None
+        except StorageError:
+            if self._partition.has_intact_replica():
+                raise
+            return None  # one damaged queue must not stop the publishers
+        if not queue.is_state_dirty:
+            queue.backend.mark_dirty(queue)  # so it stays in memory while other queues are loaded
+        return queue
+
+    def _limit_bytes(self, queue: Mailbox) -> int:
+        """The queues of an account that has no room do not grow."""
+        account = queue.definition.account
+        is_full = account in self._partition.mailboxes.full_accounts or not queue.backend.has_room(account, 0)
+        return min(queue.size_bytes, self._bytes_max) if is_full else self._bytes_max
+
+    def _is_wanted(self, queue: Mailbox, copy: Copy) -> bool:
+        mailboxes, head = self._partition.mailboxes, self._head_of(queue.address)
+        if head is None or (head.author is not None and not mailboxes.access.may_later(head.author, "subscribe", copy.subject)):
+            return False
+        return not (copy.once_id and mailboxes.ids.find(queue, copy.once_id) is not None)
+
+    def _stage(self, queue: Mailbox, copy: Copy, qos: int, now_ms: int) -> None:
+        writer = self._partition.writer
+        header = b"%b%d %b\r\n%b" % (_START, qos, copy.subject, copy.lines)
+        expires_ms = now_ms + copy.ttl_ms if copy.ttl_ms else 0
+        message = StoredMessage(max(now_ms, queue.last_ms), expires_ms, header, b"", b"", copy.reply, copy.payload)
+        msg_id = writer.stage(queue, copy.tier, message)
+        if copy.once_id:
+            writer.ids.stage(queue, copy.once_id, msg_id, now_ms + writer.dedup_window_ms)
+        self._host.copies += 1
+
+    def _on_stored(self, failure: Mq9Error | None, queue: Mailbox, last_id: int, bytes_max: int) -> None:
+        self._partition.writer.on_committed(failure, queue, b"", last_id, None)
+        if failure is None and not queue.is_removed and self._is_over(queue, bytes_max):
+            try:
+                self._partition.check_open()
+                self._trim(queue, bytes_max)
+            except StorageError as damage:
+                self._partition.mailboxes.report_damage(queue, damage)
+            except Mq9Error:
+                return  # the next leader makes room with its next message
+
+    def remove(self, address: bytes, msg_ids: list[int]) -> None:
+        """The client has these messages with QoS 2. Its ACK can get lost, but it must never get them again."""
+        queue = self._partition.mailboxes.lookup_queue(address) if msg_ids else None
+        if queue is None:
+            return
+        keys = [message_key(queue.id, tier, msg_id) for tier in range(TIERS) if queue.counts[tier] for msg_id in msg_ids]
+        rows = zip(keys, queue.backend.store.get_many((Table.MESSAGE, key) for key in keys), strict=True)
+        if found := [((key, row), unpack_head(key, row)) for key, row in rows if row is not None]:
+            self._remove_rows(queue, found)
+
+    def _remove_rows(self, queue: Mailbox, rows: list[tuple[Row, MessageHead]]) -> int:
+        """Returns how many messages it removes."""
+        count = self._partition.deleter.stage_rows(queue, rows, has_expiry=True)
+        queue.after_ack_commit(self._on_removed, queue, [key for (key, _), _ in rows])
+        return count
+
+    def _on_removed(self, failure: Mq9Error | None, queue: Mailbox, keys: list[bytes]) -> None:
+        if failure is None:
+            self._partition.deleter.on_rows_deleted(queue, keys)
+
+    # --- Full queues ----------------------------------------------------------------------------------------------
+
+    def _is_over(self, queue: Mailbox, bytes_max: int) -> bool:
+        """One message always has room."""
+        return queue.messages > self._messages_max or (queue.size_bytes > bytes_max and queue.messages > 1)
+
+    def _trim(self, queue: Mailbox, bytes_max: int) -> None:
+        """Remove the messages that the client has acknowledged, and then the oldest ones of the lowest priority."""
+        partition = self._partition
+        partition.retention.remove_acknowledged(queue, lambda: not self._is_over(queue, bytes_max))
+        for tier in reversed(range(TIERS)):
+            after_id = 0
+            while queue.counts[tier] and self._is_over(queue, bytes_max):
+                limit = min(max(queue.messages - self._messages_max, 1) + len(queue.staged_deletions), _STEP)
+                start, stop = tier_range(queue.id, tier, after_id, queue.visible_id)
+                rows = queue.backend.store.scan(Table.MESSAGE, start, stop, limit, _STEP_BYTES)
+                if not rows:
+                    break
+                after_id = int.from_bytes(rows[-1][0][-8:])
+                self._drop(queue, rows, bytes_max)
+
+    def _drop(self, queue: Mailbox, rows: list[Row], bytes_max: int) -> None:
+        dropped: list[tuple[Row, MessageHead]] = []
+        messages, size_bytes = queue.messages, queue.size_bytes
+        for row in rows:
+            if messages <= self._messages_max and (size_bytes <= bytes_max or messages <= 1):
+                break
+            if int.from_bytes(row[0][-8:]) not in queue.staged_deletions:
+                dropped.append((row, unpack_head(*row)))
+                messages, size_bytes = messages - 1, size_bytes - len(row[1])
+        self._host.dropped += self._remove_rows(queue, dropped)

@@ -1,0 +1,224 @@
+"""The rows of MQTT sessions, and the requests to the leader of their slot.
+
+    MQTT_SESSION   slot u16 | kind u8 | digest of user and client id | the digest of a pattern, or the connection of a will
+
+All structs are msgpack arrays: append fields with defaults, never reorder or remove.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+from collections.abc import Callable, Iterator
+from enum import IntEnum
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from broker_node.mailbox.model import QUEUE_PREFIX
+from broker_node.protocols.mqtt.wire.packets import Filter, Publish
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import slot_of, slot_range
+from broker_node.storage.records import seal, unseal
+from mq9.access.principal import Actor, Author, Principal
+from mq9.errors import Mq9Error, StorageError
+from mq9.limits import SLOTS
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+
+log = logging.getLogger("mq9.mqtt")
+
+T = TypeVar("T")
+Version = tuple[int, int]  # the epoch of the leader, and a counter
+NO_VERSION: Final[Version] = (0, 0)
+ID_RANGE: Final = 1 << 16  # an entry of `PacketIds.released` is a packet id plus this times the number of its message
+
+_DIGEST_BYTES: Final = 16
+_START: Final = struct.Struct(">HB")
+_CONNECTION: Final = struct.Struct(">QQ")
+_ALL: Final = 1 << 62
+
+
+def address_of(user: str, client_id: str) -> bytes:
+    """The address of a session."""
+    return QUEUE_PREFIX + blake2b(msgspec.msgpack.encode((user, client_id)), digest_size=_DIGEST_BYTES).hexdigest().encode()
+
+
+def pattern_key(pattern: str) -> bytes:
+    """The end of the key of a filter. A pattern can be longer than a key."""
+    return blake2b(pattern.encode(), digest_size=_DIGEST_BYTES).digest()
+
+
+class Kind(IntEnum):
+    """The kind in a key. The numbers are on disk: append, never renumber."""
+
+    HEAD = 0
+    FILTER = 1
+    PACKET_IDS = 2
+    WILL = 3
+    DUE = 4  # the time of a will whose connection has ended
+
+
+class Holder(NamedTuple):
+    """The connection that has a session."""
+
+    node: str
+    process: int  # random for each start of a broker
+    number: int
+
+    @property
+    def key(self) -> bytes:
+        """The end of the keys of its will."""
+        return _CONNECTION.pack(self.process, self.number)
+
+
+class Will(msgspec.Struct, array_like=True, frozen=True):
+    """A WILL row."""
+
+    packet: Publish
+    author: Author | None
+    actor: Actor
+
+
+class Head(msgspec.Struct, array_like=True, frozen=True):
+    """A HEAD row."""
+
+    holder: Holder | None  # None: the client is offline
+    expiry_s: int
+    has_queue: bool
+    has_existed: bool  # before the latest connection; for a repeated request
+    account: str
+    author: Author | None  # whose grants decide about the copies
+    will_delay_s: int | None = None  # None: the connection has no will
+    left_ms: int = 0  # when the latest connection has ended
+    user: str = ""  # this and the next one: for operators
+    client_id: str = ""
+
+
+class PacketIds(msgspec.Struct, array_like=True, frozen=True):
+    """A PACKET_IDS row: the unfinished messages with QoS 2."""
+
+    received: tuple[int, ...] = ()
+    released: tuple[int, ...] = ()
+    rounds: dict[int, int] = {}  # by the last bits of a packet id: how many messages with such an id were received
+
+    def delivered(self) -> list[int]:
+        """The messages of the queue for which the client has sent a PUBREC."""
+        return [entry // ID_RANGE for entry in self.released if entry >= ID_RANGE]
+
+
+# --- Requests -----------------------------------------------------------------------------------------------------------
+
+
+class Open(msgspec.Struct, array_like=True, tag=0):
+    """A client has connected."""
+
+    address: bytes
+    holder: Holder
+    is_clean: bool
+    expiry_s: int
+    account: Principal
+    author: Author | None
+    will: Will | None
+    user: str = ""
+    client_id: str = ""
+
+
+class End(NamedTuple):
+    """How a connection has ended."""
+
+    keeps_will: bool
+    expiry_s: int
+
+
+class Change(msgspec.Struct, array_like=True, tag=1):
+    """Changes of a connection."""
+
+    address: bytes
+    holder: Holder
+    filters: dict[str, Filter | None] = {}  # None: the subscription ends
+    packet_ids: PacketIds | None = None
+    end: End | None = None
+
+
+class Check(msgspec.Struct, array_like=True, tag=2):
+    """Which of these connections have lost their sessions?"""
+
+    connections: list[tuple[bytes, Holder]]
+
+
+class Copy(msgspec.Struct, array_like=True):
+    """A message for some queues of one slot."""
+
+    subject: bytes
+    reply: bytes
+    lines: bytes  # of its header
+    payload: bytes
+    tier: int
+    ttl_ms: int
+    once_id: bytes  # identifies a message with QoS 2 that its client can repeat
+    queues: list[tuple[bytes, int]]  # the address, and the QoS
+
+
+class Store(msgspec.Struct, array_like=True, tag=3):
+    """A batch of copies."""
+
+    idempotency_id: bytes  # empty: the request is never repeated
+    copies: list[Copy]
+
+
+SessionRequest = Open | Change | Check | Store
+
+
+class Result(msgspec.Struct, array_like=True, frozen=True):
+    """The reply to any request."""
+
+    lost: tuple[int, ...] = ()  # the numbers of those connections in the request that do not have their session
+    stamp: Version = NO_VERSION  # this and the rest: for `Open`. A later connection has a higher stamp
+    queue_id: int = 0  # 0: the session has no queue
+    has_existed: bool = False
+    filters: tuple[Filter, ...] = ()
+    packet_ids: PacketIds = msgspec.field(default_factory=PacketIds)
+
+
+NO_RESULT: Final = Result()
+Replied = Callable[[Mq9Error | None, Result], None]
+
+
+class Rows:
+    """Reads and stages the rows of one partition."""
+
+    def __init__(self, partition: Partition) -> None:
+        self._partition = partition
+        self._backend = partition.durable
+
+    def exist(self) -> bool:
+        """Whether the partition has a row."""
+        return bool(self._backend.store.keys(Table.MQTT_SESSION, *slot_range(self._partition.slot), 1))
+
+    def _key(self, kind: Kind, address: bytes, end: bytes = b"") -> bytes:
+        slot = slot_of(address) if self._partition.slot is None else self._partition.slot
+        return _START.pack(slot, kind) + bytes.fromhex(address.removeprefix(QUEUE_PREFIX).decode()) + end
+
+    def put(self, kind: Kind, address: bytes, value: object, end: bytes = b"") -> None:
+        key = self._key(kind, address, end)
+        self._backend.commit.batch.put(Table.MQTT_SESSION, key, seal(key, msgspec.msgpack.encode(value)))
+
+    def delete(self, kind: Kind, address: bytes, end: bytes = b"") -> None:
+        self._backend.commit.batch.delete(Table.MQTT_SESSION, self._key(kind, address, end))
+
+    def read(self, kind: Kind, form: type[T], address: bytes = b"", end: bytes = b"") -> Iterator[tuple[bytes, bytes, T]]:
+        """The address, the end of the key and the value of stored rows: of all sessions, or of one. Skips damaged rows."""
+        slots = range(SLOTS) if self._partition.slot is None else (self._partition.slot,)
+        for start in [self._key(kind, address, end)] if address else [_START.pack(slot, kind) for slot in slots]:
+            for key, row in self._backend.store.scan(Table.MQTT_SESSION, start, start + b"\xff" * 33, _ALL):
+                try:
+                    value = msgspec.msgpack.decode(unseal(key, row), type=form)
+                except StorageError as failure:
+                    log.error("damaged record of an MQTT session: %s; run `mq9 verify`", failure.text)  # noqa: TRY400  # not a bug
+                    self._partition.on_damaged(failure)
+                    continue
+                digest = key[_START.size : _START.size + _DIGEST_BYTES]
+                yield QUEUE_PREFIX + digest.hex().encode(), key[_START.size + _DIGEST_BYTES :], value

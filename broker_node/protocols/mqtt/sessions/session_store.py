@@ -1,0 +1,392 @@
+"""The MQTT sessions of one partition: their connections, their filters, and their expiry.
+
+    no session --Open--> connected --the connection ends, or its broker--> offline --expiry, or a clean start--> no session
+                             ^---------------------------Open------------------'
+
+The state in memory includes the staged changes. The directory of filters changes after their commit.
+Every request can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from broker_node.base.timers import Timer
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.mailbox.model import UNTIL_ACKED, Definition, Mailbox
+from broker_node.protocols.mqtt.sessions.overview import details_of, summary_of
+from broker_node.protocols.mqtt.sessions.session_filters import Entry, entries_of
+from broker_node.protocols.mqtt.sessions.session_host import SessionHost, Update
+from broker_node.protocols.mqtt.sessions.session_queue import Queues
+from broker_node.protocols.mqtt.sessions.session_rows import (
+    NO_RESULT,
+    Change,
+    Check,
+    End,
+    Head,
+    Kind,
+    Open,
+    PacketIds,
+    Replied,
+    Result,
+    Rows,
+    SessionRequest,
+    Store,
+    Version,
+    pattern_key,
+)
+from broker_node.protocols.mqtt.sessions.session_wills import Wills
+from broker_node.protocols.mqtt.wire.packets import Filter
+from mq9.errors import Mq9Error, error
+from mq9.limits import MQTT_RETRY_S
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+
+Process = tuple[str, int]  # the name of a broker, and `SessionHost.process`
+
+_LEVEL_BYTES: Final = 256  # count for each level of a filter, because it is a node of a tree
+
+
+def _size_of(patterns: Iterable[str]) -> int:
+    return sum(len(pattern) + _LEVEL_BYTES * (pattern.count("/") + 1) for pattern in patterns)
+
+
+@dataclass(slots=True, eq=False)
+class _Session:
+    head: Head
+    filters: dict[str, Filter] = field(default_factory=dict)
+    timer: Timer | None = None  # for its expiry
+
+
+@dataclass(slots=True, eq=False)
+class _Step:
+    """The staged change of one session, and what follows when it is durable."""
+
+    address: bytes
+    done: Replied = ignore_result
+    result: Result = NO_RESULT
+    changes: list[Entry] = field(default_factory=list)
+    stamp: Version | None = None  # connections with a lower one must end
+    ended_patterns: Iterable[str] = ()
+    waits: bool = False  # for the other brokers
+
+
+class SlotSessions:
+    """The sessions of a slot, or outside a cluster of all slots."""
+
+    def __init__(self, partition: Partition, host: SessionHost) -> None:
+        self.holders: dict[Process, dict[bytes, None]] = {}  # the sessions of the connections of each broker
+        self.stored = 0  # persistent sessions
+        self.offline = 0
+        self.is_used = False  # the slot has had a session since it was opened
+        self._partition = partition
+        self._host = host
+        self.on_core_message = host.on_core_message
+        self._slot = partition.slot or 0
+        self._commit = partition.durable.commit
+        self._rows = Rows(partition)
+        self._wills = Wills(partition, host, self._rows)
+        self._queues = Queues(partition, host, self._head_of)
+        self._sessions: dict[bytes, _Session] = {}
+        self._is_closed = False
+        if self._rows.exist():
+            self._load()
+        entries = [entry for address, each in self._sessions.items() for entry in entries_of(address, each.filters.items())]
+        host.directory.replace(self._slot, host.next_version(self._slot), entries)
+        host.served[self._slot] = self
+        host.brokers.on_opened(self._slot)
+
+    def close(self) -> None:
+        """The partition closes. Its filters stay in the directory, so that copies wait for the next leader."""
+        self._is_closed = True
+        del self._host.served[self._slot]
+        for address in list(self._sessions):
+            self._forget(address)
+        self._wills.close()
+
+    def run(self, request: SessionRequest, done: Replied) -> None:
+        """Calls `done` once, also with an error."""
+        try:
+            match request:
+                case Store():
+                    self._queues.store(request, done)
+                case Open():
+                    self._open(request, done)
+                case Change():
+                    self._change(request, done)
+                case Check():
+                    lost = [holder.number for address, holder in request.connections if not self._has(address, holder)]
+                    self._commit.then(done, Result(tuple(lost)))
+        except Mq9Error as failure:
+            done(self._partition.client_error(failure), NO_RESULT)
+
+    def describe(self, address: bytes, queue: Mailbox | None = None) -> dict[str, Any]:
+        """A session for operators; empty if there is none. With its `queue`, also its filters and next messages."""
+        session, clock = self._sessions.get(address), self._partition.clock
+        if session is None:
+            return {}
+        details = {} if queue is None else details_of(queue, session.filters, clock)
+        return summary_of(session.head, session.filters, clock) | details
+
+    # --- The state in memory --------------------------------------------------------------------------------------
+
+    def _load(self, only: bytes = b"") -> None:
+        """Read all sessions, or one again after its commit has failed."""
+        self._forget(only)
+        for address, _, head in self._rows.read(Kind.HEAD, Head, only):
+            self._set_head(address, head, MQTT_RETRY_S if only else 0.0)
+        for address, _, wanted in self._rows.read(Kind.FILTER, Filter, only):
+            if (session := self._sessions.get(address)) is not None:
+                session.filters[wanted.pattern] = wanted
+                self._host.filter_bytes.add(session.head.account, _size_of([wanted.pattern]))
+        self._wills.load(only)
+
+    def _head_of(self, address: bytes) -> Head | None:
+        session = self._sessions.get(address)
+        return None if session is None else session.head
+
+    def _has(self, address: bytes, holder: object) -> bool:
+        return address in self._sessions and self._sessions[address].head.holder == holder
+
+    def _set_head(self, address: bytes, head: Head, wait_s: float = 0.0) -> None:
+        """`wait_s`: the session does not end earlier."""
+        session = self._forget(address) or _Session(head)
+        self._sessions[address], session.head = session, head
+        self._count(session, 1)
+        self.is_used = True
+        clock, timers, holder = self._partition.clock, self._partition.timers, head.holder
+        if holder is None:
+            wait_s = max(wait_s, head.expiry_s + (head.left_ms - clock.wall_ms()) / 1000)
+            session.timer = timers.at(clock.monotonic_s() + wait_s, self._expire, address)
+            return
+        self.holders.setdefault(holder[:2], {})[address] = None
+        if holder.node != self._host.brokers.node:
+            self._host.brokers.watch_holders()
+        elif holder.process != self._host.process:  # this broker has restarted
+            session.timer = timers.at(clock.monotonic_s() + wait_s, self._abandon, address)
+
+    def _forget(self, address: bytes) -> _Session | None:
+        session = self._sessions.pop(address, None)
+        if session is None:
+            return None
+        self._count(session, -1)
+        if session.timer is not None:
+            session.timer.cancel()
+        if (holder := session.head.holder) is not None:
+            del self.holders[holder[:2]][address]
+            if not self.holders[holder[:2]]:
+                del self.holders[holder[:2]]
+        return session
+
+    def _count(self, session: _Session, sign: int) -> None:
+        self.stored += sign * session.head.has_queue
+        self.offline += sign * (session.head.holder is None)
+        self._host.filter_bytes.add(session.head.account, sign * _size_of(session.filters))
+
+    def _save_head(self, address: bytes, head: Head) -> None:
+        self._rows.put(Kind.HEAD, address, head)
+        self._set_head(address, head)
+
+    # --- Connecting -----------------------------------------------------------------------------------------------
+
+    def _open(self, request: Open, done: Replied) -> None:
+        address, mailboxes = request.address, self._partition.mailboxes
+        stamp = self._host.next_version(self._slot)
+        step = _Step(address, done, stamp=stamp)
+        old, queue = self._head_of(address), mailboxes.lookup_queue(address)
+        step.waits = old is not None and old.holder is not None
+        with self._commit.atomic():
+            if old is None or old.holder != request.holder:  # otherwise the request is repeated
+                is_kept = old is not None and queue is not None and old.expiry_s > 0 and not request.is_clean
+                if is_kept:
+                    self._continue(address)
+                else:
+                    self._end(step)
+                try:
+                    queue = self._begin(request, queue if is_kept else None)
+                except Mq9Error as failure:  # the former session has ended all the same
+                    step.done = partial(_fail, done, failure)
+            if (session := self._sessions.get(address)) is not None:
+                state = session.head.has_existed, tuple(session.filters.values())
+                step.result = Result((), stamp, queue.id if queue is not None else 0, *state)
+            else:
+                step.result = Result((), stamp)
+            self._commit.then(self._on_durable, step)
+
+    def _continue(self, address: bytes) -> None:
+        """The session has a new connection. Only a will without a delay is published."""
+        head = self._sessions[address].head
+        self._leave_will(address, head, is_published=head.will_delay_s == 0, delay_s=0)
+        self._wills.end_delays(address, is_published=False)
+
+    def _begin(self, request: Open, queue: Mailbox | None) -> Mailbox | None:
+        """Give the session to the connection, and return its queue. Raises an Mq9Error before any change."""
+        address, will, has_existed = request.address, request.will, queue is not None
+        if queue is None and request.expiry_s:
+            definition = Definition(0, self._partition.clock.wall_ms(), retention=UNTIL_ACKED, is_mqtt_queue=True)
+            queue = self._partition.mailboxes.create(address, definition, ignore_result, request.account)
+        if will is not None:
+            self._rows.put(Kind.WILL, address, will, request.holder.key)
+        if will is not None or queue is not None:
+            account = request.account.name if queue is None else queue.definition.account
+            delay_s = None if will is None else will.packet.properties.will_delay_s or 0
+            head = Head(request.holder, request.expiry_s, queue is not None, has_existed, account, request.author, delay_s)
+            self._save_head(address, replace(head, user=request.user, client_id=request.client_id))
+        return queue
+
+    # --- Changing -------------------------------------------------------------------------------------------------
+
+    def _change(self, request: Change, done: Replied) -> None:
+        address = request.address
+        if not self._has(address, request.holder):
+            self._commit.then(done, Result((request.holder.number,)))
+            return
+        session, step = self._sessions[address], _Step(address, done)
+        with self._commit.atomic():
+            try:
+                self._change_filters(session, request.filters, step)
+            except Mq9Error as failure:  # the other changes do not depend on the filters
+                step.done = partial(_fail, done, failure)
+            if request.packet_ids is not None:
+                self._queues.remove(address, request.packet_ids.delivered())
+                self._rows.put(Kind.PACKET_IDS, address, request.packet_ids)
+            if request.end is not None:
+                self._leave(step, request.end)
+            self._commit.then(self._on_durable, step)
+
+    def _change_filters(self, session: _Session, filters: dict[str, Filter | None], step: _Step) -> None:
+        """Raises an Mq9Error before any change."""
+        shares, account = self._host.filter_bytes, session.head.account
+        more = _size_of(pattern for pattern, wanted in filters.items() if wanted is not None and pattern not in session.filters)
+        more -= _size_of(pattern for pattern, wanted in filters.items() if wanted is None and pattern in session.filters)
+        if more > 0 and not self._partition.durable.is_writable:
+            raise error("STORAGE_FULL")
+        if more > 0 and not shares.has_room(account, more):
+            raise error("LIMIT_EXCEEDED", reason="the filters of your persistent sessions need too much memory")
+        shares.add(account, more)
+        for pattern, wanted in filters.items():
+            if wanted is None:
+                session.filters.pop(pattern, None)
+                self._rows.delete(Kind.FILTER, step.address, pattern_key(pattern))
+            elif session.filters.get(pattern) != wanted:
+                session.filters[pattern] = wanted
+                self._rows.put(Kind.FILTER, step.address, wanted, pattern_key(pattern))
+        step.changes += entries_of(step.address, filters.items())  # also unchanged ones: the former leader may not have told them
+        step.waits = bool(step.changes)
+
+    # --- Ending ---------------------------------------------------------------------------------------------------
+
+    def _leave(self, step: _Step, end: End) -> None:
+        """The connection has ended."""
+        address = step.address
+        head = self._sessions[address].head
+        expiry_s = end.expiry_s if head.has_queue else 0
+        self._leave_will(address, head, is_published=end.keeps_will, delay_s=min(head.will_delay_s or 0, expiry_s))
+        now_ms = self._partition.clock.wall_ms()
+        self._save_head(address, replace(head, holder=None, expiry_s=expiry_s, will_delay_s=None, left_ms=now_ms))
+        if not expiry_s:
+            self._end(step)
+
+    def _leave_will(self, address: bytes, head: Head, *, is_published: bool, delay_s: int) -> None:
+        if head.holder is None or head.will_delay_s is None:
+            return
+        if is_published:
+            self._wills.schedule(address, head.holder.key, delay_s)
+        else:
+            self._wills.discard(address, head.holder.key)
+
+    def _end(self, step: _Step) -> None:
+        """Remove the session, if there is one, and publish its wills."""
+        address, mailboxes = step.address, self._partition.mailboxes
+        queue = mailboxes.lookup_queue(address)
+        session = self._forget(address)
+        if queue is not None:
+            mailboxes.retire(queue)
+        if session is None:
+            return
+        self._leave_will(address, session.head, is_published=True, delay_s=0)
+        self._wills.end_delays(address, is_published=True)
+        self._rows.delete(Kind.HEAD, address)
+        self._rows.delete(Kind.PACKET_IDS, address)
+        for pattern in session.filters:
+            self._rows.delete(Kind.FILTER, address, pattern_key(pattern))
+        step.changes += entries_of(address, dict.fromkeys(session.filters).items())
+        step.ended_patterns = session.filters.keys()
+        step.waits = step.waits or bool(step.changes)
+
+    def _stage(self, address: bytes, change: Callable[[_Step], None]) -> None:
+        """A change that no client has asked for. It ends the connection, if there is one."""
+        step = _Step(address)
+        if self._sessions[address].head.holder is not None:
+            step.stamp = self._host.next_version(self._slot)
+        with self._commit.atomic():
+            change(step)
+            self._commit.then(self._on_durable, step)
+
+    def _expire(self, address: bytes) -> int:
+        """Returns the amount of work."""
+        work = 10 + len(self._sessions[address].filters)
+        self._stage(address, self._end)
+        return work
+
+    def _abandon(self, address: bytes) -> int:
+        self._stage(address, partial(self._leave, end=End(True, self._sessions[address].head.expiry_s)))
+        return 10
+
+    def on_process_lost(self, process: Process) -> None:
+        """The connections of another broker have ended. The timers spread the work."""
+        for address in self.holders.get(process, ()):
+            session = self._sessions[address]
+            if session.timer is None or session.timer.call is None:
+                session.timer = self._partition.timers.at(self._partition.clock.monotonic_s(), self._abandon, address)
+
+    def on_removed(self, queue: Mailbox) -> None:
+        """A queue was removed. If an operator has done it, the session ends too."""
+        if queue.address in self._sessions:
+            self._stage(queue.address, self._end)
+
+    # --- After the commit -----------------------------------------------------------------------------------------
+
+    def _on_durable(self, failure: Mq9Error | None, step: _Step) -> None:
+        if failure is not None or self._is_closed:
+            if self._partition.slot is None and not self._is_closed:  # in a cluster, the slot gets a new partition
+                self._load(step.address)
+            step.done(failure or _moved(), NO_RESULT)
+            return
+        host, known = self._host, self._host.directory.slot(self._slot)
+        if step.result.has_existed:  # the packet ids can be many, so only a connection has them in memory
+            for _, _, packet_ids in self._rows.read(Kind.PACKET_IDS, PacketIds, step.address):
+                step.result = replace(step.result, packet_ids=packet_ids)
+        update = Update(self._slot, known.version, known.version, step.changes)
+        if step.changes:
+            host.directory.apply(self._slot, step.changes)
+            update.version = known.version = host.next_version(self._slot)
+        if step.stamp is not None:
+            update.taken = step.address, step.stamp
+            host.on_taken(*update.taken)
+        if step.changes or step.stamp is not None:
+            host.brokers.announce(update, partial(self._on_announced, step) if step.waits else None)
+        if not step.waits:
+            self._on_announced(step)
+
+    def _on_announced(self, step: _Step) -> None:
+        if step.ended_patterns:
+            self._host.remove_groups(step.address, step.ended_patterns)
+        if step.stamp is None:
+            step.done(None, step.result)
+        else:
+            self._wills.when_published(step.address, lambda: step.done(_moved() if self._is_closed else None, step.result))
+
+
+def _fail(done: Replied, failure: Mq9Error, other: Mq9Error | None, _: Result) -> None:
+    done(other or failure, NO_RESULT)
+
+
+def _moved() -> Mq9Error:
+    return error("UNAVAILABLE", reason="the session is moving to another broker")

@@ -1,0 +1,145 @@
+"""The wills of the sessions of one partition. A will is on disk from the CONNECT until it is published or cancelled."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from broker_node.base.timers import Timer
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.protocols.mqtt.sessions.session_host import SessionHost
+from broker_node.protocols.mqtt.sessions.session_rows import Kind, Rows, Will
+from mq9.errors import Mq9Error
+from mq9.limits import MQTT_RETRY_S
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+
+log = logging.getLogger("mq9.mqtt")
+
+
+@dataclass(slots=True, eq=False)
+class _Due:
+    """A will whose connection has ended."""
+
+    address: bytes
+    key: bytes
+    due_ms: int
+    timer: Timer | None = None
+    is_publishing: bool = False
+    waiting: list[Callable[[], None]] = field(default_factory=list)  # new connections of its client
+
+
+class Wills:
+    """The caller commits what these methods stage, and calls `load` for the session if that fails."""
+
+    def __init__(self, partition: Partition, host: SessionHost, rows: Rows) -> None:
+        self._partition = partition
+        self._host = host
+        self._rows = rows
+        self._due: dict[bytes, dict[bytes, _Due]] = {}  # by session and connection
+        self._is_closed = False
+
+    def load(self, address: bytes = b"") -> None:
+        """Read the times of all wills, or again those of one session."""
+        for due in self._of(address):
+            if not due.is_publishing:
+                self._forget(due)
+        for owner, key, due_ms in self._rows.read(Kind.DUE, int, address):
+            if key not in self._due.get(owner, ()):
+                self._start(self._add(owner, key, due_ms), MQTT_RETRY_S if address else 0.0)
+
+    def close(self) -> None:
+        """The partition closes."""
+        self._is_closed = True
+        for due in [due for wills in self._due.values() for due in wills.values()]:
+            self._forget(due)
+
+    def _of(self, address: bytes) -> list[_Due]:
+        return list(self._due.get(address, {}).values())
+
+    def _add(self, address: bytes, key: bytes, due_ms: int) -> _Due:
+        due = self._due.setdefault(address, {})[key] = _Due(address, key, due_ms)
+        return due
+
+    def _is_known(self, due: _Due) -> bool:
+        return self._due.get(due.address, {}).get(due.key) is due
+
+    def _forget(self, due: _Due) -> None:
+        if due.timer is not None:
+            due.timer.cancel()
+        if self._is_known(due):
+            del self._due[due.address][due.key]
+            if not self._due[due.address]:
+                del self._due[due.address]
+        while due.waiting:
+            due.waiting.pop(0)()
+
+    # --- Changes --------------------------------------------------------------------------------------------------
+
+    def discard(self, address: bytes, key: bytes) -> None:
+        """The will of this connection is never published."""
+        self._rows.delete(Kind.WILL, address, key)
+        self._rows.delete(Kind.DUE, address, key)
+
+    def schedule(self, address: bytes, key: bytes, delay_s: int) -> None:
+        """The connection has ended."""
+        due = self._add(address, key, self._partition.clock.wall_ms() + 1000 * delay_s)
+        self._rows.put(Kind.DUE, address, due.due_ms, key)
+        self._partition.durable.commit.then(self._on_scheduled, due)
+
+    def end_delays(self, address: bytes, *, is_published: bool) -> None:
+        """The session ends, and its delayed wills are published. Or its client is back in time, and they are not."""
+        for due in self._of(address):
+            if due.due_ms > self._partition.clock.wall_ms() and not due.is_publishing:
+                self._forget(due)
+                if is_published:
+                    self.schedule(address, due.key, 0)
+                else:
+                    self.discard(address, due.key)
+
+    def when_published(self, address: bytes, then: Callable[[], None]) -> None:
+        """Call `then` when no will of the session is due: a will must not replace what the next connection publishes."""
+        now_ms = self._partition.clock.wall_ms()
+        due = next((due for due in self._of(address) if due.due_ms <= now_ms or due.is_publishing), None)
+        if due is None or self._is_closed:
+            then()
+        else:
+            due.waiting.append(partial(self.when_published, address, then))
+
+    # --- Publishing -----------------------------------------------------------------------------------------------
+
+    def _on_scheduled(self, failure: Mq9Error | None, due: _Due) -> None:
+        if failure is None and self._is_known(due):
+            self._start(due, 0.0)
+
+    def _start(self, due: _Due, wait_s: float) -> None:
+        clock = self._partition.clock
+        wait_s = max(wait_s, (due.due_ms - clock.wall_ms()) / 1000)
+        due.timer = self._partition.timers.at(clock.monotonic_s() + wait_s, self._publish, due)
+
+    def _publish(self, due: _Due) -> None:
+        due.is_publishing = True
+        row = next(self._rows.read(Kind.WILL, Will, due.address, due.key), None)
+        if row is None:
+            self._on_published(due, None)
+        else:
+            self._host.publish_will(row[2], due.address, partial(self._on_published, due))
+
+    def _on_published(self, due: _Due, failure: Mq9Error | None) -> None:
+        if not self._is_known(due):
+            return
+        if failure is not None and failure.code in ("UNAVAILABLE", "STORAGE_FULL") and not due.waiting:
+            due.is_publishing = False
+            self._start(due, MQTT_RETRY_S)
+            return
+        if failure is None:
+            self._host.wills += 1
+        else:
+            log.debug("the will of an MQTT client was not published: %s", failure.code)
+        self.discard(due.address, due.key)
+        self._partition.durable.commit.then(ignore_result)
+        self._forget(due)

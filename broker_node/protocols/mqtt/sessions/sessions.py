@@ -1,0 +1,244 @@
+"""The MQTT sessions as one broker sees them: the `Sessions` of interfaces.py. Also brokers without an MQTT port have them.
+
+    session_client.py   the session of a connection here     session_store.py   the sessions of a slot that this broker leads
+    session_copies.py   publications here -> queues          session_queue.py   their queues
+    session_filters.py  the filters of all sessions          session_wills.py   their wills
+
+Decision 0057 explains the design. In a cluster, protocols/mqtt/sessions/directory.py replaces `_OneBroker`.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from broker_node.client import Client
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.protocols.mqtt.mailbox_topics import remove_groups
+from broker_node.protocols.mqtt.publishing import publish_will
+from broker_node.protocols.mqtt.sessions.session_client import ConnectedSession
+from broker_node.protocols.mqtt.sessions.session_copies import Copies, Publication
+from broker_node.protocols.mqtt.sessions.session_host import Done, SessionHost, Update
+from broker_node.protocols.mqtt.sessions.session_rows import (
+    NO_RESULT,
+    Change,
+    Check,
+    End,
+    Holder,
+    Open,
+    Replied,
+    Result,
+    SessionRequest,
+    Version,
+    Will,
+    address_of,
+)
+from broker_node.protocols.mqtt.wire.messages import flags_in
+from broker_node.protocols.mqtt.wire.packets import Publish, Reason
+from mq9.errors import Mq9Error, error
+from mq9.features import FEATURE_LEVEL, MQTT
+from mq9.limits import HEADERS_BYTES_MAX, MQTT_RETRY_S, MQTT_SESSION_EXPIRY_S_MAX
+from mq9.nats.frames import Publish as Message
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+    from broker_node.protocols.mqtt.interfaces import Session
+
+
+class _OneBroker:
+    """The `Brokers` outside a cluster."""
+
+    node = ""
+    feature_level = FEATURE_LEVEL
+    is_current = True
+
+    def __init__(self, host: SessionHost) -> None:
+        self._served = host.served
+
+    def shortage(self, slot: int) -> str:
+        return ""
+
+    def when_current(self, done: Done) -> None:
+        done(None)
+
+    def slot_of(self, address: bytes) -> int:
+        return 0
+
+    def epoch(self, slot: int) -> int:
+        return 0
+
+    def request(self, slot: int, request: SessionRequest, done: Replied) -> None:
+        if slot in self._served:
+            self._served[slot].run(request, done)
+        else:
+            done(error("UNAVAILABLE", reason="the broker is stopping"), NO_RESULT)
+
+    def announce(self, update: Update, then: Callable[[], None] | None) -> None:
+        if then is not None:
+            then()
+
+    def on_opened(self, slot: int) -> None:
+        """No other broker must know it."""
+
+    def watch_holders(self) -> None:
+        """There are no connections of other brokers."""
+
+
+class Wanted(NamedTuple):
+    """What a CONNECT says about its session."""
+
+    client_id: str
+    is_clean: bool
+    expiry_s: int  # 0: the session ends with the connection
+    will: Publish | None
+
+
+class MqttSessions:
+    """The sessions of the connections of this broker, and the way to those of the others."""
+
+    def __init__(self, broker: Broker) -> None:
+        self.host = SessionHost(
+            broker.clock, self._publish_will, partial(remove_groups, broker), self._on_taken, self.on_core_message
+        )
+        self.host.brokers = _OneBroker(self.host)
+        self.directory = self.host.directory
+        self.copies = Copies(self.host, broker.hooks)
+        self._broker = broker
+        self._numbers = itertools.count(1)
+        self._connections: dict[bytes, list[ConnectedSession]] = {}  # by address; also those that wait for `Open`
+        self._unsaved_ends: dict[int, list[Change]] = {}  # by slot
+
+    def stats(self) -> dict[str, int]:
+        """For monitoring. `stored` and `offline`: the persistent sessions in the slots of this broker."""
+        host, served = self.host, self.host.served.values()
+        return {
+            "stored": sum(each.stored for each in served),
+            "offline": sum(each.offline for each in served),
+            "filters": self.directory.count,
+            "copies": host.copies,
+            "dropped": host.dropped,
+            "wills": host.wills,
+        }
+
+    # --- Connections ----------------------------------------------------------------------------------------------
+
+    def open(
+        self,
+        caller: Client,
+        user: str,
+        wanted: Wanted,
+        on_lost: Callable[[Reason], None],
+        done: Callable[[Session | Mq9Error], None],
+    ) -> None:
+        """Begin or continue a session, and end its other connection."""
+        client_id, is_clean, expiry_s, will = wanted
+        brokers = self.host.brokers
+        if brokers.feature_level < MQTT:
+            done(error("UNAVAILABLE", reason="MQTT needs the newest release on all brokers"))
+            return
+        address = address_of(user, client_id)
+        slot = brokers.slot_of(address)
+        if slot not in self.host.served and (cause := brokers.shortage(slot)):  # the device would give up before the wait ends
+            done(error("UNAVAILABLE", reason=cause))
+            return
+        author = None if caller.access is None else caller.access.author
+        request = Open(
+            address,
+            Holder(brokers.node, self.host.process, next(self._numbers)),
+            is_clean,
+            min(expiry_s, MQTT_SESSION_EXPIRY_S_MAX),
+            caller.account,
+            author,
+            None if will is None else Will(will, author, caller.actor),
+            user,
+            client_id,
+        )
+        session = ConnectedSession(self, request, on_lost)
+        self._connections.setdefault(request.address, []).append(session)
+        brokers.request(slot, request, partial(self._on_opened, session, done))
+
+    def _on_opened(
+        self, session: ConnectedSession, done: Callable[[Session | Mq9Error], None], failure: Mq9Error | None, result: Result
+    ) -> None:
+        if failure is None:
+            session.begin(result, done)
+            return
+        self.forget(session)
+        if failure.code == "UNAVAILABLE":  # the leader may have stored the connection
+            self._end_later(Change(session.address, session.holder, end=End(False, session.expiry_s)))
+        done(failure)
+
+    def forget(self, session: ConnectedSession) -> None:
+        sessions = self._connections[session.address]
+        sessions.remove(session)
+        if not sessions:
+            del self._connections[session.address]
+
+    def _on_taken(self, address: bytes, stamp: Version) -> None:
+        for session in list(self._connections.get(address, ())):
+            session.on_taken(stamp)
+
+    def check_connections(self) -> None:
+        """This broker may have missed that its connections have lost their sessions: ask the leaders."""
+        by_slot: dict[int, list[ConnectedSession]] = {}
+        for address, sessions in self._connections.items():
+            for session in sessions:
+                if session.is_open and session.is_stored:
+                    by_slot.setdefault(self.host.brokers.slot_of(address), []).append(session)
+        for slot, sessions in by_slot.items():
+            check = Check([(session.address, session.holder) for session in sessions])
+            self.host.brokers.request(slot, check, partial(_on_checked, sessions))
+
+    # --- Changes --------------------------------------------------------------------------------------------------
+
+    def send(self, change: Change, done: Replied) -> None:
+        def on_replied(failure: Mq9Error | None, result: Result) -> None:
+            if change.end is not None and failure is not None and failure.code != "STORAGE_FAILED":
+                self._end_later(Change(change.address, change.holder, {}, change.packet_ids, change.end))
+            done(failure, result)
+
+        self.host.brokers.request(self.host.brokers.slot_of(change.address), change, on_replied)
+
+    def _end_later(self, change: Change) -> None:
+        """Until the leader knows that the connection has ended, the session does not expire."""
+        slot = self.host.brokers.slot_of(change.address)
+        if slot not in self._unsaved_ends:
+            self._broker.hooks.call_later(MQTT_RETRY_S, partial(self._probe, slot))
+        self._unsaved_ends.setdefault(slot, []).append(change)
+
+    def _probe(self, slot: int) -> None:
+        def on_replied(failure: Mq9Error | None, _: Result) -> None:
+            if failure is None:
+                for change in self._unsaved_ends.pop(slot)[1:]:
+                    self.send(change, ignore_result)
+            elif not self._broker.is_closed:
+                self._broker.hooks.call_later(MQTT_RETRY_S, partial(self._probe, slot))
+
+        self.host.brokers.request(slot, self._unsaved_ends[slot][0], on_replied)
+
+    # --- Publications ---------------------------------------------------------------------------------------------
+
+    def enqueue(self, message: Message, qos: int, sender: bytes, done: Done, packet: Publish | None = None) -> int:
+        """See interfaces.py. With `packet`, the repetition of a message with QoS 2 is not copied again."""
+        once_id = b""
+        if packet is not None and qos == 2:
+            session = next((each for each in self._connections.get(sender, ()) if each.is_open), None)
+            once_id = b"" if session is None else session.once_id(packet)
+        return self.copies.add_confirmed(Publication(message, qos, sender, done, once_id))
+
+    def on_core_message(self, message: Message) -> int:
+        """A NATS client has published a message, and waits for no confirmation. Returns the number of its copies."""
+        qos = flags_in(message.header)[0] if self.directory.count and len(message.header) <= HEADERS_BYTES_MAX else 0
+        return self.copies.add(Publication(message, qos, b"", ignore_result)) if qos else 0
+
+    def _publish_will(self, will: Will, address: bytes, done: Done) -> None:
+        publish_will(self._broker, will.packet, will.author, will.actor, address, done)
+
+
+def _on_checked(sessions: list[ConnectedSession], _: Mq9Error | None, result: Result) -> None:
+    lost = set(result.lost)
+    for session in sessions:
+        if session.holder.number in lost:
+            session.lose(Reason.SESSION_TAKEN_OVER)

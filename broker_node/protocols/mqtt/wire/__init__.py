@@ -1,0 +1,1 @@
+"""The packets and topics of MQTT, without IO."""

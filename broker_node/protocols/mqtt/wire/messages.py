@@ -1,0 +1,218 @@
+"""Converts between the publications of MQTT and NATS messages: flags and properties are headers.
+
+    mqtt-qos               0, 1 or 2. A message without it is from a NATS client, and counts as 1
+    mqtt-retain            1
+    mqtt-payload-format    0 or 1
+    mqtt-content-type, mqtt-response-topic, mqtt-correlation-data
+                           with %XX for each byte that a header cannot contain
+    mqtt-expires-at        broker time in milliseconds
+    mqtt-user              all user properties as JSON, only if their own headers cannot express them exactly
+
+NATS clients can write any header. So `packet_of` leaves out what would make a packet invalid.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import quote_from_bytes, unquote_to_bytes
+
+import msgspec
+
+from broker_node.protocols.mqtt.wire.packets import NO_PROPERTIES, Properties, Publish
+from broker_node.protocols.mqtt.wire.topics import to_subject, to_topic
+from mq9.errors import error
+from mq9.limits import HEADERS_BYTES_MAX, TTL_S_MAX
+from mq9.nats.frames import Publish as Message
+from mq9.protocol.duration import header_milliseconds
+
+Pairs = tuple[tuple[str, str], ...]
+
+_START: Final = b"NATS/1.0\r\nmqtt-qos: "
+_FLAGS: Final = {
+    (qos, retain): b"%b%d\r\n%b" % (_START, qos, b"mqtt-retain: 1\r\n" * retain) for qos in range(3) for retain in (False, True)
+}
+_BARE: Final = {flags: lines + b"\r\n" for flags, lines in _FLAGS.items()}  # of messages without properties
+_BARE_FLAGS: Final = {b"": (1, False)} | {header: flags for flags, header in _BARE.items()}
+_OWN_BYTES_MAX: Final = HEADERS_BYTES_MAX - 2048  # the rest is for the lines that a queue adds
+_FIELD_BYTES_MAX: Final = 65_535  # of a string in a packet
+_SECONDS_MAX: Final = (1 << 32) - 1
+_KEPT: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+
+_LINES: Final = re.compile(rb"\r\n([^: \t\r\n]+)[ \t]*:([^\r\n]*)")
+_QOS: Final = re.compile(rb"(?i)\r\nmqtt-qos[ \t]*:[ \t]*([012])")
+_is_retained: Final = re.compile(rb"(?i)\r\nmqtt-retain[ \t]*:[ \t]*1").search
+_OPTIONS: Final = re.compile(rb"(?i)\r\n(mq9-priority|mq9-ttl|mqtt-expires-at)[ \t]*:([^\r\n]*)")
+_is_name: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+").fullmatch
+_has_control: Final = re.compile(r"[\x00-\x1f\x7f]").search
+_UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ufdd0-\ufdef\ufffe\uffff]")  # clients may close the connection for these
+_is_time: Final = re.compile(rb"\d{1,15}").fullmatch
+_RESERVED: Final = ("mqtt-", "nats-", "mq9-")
+_TOPIC_OPTIONS: Final = ("mq9-priority", "mq9-ttl")
+_PAIRS: Final = msgspec.json.Decoder(tuple[tuple[str, str], ...])
+
+
+# --- From MQTT ----------------------------------------------------------------------------------------------------------
+
+
+def message_of(packet: Publish, now_ms: int) -> Message:
+    """The message for a publication to an ordinary topic. Raises an Mq9Error, or what `to_subject` raises."""
+    response_topic = packet.properties.response_topic
+    reply = to_subject(response_topic) if response_topic else b""
+    return Message(to_subject(packet.topic), reply, header_of(packet, now_ms), packet.payload)
+
+
+def header_of(packet: Publish, now_ms: int, *, is_for_mailbox: bool = False) -> bytes:
+    """The header block of a publication. For a mailbox, all `mq9-` properties are options of the SEND. Raises an Mq9Error."""
+    properties = packet.properties
+    if properties is NO_PROPERTIES:
+        return _BARE[packet.qos, packet.retain]
+    lines = [_FLAGS[packet.qos, packet.retain]]
+    if properties.payload_format is not None:
+        lines.append(b"mqtt-payload-format: %d\r\n" % properties.payload_format)
+    if properties.content_type is not None:
+        lines.append(b"mqtt-content-type: %b\r\n" % _quoted(properties.content_type.encode()))
+    if properties.response_topic is not None:  # a store keeps no reply subject
+        lines.append(b"mqtt-response-topic: %b\r\n" % _quoted(properties.response_topic.encode()))
+    if properties.correlation_data is not None:
+        lines.append(b"mqtt-correlation-data: %b\r\n" % _quoted(properties.correlation_data))
+    lines += _user_lines(properties.user, is_for_mailbox=is_for_mailbox)
+    if (expiry_s := properties.message_expiry_s) is not None:
+        lines.append(b"mqtt-expires-at: %d\r\n" % (now_ms + 1000 * expiry_s))
+        if is_for_mailbox and expiry_s <= TTL_S_MAX:  # of two equal headers, the first one counts
+            lines.append(b"mq9-ttl: %b\r\n" % _seconds(1000 * expiry_s))
+    header = b"".join(lines) + b"\r\n"
+    if len(header) > _OWN_BYTES_MAX:
+        raise error("INVALID_REQUEST", reason=f"the properties need {len(header)} bytes, and may have {_OWN_BYTES_MAX}")
+    return header
+
+
+def _quoted(value: bytes) -> bytes:
+    text = quote_from_bytes(value, _KEPT)
+    return (text.replace(" ", "%20") if text != text.strip() else text).encode()
+
+
+def _seconds(duration_ms: int) -> bytes:
+    return b"%d.%03d" % divmod(max(duration_ms, 1), 1000)
+
+
+def _user_lines(pairs: Pairs, *, is_for_mailbox: bool) -> list[bytes]:
+    """A header for each property that can be one, and `mqtt-user` if these do not show all properties as they are."""
+    lines: list[bytes] = []
+    shown: list[tuple[str, str]] = []  # to other MQTT clients; an option of a SEND can contain an owner token
+    names: set[str] = set()
+    for name, value in pairs:
+        lower = name.lower()
+        is_line = _is_name(name) is not None and not _has_control(value)
+        is_option = lower.startswith("mq9-") if is_for_mailbox else lower in _TOPIC_OPTIONS
+        if is_option and not is_line:
+            raise error("INVALID_HEADER", name=repr(name), reason="contains a character that is not permitted")
+        if lower == "mq9-ttl":
+            header_milliseconds(lower, value.strip().encode(), TTL_S_MAX)
+        if is_option or (is_line and not lower.startswith(_RESERVED)):
+            lines.append(f"{name}: {value}\r\n".encode())
+            if not is_option and value == value.strip(" "):
+                names.add(name)
+        if not (is_option and is_for_mailbox):
+            shown.append((name, value))
+    if len(names) < len(shown):
+        lines.append(b"mqtt-user: %b\r\n" % msgspec.json.encode(shown))
+    return lines
+
+
+# --- Reading headers ----------------------------------------------------------------------------------------------------
+
+
+def flags_in(header: bytes) -> tuple[int, bool]:
+    """The QoS and the flag RETAIN with which a message was published."""
+    flags = _BARE_FLAGS.get(header)
+    if flags is None:
+        qos = _QOS.search(header)
+        return int(qos[1]) if qos else 1, _is_retained(header) is not None
+    return flags
+
+
+def queue_options(header: bytes, now_ms: int) -> bytes:
+    """The lines `mq9-priority` and `mq9-ttl` for the copy of a message in the queue of a session. They are always valid."""
+    values = {name.lower(): value.strip() for name, value in reversed(_OPTIONS.findall(header))}
+    priority, expires_at = values.get(b"mq9-priority", b""), values.get(b"mqtt-expires-at", b"")
+    lifetimes_ms = [int(expires_at) - now_ms] if _is_time(expires_at) else []
+    seconds, _, fraction = values.get(b"mq9-ttl", b"").partition(b".")
+    if _is_time(seconds) and _is_time(fraction or b"0") and (ttl_ms := int(seconds + fraction[:3].ljust(3, b"0"))):
+        lifetimes_ms.append(ttl_ms)
+    lines = b"mq9-priority: %b\r\n" % priority if priority.isalpha() else b""
+    if lifetimes_ms and min(lifetimes_ms) <= 1000 * TTL_S_MAX:
+        lines += b"mq9-ttl: %b\r\n" % _seconds(min(lifetimes_ms))
+    return lines
+
+
+# --- To MQTT ------------------------------------------------------------------------------------------------------------
+
+
+def packet_of(
+    topic: str, reply: bytes, header: bytes, payload: bytes, now_ms: int, *, of_mailbox: bool = False
+) -> Publish | None:
+    """A message with the QoS and the flag RETAIN of its publisher. None: it has expired.
+
+    `of_mailbox`: the topic is below `$mq9/`, so that the `mq9-` headers are user properties too.
+    """
+    flags = _BARE_FLAGS.get(header)
+    if flags is not None and not reply:
+        return Publish(topic, payload, *flags)
+    lines = [(name, value.strip(b" \t")) for name, value in _LINES.findall(header)]
+    values = {name.lower(): value for name, value in reversed(lines)}
+    expiry_s = None
+    if _is_time(expires_at := values.get(b"mqtt-expires-at", b"")):
+        if int(expires_at) < now_ms:
+            return None
+        expiry_s = min(-((now_ms - int(expires_at)) // 1000), _SECONDS_MAX)
+    content_type = _unquoted(values.get(b"mqtt-content-type"))
+    properties = Properties(
+        payload_format={b"0": 0, b"1": 1}.get(values.get(b"mqtt-payload-format", b"")),
+        message_expiry_s=expiry_s,
+        content_type=None if content_type is None else _text(content_type),
+        response_topic=_response_topic(_unquoted(values.get(b"mqtt-response-topic")), reply),
+        correlation_data=_unquoted(values.get(b"mqtt-correlation-data")),
+        user=_user_properties(lines, values.get(b"mqtt-user"), of_mailbox=of_mailbox),
+    )
+    return Publish(topic, payload, *flags_in(header), properties=properties)
+
+
+def with_delivery(packet: Publish, qos: int, *, retain: bool, subscription_ids: Sequence[int] = ()) -> Publish:
+    """A copy of a packet for one client. Subscription ids that are 0 are left out."""
+    properties = packet.properties
+    if any(subscription_ids):
+        properties = msgspec.structs.replace(properties, subscription_ids=tuple(filter(None, subscription_ids)))
+    return Publish(packet.topic, packet.payload, qos, retain, properties=properties)
+
+
+def _unquoted(value: bytes | None) -> bytes | None:
+    return None if value is None or len(value) > _FIELD_BYTES_MAX else unquote_to_bytes(value)
+
+
+def _text(value: bytes) -> str:
+    return _UNSAFE.sub("?", value.decode("utf-8", "ignore"))
+
+
+def _response_topic(stated: bytes | None, reply: bytes) -> str | None:
+    topic = _text(stated) if stated is not None else to_topic(reply) if reply else None
+    return topic if topic and "+" not in topic and "#" not in topic else None
+
+
+def _user_properties(lines: list[tuple[bytes, bytes]], exact: bytes | None, *, of_mailbox: bool) -> Pairs:
+    pairs = _exact_pairs(exact) if exact is not None else None
+    return (pairs or ()) + tuple(
+        (_text(name), _text(value))
+        for name, value in lines
+        if max(len(name), len(value)) <= _FIELD_BYTES_MAX
+        and (of_mailbox if name[:4].lower() == b"mq9-" else pairs is None and name[:5].lower() != b"mqtt-")
+    )
+
+
+def _exact_pairs(text: bytes) -> Pairs | None:
+    try:
+        pairs = _PAIRS.decode(text) if len(text) <= _FIELD_BYTES_MAX else None
+    except (msgspec.DecodeError, UnicodeError):
+        return None
+    return None if pairs is None or any("\0" in name + value for name, value in pairs) else pairs

@@ -1,0 +1,114 @@
+"""Topics and topic filters of MQTT as subjects of NATS, and back. See decision 0056.
+
+A level is a token. No level contains `/`, so this character marks what a token cannot contain:
+
+    empty level  /       dot  //       space  /_       tab and other control characters  /09       the levels * and >  /*  />
+
+Each topic has its own subject. Some subjects have no topic, such as `a/b` and `a.+`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from broker_node.protocols.mqtt.wire.packets import MqttError, Reason
+from mq9.limits import MQTT_SUBJECT_BYTES_MAX
+
+MAILBOX_PREFIX: Final = "$mq9/"
+SHARE_PREFIX: Final = "$share/"
+
+_INBOX: Final = "_INBOX"
+_CHARACTERS: Final = {".": "//", " ": "/_"} | {chr(code): f"/{code:02x}" for code in (*range(1, 0x20), 0x7F)}
+_ESCAPE: Final = str.maketrans(_CHARACTERS)
+_UNESCAPE: Final = {escaped: character for character, escaped in _CHARACTERS.items()}
+_TOKENS: Final = {"": "/", "*": "/*", ">": "/>"}  # of whole levels
+_LEVELS: Final = {token: level for level, token in _TOKENS.items()}
+_WILDCARDS: Final = {"+": "*", "#": ">"}
+_ESCAPED: Final = re.compile(r"/(?:[/_]|[0-9a-f]{2})")
+_SPECIAL_IN_TOPIC: Final = re.compile(r"[\x00-\x20\x7f.*>+#]|//|^/|/$")
+_SPECIAL_IN_SUBJECT: Final = re.compile(r"[/+#]")
+
+
+def to_subject(topic: str) -> bytes:
+    """The subject of a topic. Raises MqttError if a client may not publish to such a topic."""
+    if topic and _SPECIAL_IN_TOPIC.search(topic) is None:
+        return _limited(topic.replace("/", "."), Reason.TOPIC_NAME_INVALID)
+    _limited(topic, Reason.TOPIC_NAME_INVALID)
+    if not topic or "+" in topic or "#" in topic or "\0" in topic:
+        raise MqttError(Reason.TOPIC_NAME_INVALID, "a topic must not be empty, and must not contain + or #")
+    return _limited(".".join(map(_token, topic.split("/"))), Reason.TOPIC_NAME_INVALID)
+
+
+def to_topic(subject: bytes) -> str | None:
+    """The topic of a valid subject without wildcards. None: no topic has this subject."""
+    try:
+        text = subject.decode()
+    except UnicodeDecodeError:
+        return None
+    if _SPECIAL_IN_SUBJECT.search(text) is None:
+        return text.replace(".", "/")
+    topic = "/".join(map(_level, text.split(".")))
+    try:
+        return topic if to_subject(topic) == subject else None
+    except MqttError:
+        return None
+
+
+def to_subjects(pattern: str) -> list[bytes]:
+    """The subscriptions of a filter without `$share`: two for `a/#`, which also matches `a`. Raises MqttError."""
+    _limited(pattern, Reason.TOPIC_FILTER_INVALID)
+    levels = pattern.split("/")
+    has_wildcard_in_level = any(len(level) > 1 and ("+" in level or "#" in level) for level in levels)
+    if not pattern or "\0" in pattern or has_wildcard_in_level or "#" in levels[:-1]:
+        raise MqttError(Reason.TOPIC_FILTER_INVALID, "a filter must not be empty; + must be a whole level, and # the last one")
+    tokens = [_WILDCARDS.get(level) or _token(level) for level in levels]
+    subject = _limited(".".join(tokens), Reason.TOPIC_FILTER_INVALID)
+    return [subject, subject[:-2]] if levels[-1] == "#" and len(levels) > 1 else [subject]
+
+
+def split_share(pattern: str) -> tuple[str, str]:
+    """The group and the filter of `$share/GROUP/FILTER`. The group of any other filter is empty. Raises MqttError."""
+    if not pattern.startswith(SHARE_PREFIX):
+        return "", pattern
+    group, _, rest = pattern.removeprefix(SHARE_PREFIX).partition("/")
+    if not group or not rest or "+" in group or "#" in group:
+        raise MqttError(Reason.TOPIC_FILTER_INVALID, "a shared subscription is $share/GROUP/FILTER, without + or # in GROUP")
+    return group, rest
+
+
+def starts_with_wildcard(pattern: str) -> bool:
+    """Whether the first level of a valid filter is a wildcard. Such a filter matches no hidden subject."""
+    return pattern.startswith(("+", "#"))
+
+
+def is_hidden(subject: bytes) -> bool:
+    """Whether only filters that name its first level match this subject: `$...`, and replies to NATS clients."""
+    return subject.startswith((b"$", b"_INBOX.")) or subject == b"_INBOX"
+
+
+def matches(pattern: str, topic: str) -> bool:
+    """Whether a valid filter without `$share` matches a topic."""
+    wanted, levels = pattern.split("/"), topic.split("/")
+    if starts_with_wildcard(pattern) and (topic.startswith("$") or levels[0] == _INBOX):
+        return False
+    if wanted[-1] == "#":
+        del wanted[-1]
+        del levels[len(wanted) :]
+    return len(wanted) == len(levels) and all(each in ("+", level) for each, level in zip(wanted, levels, strict=True))
+
+
+def _token(level: str) -> str:
+    return _TOKENS.get(level) or level.translate(_ESCAPE)
+
+
+def _level(token: str) -> str:
+    level = _LEVELS.get(token)
+    return level if level is not None else _ESCAPED.sub(lambda found: _UNESCAPE.get(found[0], found[0]), token)
+
+
+def _limited(text: str, reason: Reason) -> bytes:
+    subject = text.encode()
+    if len(subject) > MQTT_SUBJECT_BYTES_MAX:
+        raise MqttError(reason, f"a topic or a filter may have {MQTT_SUBJECT_BYTES_MAX} bytes; dots and spaces count twice")
+    return subject

@@ -1,0 +1,382 @@
+"""The table of all current agents. A reply contains only agents that are in this table.
+
+The table lives on the thread of the event loop. It contains what is necessary to find, filter and sort
+agents; the bodies stay in the store. A search index may be behind and return old revisions. A hit only counts
+if the table contains its document number, so an agent is missing from all replies as soon as it is
+unregistered or expired. All times are milliseconds since 1970 and come from the caller.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import count, takewhile
+from sys import intern
+from typing import Final
+
+from broker_node.registry.clients import DISCONNECTED, Presence
+from broker_node.registry.records import ACTIVE, REVOKED, Registration, Report
+from broker_node.registry.requests import DiscoverParams, status_matches
+from mq9.shares import Shares
+
+HEARTBEATS_MISSED_MAX: Final = 3  # one lost or late report must not make an agent unavailable
+SILENT_MS: Final = 60_000  # an agent without heartbeats that has disconnected is not `online` for longer after its last request
+ONLINE: Final = "online"
+UNKNOWN: Final = "unknown"  # the agent may have crashed, or only read its mail once a day; DISCOVER offers it
+OFFLINE: Final = "offline"
+# An agent reports one of these statuses if nobody can use it at the moment.
+UNAVAILABLE: Final = frozenset((OFFLINE, "unavailable", "down", "stopped"))
+DEADLINES_MIN: Final = 1024
+ORDER_BITS: Final = 20  # the low bits of `Agent.order`, which distinguish agents of the same millisecond
+_NEVER: Final = 1 << 62
+
+OnSize = Callable[[str, int], None]  # an account has so many bytes more
+
+
+@dataclass(slots=True, eq=False)
+class Agent:
+    """One registered agent. The object stays the same for all its revisions."""
+
+    name: str
+    key: bytes  # of its AGENT row
+    doc: int  # document number of the current revision in the search indexes
+    order: int  # agents are sorted by it; it grows with the time of the first registration, see `order_at`
+    mailbox: str = ""
+    owner_hash: bytes = b""  # see Registration
+    account: str = ""  # the user or network that registered the agent last
+    mailbox_order: int = _NEVER  # see Registration; _NEVER: the agent does not own the address
+    revision: int = 0
+    created_ms: int = 0
+    last_seen_ms: int = 0
+    ttl_s: int = 0
+    expires_ms: int = _NEVER
+    heartbeat_s: int = 0
+    offline_ms: int = _NEVER  # when the agent counts as offline, because too many heartbeats are missing
+    state: str = ACTIVE
+    status: str = ONLINE
+    tags: tuple[str, ...] = ()
+    gone: bool = False  # unregistered, expired, or moved to another broker
+    is_unregistering: bool = False  # an UNREGISTER is accepted, but not durable yet
+    presence: Presence = DISCONNECTED  # of the client that registered or reported the agent
+    size_bytes: int = 0  # of its registrations on the disk
+    report_bytes: int = 0  # of its last report
+
+    def apply_registration(self, registration: Registration) -> None:
+        """Copy the values of a registration."""
+        self.mailbox = registration.mailbox if registration.mailbox != self.name else self.name  # one string instead of two
+        self.owner_hash = registration.owner_hash
+        self.account = intern(registration.account)
+        self.revision = registration.revision
+        self.created_ms = registration.created_ms
+        mailbox_order = registration.mailbox_order or order_at(self.created_ms)
+        self.mailbox_order = mailbox_order if registration.may_create else _NEVER
+        self.tags = tuple(intern(tag.lower()) for tag in registration.tags)
+        self._apply(registration, registration.updated_ms)
+
+    def apply_report(self, report: Report) -> None:
+        """Copy the values of a report."""
+        self._apply(report, report.last_seen_ms)
+
+    def _apply(self, record: Registration | Report, now_ms: int) -> None:
+        self.ttl_s = record.ttl_s
+        self.heartbeat_s = record.heartbeat_s
+        self.state = intern(record.state)
+        self.status = intern(record.status or ONLINE)
+        self.last_seen_ms = now_ms
+        self.expires_ms = now_ms + 1000 * self.ttl_s if self.ttl_s else _NEVER
+
+    def expect_heartbeat(self, default_s: int, since_ms: int) -> None:
+        """Set the time at which the agent counts as offline.
+
+        After a restart of the broker, `since_ms` is later than the last report, because agents could not
+        report meanwhile.
+        """
+        interval_s = self.heartbeat_s or default_s
+        self.offline_ms = since_ms + 1000 * interval_s * HEARTBEATS_MISSED_MAX if interval_s else _NEVER
+
+    def status_at(self, now_ms: int) -> str:
+        """The reported status, unless heartbeats are missing, or nothing shows that the agent still runs."""
+        if now_ms >= self.offline_ms:
+            return OFFLINE
+        is_present = self.presence.is_connected and not self.presence.is_silent
+        is_expected = self.offline_ms != _NEVER or is_present or now_ms < self.last_seen_ms + SILENT_MS
+        return self.status if is_expected or self.status in UNAVAILABLE else UNKNOWN
+
+    def is_available(self, now_ms: int) -> bool:
+        """Whether DISCOVER may offer the agent: it exists, is not revoked, and is not offline."""
+        return (
+            not self.gone
+            and now_ms < self.expires_ms
+            and now_ms < self.offline_ms
+            and self.state != REVOKED
+            and self.status not in UNAVAILABLE
+        )
+
+
+def order_at(created_ms: int, index: int = 0) -> int:
+    """The `order` of an agent that first registered at this time.
+
+    `index` distinguishes agents of the same millisecond.
+    """
+    return created_ms << ORDER_BITS | index & (1 << ORDER_BITS) - 1
+
+
+class Deadlines:
+    """A queue of agents, sorted by deadline.
+
+    An agent has one entry. If its deadline moves to a later time, the entry stays and is corrected when it
+    becomes due. So an agent that reports every ten seconds for a day needs one entry instead of nine
+    thousand.
+    """
+
+    def __init__(self, deadline_ms: Callable[[Agent], int]) -> None:
+        self._deadline_ms = deadline_ms
+        self._heap: list[tuple[int, int, Agent]] = []
+        self._queued: dict[Agent, int] = {}  # the valid entry of each agent
+        self._sequence = count()
+
+    def update(self, agent: Agent) -> None:
+        """Read the deadline of the agent again."""
+        deadline_ms = self._deadline_ms(agent)
+        if deadline_ms < self._queued.get(agent, _NEVER):
+            self._queued[agent] = deadline_ms
+            heapq.heappush(self._heap, (deadline_ms, next(self._sequence), agent))
+
+    def pop_due(self, now_ms: int) -> Iterator[Agent]:
+        """Remove and yield the agents whose deadline has passed."""
+        while self._heap and self._heap[0][0] <= now_ms:
+            queued_ms, _, agent = heapq.heappop(self._heap)
+            if self._queued.get(agent) != queued_ms:
+                continue
+            del self._queued[agent]
+            if agent.gone:
+                continue
+            if self._deadline_ms(agent) <= now_ms:
+                yield agent
+            else:
+                self.update(agent)
+
+    def drop_gone(self, agent_count: int) -> None:
+        """Drop the entries of removed agents when they are the majority.
+
+        `agent_count` is the number of current agents.
+        """
+        if len(self._heap) <= 2 * agent_count + DEADLINES_MIN:
+            return
+        self._heap = [entry for entry in self._heap if not entry[2].gone and self._queued.get(entry[2]) == entry[0]]
+        heapq.heapify(self._heap)
+        self._queued = {agent: deadline_ms for deadline_ms, _, agent in self._heap}
+
+
+class AgentTable:
+    """All agents by name, document number, tag, mailbox, slot and order of registration."""
+
+    def __init__(self, agents_max: int) -> None:
+        self.shares = Shares(agents_max)
+        self.on_size: OnSize = lambda _account, _difference: None
+        self.by_name: dict[str, Agent] = {}
+        self.by_doc: dict[int, Agent] = {}
+        self._is_in_order = True  # by_name is sorted by the order of registration
+        self._by_slot: dict[bytes, dict[str, Agent]] = {}
+        self._by_tag: dict[str, dict[str, Agent]] = {}
+        self._by_mailbox: dict[str, Agent] = {}  # mailboxes that are not the name; if several agents share one, the newest
+        self._shared: dict[str, dict[str, Agent]] = {}  # mailboxes that several of these agents share, the newest agent last
+        self._names: list[str] | None = []  # sorted; None until a search by prefix needs it after a load
+        self._unavailable: set[str] = set()  # names of existing agents that are not available
+        self._expiry = Deadlines(lambda agent: agent.expires_ms)
+        self._offline = Deadlines(lambda agent: agent.offline_ms)
+
+    def __len__(self) -> int:
+        return len(self.by_name)
+
+    def put(self, agent: Agent, doc: int, registration: Registration) -> int | None:
+        """Make `registration` the current one, with document number `doc`.
+
+        Returns the previous document number.
+        """
+        previous = self.by_name.get(agent.name)
+        if previous is not None and previous is not agent:
+            self.remove(previous)  # its UNREGISTER was accepted and then not stored, but the new REGISTER is stored
+        replaced = agent.doc if previous is agent else None
+        self.by_doc.pop(agent.doc, None)
+        self._unindex(agent)
+        if previous is agent:
+            self._count(agent, -1)
+        agent.doc = doc
+        agent.apply_registration(registration)
+        if previous is not agent and self._names is not None:
+            insort(self._names, agent.name)
+        self._add(agent)
+        return replaced
+
+    def resize(self, agent: Agent, size_bytes: int, report_bytes: int) -> None:
+        """The agent has so many bytes on the disk."""
+        if self.by_name.get(agent.name) is agent:
+            self.on_size(agent.account, size_bytes + report_bytes - agent.size_bytes - agent.report_bytes)
+        agent.size_bytes, agent.report_bytes = size_bytes, report_bytes
+
+    def _count(self, agent: Agent, sign: int) -> None:
+        """Add the agent to what its account has, or subtract it."""
+        self.shares.add(agent.account, sign)
+        self.on_size(agent.account, sign * (agent.size_bytes + agent.report_bytes))
+
+    def _add(self, agent: Agent) -> None:
+        self._count(agent, 1)
+        self.by_name[agent.name] = agent
+        self.by_doc[agent.doc] = agent
+        self._by_slot.setdefault(agent.key[:2], {})[agent.name] = agent
+        if agent.mailbox != agent.name:
+            previous = self._by_mailbox.get(agent.mailbox)
+            if previous is not None:
+                self._shared.setdefault(agent.mailbox, {previous.name: previous})[agent.name] = agent
+            self._by_mailbox[agent.mailbox] = agent
+        for tag in agent.tags:
+            self._by_tag.setdefault(tag, {})[agent.name] = agent
+
+    def refresh(self, agent: Agent, now_ms: int) -> None:
+        """Read the deadlines, the state and the status of the agent again."""
+        self._expiry.update(agent)
+        self._offline.update(agent)
+        if agent.is_available(now_ms):
+            self._unavailable.discard(agent.name)
+        else:
+            self._unavailable.add(agent.name)
+
+    def remove(self, agent: Agent) -> None:
+        """Remove an agent."""
+        agent.gone = True
+        if self.by_name.get(agent.name) is not agent:
+            return
+        self._count(agent, -1)
+        del self.by_name[agent.name]
+        del self._by_slot[agent.key[:2]][agent.name]
+        self.by_doc.pop(agent.doc, None)
+        self._unavailable.discard(agent.name)
+        self._unindex(agent)
+        if self._names is not None:
+            del self._names[bisect_left(self._names, agent.name)]
+        self._expiry.drop_gone(len(self))
+        self._offline.drop_gone(len(self))
+
+    def _unindex(self, agent: Agent) -> None:
+        shared = self._shared.get(agent.mailbox, {})
+        shared.pop(agent.name, None)
+        if self._by_mailbox.get(agent.mailbox) is agent:
+            del self._by_mailbox[agent.mailbox]
+            if shared:
+                self._by_mailbox[agent.mailbox] = next(reversed(shared.values()))
+        if len(shared) == 1:
+            del self._shared[agent.mailbox]
+        for tag in agent.tags:
+            tagged = self._by_tag.get(tag)
+            if tagged is not None:
+                tagged.pop(agent.name, None)
+                if not tagged:
+                    del self._by_tag[tag]
+
+    def expire(self, now_ms: int) -> list[Agent]:
+        """Remove and return the expired agents.
+
+        Also mark the agents as unavailable whose heartbeats are missing.
+        """
+        expired = list(self._expiry.pop_due(now_ms))
+        for agent in expired:
+            self.remove(agent)
+        self._unavailable.update(agent.name for agent in self._offline.pop_due(now_ms))
+        return expired
+
+    @property
+    def available(self) -> int:
+        """Number of available agents at the time of the last `expire`."""
+        return len(self.by_name) - len(self._unavailable)
+
+    @property
+    def newest_order(self) -> int:
+        """The `order` of the newest agent; 0 if there is none."""
+        return next((agent.order for agent in self.newest_first()), 0)
+
+    def count_newer(self, order: int) -> int:
+        """Number of agents that first registered after the one with this `order`."""
+        return sum(1 for _ in takewhile(lambda agent: agent.order > order, self.newest_first()))
+
+    def newest_first(self) -> Iterator[Agent]:
+        """All agents in reverse order of their first registration."""
+        if not self._is_in_order:
+            self.by_name = dict(sorted(self.by_name.items(), key=lambda item: item[1].order))
+            self._is_in_order = True
+        return reversed(self.by_name.values())
+
+    def matching(self, params: DiscoverParams, now_ms: int) -> Iterator[Agent]:
+        """The agents that pass the filters of a DISCOVER, newest first."""
+        if params.name:
+            agent = self.by_name.get(params.name)
+            candidates: Iterable[Agent] = (agent,) if agent is not None else ()
+        elif params.tags:
+            tagged = min((self._by_tag.get(tag, {}) for tag in params.tags), key=len)
+            candidates = sorted(tagged.values(), key=lambda each: -each.order)
+        elif params.prefix:
+            candidates = sorted(self._with_prefix(params.prefix), key=lambda each: -each.order)
+        else:
+            candidates = self.newest_first()
+        return (agent for agent in candidates if self.matches(agent, params, now_ms))
+
+    def matches(self, agent: Agent, params: DiscoverParams, now_ms: int) -> bool:
+        """Whether an agent passes the filters. Without a filter for status or state, it must be available."""
+        if agent.gone or now_ms >= agent.expires_ms:
+            return False
+        if not params.has_filter:
+            return agent.is_available(now_ms)
+        if (params.name and agent.name != params.name) or not agent.name.startswith(params.prefix):
+            return False
+        if not params.tags.issubset(agent.tags):
+            return False
+        if params.state != agent.state and (params.state or agent.state == REVOKED):
+            return False
+        if params.statuses:
+            return status_matches(params.statuses, agent.status_at(now_ms))
+        return params.state == REVOKED or agent.is_available(now_ms)
+
+    def _with_prefix(self, prefix: str) -> Iterator[Agent]:
+        if self._names is None:
+            self._names = sorted(self.by_name)
+        for index in range(bisect_left(self._names, prefix), len(self._names)):
+            name = self._names[index]
+            if not name.startswith(prefix):
+                return
+            yield self.by_name[name]
+
+    def load(self, agents: list[Agent], now_ms: int) -> None:
+        """Add stored agents: all of them after a restart, or those of a slot that this broker now leads."""
+        self._names = None
+        self._is_in_order = not self.by_name
+        for agent in sorted(agents, key=lambda each: each.order):
+            self._add(agent)
+            self.refresh(agent, now_ms)
+
+    def drop_slot(self, slot: bytes) -> list[Agent]:
+        """Remove and return the agents of a slot. `slot` is the beginning of their keys."""
+        agents = list(self._by_slot.get(slot, {}).values())
+        if agents:
+            self._names = None  # sorting the names again is faster than removing them one by one
+        for agent in agents:
+            self.remove(agent)
+        return agents
+
+    def owner_of(self, address: str) -> Agent | None:
+        """The agent for which this address is reserved: the first one that has registered it, and may create the mailbox."""
+        named, other = self.by_name.get(address), self._by_mailbox.get(address)
+        agents = list(self._shared.get(address, {}).values()) or ([other] if other is not None else [])
+        if named is not None and named.mailbox == address:
+            agents.append(named)
+        first = min(agents, key=lambda agent: (agent.mailbox_order, agent.name), default=None)
+        return first if first is not None and first.mailbox_order != _NEVER else None
+
+    def find(self, name: str, *, by_mailbox: bool) -> Agent | None:
+        """The agent with this name.
+
+        If there is none and `by_mailbox` is True, the agent with this mailbox.
+        """
+        agent = self.by_name.get(name)
+        return agent if agent is not None or not by_mailbox else self._by_mailbox.get(name)

@@ -1,0 +1,222 @@
+"""The threads of the registry: one makes agents searchable, one ranks them, and one embeds the messages of sessions.
+
+Before the first agent, this module imports and loads nothing large, so a broker that only transports messages
+does not pay for the search. Callbacks run on the event loop.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from broker_node.registry.jobs import (
+    EmbedJob,
+    IndexJob,
+    Job,
+    LoadJob,
+    LoadTracker,
+    RemoveJob,
+    SearchJob,
+    SearchQuery,
+    SearchResult,
+    TextsJob,
+    TextVectors,
+)
+from broker_node.registry.worker import Worker
+from broker_node.storage.interface import Store
+from mq9.clock import Clock
+from mq9.settings import Settings
+
+if TYPE_CHECKING:
+    from broker_node.registry.embedder import Embedder
+    from broker_node.registry.engine import SearchEngine
+    from broker_node.registry.indexer import Indexer
+    from broker_node.registry.vector_records import VectorRecord
+
+JOBS_PER_GROUP: Final = 32  # registrations that share one commit of the text index
+SEARCHES_PER_GROUP: Final = 16  # searches that share one run of the model
+LOADING_WAIT_S: Final = 2.0  # after a restart, searches wait this long for the indexes and then use what is loaded
+
+Result = TypeVar("Result")
+MakeEmbedder = Callable[[Settings, Clock], "Embedder | None"]
+
+
+def limit_numpy_threads() -> None:
+    """Call this before numpy is imported, because its linear algebra library reads the variable then.
+
+    By default the library starts one thread per processor. On a busy machine these threads wait for each other a hundred times
+    longer than our products take.
+    """
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
+
+class Background:
+    """Indexing and ranking outside of the event loop."""
+
+    def __init__(
+        self,
+        store: Store,
+        settings: Settings,
+        clock: Clock,
+        call_soon_threadsafe: Callable[[Callable[[], None]], object],
+        store_vectors: Callable[[int, bytes, VectorRecord], None],
+        make_embedder: MakeEmbedder | None = None,
+    ) -> None:
+        """`store_vectors(doc, key, record)` runs on the event loop.
+
+        `make_embedder` replaces the model of the settings.
+        """
+        self._store = store
+        self._settings = settings
+        self._clock = clock
+        self._call_soon = call_soon_threadsafe
+        self._store_vectors = store_vectors
+        self._make_embedder = make_embedder
+        self.engine: SearchEngine | None = None  # the indexing thread creates both with its first job
+        self.indexer: Indexer | None = None
+        self._has_engine = threading.Event()
+        self._loads = LoadTracker()
+        self._closed = False
+        self._embedder: Embedder | None = None
+        self._embedder_lock = threading.Lock()
+        self.texts: Worker[TextsJob] = Worker("mq9-context", self._embed_texts, self._texts_failed, group_max=1)
+        self.jobs: Worker[Job] = Worker("mq9-index", self._index, self._index_failed, group_max=JOBS_PER_GROUP, idle=self._idle)
+        self.searches: Worker[SearchJob | EmbedJob] = Worker(
+            "mq9-rank", self._search, self._search_failed, group_max=SEARCHES_PER_GROUP
+        )
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether all stored agents are searchable. Keyword searches then need no other thread."""
+        return self.engine is not None and self._loads.is_complete
+
+    def submit(self, job: Job) -> None:
+        """Give a job to the indexing thread, which executes jobs in order."""
+        if isinstance(job, LoadJob):
+            self._loads.start()
+        self.jobs.submit(job)
+
+    def search_keywords(self, query: SearchQuery) -> SearchResult:
+        """Rank by keywords on the calling thread. Only allowed if `is_ready`."""
+        assert self.engine is not None
+        return self.engine.search_keywords(query)
+
+    def close(self) -> None:
+        """End the threads. Jobs that are still in the queues fail, so every callback is called."""
+        self._closed = True
+        self.jobs.close()
+        self.searches.close()
+        self.texts.close()
+        if self._embedder is not None:
+            self._embedder.close()
+
+    def _shared_embedder(self) -> Embedder | None:
+        """The model for all threads; None if the settings name none."""
+        limit_numpy_threads()
+        from broker_node.registry.embedder import make_embedder  # noqa: PLC0415  numpy and tantivy take 0.1 s and 40 MB
+
+        with self._embedder_lock:
+            self._embedder = self._embedder or (self._make_embedder or make_embedder)(self._settings, self._clock)
+            return self._embedder
+
+    def _complete(self, results: Sequence[tuple[Callable[[Result | None], None], Result | None]]) -> None:
+        """Call each callback with its result on the event loop, all in one turn of the loop."""
+
+        def call() -> None:
+            for done, result in results:
+                done(result)
+
+        self._call_soon(call)
+
+    def _fail(self, callbacks: Sequence[Callable[[None], None]]) -> None:
+        """Call the callbacks without a result.
+
+        `close` runs on the event loop, which may not run later: then call them now.
+        """
+
+        def call() -> None:
+            for done in callbacks:
+                done(None)
+
+        if self._closed:
+            call()
+        else:
+            self._call_soon(call)
+
+    # --- The indexing thread ----------------------------------------------------------------------------------
+
+    def _index(self, jobs: list[Job]) -> None:
+        indexer = self.indexer or self._make_indexer()
+        for job in jobs:
+            if isinstance(job, LoadJob):
+                indexer.load(job.stored)
+        registered = [job for job in jobs if isinstance(job, IndexJob)]
+        removed = {doc for job in jobs if isinstance(job, RemoveJob) for doc in job.docs}
+        if registered or removed:
+            records = indexer.index([job for job in registered if job.doc not in removed], removed)
+            self._complete([(job.done, records.get(job.doc)) for job in registered])
+            indexer.load_step()  # searches wait for the load, so it must continue even if registrations never pause
+
+    def _idle(self) -> float | None:
+        return self.indexer.idle() if self.indexer is not None else None
+
+    def _make_indexer(self) -> Indexer:
+        embedder = self._shared_embedder()
+        from broker_node.registry.engine import SearchEngine  # noqa: PLC0415  see `_shared_embedder`
+        from broker_node.registry.indexer import Indexer  # noqa: PLC0415  see above
+
+        engine = SearchEngine(embedder)
+
+        def store_vectors(doc: int, key: bytes, record: VectorRecord) -> None:
+            self._call_soon(partial(self._store_vectors, doc, key, record))
+
+        self.indexer = Indexer(engine, self._store, store_vectors, self._loads)
+        self.engine = engine
+        self._has_engine.set()
+        return self.indexer
+
+    def _index_failed(self, jobs: list[Job]) -> None:
+        self._fail([job.done for job in jobs if isinstance(job, IndexJob)])
+
+    # --- The ranking thread -----------------------------------------------------------------------------------
+
+    def _search(self, jobs: list[SearchJob | EmbedJob]) -> None:
+        self._has_engine.wait(LOADING_WAIT_S)
+        engine = self.engine
+        if engine is None:
+            self._search_failed(jobs)
+            return
+        for job in jobs:
+            if isinstance(job, EmbedJob):
+                self._complete([(job.done, engine.embed_query(job.text))])
+        searches = [job for job in jobs if isinstance(job, SearchJob)]
+        if not searches:
+            return
+        is_loading = not self._loads.wait(LOADING_WAIT_S)
+        results = engine.search([job.query for job in searches])
+        for result in results:
+            result.loading = is_loading
+        if any(result.mode != job.query.mode for result, job in zip(results, searches, strict=True)):
+            self.jobs.wake()  # the agents have no vectors of the current model; the indexer must embed them
+        self._complete([(job.done, result) for job, result in zip(searches, results, strict=True)])
+
+    def _search_failed(self, jobs: list[SearchJob | EmbedJob]) -> None:
+        self._fail([job.done for job in jobs])
+
+    # --- The thread for the messages of sessions --------------------------------------------------------------
+
+    def _embed_texts(self, jobs: list[TextsJob]) -> None:
+        embedder = self._shared_embedder()
+        from broker_node.registry.relevance import embed  # noqa: PLC0415  see `_shared_embedder`
+
+        for job in jobs:
+            vectors: TextVectors | None = embed(embedder, job.query, job.texts) if embedder is not None else None
+            self._complete([(job.done, vectors)])
+        if embedder is not None and self.indexer is None:
+            embedder.probe()  # with agents, the indexing thread does this
+
+    def _texts_failed(self, jobs: list[TextsJob]) -> None:
+        self._fail([job.done for job in jobs])

@@ -1,0 +1,177 @@
+"""Execution of DISCOVER: filters, ranking, pages, and loading the agents of a page.
+
+The search engine ranks document numbers. This module maps them to agents, and drops the agents that do not
+exist any more or do not pass the filters at that moment. It replies to keyword queries and lists immediately.
+Queries that need the embedding model run on the ranking thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from broker_node.registry.agents import Agent, AgentTable
+from broker_node.registry.background import Background
+from broker_node.registry.flatten import flatten
+from broker_node.registry.jobs import Frequencies, QueryVectors, SearchJob, SearchQuery, SearchResult
+from broker_node.registry.paging import KEPT_DEPTH, Ranking, RankingCache
+from broker_node.registry.replies import AgentView, discover_reply
+from broker_node.registry.requests import DiscoverParams
+from broker_node.registry.rows import read_registration, read_report, read_version
+from broker_node.storage.interface import Store
+from mq9.clock import Clock
+from mq9.errors import Mq9Error, error
+from mq9.shares import share_of_one
+
+SEARCHES_WAITING_MAX: Final = 1000  # searches that wait for the ranking thread; the broker rejects further ones
+FIRST_PAGE_SPARE: Final = 32  # hits beyond page 1 that replace dropped ones; most clients never request page 2
+EXPLAINED_MAX: Final = 50  # agents of a page; each takes about 0.1 ms on the event loop
+DEPTH_FACTOR: Final = 8  # if too few hits remain, the next search is this much deeper
+
+OnReply = Callable[[Mq9Error | None, bytes], None]
+OnRanked = Callable[[Ranking[Agent]], None]
+OnFailure = Callable[[Mq9Error], None]
+
+
+@dataclass(frozen=True, slots=True)
+class RankRequest:
+    """Rank agents until at least `needed` of them pass the filters. `depth` is the limit of the first search.
+
+    In a cluster, another broker sends the request. `newest` excludes agents with a higher `order` (0: none);
+    see SearchQuery for `frequencies` and `vectors`.
+    """
+
+    params: DiscoverParams
+    needed: int
+    depth: int
+    newest: int = 0
+    frequencies: Frequencies | None = None
+    vectors: QueryVectors | None = None
+    user: str = ""  # whose searches take turns with those of others
+
+
+class Discovery:
+    """Reads the table and the store, and changes neither."""
+
+    def __init__(self, table: AgentTable, store: Store, clock: Clock, background: Background) -> None:
+        self._table = table
+        self._store = store
+        self._clock = clock
+        self._background = background
+        self._rankings: RankingCache[Agent] = RankingCache()
+
+    def discover(self, params: DiscoverParams, connection_id: int, done: OnReply, user: str = "") -> None:
+        """Call `done(None, reply)`, either immediately or after the ranking."""
+        earlier = self._rankings.find(connection_id, params, self._clock.wall_ms()) if params.page else None
+        if earlier is not None and earlier.covers(params):
+            done(None, self._reply(params, earlier))
+            return
+
+        def on_ranked(ranking: Ranking[Agent]) -> None:
+            whole = ranking if earlier is None else earlier.extend(ranking)
+            self._rankings.keep(connection_id, params, whole)
+            done(None, self._reply(params, whole))
+
+        # `extend` drops the agents that are newer than the earlier ranking, so the search must return that
+        # many more.
+        needed = params.depth + (self._table.count_newer(earlier.newest) if earlier is not None else 0)
+        depth = max(needed, KEPT_DEPTH) if params.page or params.mode == "list" else needed + FIRST_PAGE_SPARE
+        self.rank(RankRequest(params, needed, depth, user=user), on_ranked, lambda failure: done(failure, b""))
+
+    def rank(self, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
+        """Rank the agents that pass the filters.
+
+        Calls one of the callbacks, either immediately or after the search.
+        """
+        if request.params.mode == "list":
+            on_ranked(self._list(request.params, request.depth))
+        elif not len(self._table):
+            on_ranked(self._ranking([], request.params.mode, 0, complete=True))
+        else:
+            self._search(request, on_ranked, on_failure)
+
+    def _list(self, params: DiscoverParams, depth: int) -> Ranking[Agent]:
+        matching = self._table.matching(params, self._clock.wall_ms())
+        hits = [(agent, 0.0) for agent in islice(matching, depth)]
+        more = sum(1 for _ in matching) if params.has_filter else self._table.available - len(hits)
+        return self._ranking(hits, "list", len(hits) + max(0, more), complete=len(hits) < depth)
+
+    def _search(self, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
+        params, only = request.params, None
+        if params.has_filter or 2 * self._table.available < len(self._table):
+            only = [agent.doc for agent in self._table.matching(params, self._clock.wall_ms())]
+        query = SearchQuery(
+            params.query, params.mode, request.depth, only, request.frequencies, request.vectors, params.min_score, params.explain
+        )
+        self._submit(query, request, on_ranked, on_failure)
+
+    def _on_result(
+        self, query: SearchQuery, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure, result: SearchResult | None
+    ) -> None:
+        if result is None:
+            on_failure(error("UNAVAILABLE", reason="the registry is closing or could not rank the agents"))
+            return
+        hits = list(self._hits(result, request.params))
+        if len(hits) < request.needed and not result.complete and query.depth <= len(result.docs):
+            # Too many of the best agents are gone or do not pass the filters.
+            query.depth *= DEPTH_FACTOR
+            self._submit(query, request, on_ranked, on_failure)
+            return
+        known = self._table.available if query.only is None else len(query.only)
+        total = len(hits) if result.complete else min(result.matches, known)
+        on_ranked(self._ranking(hits, result.mode, total, complete=result.complete, partial=result.loading))
+
+    def _submit(self, query: SearchQuery, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
+        on_result = partial(self._on_result, query, request, on_ranked, on_failure)
+        searches = self._background.searches
+        others = len(searches) - searches.waiting(request.user)
+        if query.mode == "keyword" and self._background.is_ready:
+            on_result(self._background.search_keywords(query))
+        elif searches.waiting(request.user) >= share_of_one(SEARCHES_WAITING_MAX, others):
+            on_failure(error("LIMIT_EXCEEDED", reason=f"{SEARCHES_WAITING_MAX} queries are waiting"))
+        else:
+            searches.submit(SearchJob(query, on_result), request.user)
+
+    def _hits(self, result: SearchResult, params: DiscoverParams) -> Iterator[tuple[Agent, float]]:
+        """The agents of the documents that still exist, are current, and pass the filters."""
+        now_ms = self._clock.wall_ms()
+        for doc, score in zip(result.docs, result.scores, strict=True):
+            agent = self._table.by_doc.get(doc)
+            if agent is not None and self._table.matches(agent, params, now_ms):
+                yield agent, score
+
+    def _ranking(
+        self, hits: list[tuple[Agent, float]], mode: str, total: int, *, complete: bool, partial: bool = False
+    ) -> Ranking[Agent]:
+        return Ranking(hits, complete, total, mode, self._clock.wall_ms(), self._table.newest_order, partial)
+
+    def _reply(self, params: DiscoverParams, ranking: Ranking[Agent]) -> bytes:
+        now_ms = self._clock.wall_ms()
+        hits = [hit for hit in ranking.page(params) if self._table.matches(hit[0], params, now_ms)]
+        views = [view for agent, score in hits if (view := self.view(agent, score, params.version)) is not None]
+        for view in views[:EXPLAINED_MAX]:
+            self.explain(view, params)
+        return discover_reply(views, now_ms, total=ranking.total, page=params.page + 1, limit=params.limit, mode=ranking.mode)
+
+    def explain(self, view: AgentView, params: DiscoverParams) -> None:
+        """Add to an agent why it matches, if the client requested this."""
+        engine = self._background.engine
+        if params.explain and params.query and engine is not None:
+            card = flatten(view.agent.name, msgspec.json.decode(view.registration.body))
+            view.match = engine.explain(params.query, view.agent.doc, card)
+
+    def view(self, agent: Agent, score: float, version: str = "") -> AgentView | None:
+        """Load the registration of an agent.
+
+        None if it is gone or damaged, or if the agent never had this version.
+        """
+        key = agent.key
+        registration = read_version(self._store, key, version) if version else read_registration(self._store, key)
+        if registration is None:
+            return None
+        return AgentView(agent, registration, read_report(self._store, key), score, shift_ms=self._clock.shift_ms)

@@ -1,0 +1,164 @@
+"""The current embedding model: the configured provider or its fallback, and a cache of recent texts.
+
+Each model has its own vector space. After a change of the model, the indexer embeds every agent again in the
+background, and meanwhile searches rank by keywords. The return to the previous model is fast, because the
+store contains the vectors of both.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import OrderedDict
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from broker_node.registry.embedding import Blend, EmbeddingFailed, EmbeddingProvider, Vectors, WordLlama
+from broker_node.registry.embedding_http import HttpEmbedding
+from broker_node.registry.multilingual import LocalModel
+from mq9.clock import Clock
+from mq9.settings import Settings
+
+log = logging.getLogger("mq9.registry")
+
+RETRY_S_MIN: Final = 30.0  # a change of the model embeds all agents again, so it must not follow every short failure
+RETRY_S_MAX: Final = 600.0
+CACHED_TEXTS: Final = 2048  # 3 MB; agents often register the same texts again, and clients often repeat queries
+
+
+class Embedded(NamedTuple):
+    """Vectors, and the name of their space: model and number of dimensions.
+
+    Vectors of different spaces are not comparable.
+    """
+
+    space: str
+    vectors: Vectors
+
+
+class Embedder:
+    """Thread-safe. Without a `fallback`, there are no vectors while the provider fails."""
+
+    def __init__(self, provider: EmbeddingProvider, fallback: EmbeddingProvider | None, clock: Clock) -> None:
+        self._provider = provider
+        self._fallback = fallback
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._retry_at_s = 0.0
+        self._retry_s = RETRY_S_MIN
+        self._cache: OrderedDict[tuple[str, bool, str], Vectors] = OrderedDict()
+        self.is_failing = False  # True while the configured provider does not work
+        self.texts_embedded = 0  # without texts from the cache
+
+    @property
+    def model_id(self) -> str:
+        """The model that embeds the next text."""
+        return self._current().model_id
+
+    def embed(self, texts: list[str], *, query: bool = False, is_private: bool = False) -> Embedded:
+        """Embed texts with the current model. Raises EmbeddingFailed if no model works. Private texts are not cached."""
+        provider = self._current()
+        if provider is self._provider and self.is_failing and self._clock.monotonic_s() < self._retry_at_s:
+            raise EmbeddingFailed("the model has just failed")
+        try:
+            return self._embed(provider, texts, query=query, is_private=is_private)
+        except EmbeddingFailed as failure:
+            if provider is self._provider:
+                self._on_failure(failure)
+            if provider is not self._provider or self._fallback is None:
+                raise
+        return self._embed(self._fallback, texts, query=query, is_private=is_private)
+
+    def probe(self) -> None:
+        """Test the configured provider if it has failed and its retry time has come.
+
+        This may block, so queries must not call it.
+        """
+        if not self.is_failing or self._clock.monotonic_s() < self._retry_at_s:
+            return
+        try:
+            self._provider.embed(["ready"])
+        except EmbeddingFailed as failure:
+            self._on_failure(failure)
+            return
+        with self._lock:
+            self.is_failing = False
+            self._retry_s = RETRY_S_MIN
+        log.info("embedding by %s works again", self._provider.model_id)
+
+    def close(self) -> None:
+        """Release the models. Do not embed afterwards."""
+        self._provider.close()
+        if self._fallback is not None:
+            self._fallback.close()
+
+    def _current(self) -> EmbeddingProvider:
+        return self._fallback if self.is_failing and self._fallback is not None else self._provider
+
+    def _on_failure(self, failure: EmbeddingFailed) -> None:
+        """The configured provider failed."""
+        with self._lock:
+            now_s = self._clock.monotonic_s()
+            if not self.is_failing:
+                self.is_failing = True
+                fallback = self._fallback.model_id if self._fallback else "only keywords"
+                log.warning("embedding by %s failed: %s; using %s", self._provider.model_id, failure, fallback)
+            elif now_s >= self._retry_at_s:
+                self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
+            self._retry_at_s = now_s + self._retry_s
+
+    def _embed(self, provider: EmbeddingProvider, texts: list[str], *, query: bool, is_private: bool) -> Embedded:
+        if not texts:
+            return Embedded("", np.zeros((0, 0), np.float32))
+        model_id = provider.model_id
+        vectors = {} if is_private else self._cached(model_id, texts, query=query)
+        missing = list(dict.fromkeys(text for text in texts if text not in vectors))
+        if missing:
+            # The store contains half precision. Rounding at once keeps the scores the same before and after a
+            # restart.
+            rows = provider.embed(missing, query=query).astype(np.float16).astype(np.float32)
+            embedded = dict(zip(missing, rows, strict=True))
+            if not is_private:
+                self._cache_vectors(model_id, embedded, query=query)
+            vectors |= embedded
+        rows = np.stack([vectors[text] for text in texts])
+        return Embedded(f"{model_id}/{rows.shape[1]}", rows)
+
+    def _cached(self, model_id: str, texts: list[str], *, query: bool) -> dict[str, Vectors]:
+        vectors = {}
+        with self._lock:
+            for text in texts:
+                vector = self._cache.get((model_id, query, text))
+                if vector is not None:
+                    self._cache.move_to_end((model_id, query, text))
+                    vectors[text] = vector
+        return vectors
+
+    def _cache_vectors(self, model_id: str, vectors: dict[str, Vectors], *, query: bool) -> None:
+        with self._lock:
+            self.texts_embedded += len(vectors)
+            for text, vector in vectors.items():
+                self._cache[model_id, query, text] = vector
+            while len(self._cache) > CACHED_TEXTS:
+                self._cache.popitem(last=False)
+
+
+def make_embedder(settings: Settings, clock: Clock) -> Embedder | None:
+    """The embedder of the settings. None if agents are only ranked by keywords. This loads no model yet."""
+    choice = settings.embedding
+    if choice == "none":
+        return None
+    local = LocalModel()
+    provider: EmbeddingProvider = local
+    if choice == "wordllama":
+        provider = WordLlama()
+    elif choice == "blend":
+        provider = Blend(LocalModel(), WordLlama())
+    elif choice == "http" and settings.embedding_url:
+        provider = HttpEmbedding(
+            settings.embedding_url, settings.embedding_model, settings.embedding_key, settings.embedding_timeout_s, clock
+        )
+    elif choice == "http":
+        log.error("--embedding http needs --embedding-url; using the local model")
+    return Embedder(provider, local if provider is not local else None, clock)

@@ -1,0 +1,101 @@
+"""Stable pages: page 2 continues page 1, even if agents register or disappear between the two requests.
+
+The broker ranks the agents for page 1 and keeps the ranking for a while, by connection and query. Later pages
+are parts of this ranking, without the agents that do not exist any more. New agents appear when the client
+requests page 1 again. For a page beyond the end of the ranking, the broker ranks again and appends the agents
+that are not in the ranking yet.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass, replace
+from hashlib import blake2b
+from typing import Final, Generic, Protocol, TypeVar
+
+from broker_node.registry.requests import DiscoverParams
+
+KEPT_DEPTH: Final = 1000  # hits that the broker ranks and keeps if the page itself needs fewer
+KEPT_RANKINGS: Final = 256  # fewer if they are deeper: all together have as many hits as 256 rankings of KEPT_DEPTH
+KEPT_MS: Final = 60_000
+QUERY_KEY_CHARS_MAX: Final = 256  # for a longer query, the key contains its digest
+ANY_CONNECTION: Final = -1
+
+RankingKey = tuple[int, DiscoverParams]
+
+
+class HasOrder(Protocol):
+    """An agent of this broker, or a reference to an agent of another broker."""
+
+    @property
+    def order(self) -> int: ...
+
+    def __hash__(self) -> int: ...
+
+
+Entry = TypeVar("Entry", bound=HasOrder)
+
+
+@dataclass(slots=True)
+class Ranking(Generic[Entry]):
+    """The hits of a query at the time `made_ms`, best first."""
+
+    hits: list[tuple[Entry, float]]
+    complete: bool  # there are no further hits
+    total: int
+    mode: str
+    made_ms: int
+    newest: int  # `order` of the newest agent at that time
+    partial: bool = False  # some agents were not searchable yet, or some brokers of the cluster did not reply
+
+    def covers(self, params: DiscoverParams) -> bool:
+        """Whether the ranking contains the requested page."""
+        return self.complete or len(self.hits) >= params.depth
+
+    def page(self, params: DiscoverParams) -> list[tuple[Entry, float]]:
+        """The hits of the requested page. The caller drops the agents that do not exist any more."""
+        return self.hits[params.depth - params.limit : params.depth]
+
+    def extend(self, deeper: Ranking[Entry]) -> Ranking[Entry]:
+        """This ranking with the further hits of a deeper one, except agents that are newer than this ranking."""
+        known = {agent for agent, _ in self.hits}
+        hits = self.hits + [hit for hit in deeper.hits if hit[0] not in known and hit[0].order <= self.newest]
+        return replace(self, hits=hits, complete=deeper.complete, total=deeper.total, partial=self.partial or deeper.partial)
+
+
+class RankingCache(Generic[Entry]):
+    """Rankings for later pages, by connection and query.
+
+    A connection without a ranking of its own continues the newest ranking of the same query.
+    """
+
+    def __init__(self) -> None:
+        self._rankings: OrderedDict[RankingKey, Ranking[Entry]] = OrderedDict()
+        self._hits = 0  # of all rankings
+
+    def keep(self, connection_id: int, params: DiscoverParams, ranking: Ranking[Entry]) -> None:
+        """Store a ranking if it has more than one page."""
+        if ranking.complete and len(ranking.hits) <= params.limit:
+            return
+        for key in (_key(connection_id, params), _key(ANY_CONNECTION, params)):
+            self._drop(key)
+            self._rankings[key] = ranking
+            self._hits += len(ranking.hits)
+        while len(self._rankings) > 2 * KEPT_RANKINGS or self._hits > 2 * KEPT_RANKINGS * KEPT_DEPTH:
+            self._drop(next(iter(self._rankings)))
+
+    def _drop(self, key: RankingKey) -> None:
+        dropped = self._rankings.pop(key, None)
+        self._hits -= len(dropped.hits) if dropped is not None else 0
+
+    def find(self, connection_id: int, params: DiscoverParams, now_ms: int) -> Ranking[Entry] | None:
+        """The ranking that a later page continues, if the cache still has it."""
+        ranking = self._rankings.get(_key(connection_id, params)) or self._rankings.get(_key(ANY_CONNECTION, params))
+        return ranking if ranking is not None and now_ms - ranking.made_ms <= KEPT_MS else None
+
+
+def _key(connection_id: int, params: DiscoverParams) -> RankingKey:
+    query = params.query
+    if len(query) > QUERY_KEY_CHARS_MAX:
+        query = blake2b(query.encode("utf-8", "replace"), digest_size=16).hexdigest()
+    return connection_id, replace(params, page=0, query=query)

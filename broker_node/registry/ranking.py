@@ -1,0 +1,77 @@
+"""The ranking formula, and the texts that represent an agent and a query.
+
+    meaning(q, a) = 0.7 * best(q, a) + 0.3 * max over clauses c of q of best(c, a)      (best(q, a) if q has one clause)
+    best(t, a)    = max over the vectors v of a of cosine(t, v)
+    score(q, a)   = 0.7 * meaning(q, a) + 0.3 * strength(BM25(q, a))                    (strength: text_index.py)
+
+A score depends only on the query and the agent, not on the other results. Therefore a cluster can merge the
+results of several brokers by score. Small changes of the weights do not change the quality; docs/decisions
+contains the measurements.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import islice
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from broker_node.registry.analysis import split_camel_case, word_count
+from broker_node.registry.embedding import Vectors
+from broker_node.registry.flatten import CardText, first_sentence
+
+MEANING_SHARE: Final = 0.7  # the quality is the same from 0.65 to 0.8
+CLAUSE_SHARE: Final = 0.3  # the quality is the same from 0.2 to 0.5; the clauses improve queries that describe two tasks
+CLAUSES_MAX: Final = 12  # of one query; limits the time for embedding it
+CLAUSE_WORDS_MIN: Final = 3
+VECTORS_MAX: Final = 32  # of one agent: first the agent itself, then its skills, then their examples
+QUERY_CHARS_MAX: Final = 8192  # characters of a query that are embedded; the model reads 128 tokens of each clause
+
+_CLAUSE_END: Final = re.compile(r"(?<=[.!?;؟؛।])\s+|(?<=[。！？；，])|[,،]\s+|\n+|\s(?:and|then|also|but)\s+")
+
+
+class Source(NamedTuple):
+    """Where an embedded text is from: a skill, or the agent itself if `skill` is empty."""
+
+    skill: str
+    sentence: str
+
+
+def meaning_texts(card: CardText) -> dict[str, Source]:
+    """The different texts of an agent that are embedded, at most VECTORS_MAX, in the order of the vectors.
+
+    The text of a skill contains the name of the agent, because skill names like `search` or `load` mean
+    little alone. It contains only the first sentence of the description, because the rest usually describes
+    arguments. Examples are requests in the words of a user, so they are embedded without additions.
+    """
+    name = split_camel_case(card.title or card.name)
+    about = " ".join(part for part in (card.description, ", ".join(card.tags)) if part) or card.other
+    texts = {f"{name}: {about}" if about else name: Source("", about or name)}
+    for skill in card.skills:
+        sentence = first_sentence(skill.description)
+        text = ": ".join(filter(None, (name, split_camel_case(skill.name), sentence)))
+        texts.setdefault(text, Source(skill.name, sentence or skill.name))
+    for skill in card.skills:
+        for example in skill.examples:
+            texts.setdefault(example, Source(skill.name, example))
+    return dict(islice(texts.items(), VECTORS_MAX))
+
+
+def query_texts(query: str) -> list[str]:
+    """The query, followed by its clauses if it has several.
+
+    A query that describes two tasks is not similar to the agents for either task, but its clauses are.
+    """
+    whole = query[:QUERY_CHARS_MAX].strip()
+    clauses = [clause.strip() for clause in _CLAUSE_END.split(whole)]
+    clauses = [clause for clause in dict.fromkeys(clauses) if word_count(clause) >= CLAUSE_WORDS_MIN]
+    return [whole, *clauses[:CLAUSES_MAX]] if len(clauses) > 1 else [whole]
+
+
+def meaning(best: Vectors) -> Vectors:
+    """One value for each agent, from its similarities (row) to the query and to each clause (columns)."""
+    whole: Vectors = best[:, 0]
+    if best.shape[1] == 1:
+        return whole
+    return np.asarray((1 - CLAUSE_SHARE) * whole + CLAUSE_SHARE * best[:, 1:].max(axis=1), np.float32)

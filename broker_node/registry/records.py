@@ -1,0 +1,111 @@
+"""The rows of agents on disk and their keys.
+
+    AGENT         agent key                        the current registration
+    AGENT         agent key | 00 'R'               the last REPORT since the registration, if any
+    AGENT         agent key | 00 'V' | revision    previous registrations, the newest VERSIONS_KEPT
+    AGENT_VECTOR  agent key                        vectors of at most two models
+
+An agent name contains no zero byte. Therefore all rows of an agent follow its registration and precede those
+of the next agent. The values are msgpack arrays with the checksum of `storage/records.py`. New fields at the
+end need no new format version.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, TypeVar
+
+import msgspec
+
+from broker_node.storage.records import seal, unseal
+from mq9.errors import error
+
+VERSIONS_KEPT: Final = 8  # previous registrations that a client can select by version
+
+ACTIVE: Final = "active"
+DEPRECATED: Final = "deprecated"
+REVOKED: Final = "revoked"
+STATES: Final = (ACTIVE, DEPRECATED, REVOKED)
+
+Record = TypeVar("Record")
+
+_VERSION: Final = b"\0V"
+_U32: Final = struct.Struct(">I")
+
+
+class Registration(msgspec.Struct, array_like=True, frozen=True):
+    """One accepted REGISTER. Times are milliseconds since 1970; durations are 0 if the client sent none.
+
+    `revision` counts the different bodies of the agent from 1. `label` is the version that the author of the
+    agent gives. `body` is the registered JSON object.
+    """
+
+    name: str
+    mailbox: str
+    mailbox_uri: str
+    revision: int
+    label: str
+    created_ms: int
+    updated_ms: int
+    ttl_s: int
+    heartbeat_s: int
+    state: str
+    status: str
+    tags: tuple[str, ...]
+    body: bytes
+    owner_hash: bytes = b""  # of the owner token in the mailbox address; empty: every client may change the agent
+    account: str = ""  # whose quotas apply if the broker creates the mailbox
+    may_create: bool = True  # whether the client was allowed to create the mailbox
+    mailbox_order: int = 0  # grows with the time at which the agent got this mailbox, see `order_at`; 0: when it was created
+
+
+class Report(msgspec.Struct, array_like=True, frozen=True):
+    """The last REPORT of an agent.
+
+    `ttl_s` and `heartbeat_s` are those of the registration if the REPORT has none.
+    """
+
+    last_seen_ms: int
+    ttl_s: int
+    heartbeat_s: int
+    state: str
+    status: str
+    body: bytes
+
+
+registration_decoder: Final = msgspec.msgpack.Decoder(Registration)
+report_decoder: Final = msgspec.msgpack.Decoder(Report)
+_encoder: Final = msgspec.msgpack.Encoder()
+
+
+def report_key(agent: bytes) -> bytes:
+    """The key of the last report. `agent` is the key of the agent."""
+    return agent + b"\0R"
+
+
+def version_key(agent: bytes, revision: int) -> bytes:
+    """The key of a previous registration."""
+    return agent + _VERSION + _U32.pack(revision)
+
+
+def version_range(agent: bytes) -> tuple[bytes, bytes]:
+    """The range (start, stop) of the keys of previous registrations."""
+    return agent + _VERSION, agent + _VERSION + b"\xff\xff\xff\xff\xff"
+
+
+def is_registration(key: bytes) -> bool:
+    """Whether the AGENT row with this key is a current registration."""
+    return b"\0" not in key[2:]  # the slot in front of the name may contain zero bytes
+
+
+def pack(key: bytes, record: msgspec.Struct) -> bytes:
+    """The value of a row, with its checksum."""
+    return seal(key, _encoder.encode(record))
+
+
+def decode(decoder: msgspec.msgpack.Decoder[Record], key: bytes, value: bytes) -> Record:
+    """The record in the value of a row. Raises DATA_DAMAGED."""
+    try:
+        return decoder.decode(unseal(key, value))
+    except msgspec.MsgspecError as failure:
+        raise error("DATA_DAMAGED", reason=f"agent record {key.hex()}: {failure}") from failure

@@ -1,0 +1,538 @@
+"""The registry of agents: REGISTER, REPORT, UNREGISTER and DISCOVER, on the thread of the event loop.
+
+The registry writes each change into the group commit. At the same time it gives a registration to the
+indexing thread. The registration becomes active, and the client receives its reply, when it is both durable
+and searchable. After this reply, every DISCOVER finds the agent by name, by keywords and by meaning; before
+it, none does. A removal becomes active when it is durable. It does not wait for the indexes, because every
+hit is checked against the table of agents.
+
+In a cluster an agent belongs to the slot of its name. Only the leader of the slot changes, lists, ranks and
+expires the agent (`load_slot`, `unload_slot`), and it writes through the commit of that slot. `shard.py`
+contains the functions for other brokers.
+
+`records.py` defines the rows, `background.py` receives the texts, and `agents.py` contains the active agents.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count, islice
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+import msgspec
+
+from broker_node.registry.agents import Agent, AgentTable, order_at
+from broker_node.registry.background import Background, MakeEmbedder
+from broker_node.registry.clients import NOBODY, MailboxOwner, OnMailboxOwner, Registrant
+from broker_node.registry.discovery import Discovery, OnReply
+from broker_node.registry.jobs import IndexJob, LoadJob, RemoveJob
+from broker_node.registry.records import (
+    ACTIVE,
+    Registration,
+    Report,
+    pack,
+    report_key,
+)
+from broker_node.registry.requests import AgentBody, parse_agent, parse_discover
+from broker_node.registry.rows import (
+    Claim,
+    OnDamaged,
+    load,
+    make_registration,
+    read_registration,
+    size_of,
+    stage_registration,
+    stage_removal,
+)
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import agent_key, slot_of
+from mq9 import limits
+from mq9.clock import Clock
+from mq9.errors import Mq9Error, error
+from mq9.protocol.agent_names import hashed_address
+from mq9.settings import Settings
+from mq9.shares import Shares
+
+if TYPE_CHECKING:
+    from broker_node.registry.vector_records import VectorRecord
+
+log = logging.getLogger("mq9.registry")
+
+PENDING_MAX: Final = 10_000  # registrations without a reply; the broker rejects further ones, and the client may retry
+PENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # the same for the size of their bodies
+
+Done = Callable[[Mq9Error | None], None]
+OnRegistered = Callable[[Mq9Error | None, str], None]  # with the address of the agent
+
+
+class Commit(Protocol):
+    """The group commit (storage/commit.py), or in a cluster the commit of one slot."""
+
+    @property
+    def batch(self) -> Batch: ...
+
+    def then(self, done: Callable[..., None], *args: Any) -> None: ...
+
+
+class AgentSpace(Protocol):
+    """How many bytes the users have on the disk, of agents and messages together."""
+
+    full: dict[str, str]  # accounts that may store nothing more -> the code of the error
+
+    def add_bytes(self, account: str, difference: int) -> None: ...
+
+
+CommitOf = Callable[[bytes], Commit | None]  # for an AGENT key; None if this broker does not lead its slot
+_U16: Final = struct.Struct(">H")
+_HEARTBEAT_BYTES: Final = 1024  # a REPORT up to this size needs no free space, so that a running agent does not become offline
+_encode: Final = msgspec.json.Encoder().encode
+
+
+@dataclass(slots=True, eq=False)
+class _Pending:
+    """A REGISTER without a reply. It becomes active when it is stored and indexed."""
+
+    agent: Agent
+    doc: int
+    registration: Registration
+    done: OnRegistered
+    is_stored: bool = False
+    is_indexed: bool = False
+    is_cancelled: bool = False  # another broker leads the slot now, and the client has received an error
+    report: Report | None = None  # a REPORT that arrived later
+    vectors: VectorRecord | None = None
+
+
+class Registry:
+    """All agents of this broker.
+
+    Every method runs on the thread of the event loop, and calls `done` there exactly once.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        commit: Commit,
+        clock: Clock,
+        settings: Settings,
+        call_soon_threadsafe: Callable[[Callable[[], None]], object],
+        make_embedder: MakeEmbedder | None = None,
+    ) -> None:
+        """`make_embedder` replaces the embedding model of the settings."""
+        self.table = AgentTable(settings.max_agents)
+        self._space: AgentSpace | None = None
+        self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, make_embedder)
+        self.discovery = Discovery(self.table, store, clock, self.background)
+        self.slots: dict[int, int] = {}  # in a cluster: the loaded slots, each with the number of its load
+        self._store = store
+        self._commit_of: CommitOf = lambda _: commit
+        self._slot_count = limits.SLOTS
+        self._clock = clock
+        self._settings = settings
+        self._docs = count(1)
+        self._load_ids = count(1)
+        self._last_order = 0
+        self._staged: dict[str, _Pending | None] = {}  # the newest change of a name that is not active yet; None: UNREGISTER
+        self._is_closed = False
+        self._in_progress: set[_Pending] = set()
+        self._pending = Shares(PENDING_MAX)  # registrations in progress
+        self._pending_bytes = Shares(PENDING_BYTES_MAX)
+        self._expired: dict[str, tuple[bytes, int]] = {}  # name -> key and revision of expired agents that still have rows
+
+    # --- Start and stop ---------------------------------------------------------------------------------------
+
+    def share_space(self, space: AgentSpace) -> None:
+        """Count the agents for the disk space of their users. Call this before `start` or `load_slot`."""
+        self._space = space
+        self.table.on_size = space.add_bytes
+
+    def start(self) -> None:
+        """Load all stored agents.
+
+        They are listed immediately; the indexing thread then makes them searchable.
+        """
+        self._load(load(self._store))
+
+    def join_cluster(self, commit_of: CommitOf, slot_count: int) -> None:
+        """Start as a member of a cluster. The registry is empty until `load_slot`."""
+        self._commit_of = commit_of
+        self._slot_count = slot_count
+
+    def load_slot(self, slot: int, on_damaged: OnDamaged = lambda _: None) -> None:
+        """Load the agents of a slot that this broker leads from now on.
+
+        The registry calls `on_damaged` for each damaged record.
+
+        The agents are listed immediately; searches wait until they are searchable. Agents could not report
+        while the slot had no leader, so the time for their heartbeats starts again.
+        """
+        self.unload_slot(slot)
+        self._load(load(self._store, _U16.pack(slot), on_damaged))
+        self.slots[slot] = next(self._load_ids)
+
+    def unload_slot(self, slot: int) -> None:
+        """Drop the agents of a slot that another broker leads.
+
+        Clients with a pending REGISTER receive UNAVAILABLE and retry.
+        """
+        if self.slots.pop(slot, None) is None:
+            return
+        prefix = _U16.pack(slot)
+        docs = [agent.doc for agent in self.table.drop_slot(prefix)]
+        self._expired = {name: row for name, row in self._expired.items() if not row[0].startswith(prefix)}
+        self._staged = {name: change for name, change in self._staged.items() if not self._key(name).startswith(prefix)}
+        for pending in [pending for pending in self._in_progress if pending.agent.key.startswith(prefix)]:
+            docs.append(pending.doc)
+            self._finish(pending)
+            pending.is_cancelled = True
+            pending.done(error("UNAVAILABLE", reason="the slot of this agent has moved to another broker"), "")
+        if docs:
+            self.background.submit(RemoveJob(docs))
+
+    def _load(self, agents: list[Agent]) -> None:
+        now_ms = self._clock.wall_ms()
+        for agent in agents:
+            agent.doc = next(self._docs)
+            agent.expect_heartbeat(self._settings.agent_heartbeat_s, max(now_ms, agent.last_seen_ms))
+            self._last_order = max(self._last_order, agent.order)
+        self.table.load(agents, now_ms)
+        self.expire()
+        current = [(agent.doc, agent.key) for agent in agents if not agent.gone]
+        if current:
+            self.background.submit(LoadJob(current))
+
+    def close(self) -> None:
+        """End the threads. Call this before the group commit is closed. Clients still get the replies to what is stored."""
+        self._is_closed = True
+        self.background.close()
+
+    def tick(self) -> None:
+        """Delete the rows of expired agents, a limited number per call. Call it a few times a second."""
+        self.expire()
+        names = list(islice(self._expired, limits.RECLAIM_PER_TICK))
+        commits = {id(commit): commit for name in names if (commit := self._delete_expired(name)) is not None}
+        for commit in commits.values():
+            commit.then(_log_failure)
+
+    # --- Commands ---------------------------------------------------------------------------------------------
+
+    def register(self, payload: bytes, done: OnRegistered, client: Registrant = NOBODY) -> None:
+        """Add or replace an agent. Raises if the request is wrong; later errors go to `done`."""
+        body = parse_agent(payload)
+        commit = self._commit_for(self._key(body.name))
+        now_ms = self.expire()
+        staged = self._staged.get(body.name)
+        if staged is None and body.name not in self.table.by_name:
+            self._check_room(client.account)
+        if not (self._pending.has_room(client.account) and self._pending_bytes.has_room(client.account, len(payload))):
+            raise error("LIMIT_EXCEEDED", reason=f"{len(self._in_progress)} registrations are waiting")
+        current = self._current(body.name)
+        if current is not None:
+            self._check_owner(body, current, client)
+        self._check_space(client.account)
+        claim = self._claim(body, current, client, now_ms)
+        registration = make_registration(body, claim, current, self._state(body.name), client.account, now_ms)
+        agent = self._agent_for(body.name, now_ms)
+        agent.presence = client.presence
+        stage_registration(commit.batch, agent.key, registration, current)
+        pending = _Pending(agent, next(self._docs), registration, done)
+        self._staged[body.name] = pending
+        self._in_progress.add(pending)
+        self._pending.add(registration.account)
+        self._pending_bytes.add(registration.account, len(registration.body))
+        if staged is None and current is not None and current.body == registration.body and self.background.is_ready:
+            pending.doc = agent.doc  # the body has not changed, so its document in the indexes is still valid
+            pending.is_indexed = True
+        else:
+            self._index(pending, upsert=current is not None)
+        commit.then(self._on_stored, pending)
+
+    def report(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
+        """Refresh an agent and store its report.
+
+        `name` replaces the name in the body. Raises AGENT_NOT_FOUND.
+        """
+        body = parse_agent(payload)
+        now_ms = self.expire()
+        agent, pending = self._find(name or body.name, by_mailbox=not name and not body.has_name)
+        previous = agent if pending is None else pending.registration
+        self._check_owner(body, previous, client)
+        commit = self._commit_for(agent.key)
+        report = Report(
+            last_seen_ms=now_ms,
+            ttl_s=previous.ttl_s if body.ttl_s is None else body.ttl_s,
+            heartbeat_s=previous.heartbeat_s if body.heartbeat_s is None else body.heartbeat_s,
+            state=body.state or self._state(agent.name),
+            status=body.status or "",
+            body=_encode(body.fields),
+        )
+        if len(report.body) > max(agent.report_bytes, _HEARTBEAT_BYTES):
+            self._check_space(agent.account)
+        key = report_key(agent.key)
+        commit.batch.put(Table.AGENT, key, pack(key, report))
+        if pending is not None:
+            pending.report = report
+        if not agent.presence.is_connected:
+            agent.presence = client.presence  # the agent has connected again
+        commit.then(self._on_reported, agent, report, done)
+
+    def unregister(self, payload: bytes, done: Done, name: str = "", client: Registrant = NOBODY) -> None:
+        """Remove an agent. `name` replaces the name in the body. Raises AGENT_NOT_FOUND."""
+        body = parse_agent(payload, name_only=True)
+        self.expire()
+        agent, pending = self._find(name or body.name, by_mailbox=not name and not body.has_name)
+        previous = agent if pending is None else pending.registration
+        self._check_owner(body, previous, client)
+        commit = self._commit_for(agent.key)
+        agent.is_unregistering = True  # its pending registrations receive a reply, but do not become active
+        stage_removal(commit.batch, agent.key, agent.revision if pending is None else pending.registration.revision)
+        self._staged[agent.name] = None
+        commit.then(self._on_unregistered, agent, done)
+
+    def discover(self, payload: bytes, connection_id: int, done: OnReply, account: str = "") -> None:
+        """Find agents: `done(None, reply)`. Later pages on the same connection continue its first page."""
+        params = parse_discover(payload)
+        self.expire()
+        self.discovery.discover(params, connection_id, done, account or f"#{connection_id}")
+
+    def find(self, mailbox: str) -> Agent:
+        """The agent with this name or, if there is none, with this mailbox. Raises AGENT_NOT_FOUND."""
+        self.expire()
+        return self._find(mailbox, by_mailbox=True)[0]
+
+    def find_mailbox_owner(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
+        """Who owns the mailbox at `address`, which does not exist.
+
+        `done` receives None if no agent has registered it, or if the clients were not allowed to create it. Only a cluster calls
+        `on_unknown`.
+        """
+        self.expire()
+        agent = self.table.owner_of(address)
+        registration = read_registration(self._store, agent.key) if agent is not None else None
+        if agent is None or registration is None:
+            done(None)
+        else:
+            done(MailboxOwner(registration.owner_hash, registration.account, agent.mailbox_order))
+
+    def expire(self) -> int:
+        """Remove all expired agents from the table. Returns the time in milliseconds since 1970."""
+        now_ms = self._clock.wall_ms()
+        for agent in self.table.expire(now_ms):
+            self.background.submit(RemoveJob([agent.doc]))
+            if agent.name not in self._staged:
+                self._expired[agent.name] = (agent.key, agent.revision)
+        return now_ms
+
+    def _check_owner(self, body: AgentBody, registered: Agent | Registration, client: Registrant) -> None:
+        """Raise FORBIDDEN if the agent has an owner token that this body does not contain, and no grant replaces it."""
+        if not client.is_granted or body.address(self._settings.naming) != registered.mailbox:
+            body.check_owner(registered.owner_hash)
+
+    # --- The current state of a name --------------------------------------------------------------------------
+
+    def _check_room(self, account: str) -> None:
+        is_full = len(self.table) + len(self._staged) >= self._settings.max_agents
+        if is_full or not self.table.shares.has_room(account, 1 + self._pending.of(account)):
+            share = "" if is_full else f", and {account} has its share of them"
+            raise error("LIMIT_EXCEEDED", reason=f"{self._settings.max_agents} agents can be registered{share}")
+
+    def _check_space(self, account: str) -> None:
+        """Raise STORAGE_FULL or LIMIT_EXCEEDED if the account has used up its space."""
+        code = self._space.full.get(account) if self._space is not None else None
+        if code is not None:
+            raise error(code, reason=f"bytes of {account}; retry when messages or agents are removed")
+
+    def _key(self, name: str) -> bytes:
+        encoded = name.encode()
+        return agent_key(encoded, slot_of(encoded, self._slot_count))
+
+    def _commit_for(self, key: bytes) -> Commit:
+        commit = self._commit_of(key)
+        if commit is None:
+            raise error("UNAVAILABLE", reason="another broker leads the slot of this agent")
+        return commit
+
+    def _agent_for(self, name: str, now_ms: int) -> Agent:
+        """The Agent object for a new registration of this name."""
+        staged = self._staged.get(name)
+        if staged is not None and not staged.agent.gone:
+            return staged.agent
+        active = self.table.by_name.get(name)
+        if active is not None and name not in self._staged:
+            return active
+        self._delete_expired(name)
+        return self._new_agent(name, now_ms)
+
+    def _new_agent(self, name: str, now_ms: int) -> Agent:
+        return Agent(name, self._key(name), doc=0, order=self._next_order(now_ms))
+
+    def _claim(self, body: AgentBody, current: Registration | None, client: Registrant, now_ms: int) -> Claim:
+        """The address for a new registration. `client.may_create` is for the one in the body, or made from the name."""
+        mailbox = body.address(self._settings.naming)
+        may_create = client.may_create or mailbox == hashed_address(body.name)  # no other name has this address
+        if current is None:
+            return Claim(mailbox, may_create, self._next_order(now_ms))
+        kept = body.address(self._settings.naming, current.mailbox)
+        if kept != mailbox:
+            return Claim(kept, current.may_create, current.mailbox_order)
+        order = current.mailbox_order if mailbox == current.mailbox else self._next_order(now_ms)
+        return Claim(mailbox, may_create, order)
+
+    def _next_order(self, now_ms: int) -> int:
+        self._last_order = max(self._last_order + 1, order_at(now_ms))
+        return self._last_order
+
+    def _current(self, name: str) -> Registration | None:
+        """The registration that a new registration of this name replaces."""
+        if name in self._staged:
+            staged = self._staged[name]
+            return staged.registration if staged is not None else None
+        agent = self.table.by_name.get(name)
+        return read_registration(self._store, agent.key) if agent is not None else None
+
+    def _state(self, name: str) -> str:
+        """The state of this name after the newest accepted change."""
+        if name in self._staged:
+            staged = self._staged[name]
+            return (staged.report or staged.registration).state if staged is not None else ACTIVE
+        active = self.table.by_name.get(name)
+        return active.state if active is not None else ACTIVE
+
+    def _find(self, name: str, *, by_mailbox: bool) -> tuple[Agent, _Pending | None]:
+        """The agent with this name or mailbox, and its pending registration if there is one."""
+        if name in self._staged:
+            pending = self._staged[name]
+        else:
+            agent = self.table.find(name, by_mailbox=by_mailbox)
+            if agent is not None:
+                return agent, self._staged.get(agent.name)
+            changes = self._staged.values() if by_mailbox else ()
+            pending = next((each for each in changes if each is not None and each.registration.mailbox == name), None)
+        if pending is None:
+            raise error("AGENT_NOT_FOUND")
+        return pending.agent, pending
+
+    # --- Completion of changes --------------------------------------------------------------------------------
+
+    def _index(self, pending: _Pending, *, upsert: bool) -> None:
+        """Make a registration searchable."""
+
+        def on_indexed(vectors: VectorRecord | None) -> None:
+            pending.vectors = vectors
+            pending.is_indexed = True
+            self._complete(pending)
+
+        body = pending.registration.body
+        self.background.submit(IndexJob(pending.doc, pending.agent.key, pending.agent.name, body, upsert, on_indexed))
+
+    def _on_stored(self, failure: Mq9Error | None, pending: _Pending) -> None:
+        if pending.is_cancelled:
+            return
+        if failure is not None:
+            self._finish(pending)
+            self.background.submit(RemoveJob([pending.doc]))
+            pending.done(failure, "")
+            return
+        pending.is_stored = True
+        self._complete(pending)
+
+    def _complete(self, pending: _Pending) -> None:
+        """Activate a registration if it is stored and indexed.
+
+        The commit and the indexing thread both keep the order of the registrations, so registrations also
+        become active in order.
+        """
+        if pending.is_cancelled:
+            self.background.submit(RemoveJob([pending.doc]))  # the thread indexed it after the removal in `unload_slot`
+            return
+        if not (pending.is_stored and pending.is_indexed):
+            return
+        if pending.agent.is_unregistering:
+            self._finish(pending)
+            self.background.submit(RemoveJob([pending.doc]))
+        elif pending.agent.gone:
+            # The previous registration has expired. If the body is the same, so is the document, and the
+            # indexes have removed it.
+            presence = pending.agent.presence
+            pending.agent = self._new_agent(pending.agent.name, self._clock.wall_ms())
+            pending.agent.presence = presence
+            pending.doc = next(self._docs)
+            pending.is_indexed = False
+            self._index(pending, upsert=True)
+            return
+        else:
+            self._activate(pending)
+        pending.done(None, pending.registration.mailbox)
+
+    def _activate(self, pending: _Pending) -> None:
+        agent = pending.agent
+        is_new = agent.revision != pending.registration.revision or not agent.size_bytes
+        replaced = self.table.put(agent, pending.doc, pending.registration)
+        if replaced is not None and replaced != pending.doc:
+            self.background.submit(RemoveJob([replaced]))
+        if pending.report is not None:
+            agent.apply_report(pending.report)
+        size_bytes = size_of(self._store, agent.key) if is_new and not self._is_closed else agent.size_bytes
+        self.table.resize(agent, size_bytes, len(pending.report.body) if pending.report is not None else 0)
+        self._refresh(agent)
+        self._finish(pending)
+        if pending.vectors is not None:
+            self._store_vectors(pending.doc, agent.key, pending.vectors)
+
+    def _finish(self, pending: _Pending) -> None:
+        self._in_progress.discard(pending)
+        self._pending.add(pending.registration.account, -1)
+        self._pending_bytes.add(pending.registration.account, -len(pending.registration.body))
+        if self._staged.get(pending.agent.name) is pending:
+            del self._staged[pending.agent.name]
+
+    def _on_reported(self, failure: Mq9Error | None, agent: Agent, report: Report, done: Done) -> None:
+        if failure is None and self.table.by_name.get(agent.name) is agent:
+            agent.apply_report(report)
+            self.table.resize(agent, agent.size_bytes, len(report.body))
+            self._refresh(agent)
+        done(failure)
+
+    def _refresh(self, agent: Agent) -> None:
+        agent.expect_heartbeat(self._settings.agent_heartbeat_s, agent.last_seen_ms)
+        self.table.refresh(agent, self._clock.wall_ms())
+
+    def _on_unregistered(self, failure: Mq9Error | None, agent: Agent, done: Done) -> None:
+        if self._staged.get(agent.name, agent) is None:
+            del self._staged[agent.name]
+        agent.is_unregistering = failure is None
+        if failure is None and not agent.gone:
+            self.table.remove(agent)
+            if agent.doc:
+                self.background.submit(RemoveJob([agent.doc]))
+        done(failure)
+
+    def _delete_expired(self, name: str) -> Commit | None:
+        """Delete the rows of an expired agent.
+
+        Returns the commit that contains the change, or None if there is none.
+        """
+        key, revision = self._expired.pop(name, (b"", 0))
+        commit = self._commit_of(key) if key else None
+        if commit is not None:
+            stage_removal(commit.batch, key, revision)
+        return commit
+
+    def _store_vectors(self, doc: int, key: bytes, record: VectorRecord) -> None:
+        """Store vectors, unless their document has been removed or replaced."""
+        commit = self._commit_of(key) if doc in self.table.by_doc else None
+        if commit is not None:
+            commit.batch.put(Table.AGENT_VECTOR, key, pack(key, record))
+            commit.then(_log_failure)
+
+
+def _log_failure(failure: Mq9Error | None) -> None:
+    """Log errors of writes that no client waits for.
+
+    After a restart, the registry does these writes again.
+    """
+    if failure is not None:
+        log.warning("the registry could not store a change: %s", failure.text)

@@ -1,0 +1,110 @@
+"""Agents in the form of a reply: the registered body, with the fields that the broker sets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.registry.agents import Agent
+from broker_node.registry.flatten import card_of
+from broker_node.registry.records import Registration, Report
+from mq9.limits import FETCH_BYTES_MAX
+
+REPLY_BYTES_MAX: Final = FETCH_BYTES_MAX  # bodies in one reply; a reply contains further agents without their bodies
+DESCRIPTION_CHARS_MAX: Final = 2000
+
+_encoder: Final = msgspec.json.Encoder()
+
+
+@dataclass(slots=True)
+class AgentView:
+    """One agent of a reply. `report` is its last REPORT since the registration, if any."""
+
+    agent: Agent
+    registration: Registration
+    report: Report | None
+    score: float
+    match: dict[str, Any] | None = None  # why the agent matches the query
+    shift_ms: int = 0  # for the times that clients see, see mq9/clock.py
+
+    @property
+    def body_bytes(self) -> int:
+        """Size of the registered body and the report."""
+        return len(self.registration.body) + (len(self.report.body) if self.report is not None else 0)
+
+
+def discover_reply(views: Iterable[AgentView], now_ms: int, **fields: Any) -> bytes:
+    """The JSON reply to a DISCOVER. `fields` follow `agents`."""
+    free_bytes = REPLY_BYTES_MAX
+    agents = []
+    for view in views:
+        free_bytes -= view.body_bytes
+        agents.append(full_item(view, now_ms) if free_bytes >= 0 else short_item(view, now_ms))
+    return _encoder.encode({"error": "", "agents": agents, **fields})
+
+
+def full_item(view: AgentView, now_ms: int) -> dict[str, Any]:
+    """The registered body with the fields of the broker, which replace fields of the same name."""
+    body: dict[str, Any] = msgspec.json.decode(view.registration.body)
+    card = card_of(body)
+    item = {**body, **_common(view, now_ms), "payload": _payload(body), "description": _description(body, card)}
+    if card is not None:
+        item["agent_card"] = card
+    item["agent_info"] = view.registration.body.decode()
+    if view.report is not None:
+        item["report"] = msgspec.json.decode(view.report.body)
+    return item
+
+
+def short_item(view: AgentView, now_ms: int) -> dict[str, Any]:
+    """The agent without its body, for a full reply.
+
+    `truncated` tells the client to request the rest by name.
+    """
+    body: dict[str, Any] = msgspec.json.decode(view.registration.body)
+    description = _description(body, card_of(body))[:DESCRIPTION_CHARS_MAX]
+    return {**_common(view, now_ms), "payload": "", "description": description, "agent_info": "{}", "truncated": True}
+
+
+def _common(view: AgentView, now_ms: int) -> dict[str, Any]:
+    """The fields of every item. Times are seconds since 1970, except `last_seen_ms`."""
+    agent, registration, shift_ms = view.agent, view.registration, view.shift_ms
+    item = {
+        "name": agent.name,
+        "mailbox": registration.mailbox,
+        "mailbox_uri": registration.mailbox_uri,
+        "agent_id": agent.name,
+        "last_seen": (agent.last_seen_ms + shift_ms) // 1000,
+        "last_seen_ms": agent.last_seen_ms + shift_ms,
+        "registered_at": (agent.created_ms + shift_ms) // 1000,
+        "status": agent.status_at(now_ms),
+        "state": agent.state,
+        "revision": registration.revision,
+        "score": view.score,
+    }
+    if view.match is not None:
+        item["match"] = view.match
+    if agent.ttl_s:
+        item["expires_at"] = (agent.expires_ms + shift_ms) // 1000
+    return item
+
+
+def _payload(body: dict[str, Any]) -> str:
+    """`payload` as a string, because clients expect one, even if the agent registered an object."""
+    payload = body.get("payload")
+    if payload is None:
+        return ""
+    return payload if isinstance(payload, str) else _encoder.encode(payload).decode()
+
+
+def _description(body: dict[str, Any], card: dict[str, Any] | None) -> str:
+    """The description of the body, or else of its card, or else a `payload` that is text."""
+    for source in (body, card or {}):
+        description = source.get("description")
+        if isinstance(description, str) and description:
+            return description
+    payload = body.get("payload")
+    return payload if card is None and isinstance(payload, str) else ""

@@ -1,0 +1,321 @@
+"""The request bodies of the four agent commands.
+
+Fields that the broker uses have strict types. All other fields are free: a registered body is the JSON of the
+user, and DISCOVER returns it unchanged.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from broker_node.registry.flatten import card_of, cards_of, check_depth, tags_of
+from broker_node.registry.records import STATES
+from mq9 import limits
+from mq9.errors import RequestError, error
+from mq9.protocol.address import check_address, check_public_address, check_token, hash_token
+from mq9.protocol.agent_names import address_of
+from mq9.protocol.requests import bounded, decode
+
+QUERY_TEXT_CHARS_MAX: Final = 64 * 1024  # no useful description of a task is longer
+LABEL_CHARS_MAX: Final = 128
+STATUS_CHARS_MAX: Final = 64
+MAILBOX_BYTES_MAX: Final = 512
+HEARTBEAT_S_MAX: Final = 86_400
+ANY_STATUS: Final = frozenset(("any", "all", "*"))
+MODES: Final = ("auto", "keyword", "semantic", "hybrid")
+URI_PREFIX: Final = "mq9://"
+
+_LINES: Final = re.compile("[\t-\r\x85\u2028\u2029]+")
+_CONTROL: Final = re.compile("[\0-\x1f\x7f-\x9f]")
+
+_body: Final = msgspec.json.Decoder(dict[str, Any])
+_encode: Final = msgspec.json.Encoder().encode
+
+
+class _Address(NamedTuple):
+    """The address in a body. `uri` is how the client wrote it, without the owner token."""
+
+    uri: str
+    mailbox: str
+    token: str
+
+
+_NO_ADDRESS: Final = _Address("", "", "")
+
+
+@dataclass(frozen=True, slots=True)
+class AgentBody:
+    """The parsed body of a REGISTER, REPORT or UNREGISTER.
+
+    None means that the body does not have the field. No field contains the owner token of the mailbox.
+    """
+
+    name: str
+    mailbox: str  # that the body or the card in it names; empty if there is none
+    mailbox_uri: str
+    has_name: bool  # False: the body has only a mailbox, and the command is for the agent with this mailbox
+    fields: dict[str, Any]
+    owner_hash: bytes = b""  # of the owner token in the mailbox address
+    ttl_s: int | None = None
+    heartbeat_s: int | None = None
+    state: str | None = None
+    status: str | None = None
+    label: str = ""
+    tags: tuple[str, ...] = ()
+
+    def address(self, naming: str, registered: str = "") -> str:
+        """The mailbox of the agent. `registered` is its address so far, which it keeps if this body names none.
+
+        Raises INVALID_ADDRESS if nobody could create the mailbox that the body names.
+        """
+        if self.fields.get("mailbox"):
+            return check_address(self.mailbox.encode(), naming).decode()
+        if registered and _is_valid(check_public_address, registered):
+            return registered
+        named = (address for address in (self.mailbox, self.name) if address and _is_valid(check_address, address, naming))
+        return next(named, None) or address_of(self.name)
+
+    def check_owner(self, owner_hash: bytes) -> None:
+        """Raise FORBIDDEN if the agent was registered with an owner token that this body does not contain."""
+        if owner_hash and not hmac.compare_digest(owner_hash, self.owner_hash):
+            raise error("FORBIDDEN", reason="another client owns this agent; the owner sends its complete address as `mailbox`")
+
+
+class DiscoverRequest(msgspec.Struct):
+    """The body of AGENT.DISCOVER.
+
+    An agent must pass all filters. `status` is one status, several, or `any`.
+    """
+
+    text: str | None = None
+    semantic: str | None = None
+    limit: int | None = None
+    page: int | None = None
+    tags: list[str] | str | None = None
+    status: list[str] | str | None = None
+    name: str | None = None
+    prefix: str | None = None
+    state: str | None = None
+    version: str | int | None = None
+    mode: str | None = None
+    min_score: float | None = None
+    explain: bool | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DiscoverParams:
+    """The checked parameters of a DISCOVER.
+
+    `page` counts from 0. An empty filter accepts every available agent.
+    """
+
+    query: str
+    mode: str  # list, keyword, semantic or hybrid
+    limit: int
+    page: int
+    tags: frozenset[str]
+    statuses: frozenset[str]
+    name: str
+    prefix: str
+    state: str
+    version: str
+    min_score: float | None = None  # None: the default of the mode that the broker uses
+    explain: bool = False
+
+    @property
+    def has_filter(self) -> bool:
+        """Whether the request has any filter."""
+        return bool(self.tags or self.statuses or self.name or self.prefix or self.state or self.version)
+
+    @property
+    def depth(self) -> int:
+        """Number of hits from the top to the end of the requested page."""
+        return (self.page + 1) * self.limit
+
+
+_discover: Final = msgspec.json.Decoder(DiscoverRequest)
+
+
+def parse_agent(payload: bytes, *, name_only: bool = False) -> AgentBody:
+    """Parse the body of a REGISTER, REPORT or UNREGISTER.
+
+    `name_only` skips the fields that UNREGISTER does not use.
+    """
+    if not payload.strip():
+        raise error("PAYLOAD_EMPTY")
+    if len(payload) > limits.AGENT_RECORD_BYTES_MAX:
+        raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=limits.AGENT_RECORD_BYTES_MAX)
+    if payload.count(b"{") + payload.count(b"[") > limits.AGENT_RECORD_OBJECTS_MAX:  # also those in texts, which can be JSON
+        raise error("INVALID_REQUEST", reason=f"more than {limits.AGENT_RECORD_OBJECTS_MAX} objects and lists")
+    fields = _decode_object(payload)
+    check_depth(fields)
+    address = _read_address(_string(fields, "mailbox"))
+    given_name = " ".join(_LINES.split(_string(fields, "name")))
+    name = given_name or address.mailbox
+    if not name:
+        raise error("AGENT_NAME_EMPTY")
+    _check_name("name", name, limits.AGENT_NAME_BYTES_MAX)
+    if not (address.mailbox or name_only):
+        address = _address_in_card(fields)
+    uri, mailbox, token = address
+    if token:  # DISCOVER returns all fields to everybody
+        fields = _decode_object(_encode(fields).replace(f"~{token}".encode(), b""))
+    owner_hash = hash_token(token.encode())
+    if name_only:
+        return AgentBody(name, mailbox, uri, bool(given_name), fields, owner_hash)
+    _check_name("mailbox", mailbox, MAILBOX_BYTES_MAX)
+    state, status = _string(fields, "state").lower(), fields.get("status")
+    return AgentBody(
+        name=name,
+        mailbox=mailbox,
+        mailbox_uri=uri,
+        has_name=bool(given_name),
+        fields=fields,
+        owner_hash=owner_hash,
+        ttl_s=_seconds(fields, "ttl", limits.TTL_S_MAX),
+        heartbeat_s=_seconds(fields, "heartbeat", HEARTBEAT_S_MAX),
+        state=state if state in STATES else None,  # `state` is a common word, so agents may use it with another meaning
+        status=status if isinstance(status, str) and 0 < len(status) <= STATUS_CHARS_MAX else None,
+        label=_label(fields),
+        tags=tags_of(fields),
+    )
+
+
+def _read_address(uri: str) -> _Address:
+    public, _, token = uri.partition("~")
+    return _Address(public, public[len(URI_PREFIX) :].partition("/")[2] if public.startswith(URI_PREFIX) else public, token)
+
+
+def _address_in_card(fields: dict[str, Any]) -> _Address:
+    """The `mailbox` of a card in the body. If it is no address, for example of an e-mail, the card has none."""
+    for card in cards_of(fields):
+        uri = card.get("mailbox")
+        if isinstance(uri, str) and uri.isprintable():
+            address = _read_address(uri.strip())
+            if _is_valid(check_public_address, address.mailbox) and (not address.token or _is_valid(check_token, address.token)):
+                return address
+    return _NO_ADDRESS
+
+
+def _is_valid(check: Callable[..., bytes], text: str, *arguments: str) -> bool:
+    """Whether `check` accepts the text."""
+    try:
+        check(text.encode(), *arguments)
+    except RequestError:
+        return False
+    return True
+
+
+def _decode_object(payload: bytes) -> dict[str, Any]:
+    try:
+        return _body.decode(payload)
+    except msgspec.ValidationError:
+        raise error("INVALID_REQUEST", reason="the body must be a JSON object") from None
+    except (msgspec.MsgspecError, UnicodeError) as failure:
+        raise error("INVALID_REQUEST", reason=f"the body is not JSON: {failure}"[:300]) from None
+    except RecursionError:
+        raise error("INVALID_REQUEST", reason=f"JSON has more than {limits.JSON_DEPTH_MAX} levels") from None
+
+
+def parse_discover(payload: bytes) -> DiscoverParams:
+    """Parse the body of a DISCOVER; an empty body means `{}`.
+
+    Raises INVALID_REQUEST with the name of the wrong field.
+    """
+    body = decode(_discover, payload)
+    for field in ("text", "semantic"):
+        if len(getattr(body, field) or "") > QUERY_TEXT_CHARS_MAX:
+            raise error("INVALID_REQUEST", reason=f"{field} is longer than {QUERY_TEXT_CHARS_MAX} characters")
+    semantic, text = (body.semantic or "").strip(), (body.text or "").strip()
+    name, prefix = (body.name or "").strip(), (body.prefix or "").strip()
+    if name.endswith("*"):
+        name, prefix = "", name[:-1]
+    limit = bounded("limit", body.limit, limits.DISCOVER_LIMIT_DEFAULT, 1, limits.DISCOVER_LIMIT_MAX)
+    page = bounded("page", body.page, 1, 1, limits.DISCOVER_DEPTH_MAX + 1) - 1
+    if page * limit >= limits.DISCOVER_DEPTH_MAX:
+        raise error(
+            "INVALID_REQUEST", reason=f"pages contain the first {limits.DISCOVER_DEPTH_MAX} agents; use filters for others"
+        )
+    if body.min_score is not None and not 0 <= body.min_score <= 1:
+        raise error("INVALID_REQUEST", reason="min_score must be 0 to 1")
+    return DiscoverParams(
+        query=semantic or text,
+        mode=_mode(body.mode, semantic, text),
+        limit=limit,
+        page=page,
+        tags=_words("tags", body.tags),
+        statuses=_words("status", body.status),
+        name=name,
+        prefix=prefix,
+        state=(body.state or "").strip().lower(),
+        version=str(body.version).strip() if body.version is not None else "",
+        min_score=body.min_score,
+        explain=bool(body.explain),
+    )
+
+
+def _mode(requested: str | None, semantic: str, text: str) -> str:
+    mode = (requested or "auto").lower()
+    if mode not in MODES:
+        raise error("INVALID_REQUEST", reason=f"mode must be one of {', '.join(MODES)}")
+    if not semantic and not text:
+        return "list"
+    if mode != "auto":
+        return mode
+    return "hybrid" if semantic else "keyword"
+
+
+def _words(field: str, value: list[str] | str | None) -> frozenset[str]:
+    parts = value.split(",") if isinstance(value, str) else value or []
+    if len(parts) > limits.TAGS_MAX:
+        raise error("INVALID_REQUEST", reason=f"more than {limits.TAGS_MAX} {field}")
+    return frozenset(word.lower() for part in parts if (word := part.strip()))
+
+
+def _string(fields: dict[str, Any], key: str) -> str:
+    value = fields.get(key)
+    if value is None:
+        return ""
+    if not isinstance(value, str):
+        raise error("INVALID_REQUEST", reason=f"{key} must be a string")
+    return value.strip()
+
+
+def _check_name(field: str, value: str, bytes_max: int) -> None:
+    if len(value.encode()) > bytes_max:
+        raise error("INVALID_REQUEST", reason=f"{field} is longer than {bytes_max} bytes")
+    if _CONTROL.search(value):
+        raise error("INVALID_REQUEST", reason=f"{field} contains characters that are not printable")
+
+
+def _seconds(fields: dict[str, Any], key: str, maximum: int) -> int | None:
+    """A duration; 0 means none.
+
+    If the field is an object or a list, it belongs to the agent and the broker ignores it.
+    """
+    value = fields.get(key)
+    if value is None or isinstance(value, (dict, list)):
+        return None
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
+        raise error("INVALID_REQUEST", reason=f"{key} must be a whole number of seconds from 0 to {maximum}")
+    return value
+
+
+def _label(fields: dict[str, Any]) -> str:
+    """The field `version` of the body, or else of its card."""
+    for source in (fields, card_of(fields) or {}):
+        value = source.get("version")
+        if isinstance(value, (str, int)) and not isinstance(value, bool):
+            return str(value).strip()[:LABEL_CHARS_MAX]
+    return ""
+
+
+def status_matches(statuses: frozenset[str], status: str) -> bool:
+    """Whether `status` passes the status filter of a DISCOVER."""
+    return bool(statuses & ANY_STATUS) or status.lower() in statuses

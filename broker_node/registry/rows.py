@@ -1,0 +1,170 @@
+"""Reading the rows of agents: one agent for a request, all agents after a start, or the agents of one slot.
+And writing them: a registration, and the removal of an agent.
+
+The broker logs the key of a damaged row and treats the row as absent. It never returns damaged data.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker_node.registry.agents import Agent, order_at
+from broker_node.registry.records import (
+    VERSIONS_KEPT,
+    Record,
+    Registration,
+    Report,
+    decode,
+    is_registration,
+    pack,
+    registration_decoder,
+    report_decoder,
+    report_key,
+    version_key,
+    version_range,
+)
+from broker_node.registry.requests import AgentBody
+from broker_node.storage.interface import Batch, Store, Table
+from mq9 import limits
+from mq9.errors import StorageError, error
+
+log = logging.getLogger("mq9.registry")
+
+ROWS_PER_SCAN = 1000
+BYTES_PER_SCAN = 16 * 1024 * 1024
+
+_encode: Final = msgspec.json.Encoder().encode
+
+OnDamaged = Callable[[StorageError], None]
+
+
+def read_registration(store: Store, agent: bytes) -> Registration | None:
+    """The current registration of an agent. `agent` is its key."""
+    return _read(store, registration_decoder, agent)
+
+
+def read_report(store: Store, agent: bytes) -> Report | None:
+    """The last report of an agent since its registration, if any."""
+    return _read(store, report_decoder, report_key(agent))
+
+
+def read_version(store: Store, agent: bytes, version: str) -> Registration | None:
+    """The newest registration that has `version` as its label or revision."""
+    for registration in _registrations(store, agent):
+        if registration is not None and version in (registration.label, str(registration.revision)):
+            return registration
+    return None
+
+
+def _registrations(store: Store, agent: bytes) -> Iterator[Registration | None]:
+    """The current registration and the previous ones, newest first. None stands for a damaged row."""
+    yield read_registration(store, agent)
+    for key, _ in reversed(store.scan(Table.AGENT, *version_range(agent), VERSIONS_KEPT + 1)):
+        yield read_registration(store, key)
+
+
+def _read(store: Store, decoder: msgspec.msgpack.Decoder[Record], key: bytes) -> Record | None:
+    row = store.get(Table.AGENT, key)
+    try:
+        return decode(decoder, key, row) if row is not None else None
+    except StorageError as failure:
+        log.warning("a record of an agent is ignored: %s", failure)
+        return None
+
+
+def size_of(store: Store, agent: bytes) -> int:
+    """The bytes of all registrations of an agent on the disk."""
+    registration = store.get(Table.AGENT, agent) or b""
+    return len(registration) + sum(len(row) for _, row in store.scan(Table.AGENT, *version_range(agent), VERSIONS_KEPT + 1))
+
+
+def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = lambda _: None) -> list[Agent]:
+    """All stored agents with their last reports, or only those whose keys begin with `slot`.
+
+    The function does not parse the bodies. It calls `on_damaged` for each damaged record.
+    """
+    agents: list[Agent] = []
+    start, stop = slot, slot + b"\xff" * 8
+    while rows := store.scan(Table.AGENT, start, stop, ROWS_PER_SCAN, BYTES_PER_SCAN):
+        for key, value in rows:
+            try:
+                if is_registration(key):
+                    registration = decode(registration_decoder, key, value)
+                    agent = Agent(registration.name, key, doc=0, order=order_at(registration.created_ms, len(agents)))
+                    agent.apply_registration(registration)
+                    agent.size_bytes = len(value)
+                    agents.append(agent)
+                elif agents and key == report_key(agents[-1].key):
+                    report = decode(report_decoder, key, value)
+                    agents[-1].apply_report(report)
+                    agents[-1].report_bytes = len(report.body)
+                elif agents and key.startswith(agents[-1].key + b"\0"):
+                    agents[-1].size_bytes += len(value)
+            except StorageError as failure:
+                log.warning("a record of an agent is ignored: %s", failure)
+                on_damaged(failure)
+        start = rows[-1][0] + b"\0"
+    return agents
+
+
+class Claim(NamedTuple):
+    """The address of an agent. See Registration for `may_create` and `order`."""
+
+    mailbox: str
+    may_create: bool
+    order: int
+
+
+def make_registration(
+    body: AgentBody, claim: Claim, current: Registration | None, state: str, account: str, now_ms: int
+) -> Registration:
+    """The record of a REGISTER.
+
+    An unchanged body keeps its revision, and an agent keeps its state until it sends another.
+    """
+    encoded = _encode(body.fields)
+    if len(encoded) > limits.AGENT_RECORD_BYTES_MAX:
+        raise error("PAYLOAD_TOO_LARGE", size=len(encoded), limit=limits.AGENT_RECORD_BYTES_MAX)
+    revision = 1 if current is None else current.revision + (current.body != encoded)
+    return Registration(
+        name=body.name,
+        mailbox=claim.mailbox,
+        mailbox_uri=body.mailbox_uri if body.mailbox == claim.mailbox else claim.mailbox,
+        revision=revision,
+        label=body.label,
+        created_ms=now_ms if current is None else current.created_ms,
+        updated_ms=now_ms,
+        ttl_s=body.ttl_s or 0,
+        heartbeat_s=body.heartbeat_s or 0,
+        state=body.state or state,
+        status=body.status or "",
+        tags=body.tags,
+        body=encoded,
+        owner_hash=body.owner_hash or (current.owner_hash if current is not None else b""),
+        account=account,
+        may_create=claim.may_create,
+        mailbox_order=claim.order,
+    )
+
+
+def stage_registration(batch: Batch, key: bytes, new: Registration, current: Registration | None) -> None:
+    """Add the rows of a registration to a batch. `current` is the one that it replaces."""
+    if current is not None and current.revision != new.revision:
+        previous = version_key(key, current.revision)
+        batch.put(Table.AGENT, previous, pack(previous, current))
+        batch.delete(Table.AGENT, version_key(key, max(0, current.revision - VERSIONS_KEPT)))
+    batch.put(Table.AGENT, key, pack(key, new))
+    batch.delete(Table.AGENT, report_key(key))
+
+
+def stage_removal(batch: Batch, key: bytes, revision: int) -> None:
+    """Delete all rows of an agent with this newest revision."""
+    batch.delete(Table.AGENT, key)
+    batch.delete(Table.AGENT, report_key(key))
+    batch.delete(Table.AGENT_VECTOR, key)
+    for previous in range(max(1, revision - VERSIONS_KEPT), revision):
+        batch.delete(Table.AGENT, version_key(key, previous))

@@ -1,0 +1,171 @@
+"""The registry of one broker as the other brokers of a cluster use it, and the merging of their results.
+
+Each broker ranks the agents of the slots that it leads. The scores of `ranking.py` depend only on the query
+and the agent, if all brokers use the same term frequencies (`merge_frequencies`). Therefore the lists can be
+merged by score. Equal scores keep the order of registration, as on a single broker. The broker that leads an
+agent also provides its body for the page.
+
+A result names its slots: those whose agents the broker had during the whole search. The broker that received
+the DISCOVER adds up the slots of all results, and so it knows whether agents are missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker_node.registry.agents import Agent
+from broker_node.registry.discovery import EXPLAINED_MAX, OnFailure, RankRequest
+from broker_node.registry.jobs import Frequencies
+from broker_node.registry.paging import Ranking
+from broker_node.registry.registry import Registry
+from broker_node.registry.replies import full_item, short_item
+from broker_node.registry.requests import DiscoverParams
+from mq9.errors import NotFound
+
+ITEMS_BYTES_MAX: Final = 1024 * 1024  # agents in one reply to another broker, which then requests the rest
+
+_encoder: Final = msgspec.json.Encoder()
+
+
+class AgentRef(NamedTuple):
+    """An agent of any broker in a ranking."""
+
+    name: str
+    order: int
+
+
+@dataclass(slots=True)
+class ShardRanking:
+    """The ranked agents of one broker, best first."""
+
+    hits: list[tuple[AgentRef, float]] = field(default_factory=list)
+    complete: bool = True  # there are no further hits
+    total: int = 0
+    mode: str = ""
+    newest: int = 0  # `order` of the newest agent
+    loading: bool = False  # some agents were not searchable yet
+    slots: frozenset[int] = frozenset()
+
+
+class Item(NamedTuple):
+    """An agent as JSON for a reply; empty if it does not exist any more.
+
+    `size` is the size of its body and report.
+    """
+
+    json: bytes
+    size: int
+
+
+class RegistryShard:
+    """The functions that other brokers call. They run on the thread of the event loop."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+
+    def term_frequencies(self, query: str) -> Frequencies:
+        """The number of agents of this broker that contain each term of the query."""
+        engine = self._registry.background.engine
+        return engine.text.frequencies(query) if engine is not None else Frequencies(0, ())
+
+    def rank(self, request: RankRequest, done: Callable[[ShardRanking], None], on_failure: OnFailure) -> None:
+        """Rank the agents of this broker.
+
+        Calls one of the callbacks, either immediately or after the search.
+        """
+        registry = self._registry
+        registry.expire()
+        slots = dict(registry.slots)
+        newer = registry.table.count_newer(request.newest) if request.newest else 0
+
+        def on_ranked(ranking: Ranking[Agent]) -> None:
+            hits = [(AgentRef(agent.name, agent.order), score) for agent, score in ranking.hits if not agent.gone]
+            if request.newest:
+                hits = [hit for hit in hits if hit[0].order <= request.newest]
+            covered = frozenset(slot for slot, load_id in slots.items() if registry.slots.get(slot) == load_id)
+            done(ShardRanking(hits, ranking.complete, ranking.total, ranking.mode, ranking.newest, ranking.partial, covered))
+
+        deeper = replace(request, needed=request.needed + newer, depth=request.depth + newer)
+        registry.discovery.rank(deeper, on_ranked, on_failure)
+
+    def items(self, params: DiscoverParams, agents: Sequence[tuple[str, float]], *, brief: bool = False) -> list[Item]:
+        """The agents with these names and scores, as JSON.
+
+        The result ends early if it would be too large for one reply, but it has at least one agent.
+        """
+        registry = self._registry
+        now_ms = registry.expire()
+        items: list[Item] = []
+        free_bytes = ITEMS_BYTES_MAX
+        for name, score in agents:
+            agent = registry.table.by_name.get(name)
+            view = None
+            if agent is not None and registry.table.matches(agent, params, now_ms):
+                view = registry.discovery.view(agent, score, params.version)
+            if view is None:
+                items.append(Item(b"", 0))
+                continue
+            if len(items) < EXPLAINED_MAX:
+                registry.discovery.explain(view, params)
+            item = _encoder.encode(short_item(view, now_ms) if brief else full_item(view, now_ms))
+            free_bytes -= len(item)
+            if free_bytes < 0 and items:
+                break
+            items.append(Item(item, view.body_bytes))
+        return items
+
+    def find(self, mailbox: str) -> AgentRef | None:
+        """The agent of this broker with this mailbox."""
+        try:
+            agent = self._registry.find(mailbox)
+        except NotFound:
+            return None
+        return AgentRef(agent.name, agent.order)
+
+
+def merge(rankings: Collection[ShardRanking], mode: str, now_ms: int) -> Ranking[AgentRef]:
+    """Merge the rankings of several brokers.
+
+    If a ranking is incomplete, its broker may have further agents behind the last hit. The merged ranking
+    therefore ends at the first such position.
+    """
+    hits: dict[str, tuple[tuple[float, int], AgentRef, float]] = {}
+    for ranking in rankings:
+        for agent, score in ranking.hits:
+            # If a slot moves during the search, two rankings can contain the same agent.
+            hits.setdefault(agent.name, (_position(agent, score, mode), agent, score))
+    ends = [_position(*ranking.hits[-1], mode) for ranking in rankings if ranking.hits and not ranking.complete]
+    end = min(ends, default=None)
+    merged = sorted(hit for hit in hits.values() if end is None or hit[0] <= end)
+    return Ranking(
+        hits=[(agent, score) for _, agent, score in merged],
+        complete=all(ranking.complete for ranking in rankings),
+        total=sum(ranking.total for ranking in rankings),
+        mode=mode,
+        made_ms=now_ms,
+        newest=max((ranking.newest for ranking in rankings), default=0),
+    )
+
+
+def _position(agent: AgentRef, score: float, mode: str) -> tuple[float, int]:
+    """The sort key of a hit: newest first in a list, otherwise by score and then in order of registration."""
+    return (0.0, -agent.order) if mode == "list" else (-score, agent.order)
+
+
+def merge_frequencies(parts: Collection[Frequencies]) -> Frequencies | None:
+    """Add up the frequencies of several brokers. None if they do not count the same terms."""
+    parts = [part for part in parts if part.documents]
+    if len({len(part.with_term) for part in parts}) != 1:
+        return None
+    return Frequencies(
+        sum(part.documents for part in parts), tuple(map(sum, zip(*(part.with_term for part in parts), strict=True)))
+    )
+
+
+def with_mode(params: DiscoverParams, mode: str) -> DiscoverParams:
+    """The same parameters with another mode. An empty `mode` changes nothing."""
+    return replace(params, mode=mode) if mode else params

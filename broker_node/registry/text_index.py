@@ -1,0 +1,175 @@
+"""Keyword search over agents: a tantivy index in memory.
+
+Each revision of an agent is one document with its own number, which is never used again. Therefore the caller
+can recognise and drop hits on old revisions. Only one thread may write, because documents get lost if two
+threads use a tantivy writer. Any thread may search. The module builds queries from analysed terms instead of
+parsing them, so no user text is a syntax error.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+import tantivy
+
+from broker_node.registry.analysis import PLAIN_FILTERS, TERMS_MAX, WORD_FILTERS, make_analyzer, widen, widen_name
+from broker_node.registry.flatten import CardText, first_sentence
+from broker_node.registry.jobs import Frequencies
+
+NAME_BOOST: Final = 0.7  # added to the score of the name in `text`; the quality is the same from 0.5 to 1 (bench/discovery.py)
+DETAILS_BOOST: Final = 0.3  # for the text after the first sentence of a skill, usually arguments; same quality from 0.2 to 0.5
+PREFIX_BOOST: Final = 0.1  # low, so that a name that only begins with a query word ranks below every exact match of the word
+PREFIX_CHARS_MIN: Final = 2
+QUERY_CHARS_MAX: Final = 8192  # characters of a query that are analysed
+QUERY_WORDS_MAX: Final = 256  # words of a query that are compared with the text of a result
+WRITER_HEAP_BYTES: Final = 32 * 1024 * 1024  # the minimum of tantivy is 15 MB per thread; merges use half of it
+HALF_STRENGTH_IN_RARE_TERMS: Final = 3.0
+
+_FIELDS: Final = (("text", 1.0), ("name", NAME_BOOST), ("details", DETAILS_BOOST))
+
+Hit = tuple[int, float]  # document number, BM25 score
+
+
+def strength(bm25: float, population: int) -> float:
+    """Convert a BM25 score to a number from 0 to 1.
+
+    The numbers are comparable between queries, and between registries of any size.
+
+    The formula is bm25 / (bm25 + 3 ln(1 + N)). ln(1 + N) is the BM25 weight of a word that only one of N
+    agents has, so the result is 0.5 if the agent matches about three such words.
+    """
+    return bm25 / (bm25 + HALF_STRENGTH_IN_RARE_TERMS * math.log1p(max(population, 1))) if bm25 > 0 else 0.0
+
+
+def rarity(with_term: int, documents: int) -> float:
+    """The BM25 weight of a term that `with_term` documents contain.
+
+    That count may include recently deleted documents.
+    """
+    with_term = min(with_term, documents)
+    return math.log1p((documents - with_term + 0.5) / (with_term + 0.5))
+
+
+class TextIndex:
+    """The names and texts of agent revisions."""
+
+    def __init__(self) -> None:
+        self._analyzer = make_analyzer(WORD_FILTERS)
+        self._plain = make_analyzer(PLAIN_FILTERS)
+        builder = tantivy.SchemaBuilder()
+        builder.add_unsigned_field("doc", fast=True)
+        # `key` is the number as a text. Tantivy cannot delete by the term of an unsigned field: the types do
+        # not match.
+        builder.add_text_field("key", tokenizer_name="raw", index_option="basic")
+        for field, _ in _FIELDS:
+            builder.add_text_field(field, tokenizer_name="words", index_option="freq")
+        builder.add_text_field("prefix", tokenizer_name="plain", index_option="basic")
+        self._schema = builder.build()
+        self._index = tantivy.Index(self._schema)
+        self._index.register_tokenizer("words", self._analyzer)
+        self._index.register_tokenizer("plain", self._plain)
+        self._index.config_reader(reload_policy="manual")
+        self._writer = self._index.writer(heap_size=WRITER_HEAP_BYTES, num_threads=1)
+
+    def change(self, add: Iterable[tuple[int, CardText]], remove: Iterable[int]) -> None:
+        """Add and remove documents.
+
+        The changes are searchable when the method returns. One call takes about 10 ms.
+        """
+        for number in remove:
+            self._writer.delete_documents_by_term("key", str(number))
+        for number, card in add:
+            names = " ".join(filter(None, (card.title, card.name)))
+            name = widen_name(names)
+            text, details = _searched_texts(card)
+            fields = {
+                "key": [str(number)],
+                "name": [name],
+                "text": [f"{name}\n{text}"],
+                "details": [details],
+                "prefix": [names],
+            }
+            document = tantivy.Document(**fields)
+            document.add_unsigned("doc", number)
+            self._writer.add_document(document)
+        self._writer.commit()
+        self._index.reload()
+
+    def search(
+        self, query: str, limit: int, frequencies: Frequencies | None = None, *, prefixes: bool = False
+    ) -> tuple[list[Hit], int]:
+        """The best `limit` hits (at least 1), best first, and the number of all matching documents.
+
+        `frequencies` are the counts over several indexes; with them, the scores of these indexes are
+        comparable. With `prefixes`, a query word also matches the beginning of a word in the name of an
+        agent.
+        """
+        searcher = self._index.searcher()
+        parsed = self._build(query, searcher, frequencies, prefixes=prefixes)
+        if parsed is None:
+            return [], 0
+        # Tantivy allocates memory for `limit` hits, even if there are fewer documents.
+        result = searcher.search(parsed, limit=max(min(limit, searcher.num_docs), 1), count=True)
+        numbers = searcher.fast_field_values("doc", [address for _, address in result.hits])
+        hits = [(int(number), score) for number, (score, _) in zip(numbers, result.hits, strict=True) if number is not None]
+        return hits, int(getattr(result, "count", None) or len(hits))
+
+    def frequencies(self, query: str) -> Frequencies:
+        """Count all documents, and for each field and term of the query the documents that contain it."""
+        searcher = self._index.searcher()
+        terms = self._terms(query)
+        return Frequencies(
+            int(searcher.num_docs), tuple(int(searcher.doc_freq(field, term)) for field, _ in _FIELDS for term in terms)
+        )
+
+    def common_words(self, query: str, text: str) -> list[str]:
+        """The words of the query that the text contains, in any form."""
+        stems = set(self._analyzer.analyze(widen(text)))
+        words = islice(dict.fromkeys(widen(query[:QUERY_CHARS_MAX]).split()), QUERY_WORDS_MAX)
+        return [word for word in words if len(word) > 1 and stems.intersection(self._analyzer.analyze(word))]
+
+    @property
+    def documents(self) -> int:
+        """Number of searchable documents."""
+        return self._index.searcher().num_docs
+
+    def _terms(self, query: str) -> list[str]:
+        return list(dict.fromkeys(self._analyzer.analyze(widen(query[:QUERY_CHARS_MAX]))))[:TERMS_MAX]
+
+    def _build(
+        self, query: str, searcher: tantivy.Searcher, frequencies: Frequencies | None, *, prefixes: bool
+    ) -> tantivy.Query | None:
+        terms = self._terms(query)
+        weighted = [(field, term, boost) for field, boost in _FIELDS for term in terms]
+        if frequencies is not None and len(frequencies.with_term) == len(weighted):
+            # Tantivy multiplies by the weight of the term in this index. Replace it by the weight over all
+            # indexes.
+            for index, (field, term, boost) in enumerate(weighted):
+                weight = rarity(frequencies.with_term[index], frequencies.documents)
+                weighted[index] = (field, term, boost * weight / rarity(searcher.doc_freq(field, term), searcher.num_docs))
+        parts = [self._term(*each) for each in weighted]
+        if prefixes:
+            words = dict.fromkeys(word for word in self._plain.analyze(query[:QUERY_CHARS_MAX]) if len(word) >= PREFIX_CHARS_MIN)
+            parts += [self._prefix(word) for word in list(words)[:TERMS_MAX]]
+        return tantivy.Query.boolean_query([(tantivy.Occur.Should, part) for part in parts]) if parts else None
+
+    def _term(self, field: str, term: str, boost: float) -> tantivy.Query:
+        return tantivy.Query.boost_query(tantivy.Query.term_query(self._schema, field, term, index_option="freq"), boost)
+
+    def _prefix(self, word: str) -> tantivy.Query:
+        query = tantivy.Query.fuzzy_term_query(self._schema, "prefix", word, distance=0, prefix=True)
+        return tantivy.Query.const_score_query(query, PREFIX_BOOST)
+
+
+def _searched_texts(card: CardText) -> tuple[str, str]:
+    """The texts for the fields `text` (the summary of the agent) and `details`."""
+    summary = [card.description, " ".join(card.tags)]
+    details = []
+    for skill in card.skills:
+        first = first_sentence(skill.description)
+        summary.append(f"{skill.name} {first}")
+        details += [skill.description[len(first) :], *skill.examples]
+    return widen("\n".join(summary)), widen("\n".join((*details, card.other)))

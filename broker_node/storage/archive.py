@@ -1,0 +1,357 @@
+"""The archive: old messages in compressed blocks, and a reader that returns them like rows of MESSAGE.
+
+A block has one ARCHIVE row with a `Block`: which messages it contains, and where their content is. The content is in a second
+row (`layout.archive_content_key`), or it is an object in an S3-compatible store. It never changes. To delete a message, the
+broker removes its id from the `Block`.
+
+A message moves from MESSAGE to its block in one commit. `ArchiveReader` reads MESSAGE before ARCHIVE, and therefore finds it in
+at least one of them.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from hashlib import blake2b
+from itertools import accumulate, chain, islice
+from typing import Final, NamedTuple, Protocol
+
+import msgspec
+import zstandard
+
+from broker_node.storage.downloads import Downloads, OnLoaded
+from broker_node.storage.interface import Row, Store, Table
+from broker_node.storage.layout import TIERS, archive_content_key, tier_range, unpack_message_key
+from broker_node.storage.records import VERSION, seal, unpack_message, unseal
+from mq9.errors import Mq9Error, NotLoaded, StorageError, error
+from mq9.limits import ARCHIVE_CACHE_BYTES, ARCHIVE_CONTENT_BYTES_MAX
+
+log = logging.getLogger("mq9.archive")
+
+_DIGEST_BYTES: Final = 16
+_ID_BYTES: Final = 100  # memory of one message in the cache in addition to its record: its id, and the end of its record
+_CHUNK: Final = 4  # blocks that are read together
+_ID: Final = struct.Struct(">Q")
+
+
+class Block(msgspec.Struct, array_like=True, frozen=True):
+    """An ARCHIVE row. Stored as a msgpack array: append fields with defaults."""
+
+    ranges: tuple[int, ...] = ()  # the ids: first id, number of ids, first id, number of ids, ...
+    first_ms: int = 0  # create time of the first message that the content has
+    last_ms: int = 0  # and of the last one
+    size: int = 0  # of the compressed content
+    digest: bytes = b""  # of the compressed content
+    object: str = ""  # the URL of the content in an S3-compatible store; empty: the content is in the next row
+
+    @property
+    def first_id(self) -> int:
+        return self.ranges[0]
+
+    @property
+    def last_id(self) -> int:
+        return self.ranges[-2] + self.ranges[-1] - 1
+
+    def ids(self, start: int = 0, stop: int = 1 << 63) -> Iterator[int]:
+        """The ids of the messages that are not deleted, ascending: start <= id < stop."""
+        for first, count in zip(self.ranges[::2], self.ranges[1::2], strict=True):
+            yield from range(max(first, start), min(first + count, stop))
+
+    def __contains__(self, msg_id: int) -> bool:
+        return any(True for _ in self.ids(msg_id, msg_id + 1))
+
+    @property
+    def count(self) -> int:
+        """Number of messages that are not deleted."""
+        return sum(self.ranges[1::2])
+
+
+_blocks: Final = msgspec.msgpack.Decoder(Block)
+encode_block: Final = msgspec.msgpack.Encoder().encode
+
+
+def decode_block(key: bytes, row: bytes) -> Block:
+    """The block in an ARCHIVE row. Raises DATA_DAMAGED."""
+    return _blocks.decode(unseal(key, row))
+
+
+def ranges_of(ids: Iterable[int]) -> tuple[int, ...]:
+    """Ascending ids in the form of `Block.ranges`."""
+    ranges: list[int] = []
+    for msg_id in ids:
+        if ranges and ranges[-2] + ranges[-1] == msg_id:
+            ranges[-1] += 1
+        else:
+            ranges += (msg_id, 1)
+    return tuple(ranges)
+
+
+# --- Contents ---------------------------------------------------------------------------------------------------------
+
+
+class _Content(msgspec.Struct, array_like=True, frozen=True):
+    """A content before it is compressed. It names its mailbox, so that an object can be read without the store."""
+
+    version: int  # of the records
+    mailbox: int
+    tier: int
+    ranges: tuple[int, ...]
+    sizes: tuple[int, ...]  # of the records
+    records: bytes  # payloads of MESSAGE rows, one after the other
+
+
+_contents: Final = msgspec.msgpack.Decoder(_Content)
+
+
+class Content(NamedTuple):
+    """The messages of a block."""
+
+    positions: dict[int, int]  # msg_id -> number of the record
+    ends: list[int]  # of the records; the first one is 0
+    records: bytes
+
+    def record(self, key: bytes, msg_id: int) -> bytes:
+        """The sealed value of the MESSAGE row `key`; empty, which is a damaged record, if the content is damaged."""
+        position = self.positions.get(msg_id)
+        return b"" if position is None else seal(key, self.records[self.ends[position] : self.ends[position + 1]])
+
+    @property
+    def memory_bytes(self) -> int:
+        return len(self.records) + _ID_BYTES * len(self.positions)
+
+
+def digest_of(data: bytes) -> bytes:
+    """The digest of a compressed content. It identifies the content, also in the name of its object."""
+    return blake2b(data, digest_size=_DIGEST_BYTES).digest()
+
+
+def pack_content(mailbox: int, tier: int, ranges: tuple[int, ...], records: list[bytes]) -> bytes:
+    """Compress the records of messages, which are payloads of MESSAGE rows. `ranges`: their ids, as in a `Block`."""
+    content = _Content(VERSION, mailbox, tier, ranges, tuple(map(len, records)), b"".join(records))
+    return zstandard.ZstdCompressor().compress(msgspec.msgpack.encode(content))
+
+
+def unpack_content(data: bytes, block: Block) -> Content:
+    """The inverse of `pack_content`. Raises DATA_DAMAGED if `data` is not the content of the block, or too large."""
+    if digest_of(data) != block.digest:
+        raise error("DATA_DAMAGED", reason=f"archived content {block.digest.hex()} has the wrong checksum")
+    try:
+        size = zstandard.frame_content_size(data)
+        if not 0 <= size <= ARCHIVE_CONTENT_BYTES_MAX:
+            raise error("DATA_DAMAGED", reason=f"archived content {block.digest.hex()} has {size} bytes after decompression")
+        content = _contents.decode(zstandard.ZstdDecompressor().decompress(data))
+    except (zstandard.ZstdError, msgspec.MsgspecError) as failure:
+        raise error("DATA_DAMAGED", reason=f"archived content {block.digest.hex()}: {failure}") from None
+    if content.version != VERSION:
+        raise error("DATA_DAMAGED", reason=f"archived content {block.digest.hex()} has version {content.version}")
+    positions = {msg_id: position for position, msg_id in enumerate(Block(content.ranges).ids())}
+    return Content(positions, list(accumulate(content.sizes, initial=0)), content.records)
+
+
+class ObjectStore(Protocol):
+    """The S3-compatible store of the archive (broker_node/storage/s3_archive.py). Each `done` runs later, on the thread of the loop."""
+
+    url: str  # of all new objects, without a slash at the end
+
+    def is_ready(self) -> bool:
+        """Whether the store may accept another upload now: not while too many wait, nor soon after a failure."""
+
+    def read(self, url: str, size: int, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+        """Read an object that has `size` bytes. The content is empty if the object does not exist."""
+
+    def write(self, url: str, data: bytes, done: Callable[[Mq9Error | None], None]) -> None:
+        """Create an object, or replace it. No failure: the store has returned the same content."""
+
+    def delete(self, urls: Sequence[str], done: Callable[[set[str], set[str]], None]) -> None:
+        """Delete objects. `done` gets those that do not exist any more, and those that the store refuses to delete."""
+
+
+class Contents:
+    """The contents that were read last, and downloads of others. All mailboxes of a broker share it."""
+
+    def __init__(self, objects: ObjectStore | None = None, bytes_max: int = ARCHIVE_CACHE_BYTES) -> None:
+        self._downloads = Downloads(objects, self._on_read) if objects is not None else None
+        self.bytes_max = bytes_max
+        self._bytes = 0
+        self._cache: OrderedDict[bytes, Content] = OrderedDict()  # by digest, least recently used first
+
+    def find(self, block: Block) -> Content | None:
+        """The content of a block, if it is in memory. Raises NotLoaded if it is an object that must be downloaded."""
+        content = self._cache.get(block.digest)
+        if content is not None:
+            self._cache.move_to_end(block.digest)
+        elif block.object:
+            raise NotLoaded(partial(self._load, block))
+        return content
+
+    def add(self, block: Block, data: bytes) -> Content:
+        """Keep a content in memory as long as there is room. Raises DATA_DAMAGED."""
+        content = unpack_content(data, block)
+        self._cache[block.digest] = content
+        self._bytes += content.memory_bytes
+        while self._bytes > self.bytes_max and len(self._cache) > 1:
+            self._bytes -= self._cache.popitem(last=False)[1].memory_bytes
+        return content
+
+    def close(self) -> None:
+        """The broker stops: no content will arrive any more."""
+        if self._downloads is not None:
+            self._downloads.close()
+
+    def _load(self, block: Block, done: OnLoaded, account: str) -> None:
+        """Download the content of a block."""
+        if self._downloads is None:
+            done(error("UNAVAILABLE", reason=f"the messages are in {block.object}, and the broker runs without --archive"))
+        else:
+            self._downloads.load(block, done, account)
+
+    def _on_read(self, block: Block, failure: Mq9Error | None, data: bytes) -> Mq9Error | None:
+        """Keep a content that was downloaded. Returns the error for the requests that need it."""
+        if failure is None and block.digest not in self._cache:
+            try:
+                self.add(block, data)
+            except Mq9Error as damage:  # no replica has another copy, so this must not look like damage of this disk
+                problem = damage.text if data else "it does not exist"
+                log.error("damaged object %s: %s", block.object, problem)  # noqa: TRY400  # not a bug
+                failure = error("UNAVAILABLE", reason="archived messages are damaged; the log of the broker names their object")
+        return failure
+
+
+# --- Reading ----------------------------------------------------------------------------------------------------------
+
+
+class ArchiveReader:
+    """Reads like a `Store`. The rows of MESSAGE include archived messages; a range of them must be within one tier.
+
+    `get`, `scan` and `created_ms` raise NotLoaded if the next message is in an object that must be downloaded first.
+    """
+
+    def __init__(self, store: Store, contents: Contents | None = None) -> None:
+        self._store = store
+        self._contents = contents or Contents()
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        value = self._store.get(table, key)
+        if table != Table.MESSAGE or value is not None:
+            return value
+        msg_id = _id(key)
+        for block_key, block in self._blocks(key):
+            return self._content(block_key, block).record(key, msg_id) if msg_id in block else None
+        return None
+
+    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+        rows = self._store.scan(table, start, stop, limit, bytes_max)
+        if table != Table.MESSAGE or limit <= 0:
+            return rows
+        if len(rows) == limit or sum(len(value) for _, value in rows) >= bytes_max:
+            stop = rows[-1][0]  # of the later messages, none belongs to the result
+        found = dict(rows)
+        count = size = 0
+        for block_key, block in self._blocks(start):
+            if block.first_id >= _id(stop) or count >= limit or size >= bytes_max:
+                break
+            ids = block.ids(_id(start), _id(stop))
+            first_id = next(ids, None)
+            if first_id is None:
+                continue
+            try:
+                content = self._content(block_key, block)
+            except NotLoaded:
+                before = start[:-8] + _ID.pack(first_id)
+                found = {key: value for key, value in found.items() if key < before}
+                if not found:
+                    raise
+                break
+            for msg_id in chain((first_id,), ids):
+                key = start[:-8] + _ID.pack(msg_id)
+                found[key] = value = content.record(key, msg_id)
+                count += 1
+                size += len(value)
+                if count >= limit or size >= bytes_max:
+                    break
+        return _first(found, limit, bytes_max) if count else list(found.items())
+
+    def keys(self, table: Table, start: bytes, stop: bytes, limit: int) -> list[bytes]:
+        keys = self._store.keys(table, start, stop, limit)
+        if table != Table.MESSAGE or limit <= 0:
+            return keys
+        if len(keys) == limit:
+            stop = keys[-1]
+        archived: list[bytes] = []
+        for _, block in self._blocks(start):
+            if block.first_id >= _id(stop) or len(archived) >= limit:
+                break
+            archived += (start[:-8] + _ID.pack(msg_id) for msg_id in block.ids(_id(start), _id(stop)))
+        return sorted({*archived, *keys})[:limit] if archived else keys
+
+    def last_id(self, mailbox: int, until_id: int) -> int:
+        """The highest id of an archived message up to `until_id`; 0 if there is none."""
+        blocks: list[tuple[bytes, Block]] = []
+        for tier in range(TIERS):
+            # The message is in the block that contains the next id, or in the one before it.
+            start, stop = tier_range(mailbox, tier, 0, until_id)
+            blocks += islice(self._blocks(stop), 1)
+            row = self._store.last(Table.ARCHIVE, start, stop)
+            blocks += [(row[0], decode_block(*row))] if row is not None else []
+        return max((msg_id for _, block in blocks for msg_id in block.ids(stop=until_id + 1)), default=0)
+
+    def created_ms(self, key: bytes, compared_ms: int = 0) -> int:
+        """A time that is as much before or after `compared_ms` as the create time of a message; 0 if it does not exist.
+
+        Only if messages of its block were created before and after `compared_ms`, this reads the content.
+        """
+        row = self._store.get(Table.MESSAGE, key)
+        if row is None:
+            block_key, block = next(self._blocks(key), (b"", Block()))
+            if _id(key) not in block:
+                return 0
+            if block.first_ms >= compared_ms:
+                return block.first_ms
+            if block.last_ms < compared_ms:
+                return block.last_ms
+            row = self._content(block_key, block).record(key, _id(key))
+        return unpack_message(key, row).create_ms
+
+    def _blocks(self, key: bytes) -> Iterator[tuple[bytes, Block]]:
+        """The blocks of a tier from the one that may contain the message `key`, with the keys of their rows."""
+        stop = key[:-8] + b"\xff" * 8
+        while rows := self._store.scan(Table.ARCHIVE, key, stop, _CHUNK):
+            for row in rows:
+                yield row[0], decode_block(*row)
+            if len(rows) < _CHUNK:
+                return
+            key = rows[-1][0] + b"\0"
+
+    def _content(self, key: bytes, block: Block) -> Content:
+        content = self._contents.find(block)
+        if content is not None:
+            return content
+        mailbox, tier, last_id = unpack_message_key(key)
+        content_key = archive_content_key(mailbox, tier, last_id)
+        row, value = self._store.get_many([(Table.ARCHIVE, key), (Table.ARCHIVE, content_key)])
+        if value is None and row is not None and decode_block(key, row).object:  # moved after `block` was read
+            return self._content(key, decode_block(key, row))
+        try:
+            return self._contents.add(block, unseal(content_key, value or b""))
+        except StorageError:
+            return Content({}, [0], b"")
+
+
+def _id(key: bytes) -> int:
+    """The id in the key of a message or a block."""
+    return int.from_bytes(key[-8:])
+
+
+def _first(rows: dict[bytes, bytes], limit: int, bytes_max: int) -> list[Row]:
+    """The rows that `Store.scan` would return."""
+    chosen: list[Row] = []
+    size = 0
+    for row in sorted(rows.items()):
+        chosen.append(row)
+        size += len(row[1])
+        if len(chosen) >= limit or size >= bytes_max:
+            break
+    return chosen

@@ -1,0 +1,354 @@
+"""Copies data directories to a backup, and back.
+
+A backup is a directory, or a prefix in an S3 bucket. It contains the LMDB file of each process as it was at one moment, and
+`backup.json`, which lists the files with their checksums. `backup.json` is written last, so an interrupted backup has none.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from pathlib import Path, PurePosixPath
+from tempfile import TemporaryDirectory
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from broker_node.storage.directory import make_directory, sync_directory
+from broker_node.storage.held_data import HeldData
+from broker_node.storage.verify import verify_directory
+from mq9 import __version__, s3
+from mq9.disk import sync_file
+from mq9.errors import Forbidden, Mq9Error, error
+from mq9.storage.lmdb_file import DATA_FILE, check_file
+
+MANIFEST: Final = "backup.json"
+VERSION: Final = 1  # of the manifest; `restore` rejects other versions
+STATUS: Final = "status.json"  # the job of the Helm chart writes it beside the parts, and lists the brokers in it
+STOPPED: Final = "stopped"  # the moment of a process that did not run
+_PROBE: Final = "backup.probe"  # an object that shows whether missing objects can be told from forbidden ones
+
+
+class File(msgspec.Struct):
+    """One file of a backup."""
+
+    size: int
+    sha256: str
+
+
+class Manifest(msgspec.Struct):
+    """The content of `backup.json`. `created` is in seconds since 1970; `files` are by path."""
+
+    version: int
+    release: str
+    created: int
+    files: dict[str, File]
+    # The same in all parts of a cluster that fit together. Empty: a running server was copied alone. None: an earlier release.
+    moment: str | None = None
+
+
+class Target(Protocol):
+    """Where a backup is. The methods raise OSError, or an Mq9Error."""
+
+    folder: Path  # new files are created here, and then published
+
+    def publish(self, name: str, file: File) -> None:
+        """Store the file `name` of the folder durably. `file` describes it."""
+
+    def read(self, name: str, destination: Path) -> bool:
+        """Copy a file of the backup to `destination`. False: there is no such file."""
+
+    def folders(self) -> list[str]:
+        """The names of the folders in the backup."""
+
+
+class DirectoryTarget:
+    """A backup in a local directory."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def publish(self, name: str, file: File) -> None:
+        with (self.folder / name).open("rb") as content:
+            sync_file(content.fileno())
+        sync_directory((self.folder / name).parent)
+
+    def read(self, name: str, destination: Path) -> bool:
+        try:
+            shutil.copyfile(self.folder / name, destination)
+        except FileNotFoundError:
+            return False
+        return True
+
+    def folders(self) -> list[str]:
+        return sorted(path.name for path in self.folder.glob("*") if path.is_dir())
+
+
+class _Digest:
+    """A file that describes what is written to it, and does not keep it."""
+
+    def __init__(self) -> None:
+        self._size = 0
+        self._sha256 = hashlib.sha256()
+
+    def write(self, data: bytes) -> None:
+        self._size += len(data)
+        self._sha256.update(data)
+
+    def result(self) -> File:
+        return File(self._size, self._sha256.hexdigest())
+
+
+class S3Target:
+    """A backup in a bucket. The standard AWS variables and files contain the credentials and the endpoint."""
+
+    def __init__(self, url: str, folder: Path) -> None:
+        try:
+            self._client = s3.create_client()
+        except ImportError:
+            raise error("INVALID_REQUEST", reason="s3:// needs more packages: pip install 'mq9[s3]'") from None
+        from boto3.exceptions import Boto3Error  # noqa: PLC0415  # of the extra `s3`
+        from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
+
+        self.folder = folder
+        self._url = url
+        self._bucket, prefix = s3.split(url)
+        self._prefix = f"{prefix.strip('/')}/" if prefix.strip("/") else ""
+        self._failures = (BotoCoreError, ClientError, Boto3Error)
+
+    def publish(self, name: str, file: File) -> None:
+        """Upload a file, read what the store has saved, and only then delete the local copy."""
+        path = self.folder / name
+        self._call(self._client.upload_file, str(path), self._bucket, self._prefix + name)
+        stored = _Digest()
+        if not self._call(self._client.download_fileobj, self._bucket, self._prefix + name, stored) or stored.result() != file:
+            raise error("UNAVAILABLE", reason=f"{self._url}: the store has not saved {name} as it was sent")
+        path.unlink()
+
+    def read(self, name: str, destination: Path) -> bool:
+        if not self._call(self._client.download_file, self._bucket, self._prefix + name, str(destination)):
+            return False
+        plain = destination.with_name(f"{destination.name}.plain")
+        with destination.open("rb") as source, plain.open("wb") as sink:
+            is_framed = s3.remove_framing(source, sink)
+        (plain if is_framed else destination).replace(destination)
+        plain.unlink(missing_ok=True)
+        return True
+
+    def folders(self) -> list[str]:
+        names: list[str] = []
+
+        def read_pages() -> None:
+            for page in self._client.get_paginator("list_objects_v2").paginate(
+                Bucket=self._bucket, Prefix=self._prefix, Delimiter="/"
+            ):
+                names.extend(each["Prefix"].removeprefix(self._prefix).rstrip("/") for each in page.get("CommonPrefixes", ()))
+
+        self._call(read_pages)
+        return names
+
+    def check_empty(self) -> None:
+        """Raise INVALID_REQUEST if there is a backup.
+
+        Without the permission to list, a missing object is as forbidden as one that may not be read. So another object must
+        show whether this client may read: otherwise, it could replace the files of a backup that it does not see.
+        """
+        path = self.folder / MANIFEST
+        try:
+            if self.read(MANIFEST, path):
+                raise error("INVALID_REQUEST", reason=f"{self._url} already contains a backup; use another prefix")
+        except Forbidden:
+            path.write_bytes(b"")
+            self._call(self._client.upload_file, str(path), self._bucket, self._prefix + _PROBE)
+            self.read(_PROBE, path)
+            with suppress(*self._failures):  # it may be forbidden to delete objects
+                self._client.delete_object(Bucket=self._bucket, Key=self._prefix + _PROBE)
+        path.unlink(missing_ok=True)
+
+    def _call(self, transfer: Callable[..., None], *arguments: Any) -> bool:
+        """Transfer a file. False: it does not exist. Raises FORBIDDEN or UNAVAILABLE. boto3 repeats failed requests."""
+        try:
+            transfer(*arguments)
+        except self._failures as failure:
+            code = getattr(failure, "response", {}).get("Error", {}).get("Code")
+            if code in {"404", "NoSuchKey"}:  # the reply to a HEAD request has only a status
+                return False
+            if code in {"403", "AccessDenied"}:
+                raise error("FORBIDDEN", reason=f"{self._url} does not exist, or the store denies access: {failure}") from failure
+            raise error("UNAVAILABLE", reason=f"{self._url}: {failure}") from failure
+        return True
+
+
+def copy_data(source: Path, folder: Path) -> None:
+    """Copy the data file of a directory, whose server may run, to a new folder. Raises STORAGE_FAILED."""
+    with closing(HeldData(source)) as data:
+        data.hold()
+        data.copy(folder)
+
+
+def check_copy(folder: Path) -> None:
+    """Read all records of a copied broker directory. Raises DATA_DAMAGED."""
+    report = verify_directory(folder)
+    if not report.ok:
+        raise error("DATA_DAMAGED", reason=f"{report.summary()}; `mq9 verify` lists all damage of a stopped server")
+
+
+def back_up(url: str, copy: Callable[[Path], None], moment: str = "") -> Manifest:
+    """Store a new backup in a directory or `s3://BUCKET/PREFIX`. `copy` creates its files in a new folder.
+
+    Raises INVALID_REQUEST if the target is not empty.
+    """
+    if url.startswith(s3.SCHEME):
+        with TemporaryDirectory(prefix="mq9-backup-") as folder:
+            target = S3Target(url, Path(folder))
+            target.check_empty()
+            return _store(target, copy, moment)
+    path = Path(url).absolute()
+    _make_empty(path)
+    return _store(DirectoryTarget(path), copy, moment)
+
+
+def _store(target: Target, copy: Callable[[Path], None], moment: str) -> Manifest:
+    created = int(time.time())
+    copy(target.folder)
+    paths = sorted(path for path in target.folder.rglob("*") if path.is_file())
+    names = {path.relative_to(target.folder).as_posix(): path for path in paths}
+    manifest = Manifest(VERSION, __version__, created, {name: _describe(path) for name, path in names.items()}, moment)
+    for name, file in manifest.files.items():
+        target.publish(name, file)
+    path = target.folder / MANIFEST
+    path.write_bytes(msgspec.json.format(msgspec.json.encode(manifest)))
+    target.publish(MANIFEST, _describe(path))
+    return manifest
+
+
+def _open(url: str, folder: Path) -> Target:
+    return S3Target(url, folder) if url.startswith(s3.SCHEME) else DirectoryTarget(Path(url).absolute())
+
+
+class Backup:
+    """A complete backup. `folder` is for temporary files. Raises INVALID_REQUEST if there is none, or DATA_DAMAGED."""
+
+    def __init__(self, url: str, folder: Path, advice: str = "") -> None:
+        """`advice` ends the error if there is no backup."""
+        self.url = url
+        self._source = _open(url, folder)
+        self.manifest = _read_manifest(self._source, url, folder / MANIFEST, advice)
+
+    def read(self, name: str, destination: Path) -> None:
+        """Copy one of its files, and check it. Raises DATA_DAMAGED."""
+        if not self._source.read(name, destination) or _describe(destination) != self.manifest.files[name]:
+            raise error("DATA_DAMAGED", reason=f"{name} in {self.url} is missing or has changed")
+        if PurePosixPath(name).name == DATA_FILE:
+            check_file(destination)
+
+
+class _Status(msgspec.Struct):
+    """The content of `status.json`."""
+
+    brokers: list[str]
+    cluster: Any = None  # None: a single server
+
+
+def find_backups(url: str, folder: Path, warn: Callable[[str], None]) -> list[Backup]:
+    """The backup at `url`, or else the parts in its folders. `warn` gets the reason if a part cannot be used.
+
+    Raises INVALID_REQUEST if there is none.
+    """
+    source = _open(url, folder)
+    if _has_file(source, MANIFEST, folder):
+        return [Backup(url, folder)]
+    names = []
+    if _has_file(source, STATUS, folder):  # with it, the credentials need no permission to list
+        with suppress(msgspec.MsgspecError):
+            status = msgspec.json.decode((folder / STATUS).read_bytes(), type=_Status)
+            names = [*status.brokers, *(["meta"] if status.cluster is not None else [])]
+    _check_names(dict.fromkeys(names))
+    backups, problems = [], []
+    for name in names or source.folders():
+        try:
+            backups.append(Backup(f"{url.rstrip('/')}/{name}", folder))
+        except Mq9Error as failure:
+            if failure.code == "UNAVAILABLE":
+                raise
+            problems.append(failure.text)
+    if not backups:
+        raise error("INVALID_REQUEST", reason=f"{url} is not one backup: neither it nor one of its folders has a {MANIFEST}")
+    for problem in problems:
+        warn(f"warning: the restore continues without a part: {problem}")
+    return backups
+
+
+def _has_file(source: Target, name: str, folder: Path) -> bool:
+    """Copy a file to the folder. Without the permission to list, a missing object is forbidden."""
+    with suppress(Forbidden):
+        return source.read(name, folder / name)
+    return False
+
+
+def restore(url: str, directory: Path, mark: Callable[[Path, Manifest], None] | None = None) -> Manifest:
+    """Copy the files of a backup to an empty directory, and check them. `mark` can change each data file before it is in place.
+
+    Raises INVALID_REQUEST if there is no complete backup, or if the directory is not empty; DATA_DAMAGED if a file has changed.
+    """
+    directory = directory.absolute()
+    _make_empty(directory)
+    backup = Backup(url, directory, ". For a folder with the parts of a cluster, add --merge")
+    manifest = backup.manifest
+    drafts = {directory / name: directory / f"{name}.partial" for name in manifest.files}
+    for name, (path, draft) in zip(manifest.files, drafts.items(), strict=True):
+        make_directory(path.parent)
+        backup.read(name, draft)
+        if path.name == DATA_FILE and mark is not None:
+            mark(draft, manifest)
+    # A server that starts too early must not find some of the files.
+    for path, draft in drafts.items():
+        draft.chmod(0o600)
+        with draft.open("rb") as content:
+            sync_file(content.fileno())
+        draft.rename(path)
+        sync_directory(path.parent)
+    return manifest
+
+
+def _read_manifest(source: Target, url: str, path: Path, advice: str) -> Manifest:
+    """The list of files of a backup. `path` is used for a temporary copy."""
+    try:
+        if not source.read(MANIFEST, path):
+            raise error("INVALID_REQUEST", reason=f"{url} contains no complete backup: it has no {MANIFEST}{advice}")
+        content = path.read_bytes()
+    finally:
+        path.unlink(missing_ok=True)
+    try:
+        version = msgspec.json.decode(content, type=dict[str, Any])["version"]
+        if version != VERSION:
+            raise error("INVALID_REQUEST", reason=f"{url} has version {version}, which needs another release")
+        manifest = msgspec.json.decode(content, type=Manifest)
+    except (msgspec.MsgspecError, KeyError) as failure:
+        raise error("DATA_DAMAGED", reason=f"{MANIFEST} in {url} cannot be read: {failure!r}") from None
+    _check_names(manifest.files)
+    return manifest
+
+
+def _check_names(names: Mapping[str, object]) -> None:
+    """A name must not lead out of the directory."""
+    for name in names:
+        path = PurePosixPath(name)
+        if path.is_absolute() or ".." in path.parts:
+            raise error("DATA_DAMAGED", reason=f"{MANIFEST} names the file {name}")
+
+
+def _make_empty(directory: Path) -> None:
+    """Create a directory. Raises INVALID_REQUEST if it contains files."""
+    with suppress(FileNotFoundError):
+        if any(directory.iterdir()):
+            raise error("INVALID_REQUEST", reason=f"{directory} is not empty")
+    make_directory(directory)
+
+
+def _describe(path: Path) -> File:
+    with path.open("rb") as file:
+        return File(path.stat().st_size, hashlib.file_digest(file, "sha256").hexdigest())

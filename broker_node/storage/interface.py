@@ -1,0 +1,176 @@
+"""The storage contract: an ordered key-value store with atomic, durable batches.
+
+The store owns the bytes on disk. It knows when they are durable, and it distinguishes damaged data from a
+full disk. It does not know NATS, mailboxes, time or asyncio. `layout.py` defines the keys of the rows,
+`records.py` the bytes of the values.
+
+The methods of `Store` are the whole contract. A replica repeats a change by committing the same batch. For
+this reason a batch contains the final values of rows, never the operations that lead to them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Protocol
+
+from mq9.errors import error
+
+
+class Table(IntEnum):
+    """The tables of a store. Keys sort bytewise inside a table.
+
+    To add a table, append a member; the store creates it in the directories of older releases (see
+    format.py). Never rename, renumber or remove a member: the names are those of the LMDB databases, and
+    brokers send each other the numbers.
+    """
+
+    META = 0  # name -> value: format, counters, ids of the directory and its cluster
+    MAILBOX = 1  # slot u16, address -> mailbox definition
+    STATE = 2  # mailbox u64 -> last id, counts, bytes
+    MESSAGE = 3  # mailbox u64, tier u8, msg_id u64 -> message
+    KEY = 4  # mailbox u64, key digest -> tier, msg_id of the newest message of the key
+    DEDUP = 5  # mailbox u64, idempotency id -> msg_id: for brokers of feature level 2
+    EXPIRY = 6  # slot u16, time_ms u64, kind u8, key of the expiring row -> empty
+    DELAYED = 7  # mailbox u64, due_ms u64, sequence u64 -> message
+    GROUP = 8  # mailbox u64, group name -> group id, floors
+    ACKED = 9  # mailbox u64, group u32, tier u8, low u64 -> high u64: messages above the floor that are acknowledged
+    TRASH = 10  # mailbox u64 -> empty: a removed mailbox whose rows are not deleted yet
+    AGENT = 11  # slot u16, agent name -> agent record
+    AGENT_VECTOR = 12  # slot u16, agent name -> embedding vectors of the agent record
+    SLOT = 13  # slot u16 -> last offset and epochs of the slot on this broker (members of a cluster only)
+    SLOT_LOG = 14  # slot u16, offset u64 -> keys that this entry of the slot changed
+    ACCOUNT = 15  # slot u16, digest of a user or network -> mailboxes and bytes that it has in the slot
+    DELIVERY = 16  # mailbox u64, group u32, msg_id u64 -> lease, number of deliveries and failed attempts
+    TASK = 17  # mailbox u64, task id, 0 byte, kind u8, generation u64 -> head, result, snapshot or event of a task
+    TASK_ORDER = 18  # mailbox u64, inverse time of the last change u64, task id -> state of the task
+    TRANSFER = 19  # slot u16, direction u8, other slot u16, number u64 -> message for another slot, or the last number
+    AUDIT = 20  # slot u16, offset u64 -> events of one commit; the offset is that of the last event
+    ARCHIVE = 21  # mailbox u64, tier u8, last msg_id u64 -> block of archived messages
+    KAFKA_OFFSET = 22  # slot u16, digest of the group, partition u32, topic -> offset of a group of Kafka clients
+    IDS = 23  # slot u16 and 0, or mailbox u64; start of idempotency ids -> last character, msg_id and mailbox of each
+    PEER = 24  # slot u16, kind u8, digests -> queue or message for another cluster, or how far a stream has arrived
+    SCHEDULE = 25  # mailbox u64, kind u8, name -> schedule or its message; slot u16 and 0, clock u8, time_ms u64, ... -> empty
+    FAIR_KEY = 26  # mailbox u64, tier u8, msg_id u64 and digest of its fair key, in both orders -> empty
+    TASK_GROUP = 27  # mailbox u64, group id, kind u8, number -> head of a task group, one of its tasks, or the end of one
+    DELAY_ID = 28  # mailbox u64, id of a delayed message -> its DELAYED key
+    WEBHOOK = 29  # mailbox u64 -> webhook of the mailbox
+    SUBJECT = 30  # mailbox u64, kind u8, subject, 0 byte, msg_id u64 -> the index of a stream: see decision 0050
+    CONSUMER = 31  # mailbox u64, kind u8, name, 0 byte, msg_id u64 -> a consumer of a stream, or one of its deliveries
+    OBJECT = 32  # mailbox u64 or slot u16 and 0, kind u8, ... -> files of messages and results: see object_rows.py
+    MQTT_SESSION = (
+        33  # slot u16, kind u8, digest of user and client id, ... -> see broker_node/protocols/mqtt/sessions/session_rows.py
+    )
+
+
+TABLE_COUNT = len(Table)
+Row = tuple[bytes, bytes]
+Changes = dict[bytes, bytes | None]  # of one table, by key; None: the row is deleted
+Tables = defaultdict[int, Changes]  # by table
+
+
+class Batch:
+    """Changes that become durable together or not at all. For one key the last change wins.
+
+    `tables[table]` maps each key to its new value, or to None to delete the row; the row need not exist. The
+    hot path writes to these dictionaries directly, and then adds the sizes to `bytes_staged` itself.
+    """
+
+    __slots__ = ("bytes_staged", "tables")
+
+    def __init__(self) -> None:
+        self.tables: Tables = defaultdict(dict)
+        self.bytes_staged = 0
+
+    def put(self, table: Table, key: bytes, value: bytes) -> None:
+        self.tables[table][key] = value
+        self.bytes_staged += len(key) + len(value)
+
+    def update(self, rows: Mapping[int, Mapping[bytes, bytes | None]]) -> None:
+        """Stage many changes, by table number and key.
+
+        Raises STORAGE_FAILED, and stages nothing, when a table number is unknown: a newer release sent the
+        rows.
+        """
+        if rows and max(rows) >= TABLE_COUNT:
+            raise error("STORAGE_FAILED", reason=f"rows of table {max(rows)} came from a newer release: upgrade this broker")
+        tables = self.tables
+        for table, changes in rows.items():
+            tables[table].update(changes)
+            self.bytes_staged += sum(map(len, changes)) + sum(map(len, filter(None, changes.values())))
+
+    def add(self, later: Batch) -> None:
+        """Stage the changes of another batch."""
+        for table, changes in later.tables.items():
+            self.tables[table].update(changes)
+        self.bytes_staged += later.bytes_staged
+
+    def delete(self, table: Table, key: bytes) -> None:
+        self.tables[table][key] = None
+        self.bytes_staged += len(key)
+
+    def __len__(self) -> int:
+        """Number of changes."""
+        return sum(map(len, self.tables.values()))
+
+    def __bool__(self) -> bool:
+        """Whether there is a change. This is faster than `len`."""
+        return self.bytes_staged > 0
+
+
+@dataclass(frozen=True, slots=True)
+class StoreStat:
+    """Sizes in bytes. `writable` is False while the disk reserve is used up: the store rejects new data and
+    accepts deletes. It stays False after the store has `failed`."""
+
+    used_bytes: int
+    file_bytes: int
+    disk_free_bytes: int
+    disk_total_bytes: int
+    writable: bool
+    failed: bool = False
+    reserve_bytes: int = 0  # below this free space, the store is not writable
+
+
+class Store(Protocol):
+    """One data directory, or the memory of one process.
+
+    Threads: one thread at a time may call `commit`. Any thread may call `get` and `scan`, also during a
+    commit. Readers see only committed batches, and each batch completely.
+    """
+
+    sync_s: float  # how long the last commit waited for the disk, in seconds
+    may_lack_commits: bool  # this is the first start after a loss: the store has an older state than it had acknowledged
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        """The value of `key`, or None."""
+
+    def get_many(self, keys: Iterable[tuple[Table, bytes]]) -> list[bytes | None]:
+        """The values of all keys at one moment: no commit happens between the reads."""
+
+    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+        """Copies of the rows with start <= key < stop, in key order. The result ends after `limit` rows, or
+        after the row with which the values reach `bytes_max` together."""
+
+    def keys(self, table: Table, start: bytes, stop: bytes, limit: int) -> list[bytes]:
+        """The keys of the rows that `scan` returns, without reading the values."""
+
+    def last(self, table: Table, start: bytes, stop: bytes) -> Row | None:
+        """The row with the greatest key in start <= key < stop, or None."""
+
+    def commit(self, batch: Batch) -> None:
+        """Write the whole batch; it is on stable storage when this method returns.
+
+        Raises STORAGE_FULL (nothing changed, and a later commit may succeed) or STORAGE_FAILED. After
+        STORAGE_FAILED the state of the disk is unknown and every later commit fails too, because a retry
+        cannot repair a failed fsync. An empty key, or a key longer than 511 bytes, is a bug of the caller:
+        ValueError, nothing changed. After an empty batch, `stat` includes all earlier ones.
+        """
+
+    def stat(self) -> StoreStat:
+        """The present sizes; cheap enough for one call per second. After `close`, the last known ones."""
+
+    def close(self) -> None:
+        """Release the directory. All committed data stays."""

@@ -1,0 +1,419 @@
+"""The keys of the rows. The order of the keys is the order in which the broker reads the rows.
+
+All numbers are big endian, because LMDB compares bytes. A mailbox id is `slot u16 << 48 | sequence`.
+Therefore all rows of a slot are neighbours in every table, and a broker copies a slot to another broker as a
+few ranges. A broker outside a cluster reclaims the rows of all slots together: its EXPIRY keys have slot 0.
+
+    mailbox definition   MAILBOX   slot u16 | address
+    message              MESSAGE   mailbox u64 | tier u8 | msg_id u64
+    expiring row         EXPIRY    slot u16 | time_ms u64 | kind u8 | target
+    ...                  (the functions define the others)
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from enum import IntEnum
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Final
+from zlib import crc32
+
+from broker_node.storage.interface import Table
+from mq9.errors import error
+from mq9.limits import SLOTS
+
+TIERS: Final = 4  # critical, urgent, normal, low
+SEQUENCE_BITS: Final = 48
+FORMAT_KEY: Final = b"format"  # META: see format.py
+SEQUENCE_KEY: Final = b"mailbox_sequence"  # META: u64 last mailbox sequence, u64 number of mailboxes; see sequence_key
+
+_ID_ADDRESS: Final = re.compile(rb"\$mailboxes\.([0-9]{1,19})").fullmatch
+_U16: Final = struct.Struct(">H")
+_U64: Final = struct.Struct(">Q")
+_U32: Final = struct.Struct(">I")
+_EXPIRY: Final = struct.Struct(">HQB")
+_EXPIRY_STOP: Final = struct.Struct(">HQ")
+_MESSAGE: Final = struct.Struct(">QBQ")
+_DELAYED: Final = struct.Struct(">QQQ")
+_ACKED: Final = struct.Struct(">QIBQ")
+_DELIVERY: Final = struct.Struct(">QIQ")
+_TASK_ROW: Final = struct.Struct(">BBQ")
+_TRANSFER: Final = struct.Struct(">HBHQ")
+_AUDIT: Final = struct.Struct(">HQ")
+_DIGEST_BYTES: Final = 16
+_DEDUP_ID_BYTES_MAX: Final = 64  # longer idempotency ids are stored as digests
+_OWNER: Final = b"\2"  # begins idempotency ids with an owner; clients cannot send this character
+_OWNER_BYTES: Final = 13
+
+pack_u64 = _U64.pack
+message_key = _MESSAGE.pack  # (mailbox, tier, msg_id)
+delayed_key = _DELAYED.pack  # (mailbox, due_ms, sequence)
+delay_id_key = struct.Struct(">QQ").pack  # (mailbox, id of a delayed message)
+acked_key = _ACKED.pack  # (mailbox, group, tier, low)
+delivery_key = _DELIVERY.pack  # (mailbox, group, msg_id)
+transfer_key = _TRANSFER.pack  # (slot, direction, other slot, number)
+audit_key = _AUDIT.pack  # (slot, offset)
+archive_key = _MESSAGE.pack  # (mailbox, tier, last msg_id)
+archive_mailbox_key = _U64.pack  # ARCHIVE key of the empty row that each mailbox with an archive has
+
+# Where the id of a mailbox begins in the keys of a table. Other tables have no id in their keys.
+ID_POSITIONS: Final = {
+    **dict.fromkeys(
+        (
+            Table.STATE, Table.MESSAGE, Table.KEY, Table.DEDUP, Table.DELAYED, Table.GROUP, Table.ACKED, Table.TRASH,
+            Table.DELIVERY, Table.TASK, Table.TASK_ORDER, Table.ARCHIVE, Table.IDS, Table.SCHEDULE, Table.FAIR_KEY,
+            Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK, Table.SUBJECT, Table.CONSUMER, Table.OBJECT,
+        ),
+        0,
+    ),
+    Table.EXPIRY: _EXPIRY.size,
+}  # fmt: skip
+
+
+class ExpiryKind(IntEnum):
+    """The kind of `target` in an EXPIRY key. The numbers are on disk: append, never renumber."""
+
+    MESSAGE = 1  # mailbox u64 | tier u8 | msg_id u64
+    MAILBOX = 2  # mailbox u64 | slot u16 | address
+    DEDUP = 3  # the DEDUP key
+    TASK = 4  # mailbox u64 | task id
+    IDS = 5  # the IDS key
+    TASK_GROUP = 8  # mailbox u64 | id of the task group
+    DELAYED = 9  # the DELAY_ID key
+    UPLOAD = 10  # mailbox u64 | digest of an object
+    PARTS = 11  # the OBJECT key of the first part that is not deleted yet
+
+
+class TaskRow(IntEnum):
+    """The kind in a TASK key. The numbers are on disk: append, never renumber."""
+
+    HEAD = 0
+    RESULT = 1
+    SNAPSHOT = 2
+    EVENT = 3
+    OUTPUT = 4
+
+
+class TaskGroupRow(IntEnum):
+    """The kind in a TASK_GROUP key, which has the form of a TASK key. The numbers are on disk: append, never renumber."""
+
+    HEAD = 0
+    MEMBER = 1
+    END = 2
+    NAME = 3
+    QUESTION = 4
+
+
+class Direction(IntEnum):
+    """The direction in a TRANSFER key. The numbers are on disk: append, never renumber."""
+
+    OUT = 0  # a message on its way to the other slot
+    LAST_OUT = 1  # the number of the latest message that was sent to the other slot; the number in the key is 0
+    LAST_IN = 2  # the same for messages from the other slot
+
+
+def _unpack(form: struct.Struct, key: bytes) -> tuple[int, ...]:
+    try:
+        return form.unpack(key)
+    except struct.error:
+        raise error("DATA_DAMAGED", reason=f"key {key.hex()} has the wrong length") from None
+
+
+def unpack_message_key(key: bytes) -> tuple[int, int, int]:
+    """(mailbox, tier, msg_id) of a MESSAGE key. This function and the next five raise DATA_DAMAGED."""
+    mailbox, tier, msg_id = _unpack(_MESSAGE, key)
+    return mailbox, tier, msg_id
+
+
+def unpack_delayed_key(key: bytes) -> tuple[int, int, int]:
+    """(mailbox, due_ms, sequence) of a DELAYED key."""
+    mailbox, due_ms, sequence = _unpack(_DELAYED, key)
+    return mailbox, due_ms, sequence
+
+
+def unpack_acked_key(key: bytes) -> tuple[int, int, int, int]:
+    """(mailbox, group, tier, low) of an ACKED key."""
+    mailbox, group, tier, low = _unpack(_ACKED, key)
+    if tier >= TIERS:
+        raise error("DATA_DAMAGED", reason=f"key {key.hex()} has a priority that does not exist")
+    return mailbox, group, tier, low
+
+
+def unpack_delivery_key(key: bytes) -> tuple[int, int, int]:
+    """(mailbox, group, msg_id) of a DELIVERY key."""
+    mailbox, group, msg_id = _unpack(_DELIVERY, key)
+    return mailbox, group, msg_id
+
+
+def unpack_transfer_key(key: bytes) -> tuple[int, int, int, int]:
+    """(slot, direction, other slot, number) of a TRANSFER key."""
+    slot, direction, other, number = _unpack(_TRANSFER, key)
+    return slot, direction, other, number
+
+
+def unpack_audit_key(key: bytes) -> tuple[int, int]:
+    """(slot, offset) of an AUDIT key."""
+    slot, offset = _unpack(_AUDIT, key)
+    return slot, offset
+
+
+def slot_of(name: bytes, slots: int = SLOTS) -> int:
+    """The slot of a mailbox address or agent name."""
+    return crc32(name) % slots
+
+
+def mailbox_key(address: bytes, slot: int | None = None) -> bytes:
+    """MAILBOX key of an address. A cluster may not have SLOTS slots; its brokers pass `slot`."""
+    return _U16.pack(slot_of(address) if slot is None else slot) + address
+
+
+agent_key = mailbox_key  # AGENT and AGENT_VECTOR keys have the same form, with the agent name
+
+
+def account_key(name: str, slot: int | None) -> bytes:
+    """ACCOUNT key. It holds a digest, because the name of a user may be longer than an LMDB key."""
+    return _U16.pack(slot or 0) + blake2b(name.encode(), digest_size=_DIGEST_BYTES).digest()
+
+
+def sequence_key(slot: int | None) -> bytes:
+    """META key of the mailbox counters: of one slot in a cluster, or of all slots together (None)."""
+    return SEQUENCE_KEY if slot is None else SEQUENCE_KEY + _U16.pack(slot)
+
+
+def slot_range(slot: int | None) -> tuple[bytes, bytes]:
+    """(start, stop) of all rows of a slot, in every table except META. None stands for all slots."""
+    return (b"", b"\xff" * 9) if slot is None else (_U16.pack(slot), _U16.pack(slot + 1))
+
+
+def mailbox_id(address: bytes, sequence: int, slot: int | None = None) -> int:
+    """The id of the mailbox with this `sequence`. `slot` as for `mailbox_key`."""
+    return (slot_of(address) if slot is None else slot) << SEQUENCE_BITS | sequence
+
+
+def id_in_address(address: bytes) -> int | None:
+    """The id in `$mailboxes.ID`, the address with which an operator removes a mailbox; None for other addresses."""
+    match = _ID_ADDRESS(address)
+    return int(match[1]) if match else None
+
+
+def compaction_key(mailbox: int, mq9_key: bytes) -> bytes:
+    """KEY key. It holds a digest, because the key of a user may be longer than an LMDB key."""
+    return _U64.pack(mailbox) + blake2b(mq9_key, digest_size=_DIGEST_BYTES).digest()
+
+
+def dedup_key(mailbox: int, idempotency_id: bytes) -> bytes:
+    """DEDUP key of a row with one id. Short ids stay readable, so that ids with a common prefix share pages: commits are
+    cheaper."""
+    if len(idempotency_id) <= _DEDUP_ID_BYTES_MAX:
+        return _U64.pack(mailbox) + b"\0" + idempotency_id
+    return _U64.pack(mailbox) + b"\1" + blake2b(idempotency_id, digest_size=_DIGEST_BYTES).digest()
+
+
+def ids_scope(slot: int | None) -> int:
+    """The first number in the IDS keys of the rows that all mailboxes of a slot share. No mailbox has the sequence 0."""
+    return (slot or 0) << SEQUENCE_BITS
+
+
+def ids_key(scope: int, start: bytes) -> bytes:
+    """IDS key of the row for all ids that consist of `start` and one more character. `scope`: see `ids_scope`, or a mailbox."""
+    if len(start) <= _DEDUP_ID_BYTES_MAX:
+        return _U64.pack(scope) + b"\0" + start
+    return _U64.pack(scope) + b"\1" + blake2b(start, digest_size=_DIGEST_BYTES).digest()
+
+
+def shared_ids_key(mailbox: int, start: bytes) -> bytes:
+    """DEDUP key of the row for all ids that consist of `start` and one more character."""
+    if len(start) <= _DEDUP_ID_BYTES_MAX:
+        return _U64.pack(mailbox) + b"\2" + start
+    return _U64.pack(mailbox) + b"\3" + blake2b(start, digest_size=_DIGEST_BYTES).digest()
+
+
+def is_shared_ids(key: bytes) -> bool:
+    """Whether this is a key from `shared_ids_key`, and not from `dedup_key`."""
+    return key[_U64.size] >= 2
+
+
+@lru_cache(1024)
+def owner_of_ids(user: str) -> bytes:
+    """What the broker puts before the idempotency ids of a user, so that nobody else has the same ids."""
+    return _OWNER + blake2b(user.encode(), digest_size=_OWNER_BYTES - 1).digest()
+
+
+def has_owner(idempotency_id: bytes) -> bool:
+    """Whether the id, or the start of one, belongs to a user."""
+    return idempotency_id.startswith(_OWNER)
+
+
+def without_owner(idempotency_id: bytes) -> bytes:
+    """The id as its client has sent it."""
+    return idempotency_id[_OWNER_BYTES:] if idempotency_id.startswith(_OWNER) else idempotency_id
+
+
+def ownerless_ids_ranges(scope: int) -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
+    """(start, stop) of the IDS rows that may contain ids without an owner. A digest does not show its owner."""
+    prefix = _U64.pack(scope)
+    return (prefix, prefix + b"\0" + _OWNER), (prefix + b"\0\3", prefix + b"\2")
+
+
+def archive_content_key(mailbox: int, tier: int, last_id: int) -> bytes:
+    """ARCHIVE key of the content of a block. Its tier is higher by TIERS, so that the small rows of a tier are neighbours."""
+    return _MESSAGE.pack(mailbox, tier + TIERS, last_id)
+
+
+def unused_object_key(slot: int | None, due_ms: int, url: str) -> bytes:
+    """ARCHIVE key of an object that no block needs, and that is deleted at `due_ms`. No mailbox has the sequence 0."""
+    return _U64.pack((slot or 0) << SEQUENCE_BITS) + _U64.pack(due_ms) + url.encode()
+
+
+def unused_objects_range(slot: int | None, now_ms: int) -> tuple[bytes, bytes]:
+    """(start, stop) of the rows from `unused_object_key` that are due."""
+    prefix = _U64.pack((slot or 0) << SEQUENCE_BITS)
+    return prefix, prefix + _U64.pack(now_ms + 1)
+
+
+def object_in_key(key: bytes) -> str:
+    """The URL in a key from `unused_object_key`."""
+    return key[2 * _U64.size :].decode()
+
+
+def group_key(mailbox: int, name: bytes) -> bytes:
+    """GROUP key of the consumer group `name`."""
+    return _U64.pack(mailbox) + name
+
+
+def stream_state_key(mailbox: int) -> bytes:
+    """SUBJECT key of the row with the counters of a stream."""
+    return _U64.pack(mailbox) + b"\0"
+
+
+def subject_head_key(mailbox: int, subject: bytes) -> bytes:
+    """SUBJECT key of the row with the last id and the number of the messages of a subject. Subjects contain no zero byte."""
+    return b"%b\1%b\0" % (_U64.pack(mailbox), subject)
+
+
+def subject_key(mailbox: int, subject: bytes, msg_id: int) -> bytes:
+    """SUBJECT key of one message."""
+    return b"%b\2%b\0%b" % (_U64.pack(mailbox), subject, _U64.pack(msg_id))
+
+
+def copy_position_key(mailbox: int, digest: bytes) -> bytes:
+    """SUBJECT key of the row that says how far a mirror or a source has read its origin."""
+    return b"%b\4%b" % (_U64.pack(mailbox), digest)
+
+
+def stream_schedule_key(mailbox: int, msg_id: int) -> bytes:
+    """SUBJECT key of the row with the next time of a schedule in a stream."""
+    return b"%b\3%b" % (_U64.pack(mailbox), _U64.pack(msg_id))
+
+
+def kafka_group_key(slot: int, group: bytes, user: bytes = b"") -> bytes:
+    """The start of all KAFKA_OFFSET keys of a group. It holds digests, because the name may be longer than an LMDB key."""
+    owner = _digest_of_user(user)
+    return _U16.pack(slot) + owner + blake2b(group, digest_size=_DIGEST_BYTES - len(owner)).digest()
+
+
+def _digest_of_user(user: bytes) -> bytes:
+    return blake2b(user, digest_size=_U32.size).digest() if user else b""
+
+
+def kafka_offset_key(slot: int, group: bytes, topic: bytes, partition: int, user: bytes = b"") -> bytes:
+    """KAFKA_OFFSET key."""
+    return kafka_group_key(slot, group, user) + _U32.pack(partition) + topic
+
+
+def kafka_group_range(slot: int, group: bytes, user: bytes = b"") -> tuple[bytes, bytes]:
+    """(start, stop) of the KAFKA_OFFSET rows with the offsets of a group."""
+    start = kafka_group_key(slot, group, user)
+    return start, start + b"\xff" * 5
+
+
+def unpack_kafka_offset_key(key: bytes) -> tuple[bytes, int]:
+    """(topic, partition) of a KAFKA_OFFSET key."""
+    start = _U16.size + _DIGEST_BYTES
+    return key[start + _U32.size :], _unpack(_U32, key[start : start + _U32.size])[0]
+
+
+def kafka_use_key(group_key: bytes) -> bytes:
+    """KAFKA_OFFSET key of the row with the day on which a group was last used. `group_key`: see `kafka_group_key`."""
+    return group_key[: _U16.size] + bytes(_DIGEST_BYTES) + group_key[_U16.size :]
+
+
+def kafka_use_range(slot: int, user: bytes = b"") -> tuple[bytes, bytes]:
+    """(start, stop) of these rows for all groups of a slot, or of one user in it."""
+    start = _U16.pack(slot) + bytes(_DIGEST_BYTES) + _digest_of_user(user)
+    return start, start + b"\xff" * (_DIGEST_BYTES + 1)
+
+
+def expiry_key(slot: int, time_ms: int, kind: int, target: bytes) -> bytes:
+    """EXPIRY key of the row `target`, whose form depends on the kind."""
+    return _EXPIRY.pack(slot, time_ms, kind) + target
+
+
+def unpack_expiry_key(key: bytes) -> tuple[int, int, bytes]:
+    """(time_ms, kind, target) of an EXPIRY key."""
+    _, time_ms, kind = _unpack(_EXPIRY, key[: _EXPIRY.size])
+    return time_ms, kind, key[_EXPIRY.size :]
+
+
+def expired_range(slot: int, now_ms: int) -> tuple[bytes, bytes]:
+    """(start, stop) of the EXPIRY rows of a slot whose time has come by `now_ms`."""
+    return _U16.pack(slot), _EXPIRY_STOP.pack(slot, now_ms + 1)
+
+
+def compaction_value(tier: int, msg_id: int) -> bytes:
+    """Payload of a KEY row."""
+    return bytes((tier,)) + _U64.pack(msg_id)
+
+
+def unpack_compaction_value(payload: bytes) -> tuple[int, int]:
+    """(tier, msg_id) from the payload of a KEY row."""
+    return payload[0], _U64.unpack_from(payload, 1)[0]
+
+
+def unpack_u64(payload: bytes) -> int:
+    """The number in the payload of a DEDUP, ACKED or sequence row."""
+    return _unpack(_U64, payload)[0]
+
+
+def mailbox_range(mailbox: int) -> tuple[bytes, bytes]:
+    """(start, stop) of all rows of a mailbox, in every table whose keys begin with the mailbox id."""
+    return _U64.pack(mailbox), _U64.pack(mailbox + 1)
+
+
+def tier_range(mailbox: int, tier: int, after_id: int, until_id: int) -> tuple[bytes, bytes]:
+    """(start, stop) of the messages of a tier with after_id < msg_id <= until_id."""
+    return _MESSAGE.pack(mailbox, tier, after_id + 1), _MESSAGE.pack(mailbox, tier, until_id + 1)
+
+
+def acked_range(mailbox: int, group: int) -> tuple[bytes, bytes]:
+    """(start, stop) of the ACKED rows of a group."""
+    prefix = _U64.pack(mailbox)
+    return prefix + _U32.pack(group), prefix + _U32.pack(group + 1)
+
+
+def delivery_range(mailbox: int, group: int) -> tuple[bytes, bytes]:
+    """(start, stop) of the DELIVERY rows of a group."""
+    return _DELIVERY.pack(mailbox, group, 0), _DELIVERY.pack(mailbox, group + 1, 0)
+
+
+def task_key(mailbox: int, task: bytes, kind: int, generation: int = 0) -> bytes:
+    """TASK key. Only events have a `generation`. Task ids contain no zero byte, so no id is a prefix of another."""
+    return _U64.pack(mailbox) + task + _TASK_ROW.pack(0, kind, generation)
+
+
+def task_range(mailbox: int, task: bytes) -> tuple[bytes, bytes]:
+    """(start, stop) of all TASK rows of a task."""
+    prefix = _U64.pack(mailbox) + task
+    return prefix + b"\0", prefix + b"\1"
+
+
+def unpack_task_order_key(key: bytes) -> tuple[int, bytes]:
+    """(updated_ms, task) of a TASK_ORDER key."""
+    return (1 << 64) - 1 - _unpack(_U64, key[8:16])[0], key[16:]
+
+
+def task_order_key(mailbox: int, updated_ms: int, task: bytes) -> bytes:
+    """TASK_ORDER key: the latest change is the first row."""
+    return _U64.pack(mailbox) + _U64.pack((1 << 64) - 1 - updated_ms) + task

@@ -1,0 +1,574 @@
+"""The durable store: one LMDB environment per data directory, and one LMDB database per member of `Table`.
+
+This module owns the files `data.mdb` and `lock.mdb` of the directory. `directory.py` owns the lock of the
+directory.
+
+Durability. `commit` returns after the journal (journal.py) has written and synced the changes. They stay in memory until there
+are enough for one transaction of LMDB, and all reads include them. LMDB itself syncs nothing, so the first start after a crash
+repeats the last commits. This store never uses `writemap` (a full disk would raise SIGBUS). Only tests that need to lose data use
+`sync=False`.
+
+Failures. A failed commit changes nothing. The error is STORAGE_FULL when the disk or the map had no room. Any other error, above
+all a failed fsync, ends the store: it is unknown whether the kernel still has the pages that it could not write, so a later
+success would prove nothing. If there may be no room for the transaction of LMDB, the commit also waits for this transaction.
+
+A full disk reports EIO or ENOSPC, so the error alone does not identify it. Therefore every commit first
+checks that the file has allocated pages ahead (the ballast). If it has, EIO means a failing disk; otherwise
+the disk is full.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import os
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice, repeat, takewhile
+from operator import itemgetter
+from pathlib import Path
+from typing import ClassVar, Final
+
+import lmdb
+
+from broker_node.storage import layout
+from broker_node.storage.directory import (
+    CommitCounter,
+    CrashMarker,
+    DirectoryLock,
+    Progress,
+    is_damage_accepted,
+    make_directory,
+)
+from broker_node.storage.findings import Finding
+from broker_node.storage.format import COMMIT_KEY, FORMAT, KEY_BYTES_MAX, check_format, read_format_row
+from broker_node.storage.interface import Batch, Row, StoreStat, Table
+from broker_node.storage.journal import Journal, close_journal
+from broker_node.storage.lmdb_tables import (
+    DAMAGE,
+    create_data_file,
+    finish,
+    open_environment,
+    open_failure,
+    open_tables,
+    read_commit_row,
+    read_failure,
+    write_rows,
+)
+from broker_node.storage.loss import advice, examine
+from broker_node.storage.recent import RecentChanges
+from broker_node.storage.recovery import repeat_commits
+from broker_node.storage.verify import verify_directory
+from broker_node.storage.verify_child import check_directory
+from mq9 import limits
+from mq9.errors import Mq9Error, StorageError, error
+from mq9.storage.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, check_file, write_meta_pages
+
+log = logging.getLogger("mq9.storage")
+
+_TRANSACTION_OVERHEAD_BYTES: Final = 1024 * 1024  # for the pages that LMDB writes besides rows: roots, free list
+
+
+class LmdbStore:
+    """A `Store` on disk. `sync_s` is how long the last commit waited for the journal."""
+
+    recent_bytes_max: ClassVar[int] = limits.RECENT_BYTES_MAX
+    journal_type: ClassVar[type[Journal]] = Journal
+
+    def __init__(
+        self,
+        directory: Path | str,
+        *,
+        sync: bool = True,
+        reserve_bytes: int = -1,
+        ballast_bytes: int = limits.BALLAST_BYTES,
+        map_bytes: int = limits.MAP_BYTES_INITIAL,
+        crash_marker: bool = False,
+    ) -> None:
+        """Open the store in `directory`; create it if it does not exist.
+
+        `reserve_bytes`: while the disk has less free space, `stat().writable` is False; -1: the larger of 5 %
+        and 1 GiB. `crash_marker`: faulthandler writes the traceback of a fatal signal to the directory. One
+        store per process may use it: that of a server, which also checks a small data file first. Raises STORAGE_FAILED (in use,
+        not writable, written by a newer release) or DATA_DAMAGED.
+        """
+        self.directory = Path(directory).absolute()
+        self.sync_s = 0.0
+        self.damage: Mq9Error | None = None  # why LMDB cannot continue; the next start verifies the data file
+        self._sync = sync
+        self._reserve_bytes = reserve_bytes
+        self._map_bytes = map_bytes
+        self._journal: Journal | None = None
+        self._counter: CommitCounter | None = None
+        self._map_lock = threading.Lock()  # no read may run while the map is replaced
+        self._reader: lmdb.Transaction[bytes] | None = None  # of the newest state of LMDB; it needs `_map_lock`
+        self._failure: Mq9Error | None = None
+        self._closed = False
+        self._room_bytes = 0  # of changes for which there is room
+        self._recent_limit = 0  # so many bytes of changes may wait for LMDB; `_has_room` sets it
+        self._is_writable = True  # the result of the last `stat`
+        self._last_stat = StoreStat(0, 0, 0, 0, writable=False)
+        self._room_needed = 0  # after STORAGE_FULL: not writable until more bytes than this are free
+        reserve = max(ballast_bytes, _TRANSACTION_OVERHEAD_BYTES)
+        self._reuse_bytes = 4 * reserve  # with so much free space inside the file, the disk may be full
+        self._small_bytes = reserve // 256  # batches up to this size are accepted on a full disk
+        self._recent = RecentChanges()  # the changes of commits that are not in LMDB yet
+        self._txn = 0  # the newest transaction of LMDB
+        self._page_bytes = 0
+        make_directory(self.directory)
+        self._lock = DirectoryLock(self.directory)
+        self._crash = CrashMarker(self.directory)
+        self.may_lack_commits = self._lock.previous.phase == "repaired"
+        try:
+            self._prepare(crash_marker=crash_marker)
+            self._open(ballast_bytes)
+        except BaseException:  # the directory must not stay locked after any error
+            self._crash.disarm()
+            self._lock.release()
+            raise
+        self._lock.mark(b"serving", self._progress(), sync=sync)
+
+    def _progress(self, data: str = "open") -> Progress:
+        journal = self._journal
+        if journal is None:
+            return Progress()
+        return Progress(self._txn, journal.commit, journal.checkpoints, journal.id, data)
+
+    # --- Opening ------------------------------------------------------------------------------------------------
+
+    def _prepare(self, *, crash_marker: bool) -> None:
+        """Create a missing data file, or complete an existing one. Changes nothing if acknowledged commits are lost."""
+        path = self.directory / DATA_FILE
+        progress = self._lock.previous.progress
+        if not path.exists() and not progress.txn:
+            create_data_file(self.directory, self._map_bytes, sync=self._sync)
+        try:
+            found = examine(self.directory)
+            found.check()
+            if found.checkpoint is not None:
+                write_meta_pages(path, found.checkpoint.meta_pages)
+            self._verify_after_crash()
+            if crash_marker:
+                self._check_small_file()
+            self._lock.mark(b"opening", progress)  # from here on, LMDB reads the file
+            if crash_marker:
+                self._crash.arm()
+            if found.checkpoint is not None:
+                repeat_commits(self.directory, found.records)
+                close_journal(self.directory, found.checkpoint)
+        except OSError as failure:
+            raise open_failure(failure, path) from failure
+
+    def _verify_after_crash(self) -> None:
+        """If damage may have ended the last process, let a child process verify the data first."""
+        crash = self._crash.read()
+        if not crash and self._lock.previous.phase != "opening":
+            return
+        reason = f"failed:\n{crash}" if crash else "died while it opened the data"
+        log.warning("the last process on %s %s; verifying", self.directory, reason)
+        report = verify_directory(self.directory, locked=True)
+        if not report.ok:
+            raise error("DATA_DAMAGED", reason=f"{report.summary()}; {advice(self.directory)}")
+        self._crash.archive()
+
+    def _check_small_file(self) -> None:
+        """Find lost and misplaced writes of pages, which the checksums of rows do not show. This reader cannot crash."""
+        meta = check_file(self.directory / DATA_FILE)
+        if meta.last_page * meta.page_bytes > limits.CHECKED_BYTES_MAX:
+            return
+        findings: list[Finding] = []
+        check_directory(self.directory, findings.append)
+        in_tree = [finding for finding in findings if finding.is_in_tree]
+        if in_tree and not is_damage_accepted(self.directory):
+            raise error("DATA_DAMAGED", reason=f"{DATA_FILE}: {in_tree[0]}; {advice(self.directory)}")
+        if findings:
+            log.warning("%s has damaged or missing rows, first in table %s: run `mq9 verify`", DATA_FILE, findings[0].table)
+
+    def _open(self, ballast_bytes: int) -> None:
+        path = self.directory / DATA_FILE
+        meta = check_file(path)
+        self._page_bytes = meta.page_bytes
+        used = (meta.last_page + 1) * meta.page_bytes
+        while self._map_bytes < used + 2 * limits.MAP_RESERVE_BYTES and self._map_bytes < limits.MAP_BYTES_MAX:
+            self._map_bytes *= 2
+        try:
+            self._env = open_environment(self.directory, self._map_bytes, sync=False)
+        except (OSError, lmdb.Error) as failure:
+            raise open_failure(failure, path) from failure
+        try:
+            # Read the format before opening the tables: a directory of an older release lacks some of them.
+            with self._env.begin(self._env.open_db(Table.META.name.encode(), create=False)) as txn:
+                found = read_format_row(txn.get(layout.FORMAT_KEY), str(self.directory))
+                check_format(found, str(self.directory))
+                commit = self._check_commit_row(txn.get(COMMIT_KEY))
+            if self._sync:
+                self._journal = self.journal_type(
+                    self.directory, commit, self._lock.previous.progress.checkpoint, self._env.begin, self._apply
+                )
+            self._tables = open_tables(self._env, found, commit)
+            if self._journal is not None and found != FORMAT:
+                self._journal.checkpoint()  # the journal does not contain new tables
+            self._txn = self._env.info()["last_txnid"]
+            self._ballast = Ballast(path, ballast_bytes)
+            if self._journal is not None:
+                self._counter = CommitCounter(self.directory, self._journal.id)
+        except (OSError, lmdb.Error) as failure:
+            self._close_files(is_complete=False)
+            raise open_failure(failure, path) from failure
+        except Mq9Error:
+            self._close_files(is_complete=False)
+            self._lock.mark(b"closed", self._lock.previous.progress)  # `opening` would make the next start verify everything
+            raise
+
+    def _check_commit_row(self, row: bytes | None) -> int:
+        """Check that the data is that of the meta page's transaction. Returns the number of the last commit."""
+        newest = self._env.info()["last_txnid"]
+        written, commit = read_commit_row(row)
+        if written != newest:
+            raise error("DATA_DAMAGED", reason=f"{DATA_FILE} names transaction {newest} but holds transaction {written}")
+        return commit
+
+    # --- Reading ------------------------------------------------------------------------------------------------
+
+    def _begin_reading(self) -> lmdb.Transaction[bytes]:
+        """All reads share one transaction until LMDB changes, because a new one takes longer than most reads."""
+        self._reader = self._env.begin()
+        return self._reader
+
+    def _end_reading(self) -> None:
+        if self._reader is not None:
+            self._reader.abort()
+            self._reader = None
+
+    def _read_failure(self, failure: lmdb.Error, table: Table) -> Mq9Error:
+        with self._map_lock:
+            self._end_reading()  # after a damaged page, a transaction can read nothing else
+        return read_failure(failure, table)
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        try:
+            with self._map_lock:
+                changes = self._recent.tables.get(table)
+                if changes is not None and key in changes:
+                    return changes[key]
+                return (self._reader or self._begin_reading()).get(key, None, self._tables[table])
+        except lmdb.Error as failure:
+            raise self._read_failure(failure, table) from failure
+
+    def get_many(self, keys: Iterable[tuple[Table, bytes]]) -> list[bytes | None]:
+        table = Table.META
+        try:
+            with self._map_lock:
+                txn = self._reader or self._begin_reading()
+                values: list[bytes | None] = []
+                for table, key in keys:
+                    changes = self._recent.tables.get(table, {})
+                    values.append(changes[key] if key in changes else txn.get(key, None, self._tables[table]))
+                return values
+        except lmdb.Error as failure:
+            raise self._read_failure(failure, table) from failure
+
+    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+        rows: list[Row] = []
+        if limit <= 0:
+            return rows
+        try:
+            with self._map_lock, (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor:
+                stored = cursor.iternext(keys=True, values=True) if cursor.set_range(start) else iter(())
+                size = 0
+                for row in islice(self._recent.merge(table, stored, start, stop), limit):
+                    if row[0] >= stop:
+                        break
+                    rows.append(row)
+                    size += len(row[1])
+                    if size >= bytes_max:
+                        break
+        except lmdb.Error as failure:
+            raise self._read_failure(failure, table) from failure
+        return rows
+
+    def keys(self, table: Table, start: bytes, stop: bytes, limit: int) -> list[bytes]:
+        if limit <= 0:
+            return []
+        try:
+            with self._map_lock, (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor:
+                stored = cursor.iternext(keys=True, values=False) if cursor.set_range(start) else iter(())
+                rows = self._recent.merge(table, zip(stored, repeat(b"")), start, stop)
+                return list(takewhile(stop.__gt__, islice(map(itemgetter(0), rows), limit)))
+        except lmdb.Error as failure:
+            raise self._read_failure(failure, table) from failure
+
+    def last(self, table: Table, start: bytes, stop: bytes) -> Row | None:
+        try:
+            with self._map_lock, (self._reader or self._begin_reading()).cursor(self._tables[table]) as cursor:
+                exists = cursor.prev() if cursor.set_range(stop) else cursor.last()
+                stored = cursor.iterprev(keys=True, values=True) if exists else iter(())
+                row = self._recent.last(table, stored, start, stop)
+                return row if row is not None and row[0] >= start else None
+        except lmdb.Error as failure:
+            raise self._read_failure(failure, table) from failure
+
+    # --- Writing ------------------------------------------------------------------------------------------------
+
+    def commit(self, batch: Batch) -> None:
+        if self._failure is not None:
+            raise self._failure
+        if not batch:
+            with suppress(Mq9Error):  # the next commit raises it
+                self._apply()
+            return
+        for changes in batch.tables.values():
+            if changes and (b"" in changes or max(map(len, changes)) > KEY_BYTES_MAX):
+                raise ValueError(f"a key is empty or longer than {KEY_BYTES_MAX} bytes")
+        must_apply = not self._has_room(batch) or self._journal is None or batch.bytes_staged > self._recent_limit
+        if must_apply or self._recent.bytes_staged > self._recent_limit or len(self._recent) > limits.RECENT_ROWS_MAX:
+            self._apply()
+        if self._journal is not None:
+            started_s = time.perf_counter()
+            try:
+                self._journal.append(batch)
+            except (OSError, lmdb.Error) as failure:
+                raise self._classify_failure(failure, self._needed_bytes(batch.bytes_staged)) from failure
+            self.sync_s = time.perf_counter() - started_s
+        with self._map_lock:
+            self._recent.add(batch)
+        if must_apply:
+            self._apply_last()
+        if self._counter is not None and self._journal is not None:
+            self._counter.advance(self._journal.commit)
+
+    def _needed_bytes(self, more_bytes: int = 0) -> int:
+        """How many bytes LMDB may need for the recent changes and `more_bytes` of others."""
+        return 2 * (self._recent.bytes_staged + more_bytes) + _TRANSACTION_OVERHEAD_BYTES
+
+    def _has_room(self, batch: Batch) -> bool:
+        """Allocate space in the file and in the map. Raises STORAGE_FULL.
+
+        False: LMDB must write the changes at once, because there may be no room for them later.
+        """
+        size = self._recent.bytes_staged + batch.bytes_staged
+        if size <= self._room_bytes and self._is_writable:
+            return True
+        disk = os.statvfs(self.directory)
+        is_roomy = disk.f_bavail * disk.f_frsize >= self._reserve_of(disk) + limits.RECENT_FREE_BYTES
+        self._recent_limit = self.recent_bytes_max if is_roomy else min(self.recent_bytes_max, limits.RECENT_BYTES_MIN)
+        needed = self._needed_bytes(batch.bytes_staged + self._recent_limit)
+        used = (self._env.info()["last_pgno"] + 1) * self._page_bytes
+        self._ballast.top_up(used, needed)
+        if self._ballast.is_low(used) and _put_bytes(batch) > self._small_bytes and not self.stat().writable:
+            raise self._full(needed)  # the rest of the ballast is for deletes and acknowledgements
+        if self._map_bytes - used < limits.MAP_RESERVE_BYTES + needed:
+            self._grow(used + limits.MAP_RESERVE_BYTES + needed)
+        has_room = self._is_writable and not self._ballast.starved and self._map_bytes - used > needed
+        self._room_bytes = size + self._recent_limit if has_room else 0
+        return has_room
+
+    def _apply(self) -> None:
+        """Write the recent changes to LMDB. Raises as `commit` does."""
+        while self._recent.bytes_staged:
+            try:
+                self._write([self._recent])
+            except lmdb.MapFullError as failure:
+                # Rare: the changes need many more pages than their size suggests. Nothing is written: grow the map, retry.
+                if not self._grow(2 * self._map_bytes):
+                    raise self._full(self._needed_bytes()) from failure
+            except (OSError, lmdb.Error, SystemError) as failure:  # py-lmdb's cursor.delete raises SystemError for a damaged page
+                raise self._classify_failure(failure, self._needed_bytes()) from failure
+            else:
+                with self._map_lock:  # a read that has begun before the transaction of LMDB ended needs the changes
+                    self._recent = RecentChanges()
+                self._room_bytes = 0
+                if self._journal is not None:
+                    self._journal.on_applied()
+                    self._lock.advance(self._progress())
+
+    def _apply_last(self) -> None:
+        """Write the last commit to LMDB, which has all earlier ones. If there is no room, the commit must have no effect."""
+        try:
+            self._apply()
+        except Mq9Error:
+            self._recent = RecentChanges()
+            if self._journal is not None:
+                self._journal.undo()
+            raise
+        if self._ballast.starved:
+            self._checkpoint()  # LMDB can use its free pages only after a checkpoint, and there are no others
+
+    def _write(self, batches: Iterable[Batch]) -> None:
+        """Write the batches in one transaction of LMDB."""
+        txn = self._env.begin(write=True)
+        try:
+            for batch in batches:
+                write_rows(txn, self._tables, batch, self._journal.commit if self._journal is not None else 0)
+            number = txn.id()
+            finish(txn)
+        except BaseException:  # an open write transaction would block every later one
+            txn.abort()  # no effect after a failed commit, which has aborted the transaction
+            raise
+        with self._map_lock:
+            self._end_reading()
+        self._txn = number
+
+    def commit_together(self, batches: Iterable[Batch]) -> None:
+        """Commit many batches in one transaction: a change that needs more memory than there is. Later batches overwrite
+        earlier ones. Until the end, reads return the rows from before the change. Raises as `commit` does."""
+        self._apply()
+        used = (self._env.info()["last_pgno"] + 1) * self._page_bytes
+        self._grow(4 * used + limits.MAP_RESERVE_BYTES)  # the transaction cannot use a page twice
+        try:
+            self._write(batches)
+        except lmdb.MapFullError as failure:
+            raise self._full(used) from failure
+        except (lmdb.Error, SystemError) as failure:
+            raise self._classify_failure(failure, _TRANSACTION_OVERHEAD_BYTES) from failure
+        if self._journal is not None:
+            self._checkpoint()  # instead of a record in the journal: a crash before its end undoes the transaction
+            self._lock.advance(self._progress())
+
+    def _checkpoint(self) -> None:
+        """Wait until the data file is complete on the disk. Raises STORAGE_FAILED."""
+        if self._journal is None:
+            return
+        try:
+            self._journal.checkpoint()
+        except OSError as failure:
+            raise self._fail(failure) from failure
+
+    def _grow(self, size_bytes: int) -> bool:
+        """Double the map until it has `size_bytes`. False: the limit or the address space is too small."""
+        size = self._map_bytes
+        while size < size_bytes:
+            size *= 2
+        size = min(size, limits.MAP_BYTES_MAX)
+        if size <= self._map_bytes:
+            return False
+        try:
+            # LMDB removes the old map before it creates the new one. If that failed, it would have no map; so
+            # test the size first.
+            mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=0).close()
+        except (OSError, ValueError):
+            log.exception("the map of %s cannot grow to %d bytes of address space", self.directory, size)
+            return False
+        self._checkpoint()
+        with self._map_lock:
+            self._end_reading()
+            self._env.set_mapsize(size)
+            if self._journal is not None:
+                self._journal.restart_transaction()
+        self._map_bytes = size
+        return True
+
+    # --- Failing ------------------------------------------------------------------------------------------------
+
+    def _classify_failure(self, failure: OSError | lmdb.Error | SystemError, needed_bytes: int) -> Mq9Error:
+        """STORAGE_FULL when the disk had no room for the commit; otherwise STORAGE_FAILED for ever."""
+        fatal = isinstance(failure, (SystemError, lmdb.PanicError, *DAMAGE))
+        code = failure.errno if isinstance(failure, OSError) else getattr(failure, "code", 0)
+        free = os.statvfs(self.directory)
+        no_room = self._ballast.starved or code in DISK_FULL_ERRNOS or free.f_bavail * free.f_frsize < needed_bytes
+        if no_room and not fatal:
+            return self._full(needed_bytes)
+        if fatal:
+            self._on_damage(failure)
+        return self._fail(failure)
+
+    def _on_damage(self, failure: Exception) -> None:
+        if self.damage is None:
+            self.damage = error("DATA_DAMAGED", reason=f"LMDB cannot use {self.directory / DATA_FILE}: {failure}")
+            self._crash.report(self.damage.text)
+
+    def _fail(self, failure: Exception) -> Mq9Error:
+        """Accept no more commits."""
+        self._failure = error("STORAGE_FAILED", reason=f"{self.directory}: {failure}")
+        log.critical("%s; no write is accepted any more", self._failure.text)
+        return self._failure
+
+    def _full(self, needed_bytes: int) -> Mq9Error:
+        """Reject new data until there is more free space than now."""
+        stat = self.stat()
+        self._room_needed = stat.disk_free_bytes + stat.file_bytes - stat.used_bytes + needed_bytes
+        log.warning("storage full: %s has %d bytes free on disk", self.directory, stat.disk_free_bytes)
+        return error("STORAGE_FULL")
+
+    def stat(self) -> StoreStat:
+        if self._closed:
+            return self._last_stat
+        used = self._used_bytes()
+        disk = os.statvfs(self.directory)
+        free = disk.f_bavail * disk.f_frsize
+        total = disk.f_blocks * disk.f_frsize
+        reserve = self._reserve_of(disk)
+        file = self._ballast.file_bytes()
+        # Free pages inside the file count as free space: LMDB never returns them to the disk, but after
+        # enough deletes the store must accept new data again.
+        inside = file - used
+        if free + inside > self._room_needed:
+            self._room_needed = 0
+        # Only a commit allocates the ballast again, and while the store is not writable there may be none. So
+        # check the disk.
+        starved = self._ballast.starved and free < 2 * self._ballast.size
+        enough = (free >= reserve and not starved) or inside >= self._reuse_bytes
+        failed = self._failure is not None
+        self._is_writable = enough and not self._room_needed and not failed
+        self._last_stat = StoreStat(used, file, free, total, writable=self._is_writable, failed=failed, reserve_bytes=reserve)
+        return self._last_stat
+
+    def _reserve_of(self, disk: os.statvfs_result) -> int:
+        if self._reserve_bytes >= 0:
+            return self._reserve_bytes
+        return max(int(disk.f_blocks * disk.f_frsize * limits.DISK_RESERVE_FRACTION), limits.DISK_RESERVE_BYTES)
+
+    def _used_bytes(self) -> int:
+        """Bytes of the pages with rows; 0 when LMDB allows no more reads, for example after a failed write of
+        its meta page."""
+        try:
+            self._env.reader_check()  # the transaction of a backup that was killed would keep all free pages in use
+            with self._map_lock, self._env.begin() as txn:
+                pages = sum(_pages(txn.stat(table)) for table in self._tables)
+        except lmdb.Error as failure:
+            self._failure = self._failure or read_failure(failure, Table.META)
+            self._on_damage(failure)
+            return 0
+        return pages * self._page_bytes
+
+    def close(self) -> None:
+        if self._closed:
+            return
+        self._closed = True
+        if self._failure is None:
+            with suppress(Mq9Error):  # the next start repeats the commits
+                self._apply()
+        is_complete = self._failure is None and not self._recent.bytes_staged
+        self._failure = self._failure or error("STORAGE_FAILED", reason=f"{self.directory} is closed")
+        is_complete = self._close_files(is_complete=is_complete)
+        if self._counter is not None:
+            self._counter.close()
+        self._ballast.close()
+        self._crash.disarm()
+        self._lock.mark(b"closed", self._progress("complete" if is_complete else "open"), sync=self._sync)
+        self._lock.release()
+
+    def _close_files(self, *, is_complete: bool) -> bool:
+        """Returns whether the data file is complete on the disk."""
+        if self._journal is not None:
+            try:
+                self._journal.close(is_complete=is_complete)
+            except (OSError, StorageError) as failure:  # StorageError: the disk has damaged a meta page
+                is_complete = False
+                log.warning(
+                    "%s: the next start repeats the last commits, because this one cannot end: %s", self.directory, failure
+                )
+        with self._map_lock:
+            self._end_reading()
+        self._env.close()
+        return is_complete
+
+
+def _put_bytes(batch: Batch) -> int:
+    return sum(len(value) for changes in batch.tables.values() for value in changes.values() if value is not None)
+
+
+def _pages(stat: lmdb._StatDict) -> int:
+    return stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]

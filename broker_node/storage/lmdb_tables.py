@@ -1,0 +1,151 @@
+"""LMDB as the store uses it: its options, its tables, and how a batch of changes is written."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Final, cast
+
+import lmdb
+
+from broker_node.storage import layout, records
+from broker_node.storage.directory import sync_directory
+from broker_node.storage.format import COMMIT_KEY, FORMAT, FORMAT_ROW, Format
+from broker_node.storage.interface import Batch, Row, Table
+from mq9.disk import LMDB_LOCK_FILE, allocate_lmdb_lock
+from mq9.errors import Mq9Error, error
+from mq9.limits import SLOTS
+from mq9.storage.lmdb_file import DATA_FILE
+
+_NEW_DIRECTORY: Final = "new"  # a new data file is created in this folder
+# LMDB reports a bad transaction when an earlier call in it has read a damaged page.
+DAMAGE: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.BadTxnError)
+
+
+def open_environment(folder: Path, map_bytes: int, *, sync: bool) -> lmdb.Environment:
+    """LMDB with the options of this store. Readahead stays on: a FETCH reads neighbouring rows, and a
+    start reads many."""
+    allocate_lmdb_lock(folder)
+    return lmdb.Environment(
+        str(folder),
+        map_size=map_bytes,
+        sync=sync,
+        metasync=sync,
+        max_dbs=len(Table) + 4,
+        mode=0o600,
+        lib_version=0,
+    )
+
+
+def create_data_file(directory: Path, map_bytes: int, *, sync: bool) -> None:
+    """Create the data file of a new store in another folder and move it, so that a crash cannot leave a partial one.
+
+    Raises STORAGE_FAILED.
+    """
+    path, folder = directory / DATA_FILE, directory / _NEW_DIRECTORY
+    folder.mkdir(mode=0o700, exist_ok=True)
+    for name in (DATA_FILE, LMDB_LOCK_FILE):
+        (folder / name).unlink(missing_ok=True)
+    try:
+        env = open_environment(folder, map_bytes, sync=sync)
+        open_tables(env, Format(0, SLOTS, 0), commit=0)
+        env.close()
+        if sync:
+            sync_directory(folder)
+        (folder / DATA_FILE).rename(path)
+        (folder / LMDB_LOCK_FILE).unlink()
+        folder.rmdir()
+        if sync:
+            sync_directory(directory)
+    except (OSError, lmdb.Error) as failure:
+        raise error("STORAGE_FAILED", reason=f"{path} cannot be created: {failure}") from failure
+
+
+def existing_tables(env: lmdb.Environment) -> list[lmdb._Database]:
+    """The tables of a data file. An older release had fewer."""
+    with env.begin() as txn:
+        names = [table.name.encode() for table in Table if txn.get(table.name.encode()) is not None]
+    return [env.open_db(name, create=False) for name in names]
+
+
+def open_tables(env: lmdb.Environment, found: Format, commit: int) -> list[lmdb._Database]:
+    """Open all tables. In a file of the older format `found`, also create the missing tables and write the
+    new format row.
+
+    One durable transaction does all this: after a crash the file has either the old format or the new one. It
+    never creates a table that belongs to the old format, because the absence of such a table is damage. `commit`
+    is the number of the last commit.
+    """
+    with env.begin(write=True) as txn:
+        tables = [env.open_db(table.name.encode(), txn, create=table >= found.tables) for table in Table]
+        if found != FORMAT:
+            txn.put(layout.FORMAT_KEY, FORMAT_ROW, db=tables[Table.META])
+            txn.put(COMMIT_KEY, commit_row(txn.id(), commit), db=tables[Table.META])
+    return tables
+
+
+def write_rows(txn: lmdb.Transaction[bytes], tables: list[lmdb._Database], batch: Batch, commit: int) -> None:
+    """Write the changes, the number of the transaction, and the number of the last commit in it."""
+    for table, changes in batch.tables.items():
+        if changes:
+            _apply(txn, tables[table], changes)
+    txn.put(COMMIT_KEY, commit_row(txn.id(), commit), db=tables[Table.META])
+
+
+def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[bytes, bytes | None]) -> None:
+    """Apply the changes of one table."""
+    cursor = txn.cursor(table)
+    keys = sorted(changes)  # and no list of rows: it would take longer to sort, and cause garbage collections
+    if not all(changes.values()):  # takes a third of the time of a search for None
+        for key in keys:
+            if changes[key] is None and cursor.set_key(key):
+                cursor.delete()
+        keys = [key for key in keys if changes[key] is not None]
+    if not keys:
+        return
+    # LMDB appends keys that are greater than the last one. This is twice as fast as searching for their
+    # position.
+    beyond = bisect_right(keys, cursor.key()) if cursor.last() else 0
+    rows = cast("Iterator[Row]", zip(keys, map(changes.__getitem__, keys), strict=True))
+    if beyond:
+        cursor.putmulti(islice(rows, beyond))
+    if beyond < len(keys):
+        cursor.putmulti(rows, append=True)
+
+
+def finish(txn: lmdb.Transaction[bytes]) -> None:
+    """Commit the transaction. A wrong size at this point is damage in one of LMDB's own tables."""
+    try:
+        txn.commit()
+    except lmdb.BadValsizeError as failure:
+        raise lmdb.CorruptedError(str(failure)) from failure
+
+
+def commit_row(txn: int, commit: int) -> bytes:
+    """The value of COMMIT_KEY."""
+    return records.seal(COMMIT_KEY, layout.pack_u64(txn) + layout.pack_u64(commit))
+
+
+def read_commit_row(row: bytes | None) -> tuple[int, int]:
+    """The numbers of the transaction and of the last commit in the row COMMIT_KEY. Raises DATA_DAMAGED."""
+    if row is None:
+        return 0, 0
+    numbers = records.unseal(COMMIT_KEY, row)
+    txn = layout.unpack_u64(numbers[:8])
+    return txn, layout.unpack_u64(numbers[8:]) if numbers[8:] else txn  # until format 2, each commit was one transaction
+
+
+def open_failure(failure: Exception, path: Path) -> Mq9Error:
+    """The error to raise when LMDB cannot open a file."""
+    if isinstance(failure, (*DAMAGE, lmdb.NotFoundError)):
+        return error("DATA_DAMAGED", reason=f"{path}: {failure}")
+    return error("STORAGE_FAILED", reason=f"{path} cannot be opened: {failure}")
+
+
+def read_failure(failure: lmdb.Error, table: Table) -> Mq9Error:
+    """The error to raise when LMDB cannot read a table."""
+    if isinstance(failure, DAMAGE):
+        return error("DATA_DAMAGED", reason=f"table {table.name} cannot be read: {failure}")
+    return error("STORAGE_FAILED", reason=f"table {table.name} cannot be read: {failure}")

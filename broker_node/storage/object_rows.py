@@ -1,0 +1,111 @@
+"""The rows of the table OBJECT: the files of messages, results and snapshots. Decision 0053 has the reasons.
+
+    slot u16 and 0, HEAD, digest                 ObjectHead
+    slot u16 and 0, HOLD, digest, hold u64       1: a link with this hold exists; -1: its end has arrived before its begin
+    mailbox u64, PART, number u64, part u32      bytes of the file
+    mailbox u64, kind of owner, owner            Link
+
+The digest is that of the address and the id. No row contains an id, because the id is the permission to read.
+"""
+
+from __future__ import annotations
+
+import struct
+from enum import IntEnum
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from broker_node.storage.layout import ids_scope, pack_u64, slot_of
+
+_PART: Final = struct.Struct(">QBQI")
+_HEAD_BYTES: Final = 256  # the head, a link and its hold, about
+_PART_BYTES: Final = 32  # the key and the seal of a part, about
+
+
+class ObjectRow(IntEnum):
+    """The kind in an OBJECT key. The numbers are on disk: append, never renumber."""
+
+    HEAD = 0
+    HOLD = 1
+    PART = 2
+    UPLOAD = 3  # this kind and the following ones are owners of links. The owner is the digest
+    MESSAGE = 4  # the msg_id
+    DELAYED = 5  # the delay id
+    RESULT = 6  # the id of the task
+    SNAPSHOT = 7  # the same
+
+
+class ObjectHead(msgspec.Struct, array_like=True):
+    """An object. Stored as a msgpack array: append fields with defaults."""
+
+    address: bytes  # of the mailbox that it was put into
+    mailbox: int  # this field and the next are in the keys of its parts
+    number: int
+    size: int = 0  # bytes of all parts
+    parts: int = 0  # how many exist
+    end: int = 0  # the highest number of a part, plus 1
+    holds: int = 0  # links to it, in all slots
+    due_ms: int = 0  # when its UPLOAD link ends; 0: it has none
+    is_closed: bool = False  # it accepts no more parts
+
+
+class Link(msgspec.Struct, array_like=True, frozen=True):
+    """What keeps an object for one owner. Stored as a msgpack array: append fields with defaults."""
+
+    address: bytes
+    digest: bytes
+    size: int
+    parts: int
+    hold: int = 0  # identifies the link at the head
+    is_kept: bool = False  # a task that has not ended needs the object of this message
+    is_orphan: bool = False  # only this task: the message was removed
+
+    @property
+    def counted_bytes(self) -> int:
+        """What it adds to the size of its mailbox."""
+        return self.size + _HEAD_BYTES + self.parts * _PART_BYTES
+
+
+decode_head: Final = msgspec.msgpack.Decoder(ObjectHead).decode
+decode_link: Final = msgspec.msgpack.Decoder(Link).decode
+
+
+def object_digest(address: bytes, object_id: bytes) -> bytes:
+    """What names an object in keys. It begins with the slot that a broker outside a cluster uses, as in the id of a mailbox."""
+    return slot_of(address).to_bytes(2) + blake2b(b"%b %b" % (address, object_id), digest_size=16).digest()
+
+
+def _scope(slot: int | None, digest: bytes) -> int:
+    return ids_scope(int.from_bytes(digest[:2]) if slot is None else slot)
+
+
+def head_key(slot: int | None, digest: bytes) -> bytes:
+    """The key of an `ObjectHead`. It names no mailbox, because a dead letter can need the object after the end of its mailbox."""
+    return link_key(_scope(slot, digest), ObjectRow.HEAD, digest)
+
+
+def hold_key(slot: int | None, digest: bytes, hold: int) -> bytes:
+    """The key of one hold of an object."""
+    return link_key(_scope(slot, digest), ObjectRow.HOLD, digest + pack_u64(hold))
+
+
+def part_key(mailbox: int, number: int, part: int) -> bytes:
+    """The key of a part."""
+    return _PART.pack(mailbox, ObjectRow.PART, number, part)
+
+
+def link_key(mailbox: int, kind: int, owner: bytes) -> bytes:
+    """The key of a `Link`."""
+    return b"%b%c%b" % (pack_u64(mailbox), kind, owner)
+
+
+def message_link_key(mailbox: int, msg_id: int) -> bytes:
+    """`link_key` for a message. The `msg_id` of a delayed message is its negative delay id."""
+    return link_key(mailbox, ObjectRow.MESSAGE if msg_id > 0 else ObjectRow.DELAYED, pack_u64(abs(msg_id)))
+
+
+def link_range(mailbox: int) -> tuple[bytes, bytes]:
+    """(start, stop) of all links of a mailbox."""
+    return link_key(mailbox, ObjectRow.UPLOAD, b""), pack_u64(mailbox + 1)

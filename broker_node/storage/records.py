@@ -1,0 +1,124 @@
+"""The bytes of a stored value. Every value of every table is sealed with a version and a checksum.
+
+    sealed = version u8 | crc32 u32 (little endian) | payload        crc32 covers the key and the payload
+
+LMDB has no checksums of its own, so only the checksum of the record detects a flipped bit. The checksum
+includes the key. It therefore also detects a record under a wrong key, which a damaged tree page causes.
+
+To change the layout of a payload, raise the version of that record, keep the reader of the old version, and
+add a fixture with tests/storage/test_formats.py. Records in msgpack may get new fields at their end without a
+new version.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from broker_node.base.loops import MESSAGE, SEAL, STATE
+from broker_node.base.loops import seal as seal  # noqa: PLC0414  # it belongs to `unseal`, and has a version in C
+from mq9.errors import error
+from mq9.protocol.message import StoredMessage
+
+VERSION: Final = 1
+_SEAL_BYTES: Final = SEAL.size
+_MESSAGE_BYTES: Final = MESSAGE.size
+
+
+def unseal(key: bytes, value: bytes, version: int = VERSION) -> bytes:
+    """The payload stored under `key`. Raises DATA_DAMAGED when the checksum is wrong."""
+    if len(value) < _SEAL_BYTES:
+        raise error("DATA_DAMAGED", reason=f"record {label(key)} is cut short")
+    stored_version, checksum = SEAL.unpack_from(value)
+    payload = value[_SEAL_BYTES:]
+    if checksum != crc32(payload, crc32(key)):
+        raise error("DATA_DAMAGED", reason=f"record {label(key)} fails its checksum")
+    if stored_version != version:
+        raise error("DATA_DAMAGED", reason=f"record {label(key)} has version {stored_version}, this release reads {version}")
+    return payload
+
+
+def label(key: bytes) -> str:
+    """Identifies a record in logs. Some keys contain the address of a mailbox, which is a secret."""
+    return f"{crc32(key):08x}"
+
+
+def pack_message(key: bytes, message: StoredMessage) -> bytes:
+    """The sealed record of `message` under the row key `key`."""
+    create_ms, expires_ms, header, mq9_key, tags, reply, payload = message
+    head = MESSAGE.pack(create_ms, expires_ms, len(header), len(mq9_key), len(tags), len(reply))
+    return seal(key, b"".join((head, header, mq9_key, tags, reply, payload)))
+
+
+def message_size(message: StoredMessage) -> int:
+    """The size of the sealed record of `message`, in bytes."""
+    return _SEAL_BYTES + _MESSAGE_BYTES + sum(map(len, message[2:]))
+
+
+def unpack_message(key: bytes, value: bytes) -> StoredMessage:
+    """The inverse of `pack_message`; raises DATA_DAMAGED."""
+    body = unseal(key, value)
+    try:
+        create_ms, expires_ms, header_len, key_len, tags_len, reply_len = MESSAGE.unpack_from(body)
+    except struct.error:
+        raise error("DATA_DAMAGED", reason=f"message {key.hex()} is cut short") from None
+    at = _MESSAGE_BYTES
+    if not header_len:
+        start = at + reply_len
+        return StoredMessage(create_ms, expires_ms, b"", b"", b"", body[at:start], body[start:])
+    header_end = at + header_len
+    key_end = header_end + key_len
+    tags_end = key_end + tags_len
+    reply_end = tags_end + reply_len
+    return StoredMessage(
+        create_ms,
+        expires_ms,
+        body[at:header_end],
+        body[header_end:key_end],
+        body[key_end:tags_end],
+        body[tags_end:reply_end],
+        body[reply_end:],
+    )
+
+
+class MessageHead(NamedTuple):
+    """What the archiver needs of a message."""
+
+    payload: bytes  # of the record
+    create_ms: int
+    expires_ms: int
+    header: bytes
+    key_bytes: int
+
+
+def unpack_head(key: bytes, value: bytes) -> MessageHead:
+    """A part of `unpack_message`, which takes two thirds of the time."""
+    body = unseal(key, value)
+    create_ms, expires_ms, header_bytes, key_bytes, _, _ = MESSAGE.unpack_from(body)
+    header = body[_MESSAGE_BYTES : _MESSAGE_BYTES + header_bytes] if header_bytes else b""
+    return MessageHead(body, create_ms, expires_ms, header, key_bytes)
+
+
+class MailboxState(NamedTuple):
+    """The durable counters of a mailbox. Expired rows count until they are reclaimed."""
+
+    last_id: int
+    counts: tuple[int, int, int, int]  # rows of Table.MESSAGE by tier
+    size: int  # bytes of the sealed records, including those of delayed messages
+    delayed: int  # rows of Table.DELAYED
+    last_ms: int  # create time of the newest message; the next one is never earlier
+    address: bytes = b""  # finds the mailbox of an id
+
+
+def pack_state(key: bytes, state: MailboxState) -> bytes:
+    """The sealed value of a STATE row."""
+    head = STATE.pack(state.last_id, *state.counts, state.size, state.delayed, state.last_ms)
+    return seal(key, head + state.address)
+
+
+def unpack_state(key: bytes, value: bytes) -> MailboxState:
+    """The inverse of `pack_state`; raises DATA_DAMAGED."""
+    body = unseal(key, value)
+    last_id, c0, c1, c2, c3, size, delayed, last_ms = STATE.unpack_from(body)
+    return MailboxState(last_id, (c0, c1, c2, c3), size, delayed, last_ms, body[STATE.size :])

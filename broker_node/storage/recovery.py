@@ -1,0 +1,95 @@
+"""The recovery of a store that was not closed: the state of the last checkpoint, then the later commits of the journal."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from pathlib import Path
+
+import lmdb
+
+from broker_node.storage.directory import LOCK_FILE
+from broker_node.storage.format import COMMIT_KEY
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.journal import JOURNAL_FILE, Record, decode_commit, unfinished_checkpoint
+from broker_node.storage.lmdb_tables import (
+    existing_tables,
+    open_environment,
+    open_failure,
+    read_commit_row,
+    write_rows,
+)
+from broker_node.storage.loss import examine
+from mq9.disk import LMDB_LOCK_FILE
+from mq9.errors import Mq9Error
+from mq9.limits import MAP_BYTES_INITIAL
+from mq9.storage.lmdb_file import DATA_FILE
+
+log = logging.getLogger("mq9.storage")
+
+
+def read_commits(directory: Path) -> list[tuple[int, Batch]]:
+    """The commits that the data file of a running server may lack, with their numbers. Raises DATA_DAMAGED or OSError."""
+    if not (directory / JOURNAL_FILE).exists() and not (directory / LOCK_FILE).exists():
+        return []  # a copy of a data file, or the directory of a meta node
+    suspected = None
+    while True:
+        checkpoint = unfinished_checkpoint(directory)
+        try:
+            found = examine(directory)
+        except Mq9Error:
+            if unfinished_checkpoint(directory) == checkpoint:
+                raise
+            continue
+        if unfinished_checkpoint(directory) != checkpoint:
+            continue  # the server may have overwritten the commits meanwhile
+        # A write of the server during the read can look like damage, but not twice in one place.
+        if not found.findings or found.last_commit == suspected:
+            found.check()
+            return [(record.number, decode_commit(record.content)) for record in found.records]
+        suspected = found.last_commit
+
+
+def add_commits(folder: Path, commits: list[tuple[int, Batch]]) -> None:
+    """Add the commits that a copy of the data file lacks. Raises OSError or lmdb.Error."""
+    size = (folder / DATA_FILE).stat().st_size + 16 * sum(batch.bytes_staged for _, batch in commits) + MAP_BYTES_INITIAL
+    with open_environment(folder, size, sync=False) as env:
+        if not _repeat(env, commits):
+            _renumber(env)
+        env.sync(force=True)
+    (folder / LMDB_LOCK_FILE).unlink()
+
+
+def _repeat(env: lmdb.Environment, commits: Iterable[tuple[int, Batch]]) -> int:
+    """Write the commits that LMDB does not have. Returns how many."""
+    tables = existing_tables(env)
+    with env.begin(tables[Table.META]) as reader:
+        _, last = read_commit_row(reader.get(COMMIT_KEY))
+    count = 0
+    for number, batch in commits:
+        if number > last:
+            with env.begin(write=True) as writer:
+                write_rows(writer, tables, batch, number)
+            count += 1
+    return count
+
+
+def _renumber(env: lmdb.Environment) -> None:
+    """Write the number of the transaction again: LMDB numbers those of a compact copy from the beginning."""
+    tables = existing_tables(env)
+    with env.begin(write=True) as writer:
+        _, commit = read_commit_row(writer.get(COMMIT_KEY, db=tables[Table.META]))
+        write_rows(writer, tables, Batch(), commit)
+
+
+def repeat_commits(directory: Path, records: list[Record]) -> None:
+    """Add these commits to the data file, and sync it."""
+    journal_bytes = (directory / JOURNAL_FILE).stat().st_size
+    size = (directory / DATA_FILE).stat().st_size + 16 * journal_bytes + MAP_BYTES_INITIAL
+    try:
+        with open_environment(directory, size, sync=False) as env, env.begin():  # as in journal.py
+            count = _repeat(env, ((record.number, decode_commit(record.content)) for record in records))
+            env.sync(force=True)
+    except (OSError, lmdb.Error) as failure:
+        raise open_failure(failure, directory / DATA_FILE) from failure
+    log.info("repeated %d commits of the journal, because the last process did not close the data", count)

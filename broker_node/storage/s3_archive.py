@@ -1,0 +1,267 @@
+"""The S3-compatible store of the archive: reads, writes and deletes objects on its own threads.
+
+An upload is complete when the store has returned the same content, because the broker then deletes its own copy. All requests
+end: each has a limit for the connection, for the time without a byte, and for the whole content.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from importlib.util import find_spec
+from queue import SimpleQueue
+from threading import Lock, Thread
+from typing import Any, Final
+
+from mq9 import s3
+from mq9.clock import Clock
+from mq9.errors import Mq9Error, error
+from mq9.limits import ARCHIVE_DOWNLOADS_MAX, ARCHIVE_RETRY_S_MAX, ARCHIVE_UPLOADS_WAITING_MAX
+
+log = logging.getLogger("mq9.archive")
+
+_READ_S: Final = 10  # without a byte
+_CONTENT_S: Final = 60  # for the whole content of an object
+_ATTEMPTS: Final = 2  # a client waits for a download, and can retry itself
+_READER_CONNECT_S: Final = 3
+_WRITER_CONNECT_S: Final = 20  # also the limit for sending the content
+_VISIBLE_AFTER_S: Final = (0.0, 0.2, 1.0, 3.0)  # pauses before a new object is read; some stores show it later
+_RENEW_S: Final = 60.0  # a failed client is replaced at most this often
+_REFUSALS_S: Final = 3600.0  # the log reports refused deletions at most this often
+_READ_BYTES: Final = 1 << 16
+_TOO_MANY: Final = 429
+
+Job = Callable[[Any], bytes]  # its parameter is the client of boto3
+OnEnd = Callable[[Mq9Error | None, bytes], None]
+
+
+class _Client:
+    """A client of boto3 that several threads share. It is created with the first job: that would delay the start of the broker.
+
+    A client keeps the credentials that it has read from a file or a variable. So a new one replaces it after a failure.
+    """
+
+    def __init__(self, clock: Clock, connect_s: float) -> None:
+        self._clock = clock
+        self._connect_s = connect_s
+        self._lock = Lock()
+        self._client: Any = None
+        self._created_s = 0.0
+
+    def get(self) -> Any:
+        with self._lock:
+            if self._client is None:
+                retries = {"total_max_attempts": _ATTEMPTS, "mode": "standard"}
+                self._client = s3.create_client(connect_timeout=self._connect_s, read_timeout=_READ_S, retries=retries)
+                self._created_s = self._clock.monotonic_s()
+            return self._client
+
+    def on_failure(self) -> None:
+        with self._lock:
+            if self._clock.monotonic_s() >= self._created_s + _RENEW_S:
+                self._client = None
+
+
+class _Threads:
+    """Threads with one queue. They start with the first job, and do not delay the end of the process."""
+
+    def __init__(self, name: str, count: int, run: Callable[[Job, OnEnd], None]) -> None:
+        self._name = name
+        self._count = count
+        self._run = run
+        self._jobs: SimpleQueue[tuple[Job, OnEnd] | None] = SimpleQueue()
+        self._is_started = False
+
+    def submit(self, job: Job, done: OnEnd) -> None:
+        self._jobs.put((job, done))
+        if not self._is_started:
+            self._is_started = True
+            for _ in range(self._count):
+                Thread(target=self._work, name=self._name, daemon=True).start()
+
+    def close(self) -> None:
+        """End the threads after their jobs. The caller does not wait for them."""
+        for _ in range(self._count):
+            self._jobs.put(None)
+
+    def _work(self) -> None:
+        while (item := self._jobs.get()) is not None:
+            self._run(*item)
+
+
+class S3Objects:
+    """An `ObjectStore` (broker_node/storage/archive.py). All public methods run on the thread of the event loop."""
+
+    def __init__(self, url: str, clock: Clock, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
+        """`url` is `s3://BUCKET/PREFIX`. Raises INVALID_REQUEST if boto3 is not installed."""
+        if find_spec("boto3") is None:
+            raise error("INVALID_REQUEST", reason="--archive needs more packages: pip install 'mq9[s3]'")
+        self.url = url.rstrip("/")
+        self.problem = ""  # the last failure; empty while the store works
+        self.uploads_waiting = 0
+        self.downloads = 0  # since the start, as the next one
+        self.failures = 0
+        self._clock = clock
+        self._call_soon = call_soon_threadsafe
+        self._pause_s = 1.0  # before the next upload after a failure
+        self._ready_at_s = 0.0
+        self._is_reported = False  # the log contains the problem
+        self._next_report_s = 0.0
+        self._next_refusal_s = 0.0
+        self._is_closed = False
+        readers, writer = _Client(clock, _READER_CONNECT_S), _Client(clock, _WRITER_CONNECT_S)
+        self._readers = _Threads("mq9-archive-read", ARCHIVE_DOWNLOADS_MAX, partial(self._run, readers))
+        self._writer = _Threads("mq9-archive-write", 1, partial(self._run, writer))
+
+    def is_ready(self) -> bool:
+        return self.uploads_waiting < ARCHIVE_UPLOADS_WAITING_MAX and self._clock.monotonic_s() >= self._ready_at_s
+
+    def read(self, url: str, size: int, done: OnEnd) -> None:
+        def on_end(failure: Mq9Error | None, data: bytes) -> None:
+            self.downloads += failure is None
+            done(failure, data)
+
+        self._readers.submit(partial(_read, url, size), on_end)
+
+    def write(self, url: str, data: bytes, done: Callable[[Mq9Error | None], None]) -> None:
+        self._change(partial(_write, url, data), lambda failure, _: done(failure))
+
+    def delete(self, urls: Sequence[str], done: Callable[[set[str], set[str]], None]) -> None:
+        deleted: set[str] = set()
+        refused: dict[str, str] = {}  # the reasons by URL
+
+        def on_end(_failure: Mq9Error | None, _data: bytes) -> None:
+            now_s = self._clock.monotonic_s()
+            if refused and now_s >= self._next_refusal_s:
+                url, reason = next(iter(refused.items()))
+                log.warning("the archive refuses to delete objects, for example %s: %s", url, reason)
+                self._next_refusal_s = now_s + _REFUSALS_S
+            done(deleted, set(refused))
+
+        self._change(partial(_delete, urls, deleted, refused), on_end)
+
+    def _change(self, job: Job, done: OnEnd) -> None:
+        def on_end(failure: Mq9Error | None, data: bytes) -> None:
+            self.uploads_waiting -= 1
+            if failure is None:
+                self._pause_s = 1.0
+            else:
+                self._ready_at_s = self._clock.monotonic_s() + self._pause_s
+                self._pause_s = min(2 * self._pause_s, ARCHIVE_RETRY_S_MAX)
+            done(failure, data)
+
+        self.uploads_waiting += 1
+        self._writer.submit(job, on_end)
+
+    def close(self) -> None:
+        """The broker stops. Unfinished requests have no effect on its data."""
+        self._is_closed = True
+        self._readers.close()
+        self._writer.close()
+
+    def _run(self, client: _Client, job: Job, done: OnEnd) -> None:
+        """Do a job on the present thread."""
+        if self._is_closed:
+            return
+        problem, data = "", b""
+        try:
+            data = job(client.get())
+        except Exception as failure:  # noqa: BLE001  # boto3 has many kinds; the thread must go on, and the request needs a reply
+            problem = f"{type(failure).__name__}: {failure}"
+            client.on_failure()
+        if not self._is_closed:
+            self._call_soon(partial(self._finish, problem, data, done))
+
+    def _finish(self, problem: str, data: bytes, done: OnEnd) -> None:
+        """Report the result of a job on the thread of the event loop."""
+        if self._is_closed:
+            return
+        now_s = self._clock.monotonic_s()
+        if problem and not self._is_reported and now_s >= self._next_report_s:
+            log.warning("the archive %s cannot be used, will retry: %s", self.url, problem)
+            self._is_reported = True
+            self._next_report_s = now_s + ARCHIVE_RETRY_S_MAX  # if only some requests fail, the log does not fill up
+        elif self._is_reported and not problem:
+            log.info("the archive %s works again", self.url)
+            self._is_reported = False
+        self.failures += bool(problem)
+        self.problem = problem
+        # Clients do not learn the reason: it may contain addresses and names.
+        done(error("UNAVAILABLE", reason="the archive cannot be reached, retry") if problem else None, data)
+
+
+# --- Jobs, which run on the threads -----------------------------------------------------------------------------------
+
+
+def _read(url: str, size: int, client: Any) -> bytes:
+    """The content of an object that should have `size` bytes; empty if it does not exist."""
+    try:
+        data = _download(url, size + s3.FRAMING_BYTES_MAX, client)
+    except client.exceptions.NoSuchKey:
+        return b""
+    except client.exceptions.ClientError as failure:
+        if _status(failure) != 403:
+            raise
+        raise PermissionError(f"{url} is forbidden, or it does not exist: {failure}") from failure
+    content = io.BytesIO()
+    if len(data) > size and s3.remove_framing(io.BytesIO(data), content):
+        return content.getvalue()
+    return data
+
+
+def _write(url: str, data: bytes, client: Any) -> bytes:
+    bucket, key = s3.split(url)
+    client.put_object(Bucket=bucket, Key=key, Body=data)
+    problem: Exception | None = None
+    for pause_s in _VISIBLE_AFTER_S:
+        time.sleep(pause_s)
+        try:
+            if _download(url, len(data) + 1, client) == data:
+                return b""
+            problem = OSError(f"{url} has other content than the broker has sent")
+        except client.exceptions.ClientError as failure:
+            if _status(failure) not in {403, 404}:  # without the permission to list, a missing object is forbidden
+                raise
+            problem = failure
+    assert problem is not None
+    raise problem
+
+
+def _delete(urls: Sequence[str], deleted: set[str], refused: dict[str, str], client: Any) -> bytes:
+    """Delete objects one by one: not all S3-compatible stores can delete several at once."""
+    for url in urls:
+        bucket, key = s3.split(url)
+        try:
+            client.delete_object(Bucket=bucket, Key=key)
+        except client.exceptions.ClientError as failure:
+            status = _status(failure)
+            if status >= 500 or status == _TOO_MANY or isinstance(failure, client.exceptions.NoSuchBucket):
+                raise
+            if status != 404:  # some stores report an object that does not exist
+                refused[url] = str(failure)
+                continue
+        deleted.add(url)
+    return b""
+
+
+def _download(url: str, size_max: int, client: Any) -> bytes:
+    """The content of an object, or its first `size_max` bytes."""
+    bucket, key = s3.split(url)
+    end_s = time.monotonic() + _CONTENT_S
+    chunks: list[bytes] = []
+    with client.get_object(Bucket=bucket, Key=key)["Body"] as body:
+        read = getattr(body, "read1", body.read)  # returns what has arrived; old versions of urllib3 do not have it
+        while size_max > 0 and (chunk := read(min(size_max, _READ_BYTES))):
+            if time.monotonic() > end_s:
+                raise TimeoutError(f"{url} arrives too slowly")
+            chunks.append(chunk)
+            size_max -= len(chunk)
+    return b"".join(chunks)
+
+
+def _status(failure: Any) -> int:
+    """The HTTP status of a ClientError."""
+    return int(failure.response["ResponseMetadata"]["HTTPStatusCode"])

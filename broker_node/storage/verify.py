@@ -1,0 +1,106 @@
+"""Verifies a data directory in a child process, so that damaged data cannot end the calling process.
+
+`mq9 verify DIR` uses this module. So does the store, when damage may have ended the last process on its
+directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from broker_node.storage.directory import locked_for_reading, read_progress
+from broker_node.storage.findings import Done, Finding
+from mq9.errors import error, from_reply
+from mq9.storage.lmdb_file import DATA_FILE
+
+FINDINGS_MAX: Final = 1000  # findings beyond this number are only counted
+_SOURCE: Final = str(Path(__file__).resolve().parents[2])  # the child imports this package from here
+
+
+@dataclass(slots=True)
+class Report:
+    """The result of a verification. `rows` is by table name; empty when the file could not be read."""
+
+    directory: Path
+    findings: list[Finding] = field(default_factory=list)
+    findings_dropped: int = 0
+    rows: dict[str, int] = field(default_factory=dict)
+    mailboxes: int = 0
+    commits: int = 0  # that the next start repeats
+
+    @property
+    def ok(self) -> bool:
+        return not self.findings
+
+    @property
+    def exit_code(self) -> int:
+        """0: intact, 1: damaged."""
+        return 0 if self.ok else 1
+
+    def summary(self) -> str:
+        """The result in one line."""
+        if self.ok:
+            later = f"; the next start adds the journal (commits: {self.commits})" if self.commits else ""
+            return f"{sum(self.rows.values())} rows of {self.mailboxes} mailboxes are intact{later}"
+        more = len(self.findings) - 1 + self.findings_dropped
+        return f"{self.findings[0]}" + (f" (and {more} more)" if more else "")
+
+    def lines(self) -> list[str]:
+        """The whole report as text: one line per finding, and the summary last."""
+        lines = [str(finding) for finding in self.findings]
+        if self.findings_dropped:
+            lines.append(f"and {self.findings_dropped} more findings")
+        count = len(self.findings) + self.findings_dropped
+        return [*lines, self.summary() if self.ok else f"{count} findings: {self.directory} is damaged"]
+
+
+def verify_directory(directory: Path | str, *, locked: bool = False) -> Report:
+    """Read all data in `directory` and report the damage. Changes nothing in the directory.
+
+    `locked`: the caller holds the lock of the directory. Raises STORAGE_FAILED when a server uses the
+    directory (stop it, or verify a copy), when a newer release wrote it, or when it is no data directory.
+    """
+    path = Path(directory).absolute()
+    if not (path / DATA_FILE).is_file() and not (path.is_dir() and read_progress(path).txn):
+        raise error("STORAGE_FAILED", reason=f"{path} is not a data directory: it has no {DATA_FILE}")
+    with contextlib.nullcontext() if locked else locked_for_reading(path):
+        return _run_child(path)
+
+
+def _run_child(path: Path) -> Report:
+    report = Report(path)
+    search_path = os.pathsep.join(filter(None, (_SOURCE, os.environ.get("PYTHONPATH"))))
+    command = [sys.executable, "-m", "broker_node.storage.verify_child", str(path)]
+    decoder = msgspec.json.Decoder(Finding | Done)
+    done = False
+    with subprocess.Popen(  # noqa: S603 - this interpreter, this package, one path as an argument of its own
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, env={**os.environ, "PYTHONPATH": search_path}
+    ) as child:
+        assert child.stdout is not None
+        for line in child.stdout:
+            item = decoder.decode(line)
+            if isinstance(item, Done):
+                report.rows, report.mailboxes, report.commits, done = item.rows, item.mailboxes, item.commits, True
+            elif len(report.findings) < FINDINGS_MAX:
+                report.findings.append(item)
+            else:
+                report.findings_dropped += 1
+    if report.findings and report.findings[-1].kind == "format":
+        raise from_reply("STORAGE_FAILED", report.findings[-1].detail)
+    if not done or child.returncode:
+        report.findings.append(Finding("process", f"the process reading {path / DATA_FILE} {_ending(child.returncode)}"))
+    return report
+
+
+def _ending(code: int) -> str:
+    """The end of a child process as text."""
+    return f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited {code}"

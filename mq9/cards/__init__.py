@@ -1,0 +1,1 @@
+"""Reads and downloads descriptions of agents, for the command line."""
