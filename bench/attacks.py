@@ -36,7 +36,7 @@ from typing import Any, Final, NamedTuple
 
 from broker_node.protocols.kafka.messages import GroupProtocol, JoinGroupRequest, SaslAuthenticateRequest, SaslHandshakeRequest
 from mq9.access.passwords import hash_password
-from tests.kafka.raw import RawKafka
+from tests.protocols.kafka.raw import RawKafka
 from tests.support.certificates import Authority
 from tests.support.raw import TIMEOUT_S, Closed, RawClient
 from tests.support.server import COMMAND, HOST, ServerProcess

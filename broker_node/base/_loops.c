@@ -1,4 +1,4 @@
-/* The functions of broker_node/base/loops.py in C. Change both together: tests/nats/test_loops.py compares them. */
+/* The functions of broker_node/base/loops.py in C. Change both together: tests/base/test_loops.py compares them. */
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>

@@ -68,7 +68,7 @@ GRANTS: Final = {
     "ACCESS.GET": "manage $access",
     "ACCESS.SET": "manage $access",
     "AUDIT.READ": "receive $audit",
-    "PEER.HELLO": "no grant",  # only for the users that --peers names. Their calls need grants: see tests/federation
+    "PEER.HELLO": "no grant",  # only for the users that --peers names. Their calls need grants: see tests/features/federation
     "PEER.DATA": "no grant",  # only after PEER.HELLO
     "PEER.STATUS": "receive $peers",
     "MAILBOX.MSG": "send ADDRESS",
@@ -122,7 +122,7 @@ PLACES: Final = {
     "broker_node/features/federation/inbox.py": "`AccessControl.check_later` for the user of the peer, and the content policy",
     "broker_node/features/federation/outbox.py": "refused.PEER gets messages that have passed the gate for $peers.PEER.ADDRESS",
     "broker_node/protocols/jetstream/api/routes.py": "applies the content policy to the stream that the request names",
-    "broker_node/protocols/jetstream/api/stream_api.py": "protocols/jetstream/api/grants.py decides about the stream, see tests/jetstream/test_access.py",
+    "broker_node/protocols/jetstream/api/stream_api.py": "protocols/jetstream/api/grants.py decides about the stream, see tests/protocols/jetstream/test_access.py",
     "broker_node/protocols/jetstream/streams/streams.py": "loads the streams, and creates the one about which protocols/jetstream/api/grants.py has decided",
     "broker_node/protocols/kafka/topics.py": "`KafkaClient.query` has passed the gate",
     "broker_node/mailbox/archive/archiver.py": "moves messages within the mailbox",

@@ -14,8 +14,8 @@ from broker_node.storage.records import pack_message, unpack_message
 from mq9.access.identities import new_api_key
 from mq9.testing.clock import ManualClock
 from tests.conftest import MakeServer
-from tests.kafka.raw import RawKafka
 from tests.mailbox.archiving_broker import ArchivingBroker
+from tests.protocols.kafka.raw import RawKafka
 from tests.support.raw import RawClient
 
 KEY, USER = new_api_key("boss")

@@ -17,8 +17,8 @@ from mq9.access.passwords import hash_password
 from tests.broker.conftest import Host
 from tests.cli.conftest import Cli
 from tests.conftest import MakeServer
-from tests.jetstream.test_views import fill
-from tests.mqtt.raw import RawDevice
+from tests.protocols.jetstream.test_views import fill
+from tests.protocols.mqtt.raw import RawDevice
 from tests.support import browser
 from tests.support.browser import Browser
 from tests.support.raw import RawClient

@@ -18,7 +18,7 @@ from mq9 import limits, settings
 from mq9.testing.clock import ManualClock
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST
-from tests.mqtt.raw import RawDevice
+from tests.protocols.mqtt.raw import RawDevice
 from tests.support.certificates import Authority, client_context
 
 DEFAULTS = {"lame_duck_grace_s": limits.LAME_DUCK_GRACE_S, "lame_duck_close_s": limits.LAME_DUCK_CLOSE_S}

@@ -13,8 +13,8 @@ from websockets.frames import Frame, Opcode
 from broker_node.protocols.kafka.messages import FetchPartition, FetchRequest, FetchTopic, MetadataRequest
 from tests.broker.test_websocket import UPGRADE
 from tests.conftest import MakeServer
-from tests.kafka.raw import encode_request
-from tests.mqtt.raw import framed
+from tests.protocols.kafka.raw import encode_request
+from tests.protocols.mqtt.raw import framed
 from tests.support.certificates import Authority, client_context
 from tests.support.raw import publication
 from tests.support.resets import HOST, reset

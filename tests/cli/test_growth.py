@@ -31,7 +31,7 @@ from tests.cli.conftest import COMMAND, Cli, environment
 from tests.cli.test_worker_conversion import PASSWORD, SETTINGS, WAIT_S, Original, original, read, running, use
 from tests.cluster.test_first_broker import rows, serve
 from tests.meta.cluster import MetaCluster, until
-from tests.mqtt.raw import RawDevice
+from tests.protocols.mqtt.raw import RawDevice
 from tests.support.certificates import Authority, SecretVolume
 from tests.support.ports import free_ports, prepare_cluster
 from tests.support.process import Process

@@ -23,7 +23,7 @@ from mq9.cli.cluster_files import load
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.cli.test_worker_conversion import BOXES, DOCUMENT, PASSWORD, SETTINGS, WAIT_S, fill, read, use
 from tests.conftest import MakeServer
-from tests.mqtt.raw import RawDevice
+from tests.protocols.mqtt.raw import RawDevice
 from tests.storage import test_releases
 from tests.storage.test_formats import needs_this_machine
 from tests.support.ports import free_ports

@@ -20,11 +20,11 @@ SELECTION = (
     "tests/transcripts/test_transcripts.py",
     "tests/client/test_commands.py",
     "tests/client/test_compat.py",
-    "tests/push/test_replay.py",
-    "tests/push/test_claims.py",
+    "tests/v1/test_replay.py",
+    "tests/v1/test_claims.py",
     "tests/interop/test_both_dialects.py",
     # Brokers that stop together deliver no message again.
-    "tests/push/test_killed_server.py::test_stopped_server_delivers_everything_once[quiet]",
+    "tests/v1/test_killed_server.py::test_stopped_server_delivers_everything_once[quiet]",
     "tests/client/test_leases.py::test_worker_keeps_its_message_across_a_restart[stop]",
     "tests/broker/test_tracing.py::test_sampled_message_in_a_run_has_a_span",
 )

@@ -16,8 +16,8 @@ from mq9.features import CONTEXT
 from mq9.limits import FORWARD_WAIT_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
-from tests.mailbox.test_context import message_at, texts
-from tests.mailbox.test_sends import fetch, stored
+from tests.mailbox.context.test_context import message_at, texts
+from tests.mailbox.writing.test_sends import fetch, stored
 
 GRANTS: Final = """
 anyone may send, manage >

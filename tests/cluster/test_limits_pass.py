@@ -29,7 +29,7 @@ from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.processes import DEFAULT_TIMES, SETTLE_S, Cluster
 from tests.cluster.small_limits import PLACE_BYTES
 from tests.meta.cluster import until
-from tests.mqtt.raw import RawDevice
+from tests.protocols.mqtt.raw import RawDevice
 from tests.support.ports import free_ports
 
 TIMES: Final = 10

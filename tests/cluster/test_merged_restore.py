@@ -30,8 +30,8 @@ from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.cluster.test_transfers import Exchange
-from tests.federation.test_messages import ack_with_sends
-from tests.federation.world import Site, Wire, copy_of
+from tests.features.federation.test_messages import ack_with_sends
+from tests.features.federation.world import Site, Wire, copy_of
 
 
 def rows(store: Store, table: Table) -> dict[bytes, bytes]:

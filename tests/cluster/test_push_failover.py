@@ -26,9 +26,9 @@ from tests.chaos.result import report
 from tests.cluster.load import pause
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.meta.cluster import until
-from tests.push.mail import PUSHED, difference, fill, frames_to_end, is_marked, make, member, numbers
 from tests.support.raw import Closed, Frame, RawClient, header_block
 from tests.support.server import ServerProcess
+from tests.v1.mail import PUSHED, difference, fill, frames_to_end, is_marked, make, member, numbers
 
 pytestmark = pytest.mark.anyio
 

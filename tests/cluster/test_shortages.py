@@ -26,7 +26,7 @@ from tests.cluster.test_node import BrokerProcesses, in_thread, nodes, page
 from tests.cluster.test_readiness import Seen, cluster_of
 from tests.cluster.test_start_wait import IN_SYNC
 from tests.meta.cluster import until
-from tests.mqtt.raw import RawDevice
+from tests.protocols.mqtt.raw import RawDevice
 from tests.support.server import ServerProcess
 
 __all__ = ["nodes"]  # a fixture

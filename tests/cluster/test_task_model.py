@@ -11,7 +11,7 @@ from hypothesis import settings
 from mq9.testing.broker import InProcessClient
 from mq9.testing.clock import ManualClock
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
-from tests.mailbox.test_task_model import TaskMachine
+from tests.mailbox.tasks.test_task_model import TaskMachine
 
 
 class SeveralBrokers:
@@ -49,5 +49,5 @@ class ClusterTaskMachine(TaskMachine):
         return SeveralBrokers()
 
 
-TestTasksOnACluster = pytest.mark.slow(ClusterTaskMachine.TestCase)  # tests/mailbox/test_task_model.py tests the same rules
+TestTasksOnACluster = pytest.mark.slow(ClusterTaskMachine.TestCase)  # tests/mailbox/tasks/test_task_model.py tests the same rules
 TestTasksOnACluster.settings = settings(stateful_step_count=30, max_examples=15)

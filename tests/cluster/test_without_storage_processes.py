@@ -27,10 +27,10 @@ from tests.cluster.test_audit_processes import read_log
 from tests.cluster.test_certificates import SecureCluster
 from tests.cluster.test_node import metrics, page
 from tests.conftest import MakeServer
-from tests.federation.test_processes import DOCUMENT, TOKEN, next_message, us_settings
-from tests.kafka.clients import ConfluentReader
+from tests.features.federation.test_processes import DOCUMENT, TOKEN, next_message, us_settings
 from tests.meta.cluster import until
-from tests.mqtt.paho_device import Device
+from tests.protocols.kafka.clients import ConfluentReader
+from tests.protocols.mqtt.paho_device import Device
 from tests.support.holdings import parts_of
 from tests.support.server import ServerProcess
 

@@ -25,7 +25,7 @@ from tests.cluster.processes import Cluster
 from tests.conftest import MakeServer
 from tests.deploy.composition import BROKERS, Composition
 from tests.meta.cluster import until
-from tests.mqtt.raw import RawDevice
+from tests.protocols.mqtt.raw import RawDevice
 from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.raw import RawClient

@@ -32,7 +32,7 @@ from tests.deploy.composition import (
     services,
 )
 from tests.deploy.rendering import CHECK, RejectedError, builds_tools, run
-from tests.mqtt.raw import written
+from tests.protocols.mqtt.raw import written
 
 CLUSTER = {"keys", *METAS, *BROKERS}
 

@@ -25,7 +25,7 @@ from broker_node.protocols.mqtt.wire.packets import (
 )
 from tests.cluster.load import pause
 from tests.mixed.history import RETRY_S, History
-from tests.mqtt.raw import parsed, written
+from tests.protocols.mqtt.raw import parsed, written
 
 VERSION: Final = 4
 PING_S: Final = 2

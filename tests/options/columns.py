@@ -18,7 +18,7 @@ from mq9.cli.command import MailboxSession
 from mq9.client.running_task import Suspended
 from mq9.client.wire import send_headers
 from tests.cluster.in_process_cluster import SLOTS
-from tests.federation.world import Wire
+from tests.features.federation.world import Wire
 from tests.options.scene import GROUP, MESSAGE, PAUSE_S, PLAIN, SESSION, TASK, WORK, Scene, Sending, options_of, payload_of
 
 _SHORT_S: Final = 10  # less than the time limit of the option

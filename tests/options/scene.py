@@ -15,7 +15,7 @@ import mq9
 from mq9.client.keys import new_key
 from mq9.client.leases import Lease
 from mq9.client.wire import SendOptions
-from tests.federation.world import Site, Wire
+from tests.features.federation.world import Site, Wire
 from tests.options.bridge import Bridge
 from tests.support.idle import IDLE
 

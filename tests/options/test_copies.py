@@ -13,7 +13,7 @@ import pytest
 import mq9
 from mq9.cli import dlq, mailbox
 from mq9.cli.command import MailboxSession
-from tests.federation.world import Wire
+from tests.features.federation.world import Wire
 from tests.options.columns import output_of
 from tests.options.rows import CONTENT
 from tests.options.scene import MESSAGE, PAUSE_S, PLAIN, SESSION, Scene, opened

@@ -6,8 +6,8 @@ from typing import Any
 
 from mq9.limits import OBJECT_PART_BYTES_MAX, PAYLOAD_BYTES_HARD_MAX, POLICY_SEARCH_BYTES_MAX
 from tests.access.test_ways import Site
-from tests.mailbox.test_large_objects import File
-from tests.mailbox.test_large_snapshots import save
+from tests.mailbox.tasks.test_large_snapshots import save
+from tests.mailbox.writing.test_large_objects import File
 from tests.policy.samples import CARD
 from tests.policy.test_ways import site  # noqa: F401  # a fixture
 

@@ -1,7 +1,7 @@
 """Consecutive publications, direct gets or ACKs of one client, without a `Request` for each.
 
 A run takes only requests that succeed on this broker. It ends before any other one, which then takes the way of routes.py. Both
-ways have the same results: tests/jetstream/test_runs.py compares them.
+ways have the same results: tests/protocols/jetstream/test_runs.py compares them.
 """
 
 from __future__ import annotations

@@ -1,0 +1,46 @@
+"""The functions for replicated slots, in C and in Python, write the rows that `SlotLog` reads."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from broker_node.cluster.replication.slot_log import LogRow, SlotRow, encode
+from broker_node.storage.interface import Batch, Table
+from broker_node.storage.records import seal
+from tests.base.test_loops import c_loops, python_loops
+
+# Both sides of each limit at which msgpack uses more bytes.
+NUMBERS = st.sampled_from([number - less for number in (1, 1 << 7, 1 << 8, 1 << 16, 1 << 32, 1 << 63) for less in (0, 1)])
+KEYS = st.binary(min_size=1, max_size=20) | st.sampled_from((b"k" * 255, b"k" * 256, b"k" * 511))
+CHANGES = st.dictionaries(KEYS, st.none() | st.binary(max_size=5), max_size=17)
+ROWS = st.dictionaries(st.sampled_from((Table.META, Table.MESSAGE, int(Table.STATE), Table.IDS)), CHANGES)
+
+
+@given(ROWS, st.integers(0, 4095), NUMBERS, NUMBERS)
+@example({Table.MESSAGE: dict.fromkeys(number.to_bytes(3) for number in range(1 << 16))}, 1, 1, 1)
+@example({table: {b"key": b""} for table in Table if table not in (Table.SLOT, Table.SLOT_LOG)}, 1, 1, 1)
+def test_rows_of_an_entry_have_the_format(rows: Any, slot: int, first: int, last: int) -> None:
+    slot_key, history = slot.to_bytes(2), [(3, 1), (700, 9)]
+    log_key, row_end = slot_key + last.to_bytes(8), encode(history) + encode(False)
+    log_row = seal(log_key, encode(LogRow(first, {table: list(changes) for table, changes in rows.items()})))
+    slot_row = seal(slot_key, encode(SlotRow(last, history)))
+    wanted = rows | {Table.SLOT_LOG: {log_key: log_row}, Table.SLOT: {slot_key: slot_row}}
+    wanted[Table.MESSAGE] = {b"earlier": b"stays"} | rows.get(Table.MESSAGE, {})
+    for module in (c_loops, python_loops):
+        batch = Batch()
+        batch.put(Table.MESSAGE, b"earlier", b"stays")
+        assert module.stage_entry(batch.tables, rows, slot, first, last, row_end) == len(log_row)
+        assert batch.tables == wanted
+        assert module.pack_slot_row(slot, last, row_end) == slot_row
+
+
+@pytest.mark.parametrize("rows", [{3: [b"key"]}, {3: {"key": b""}}, {"3": {}}, {-1: {}}])
+def test_c_stages_nothing_of_invalid_rows(rows: Any) -> None:
+    batch = Batch()
+    with pytest.raises((TypeError, OverflowError)):
+        c_loops.stage_entry(batch.tables, {4: {b"key": b""}} | rows, 1, 1, 1, b"")
+    assert not batch.tables

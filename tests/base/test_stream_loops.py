@@ -1,0 +1,76 @@
+"""The C functions for streams return the same results as the Python functions, and write the rows of decision 0050."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from broker_node.storage.layout import message_key, subject_head_key, subject_key
+from broker_node.storage.records import message_size, pack_message, seal
+from mq9.nats.frames import Publish
+from mq9.protocol.message import StoredMessage
+from mq9.protocol.priority import NORMAL
+from tests.base.test_loops import HEADER, REPLIES, c_loops, python_loops
+from tests.support.raw import publication
+
+BOTH = (c_loops, python_loops)
+SUBJECTS = st.sampled_from((b"a", b"$KV.b.%", b"$JS.ACK.x", b"$mq9", b"$mq9.AI.X", b"$mq9.AI.MSG.SEND.a", b"$mq9.AI.MSG.SEND.b"))
+RUNS = st.lists(st.builds(Publish, SUBJECTS, REPLIES, st.sampled_from((b"", HEADER)), st.binary(max_size=50)), max_size=5)
+NUMBERS = st.integers(0, 1 << 62)
+
+
+@given(RUNS)
+def test_mixed_runs_contain_no_commands(run: list[Publish]) -> None:
+    data = b"".join(publication(each.subject, each.payload, each.reply, each.header) for each in run)
+    found, other = (module.read_mixed(data, 0, 99, 999, 9) for module in BOTH)
+    assert found == other
+    assert found[0] == run[: len(found[0])]
+    assert len({each.subject.startswith(b"$mq9.") for each in found[0]}) <= 1
+
+
+@given(RUNS, st.sampled_from((b"", b"_INBOX.x.")))
+def test_c_writes_the_same_frames(run: list[Publish], prefix: bytes) -> None:
+    parts = tuple([getattr(each, name) for each in run] for name in ("reply", "reply", "header", "payload"))
+    assert c_loops.write_frames(prefix, b"7", parts) == python_loops.write_frames(prefix, b"7", parts)
+
+
+@given(RUNS, NUMBERS, st.booleans())
+def test_rows_of_messages_have_the_format(run: list[Publish], number: int, is_added: bool) -> None:
+    messages = {seq: StoredMessage(5, 0, m.header, b"", b"", m.subject, m.payload) for seq, m in enumerate(run, number)}
+    records = {(key := message_key(number, NORMAL, seq)): pack_message(key, each) for seq, each in messages.items()}
+    index = {(key := subject_key(number, each.reply, seq)): seal(key, b"") for seq, each in messages.items()}
+    for module in BOTH:
+        tables: list[Any] = [{}, {}]
+        assert module.stream_messages(run, 5) == list(messages.values())
+        size, headers = module.pack_stream_rows(*tables, number, messages, is_added)
+        assert (size, headers) == (sum(map(message_size, messages.values())), sum(bool(each.header) for each in run))
+        assert tables == [each if is_added else dict.fromkeys(each) for each in (records, index)]
+
+
+@given(st.dictionaries(SUBJECTS, st.tuples(NUMBERS, NUMBERS)), NUMBERS)
+def test_rows_of_subjects_are_read_until_damage(heads: dict[bytes, tuple[int, int]], number: int) -> None:
+    counters = {subject: SimpleNamespace(last=last, total=total) for subject, (last, total) in heads.items()}
+    keys = [subject_head_key(number, subject) for subject in heads]
+    wanted = [seal(key, a.to_bytes(8) + b.to_bytes(8)) if b else None for key, (a, b) in zip(keys, heads.values(), strict=True)]
+    for module in BOTH:
+        rows: dict[bytes, bytes | None] = {}
+        assert module.pack_heads(rows, number, counters) == sum(map(len, [*keys, *filter(None, wanted)]))
+        assert rows == dict(zip(keys, wanted, strict=True))
+        for damaged in (b"", seal(b"other", bytes(16)), seal(b"k", bytes(17))):
+            found = module.read_heads([*keys, b"k", b"l"], [*wanted, damaged, None])
+            assert found == [head if head[1] else (0, 0) for head in heads.values()]
+
+
+@pytest.mark.parametrize("arguments", [
+    ("write_frames", b"", b"1", ([b"a"], [], [], [])), ("write_frames", b"", b"1", ([1], [1], [1], [1])),
+    ("stream_messages", [None], 1), ("pack_stream_rows", {}, {}, 1, {1: None}, True), ("pack_heads", {}, 1, {b"a": None}),
+    ("pack_stream_rows", {}, {}, 1, {-1: StoredMessage(1, 0, b"", b"", b"", b"", b"")}, True),
+    ("pack_heads", {}, 1, {"a": SimpleNamespace(last=1, total=1)}), ("read_heads", [b""], []), ("read_heads", [1], [b""]),
+])  # fmt: skip
+def test_wrong_arguments_raise(arguments: tuple[Any, ...]) -> None:
+    with pytest.raises((TypeError, ValueError, AttributeError, OverflowError)):
+        getattr(c_loops, arguments[0])(*arguments[1:])

@@ -1,0 +1,13 @@
+"""Fair keys of messages from another cluster."""
+
+from __future__ import annotations
+
+from tests.features.federation.world import Site, Wire
+
+
+def test_messages_from_another_cluster_take_turns(us: Site, eu: Site, wire: Wire) -> None:
+    for key in "aaab":
+        us.operator.send("orders.in@eu", key.encode(), fair_key=key)
+    wire.run()
+    messages = eu.operator.command("MSG.FETCH.orders.in", {"group_name": "g"})["messages"]
+    assert [message["msg_id"] for message in messages] == [1, 4, 2, 3]

@@ -1,0 +1,33 @@
+"""Files by reference stay in their cluster."""
+
+from __future__ import annotations
+
+import json
+
+from broker_node.features.federation.wire import Letter
+from mq9.testing.broker import header_block
+from tests.features.federation.test_access import store
+from tests.features.federation.test_tasks import FETCH, submit
+from tests.features.federation.world import Site, Wire
+from tests.mailbox.writing.test_large_objects import File
+
+
+def test_no_reference_crosses_the_link(us: Site, eu: Site, wire: Wire) -> None:
+    us.create("box")
+    remote, local = File("orders.in@eu"), File().put(us.operator)
+    assert remote.put_part(us.operator, 0, b"x")["code"] == "INVALID_ADDRESS"
+    for reply in (remote.send(us.operator), local.send(us.operator, session="orders.in@eu")):
+        assert "another cluster" in reply["error"]
+
+    submit(wire, us.operator)
+    [job] = eu.operator.command("MSG.FETCH.orders.in", FETCH)["messages"]
+    assert "another cluster" in File("orders.in").put(eu.operator).complete(eu.operator, job)["error"]
+
+    task = us.operator.send("box", b"job", task="new", session="orders.in@eu")["task"]
+    assert local.send(us.operator, task=task)["error"] == ""
+    store(wire, b"orders.in", Letter(1, "eve", header_block(object=local.header, to="box"), b"{}", 0))
+    wire.run(2)
+    assert [each for each in eu.messages("orders.in") if "mq9-object" in json.dumps(each)] == []
+    us.operator.command("MAILBOX.REMOVE.box")
+    wire.run(2)
+    assert not local.exists(us.operator)
