@@ -14,7 +14,7 @@ RUN /opt/mq9/bin/pip install --require-hashes --only-binary :all: --no-binary py
 # The embedding models are in a separate layer, because they change rarely, and the multilingual one downloads 0.5 GB.
 COPY broker_node/registry/hub.py broker_node/registry/unigram.py broker_node/registry/
 COPY models/ models/
-RUN HF_HUB_CACHE=/opt/mq9/models /opt/mq9/bin/python -m mq9.registry.hub \
+RUN HF_HUB_CACHE=/opt/mq9/models /opt/mq9/bin/python -m broker_node.registry.hub \
     && /opt/mq9/bin/pip install --no-deps ./models
 # For broker_node/base/_loops.c. The final image has no compiler.
 # hadolint ignore=DL3008

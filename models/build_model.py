@@ -74,7 +74,7 @@ def read_weights(path: Path) -> dict[str, Any]:
 
 def write_table(folder: Path, vocabulary: list[tuple[str, float]], table: Any) -> None:
     """Write the vocabulary and the embeddings, sorted by the hash of the piece."""
-    spec = importlib.util.spec_from_file_location("unigram", FOLDER.parent / "mq9" / "registry" / "unigram.py")
+    spec = importlib.util.spec_from_file_location("unigram", FOLDER.parent / "broker_node" / "registry" / "unigram.py")
     assert spec is not None
     assert spec.loader is not None
     unigram = importlib.util.module_from_spec(spec)  # `import mq9` needs packages that an isolated build does not have

@@ -1,7 +1,7 @@
 """Bytes of one client connection -> frames, in one pass.
 
 **Fast path.** Almost every frame of a busy connection is a PUB or HPUB that a client library wrote (upper
-case, single spaces, CRLF) and that is complete in the current chunk. `read_publications` (broker_node/base/loops.py) reads many of them in
+case, single spaces, CRLF) and that is complete in the current chunk. `read_publications` (base/loops.py) reads many of them in
 one call.
 
 **Slow path.** It parses everything else: other verbs, unusual spacing, and frames that continue in the next

@@ -3,7 +3,7 @@
     admit           the mailbox in the subject, and every other one that gets a message because of the request: as a session, as
                     an alternative, or in `sends`
     admit_message   a mailbox that the handler has found only now
-    check_later     (broker_node/access/control.py) messages that follow when the client may have disconnected: dead letters, and events
+    check_later     (access/control.py) messages that follow when the client may have disconnected: dead letters, and events
                     of tasks. The request that causes them stores its author
 
 content.py then decides about the content of the message, on the broker that leads its mailbox.

@@ -1,6 +1,6 @@
 """The English embedding model on huggingface.co: where its client stores the file, and how to download it.
 
-`python -m broker_node.registry.hub` downloads the file before a broker needs it, and prints its path. The variables of the client
+`python -m mq9.registry.hub` downloads the file before a broker needs it, and prints its path. The variables of the client
 apply: `HF_HUB_CACHE` selects the folder, and `HF_HUB_OFFLINE=1` forbids downloads. This module imports nothing of mq9,
 because the Dockerfile runs it before it installs mq9.
 """

@@ -1,6 +1,6 @@
 """Marks a data file that returns from a backup, so that the broker can recognize clients from before the restore (decision 0065).
 
-The broker uses the marks in `Mailbox`, protocols/jetstream/consumers/resumption.py, commands/handlers/task_get.py and membership/peer_status.py.
+The broker uses the marks in `Mailbox`, consumers/resumption.py, commands/handlers/task_get.py and membership/peer_status.py.
 """
 
 from __future__ import annotations

@@ -152,7 +152,7 @@ def unpack_content(data: bytes, block: Block) -> Content:
 
 
 class ObjectStore(Protocol):
-    """The S3-compatible store of the archive (broker_node/storage/s3_archive.py). Each `done` runs later, on the thread of the loop."""
+    """The S3-compatible store of the archive (s3_archive.py). Each `done` runs later, on the thread of the loop."""
 
     url: str  # of all new objects, without a slash at the end
 

@@ -1,9 +1,7 @@
-"""The NATS client protocol from the side of the server, without IO.
+"""The parts of the NATS protocol that brokers and clients share, without IO.
 
-    parser.Parser   bytes of a connection -> frames        frames    one class per client frame
-    encoder         server frames -> bytes                 connect   the options of CONNECT
-    subjects        which subjects are valid
+    frames     one class per client frame        encoder    server frames -> bytes
+    replies    the side of a client              subjects   which subjects are valid
 
-This package knows no sockets, clocks, tasks or logs. The session (`broker_node/clients/session.py`) executes
-the frames. Subjects, headers and payloads are bytes. The package raises only `frames.ProtocolError`.
+The parser of the broker is broker_node/clients/parser.py. Subjects, headers and payloads are bytes.
 """

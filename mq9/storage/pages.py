@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from broker_node.storage.interface import Row
 from mq9.storage.lmdb_file import META_PAGES, NO_ROOT, Meta
 
 _HEADER: Final = struct.Struct("=QHHHH")  # page number, pad, flags, lower, upper
@@ -77,7 +76,7 @@ class PageReader:
             trees[name] = Tree(fields[6], fields[7])
         return trees
 
-    def rows(self, tree: Tree, bad: Callable[[BadPage], None]) -> Iterator[Row]:
+    def rows(self, tree: Tree, bad: Callable[[BadPage], None]) -> Iterator[tuple[bytes, bytes]]:
         """All readable rows of `tree`, in key order. `bad` receives each damaged page."""
         return self._walk(tree.root, bad, 0)
 
@@ -115,7 +114,7 @@ class PageReader:
                 continue
             yield number, page, low, high
 
-    def _walk(self, root: int, bad: Callable[[BadPage], None], kind: int) -> Iterator[Row]:
+    def _walk(self, root: int, bad: Callable[[BadPage], None], kind: int) -> Iterator[tuple[bytes, bytes]]:
         for number, page, low, high in self._leaves(root, bad):
             try:
                 rows = self._leaf(page, kind, low, high)

@@ -23,7 +23,8 @@ sys.modules["broker_node.base._loops"] = module = importlib.util.module_from_spe
 spec.loader.exec_module(module)
 from mq9 import loops
 assert loops.read_publications is module.read_publications
-tests = [f"tests/nats/test_{name}.py" for name in ("loops", "stream_loops", "slot_loops")] + ["tests/mailbox/writing/test_mixed_sends.py"]
+tests = [f"tests/base/test_{name}.py" for name in ("loops", "stream_loops", "slot_loops")]
+tests.append("tests/mailbox/writing/test_mixed_sends.py")
 sys.exit(pytest.main(["-q", "-p", "no:cacheprovider", *tests]))
 """
 
@@ -34,7 +35,7 @@ def test_sanitizers_find_nothing(tmp_path: Path) -> None:
     module = tmp_path / "_loops.so"
     include = f"-I{sysconfig.get_path('include')}"
     options = ["-g", "-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-shared", "-fPIC", include]
-    subprocess.run([COMPILER, *options, "-o", module, ROOT / "mq9" / "_loops.c"], check=True)
+    subprocess.run([COMPILER, *options, "-o", module, ROOT / "broker_node/base/_loops.c"], check=True)
     runtime = subprocess.run([COMPILER, "-print-file-name=libasan.so"], check=True, capture_output=True, text=True).stdout.strip()
     environment = os.environ | {
         "LD_PRELOAD": runtime,

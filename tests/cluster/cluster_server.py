@@ -67,7 +67,7 @@ SINGLE_ONLY: Final[dict[str, str]] = {  # pattern of test names -> reason
     "tests/registry/test_hub.py::*": "brokers of these tests download no model",
     "tests/deploy/test_monitoring.py::*": "about the metrics port of one process",
     "tests/protocols/jetstream/test_views.py::test_keda_*": "each broker has the metrics of the streams that it serves",
-    "tests/protocols/jetstream/test_consumer_processes.py::*a_stop_ends_pulls": "a pull through another broker ends with another status",
+    "tests/protocols/jetstream/test_consumer_processes.py::*a_stop_ends_pulls": "a forwarded pull ends with another status",
     "tests/integrations/test_mcp_processes.py::*may_start_later": "the error names the address of one server",
 }
 

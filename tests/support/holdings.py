@@ -124,7 +124,7 @@ OF_PARTITIONS: Final[Holdings] = {
     "Waits": "_shares _of_connection _feeds _feeds_of _watches",
 }
 
-_PACKAGES: Final = ("broker_node.", "mq9.storage.", "mq9.registry.", "mq9.access.")
+_PACKAGES: Final = ("broker_node.", "mq9.access.")
 _DATA: Final = {"Route", "Command", "Delivery", "Lease", "Group", "AgentTable", "Indexer", "Batch", "TimerHeap", "Grants"}
 _IGNORED, _PART, _OF_TEST, _CONTAINER, _CALLBACK = range(5)  # what an object is for the search
 _ITEMS_MAX: Final = 300  # that the search reads of one container: more than a broker has slots
