@@ -16,8 +16,7 @@ from broker_node.base.dialect import Dialect
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.scans import Scan
 from broker_node.client import Client
-from broker_node.features.schedules.schedules import Schedules
-from broker_node.features.webhooks.webhooks import Webhooks
+from broker_node.extension import Extension, PartitionPart, Parts
 from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.archive.uploader import Uploader
 from broker_node.mailbox.context.context import Contexts
@@ -42,10 +41,6 @@ from broker_node.mailbox.writing.retention import Retention
 from broker_node.mailbox.writing.sends import Sends
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
-from broker_node.protocols.jetstream.consumers.outlet import Outlet
-from broker_node.protocols.jetstream.streams.directory import SlotDirectory
-from broker_node.protocols.jetstream.streams.streams import Streams
-from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import Commit, GroupCommit
 from broker_node.storage.interface import Row, Store
@@ -75,7 +70,16 @@ class Partition:
     Its owner calls `reclaimer.step` a few times a second, and `close` once.
     """
 
-    def __init__(self, host: PartitionHost, store: Store, commit: Commit, *, slot: int | None = None, slots: int = SLOTS) -> None:
+    def __init__(
+        self,
+        host: PartitionHost,
+        store: Store,
+        commit: Commit,
+        extensions: Iterable[Extension],
+        *,
+        slot: int | None = None,
+        slots: int = SLOTS,
+    ) -> None:
         """The caller closes `store` and its `commit`. `slot` is one of `slots`, or None for all of them."""
         self.settings, self.clock, hooks, self._owner = host.settings, host.clock, host.hooks, host.owner
         self.slot = slot
@@ -84,6 +88,8 @@ class Partition:
         self._timer_due_s = 0.0
         self._fence = secrets.randbits(62)
         self._is_closed = False
+        self.parts = Parts()
+        self._attached: list[PartitionPart] = []
         self.durable = StorageBackend(store, commit, host.accounts, is_memory=False, slot=slot, archive=host.archive)
         in_memory = MemoryStore(host.memory)
         self._memory_commit = GroupCommit(
@@ -108,23 +114,23 @@ class Partition:
         self.tasks = Tasks(self.writer, self.transfers)
         self.contexts = Contexts(self.writer, self.transfers, host)
         self.sends = Sends(self.writer, self.transfers, self.tasks, self.contexts)
-        self.schedules = Schedules(self.writer, self.sends)
         self.dead_letters = DeadLetters(self.ack_processor, self.deleter, self.transfers, self.tasks)
-        self.streams = Streams(self)
         self.push_dispatcher = PushDispatcher(self.mailboxes, self.fetcher)
         self.reclaimer = Reclaimer(self.mailboxes, self.deleter, self.archiver, self.tasks, self.retention)
-        self.webhooks = Webhooks(self.groups, self.fetcher.taker.fair, host.webhook_calls)
         self._push_subscriptions: dict[Subscription, PushSubscription] = {}
-        self.outlet: Outlet = host.outlet
-        self.consumer_places, self.consumer_items = host.consumer_places, host.consumer_items
-        self.batch_bytes, self.schedule_places = host.batch_bytes, host.schedule_places
-        self.directory = SlotDirectory(host.directory, slot, commit, self.streams.info_of)
-        self.streams.load()
-        self.directory.open()  # after the streams are loaded
-        self.mqtt_sessions = SlotSessions(self, host.mqtt)
-        if host.on_partition is not None:
-            host.on_partition(self)
+        self._attach(extensions)
         self.mailboxes.open(host.active)  # last, because a partition that has raised an error is never closed
+
+    def _attach(self, extensions: Iterable[Extension]) -> None:
+        try:
+            for extension in extensions:
+                if (part := extension.open(self)) is not None:
+                    self._attached.append(self.parts.add(part))
+                    part.start()
+        except Mq9Error:
+            for part in self._attached:
+                part.close()
+            raise
 
     # --- For handlers ---------------------------------------------------------------------------------------------
 
@@ -196,6 +202,14 @@ class Partition:
             after = b""
         return b""
 
+    def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
+        """What the extensions add to the description of a mailbox."""
+        return {name: value for part in self._attached for name, value in part.fields_of(mailbox).items()}
+
+    def search_hidden(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]:
+        """See `PartitionPart.search`."""
+        return {name: value for part in self._attached for name, value in part.search(address, has_text).items()}
+
     def request_leader(self, address: bytes, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
         """In a cluster: send a request to the broker that serves a mailbox with a name. It is repeated if a connection breaks."""
         self._owner.request_slot(slot_of(address, self.mailboxes.slots), subject, body, done)
@@ -213,9 +227,17 @@ class Partition:
         """Stage what the next leader of the slot needs, so that no client loses anything. False: the slot must stay here now."""
         if self.memory.mailboxes or self.push_dispatcher.is_waiting():
             return False
-        for stream in self.streams.streams.values():
-            stream.consumers.save()
+        self.save_parts()
         return stage_deliveries(self.fetcher.leases)
+
+    def save_parts(self) -> None:
+        """Stage what the extensions of the next leader need."""
+        for part in self._attached:
+            part.prepare_hand_over()
+
+    def has_moving_clients(self) -> bool:
+        """See `PartitionPart`."""
+        return any(part.has_moving_clients() for part in self._attached)
 
     def next_fence(self) -> int:
         """The number for a new fencing token. It is unique, also across restarts and leaders."""
@@ -323,8 +345,8 @@ class Partition:
 
     def on_active(self, mailbox: Mailbox) -> None:
         """A mailbox was created or loaded."""
-        if mailbox.definition.stream:
-            self.streams.on_active(mailbox)
+        for part in self._attached:
+            part.on_active(mailbox)
         self.push_dispatcher.on_active(mailbox)
         if mailbox.delayed:
             self.delay_queue.promote_due(mailbox)
@@ -335,9 +357,8 @@ class Partition:
         self.tasks.watches.on_removed(mailbox)
         self.mailboxes.outputs.drop_mailbox(mailbox)
         self.contexts.on_removed(mailbox)
-        self.webhooks.on_removed(mailbox)
-        if mailbox.definition.is_mqtt_queue:
-            self.mqtt_sessions.on_removed(mailbox)
+        for part in self._attached:
+            part.on_removed(mailbox)
 
     def is_waiting(self, mailbox: Mailbox, task: bytes, msg_id: int) -> bool:
         """Whether a task has not ended, and needs this message."""
@@ -445,9 +466,8 @@ class Partition:
         if self._timer is not None:
             self._timer.cancel()
         self.mailboxes.close()
-        self.directory.close()
-        self.streams.close()
-        self.mqtt_sessions.close()
+        for part in self._attached:
+            part.close()
         self.fetcher.close()
         self.fetcher.leases.close()
         self.tasks.watches.close()
@@ -456,9 +476,7 @@ class Partition:
         self.transfers.close()
         self.contexts.close()
         self.sends.close()
-        self.schedules.close()
         self.reclaimer.close()
-        self.webhooks.close()
         if self.audit is not None:
             self.audit.close()
         if self.uploader is not None:

@@ -13,7 +13,7 @@ import resource
 import secrets
 import ssl
 import string
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -30,14 +30,13 @@ from broker_node.clients.base_session import AnySession
 from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.lame_duck import LameDuck, close_clients, is_set, observe_clients
 from broker_node.clients.manager import ConnectionManager
-from broker_node.clients.session import Session
 from broker_node.clients.tls import server_certificates
 from broker_node.clients.tls_first import TlsFirst
 from broker_node.cluster.membership.disk_identity import check_single
 from broker_node.cluster_interface import Cluster
-from broker_node.features.federation.dialer import Dialer, dialers_of
+from broker_node.installed import FullBroker
 from broker_node.monitor.cluster_pages import ClusterPages
-from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
+from broker_node.server_extension import ServerExtension
 from broker_node.storage.lmdb_store import LmdbStore
 from mq9.access.operator_key import save_monitor
 from mq9.certificates import Renewed
@@ -49,18 +48,15 @@ from mq9.limits import (
     CONNECTION_BYTES,
     CONNECTIONS_ANY_MEMORY,
     DESCRIPTORS_RESERVED,
-    KAFKA_CONNECTIONS_MAX,
     PEER_DESCRIPTORS_SHARE,
     TLS_CONNECTION_BYTES,
 )
 from mq9.program import naming_port_user
-from mq9.settings import Settings, host_port
+from mq9.settings import Settings, flag
 
 if TYPE_CHECKING:
     from broker_node.cluster.node import ClusterNode
     from broker_node.monitor.http import MetricsServer
-    from broker_node.protocols.kafka.server import KafkaServer
-    from broker_node.protocols.mqtt.server import MqttServer
     from mq9.certificate_ends import EndWarnings
     from mq9.monitor.http import MonitorServer
 
@@ -80,7 +76,7 @@ class Server:
         self,
         settings: Settings,
         clock: Clock,
-        make_broker: MakeBroker = Broker,
+        make_broker: MakeBroker = FullBroker,
         *,
         timing: Timing | None = None,
         on_waiting: Callable[[Server], None] = lambda _: None,
@@ -94,10 +90,8 @@ class Server:
         self.node: ClusterNode | None = None  # None outside a cluster
         self.port = settings.port  # the real one after the start, if the setting is 0
         self.ws_port = 0  # 0: no WebSocket
-        self.kafka_port = 0  # 0: no Kafka clients
-        self.mqtt_port = 0  # 0: no MQTT clients
-        self.mqtt_ws_port = 0  # 0: none with WebSocket
-        self.mqtt: MqttServer | None = None
+        self.ports: dict[str, int] = {}  # all that are bound for clients, by the name of their setting
+        self.extensions: list[ServerExtension] = []
         self.monitor_port = 0  # 0: no monitoring pages
         self.metrics_port = 0
         self.is_draining = False
@@ -112,8 +106,6 @@ class Server:
         self._end_warnings: EndWarnings | None = None
         self._monitors: list[MetricsServer] = []
         self._cluster_pages: ClusterPages
-        self._kafka: KafkaServer | None = None
-        self._dialers: list[Dialer] = []  # one for each peer that has an address
         self._lame_duck: LameDuck
         self._handshakes: set[asyncio.Task[None]] = set()
         self._stop_requested = anyio.Event()
@@ -136,8 +128,8 @@ class Server:
                 on_ready()
                 tasks.start_soon(self._sweep)
                 tasks.start_soon(self._reload)
-                for dialer in self._dialers:
-                    tasks.start_soon(dialer.run)
+                for extension in self.extensions:
+                    tasks.start_soon(extension.run)
                 if self.broker.access.tokens is not None:
                     tasks.start_soon(self.broker.access.tokens.run)
                 await self._stop_requested.wait()
@@ -175,13 +167,13 @@ class Server:
         loop = asyncio.get_running_loop()
         self._certificates = server_certificates(settings)
         self.broker = await self._new_broker(loop)
+        self.extensions = [each for each in self.broker.extensions if isinstance(each, ServerExtension)]
         self._watch_certificates()
         if self.broker.access.tokens is not None:
             await self.broker.access.tokens.refresh()
         descriptors = raise_descriptor_limit()
         peer_connections_max = int(descriptors * PEER_DESCRIPTORS_SHARE) if self.node is not None else 0
-        kafka_connections_max = KAFKA_CONNECTIONS_MAX if settings.kafka_port >= 0 else 0
-        reserved = DESCRIPTORS_RESERVED + peer_connections_max + kafka_connections_max
+        reserved = DESCRIPTORS_RESERVED + peer_connections_max + sum(each.reserved_descriptors() for each in self.extensions)
         clients_max, limited_by = most_clients(settings, descriptors, reserved)
         limited = replace(settings, max_connections=clients_max)
         self.clients = clients = ConnectionManager(limited, self.clock, self.broker, loop, self, timing=self._timing)
@@ -189,23 +181,16 @@ class Server:
         self._lame_duck = LameDuck(clients)
         self._cluster_pages = ClusterPages(self)
         try:
-            self._dialers = dialers_of(self.broker.federation, settings)
-            with naming_port_user(settings.host, settings.port, "--port"):
-                self.port = await self._listen(
-                    lambda: Connection(clients, self._tls()), host=settings.host or None, port=settings.port
-                )
+            self.port = await self.listen(lambda: Connection(clients, self.tls()), settings.host, "port")
             clients.info = self._info()
-            kafka_address = await self._listen_for_kafka() if settings.kafka_port >= 0 else ""
-            if settings.ws_port >= 0:
-                with naming_port_user(settings.ws_host, settings.ws_port, "--ws-port"):
-                    self.ws_port = await self._listen(self._make_websocket, host=settings.ws_host or None, port=settings.ws_port)
-            await self._listen_for_mqtt()
+            self.ws_port = await self.listen(self._make_websocket, settings.ws_host, "ws_port")
+            for extension in self.extensions:
+                await extension.listen(self)
             if self.node is not None:
-                wait = self._start_wait
-                await self.node.start(self.port, peer_connections_max, wait, kafka_address=kafka_address, ws_port=self.ws_port)
+                await self.node.start(self.port, peer_connections_max, self._start_wait, ws_port=self.ws_port)
             await self._end_waiting()
-            if kafka_address:
-                self._start_kafka(kafka_address)
+            for extension in self.extensions:
+                extension.on_joined(self)
             if settings.monitor_port >= 0:
                 self.monitor_port = await self._start_monitor(settings.monitor_port, "--monitor-port")
                 self._cluster_pages.start()
@@ -244,51 +229,24 @@ class Server:
         if monitor is not None:
             await monitor.close()
 
-    async def _listen(self, make_connection: Callable[[], asyncio.Protocol], *, host: str | None, port: int) -> int:
-        """Bind a port; clients are accepted when everything has started."""
-        listener = await asyncio.get_running_loop().create_server(
-            make_connection,
-            host,
-            port,
-            backlog=ACCEPT_BACKLOG,
-            reuse_address=True,
-            start_serving=False,
-            reuse_port=self.settings.reuse_port,
-        )
+    async def listen(self, make_connection: Callable[[], asyncio.Protocol], host: str, setting: str) -> int:
+        """Bind the port of a setting, and return it; 0 if it is off. Clients are accepted when everything has started."""
+        port = getattr(self.settings, setting)
+        if port < 0:
+            return 0
+        with naming_port_user(host, port, flag(setting)):
+            listener = await asyncio.get_running_loop().create_server(
+                make_connection,
+                host or None,
+                port,
+                backlog=ACCEPT_BACKLOG,
+                reuse_address=True,
+                start_serving=False,
+                reuse_port=self.settings.reuse_port,
+            )
         self._listeners.append(listener)
-        bound: int = listener.sockets[0].getsockname()[1]
-        return bound
-
-    async def _listen_for_kafka(self) -> str:
-        """Bind the port for Kafka clients. Returns the address that they use."""
-        settings = self.settings
-        with naming_port_user(settings.kafka_host, settings.kafka_port, "--kafka-port"):
-            self.kafka_port = await self._listen(self._accept_kafka, host=settings.kafka_host or None, port=settings.kafka_port)
-        return settings.kafka_advertise or host_port(settings.kafka_host, self.kafka_port)
-
-    def _start_kafka(self, address: str) -> None:
-        from broker_node.protocols.kafka.server import KafkaServer  # noqa: PLC0415  # most brokers do not need it
-
-        self._kafka = KafkaServer(self.broker, self.clients, self.node, address, self._tls)
-
-    def _accept_kafka(self) -> asyncio.Protocol:
-        assert self._kafka is not None, "no client is accepted before the end of the start"
-        return self._kafka.accept()
-
-    async def _listen_for_mqtt(self) -> None:
-        """Bind the ports for MQTT clients, if there are any."""
-        settings, host = self.settings, self.settings.mqtt_host
-        if max(settings.mqtt_port, settings.mqtt_ws_port) < 0:
-            return
-        from broker_node.protocols.mqtt.server import MqttServer  # noqa: PLC0415  # most brokers do not need it
-
-        self.mqtt = MqttServer(self.broker, self.clients, self._tls)
-        if settings.mqtt_port >= 0:
-            with naming_port_user(host, settings.mqtt_port, "--mqtt-port"):
-                self.mqtt_port = await self._listen(self.mqtt.accept, host=host or None, port=settings.mqtt_port)
-        if settings.mqtt_ws_port >= 0:
-            with naming_port_user(host, settings.mqtt_ws_port, "--mqtt-ws-port"):
-                self.mqtt_ws_port = await self._listen(self.mqtt.accept_websocket, host=host or None, port=settings.mqtt_ws_port)
+        self.ports[setting] = listener.sockets[0].getsockname()[1]
+        return self.ports[setting]
 
     async def _start_monitor(self, port: int, option: str, *, only_metrics: bool = False) -> int:
         """Serve monitoring pages on a port, which `option` selects. Returns the port."""
@@ -304,7 +262,7 @@ class Server:
     def _make_websocket(self) -> asyncio.Protocol:
         from broker_node.clients.websocket import WebSocketConnection  # noqa: PLC0415  # most brokers do not need its libraries
 
-        make, tls = partial(WebSocketConnection, self.clients), self._tls()
+        make, tls = partial(WebSocketConnection, self.clients), self.tls()
         return make() if tls is None else TlsFirst(self.clients, tls, self._timing.handshake_s, make)
 
     async def _new_broker(self, hooks: LoopHooks) -> Broker:
@@ -321,7 +279,7 @@ class Server:
 
             return await start_member(
                 self.settings,
-                lambda store: Broker(self.settings, self.clock, hooks, store, make_cluster, ClusterRouter(hooks)),
+                lambda store: FullBroker(self.settings, self.clock, hooks, store, make_cluster, ClusterRouter(hooks)),
                 self._start_wait,
             )
         broker = self._make_broker(self.settings, self.clock, hooks)
@@ -343,8 +301,7 @@ class Server:
             "port": self.port,
             "headers": True,
             "max_payload": self.settings.max_payload,
-            "jetstream": True,
-            "api_lvl": API_LEVEL,
+            **{name: value for each in self.extensions for name, value in each.info.items()},
             "go": "",  # the compiler of nats-server; some clients cannot connect without this field
         }
         if self._certificates is not None:
@@ -364,8 +321,8 @@ class Server:
             self._stop_if_damaged()
             if self._end_warnings is not None:
                 self._end_warnings.check()
-            if self._kafka is not None:
-                self._kafka.tick()
+            for extension in self.extensions:
+                extension.tick()
 
     def _stop_if_damaged(self) -> None:
         """A member of a cluster that cannot write is of no use, and its next start repairs it."""
@@ -401,7 +358,7 @@ class Server:
             if self.broker.access.tokens is not None:
                 await self.broker.access.tokens.refresh()
 
-    def _tls(self) -> ssl.SSLContext | None:
+    def tls(self) -> ssl.SSLContext | None:
         """For a new connection of a client; None without TLS."""
         return self._certificates.latest() if self._certificates is not None else None
 
@@ -513,7 +470,7 @@ class Server:
         clients, grace_s = self.clients, self.settings.lame_duck_grace_s
         if self._is_useful("lame_duck_grace_s"):
             log.info("draining: %d clients have %g s to move", len(clients.sessions), grace_s)
-            self._end_pulls(clients.sessions.values())  # the process may be killed before this time is over
+            self._on_leaving(clients.sessions.values())  # the process may be killed before this time is over
         with anyio.move_on_after(grace_s):
             while not (clients.is_empty or self._is_hurried):
                 if not self._is_useful("lame_duck_grace_s"):
@@ -525,20 +482,20 @@ class Server:
         """Close the clients, each after its last replies, then the broker, and give these replies time to be sent."""
         if self.node is not None:
             self.node.on_clients_closing()
-        if self._kafka is not None:
-            await self._kafka.close(0 if self._is_hurried else FLUSH_S_MAX)
+        for extension in self.extensions:
+            await extension.close_connections(0 if self._is_hurried else FLUSH_S_MAX)
         if self.clients.sessions and not self._is_hurried:
             with anyio.CancelScope() as self._closing:
                 committed = anyio.Event()  # the replies to requests from before the stop, which no session has noted
                 self.broker.commit.then(lambda _: committed.set())
                 with anyio.move_on_after(FLUSH_S_MAX):
                     await committed.wait()
-                await close_clients(self.clients, partial(self._is_useful, "lame_duck_close_s"), self._end_pulls)
+                await close_clients(self.clients, partial(self._is_useful, "lame_duck_close_s"), self._on_leaving)
         remaining = list(self.clients.sessions.values())
         for session in remaining:
             session.stop_reading()
             session.observe(None)
-        self._end_pulls(remaining)
+        self._on_leaving(remaining)
         if self.node is not None:
             await self.node.settle()
         self.broker.close()
@@ -550,20 +507,9 @@ class Server:
         for connection in list(self.clients.closing):
             connection.abort()
 
-    def _end_pulls(self, leaving: Iterable[AnySession]) -> None:
-        """Tell these clients that their requests to consumers have ended. nats-py ignores this, so its requests follow it."""
-        can_move = self._can_clients_move()
-        sessions: set[object] = {each for each in leaving if not (can_move and isinstance(each, Session) and each.is_nats_py)}
-        if not sessions:
-            return
-
-        def is_leaving(reply_to: bytes) -> bool:
-            match = self.broker.core.sublist.match(reply_to)
-            return match is not None and any(sub.client in sessions for sub in match.plain)
-
-        for partition in self.broker.cluster.partitions():
-            for stream in partition.streams.streams.values():
-                stream.consumers.on_shutdown(is_leaving)
+    def _on_leaving(self, sessions: Collection[AnySession]) -> None:
+        for extension in self.extensions:
+            extension.on_clients_leaving(sessions, can_move=self._can_clients_move())
 
     async def _wait_until_empty(self, timeout_s: float) -> None:
         """Return when the last connection has closed, when the stop is hurried, or after this time."""
@@ -577,16 +523,6 @@ class Server:
     def uptime_s(self) -> float:
         """Time since the start."""
         return self.clock.monotonic_s() - self._started_s
-
-    @property
-    def kafka_connections(self) -> int:
-        """The number of Kafka clients."""
-        return len(self._kafka.connections) if self._kafka is not None else 0
-
-    @property
-    def mqtt_connections(self) -> int:
-        """The number of MQTT clients."""
-        return self.mqtt.connections if self.mqtt is not None else 0
 
     def totals(self) -> dict[str, int]:
         """The traffic counters of all clients, those that have disconnected included."""

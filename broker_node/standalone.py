@@ -10,6 +10,7 @@ from broker_node.base.scans import Scan, ScanQueue
 from broker_node.client import Client
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.request import Request
+from broker_node.extension import Extension
 from broker_node.mailbox.host import PartitionHost, PartitionOwner
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
@@ -35,6 +36,7 @@ class SingleBroker(Protocol):
     access: AccessControl
     commit: GroupCommit
     directory: PublicDirectory
+    extensions: list[Extension]
     registry: Registry
     scans: ScanQueue
     store: Store
@@ -52,7 +54,7 @@ class Standalone:
         self._broker = broker
         self.agents = broker.registry
         host = broker.partition_host(self)
-        self.only_partition = Partition(host, broker.store, broker.commit)
+        self.only_partition = Partition(host, broker.store, broker.commit, broker.extensions)
         self.mixed_sends = MixedSends(host, broker.commit)
 
     # --- For the broker -------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from typing import Any
 import click
 from prometheus_client.core import Metric
 
-from broker_node.commands.table import COMMANDS
+from broker_node.installed import COMMANDS
 from broker_node.monitor.metrics import BrokerCollector
 from broker_node.server import Server
 from meta_service.settings import FIELDS as META_FIELDS

@@ -20,7 +20,7 @@ from typing import Any, Final, get_type_hints
 import click
 
 import mq9
-from broker_node.commands.table import COMMANDS
+from broker_node.installed import COMMANDS
 from broker_node.registry.requests import DiscoverRequest
 from meta_service import settings as meta_settings
 from mq9 import errors

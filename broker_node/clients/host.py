@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Protocol
 
 from broker_node.access.control import AccessControl
 from broker_node.base.timers import TimerHeap
-from broker_node.client import Client, ReplyToRun
+from broker_node.client import Client
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.connection import ConnectionHost
 from broker_node.clients.turns import Turns
 from broker_node.commands.audit import Audit
-from broker_node.protocols.jetstream.streams.directory import Directory
-from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
+from broker_node.extension import Api
+from broker_node.pubsub.publisher import Publisher
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import GroupCommit
@@ -33,16 +33,11 @@ class Commands(Protocol):
     commit: GroupCommit
     access: AccessControl
     audit: Audit | None
-    stream_directory: Directory
-    mqtt_sessions: MqttSessions
+    publisher: Publisher
+    apis: list[Api]
+    request_prefixes: tuple[bytes, ...]
 
     def on_command(self, client: Client, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None: ...
-
-    def on_stream_message(self, client: Client, message: Publish, stream: bytes = b"") -> None: ...
-
-    def on_stream_run(self, client: Client, run: list[Publish], stream: bytes) -> None: ...
-
-    def process_stream_run(self, client: Client, reply: ReplyToRun, run: list[Publish]) -> int: ...
 
     def on_run(self, client: Client, run: list[Publish]) -> None: ...
 

@@ -33,7 +33,6 @@ from broker_node.cluster.routing import audit_relay
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.transport.link import Link
 from broker_node.cluster.transport.peers import VERSION, VERSION_MIN, PeerLinks
-from broker_node.protocols.jetstream.cluster.deliveries import RemoteDeliveries
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.pause import Pauses
 from mq9.errors import Mq9Error, error
@@ -49,7 +48,6 @@ if TYPE_CHECKING:
     from broker_node.base.start_wait import StartWait
     from broker_node.broker import Broker
     from broker_node.partition import Partition
-    from broker_node.protocols.jetstream.streams.stream import Stream
     from broker_node.registry.registry import Commit
 
 log = logging.getLogger("mq9.cluster")
@@ -93,8 +91,6 @@ class ClusterNode:
             has_archive_problem=lambda: objects is not None and bool(objects.problem),
         )  # fmt: skip
         self.session.has_lost_data = broker.store.may_lack_commits
-        if broker.federation is not None:
-            self.session.other_clusters = broker.federation.own_status
         if broker.timekeeper is not None and broker.timekeeper.is_continued:
             self.session.time.resume(broker.timekeeper.doubt_ms)
         self.peers = PeerLinks(settings, self._identity, clock, self, certificates=self.session.certificates)
@@ -106,8 +102,6 @@ class ClusterNode:
         self._shortages = Shortages(self.session, clock)
         self._coordinator = DiscoveryCoordinator(broker.registry, self, clock, broker.hooks)
         self.router = MailboxRouter(broker, self, self._coordinator, self._change_access, self._on_router_closed)
-        self._deliveries = RemoteDeliveries(broker.outlet, self._interest, broker.hooks)
-        self.router.notices.update(self._deliveries.notices)
         self._audit_relay = audit_relay.AuditRelay(self, self.router, broker.hooks)
         self.router.internal_handlers[audit_relay.ADD] = self._audit_relay.on_request
         self.replicator = Replicator(broker.store, broker.commit, clock, self.session, self.router.partitions_here)
@@ -129,12 +123,9 @@ class ClusterNode:
 
     # --- Life -----------------------------------------------------------------------------------------------------
 
-    async def start(
-        self, client_port: int, peer_connections_max: int, wait: StartWait, *, kafka_address: str = "", ws_port: int = 0
-    ) -> None:
+    async def start(self, client_port: int, peer_connections_max: int, wait: StartWait, *, ws_port: int = 0) -> None:
         """Join the cluster. Raises OSError or an Mq9Error; then no connection stays open."""
         settings = self._broker.settings
-        self._peer_statuses.kafka_address = kafka_address
         try:
             port = await self.peers.start(peer_connections_max)
             peer_address = settings.peer_advertise or host_port(settings.peer_host, port)
@@ -206,8 +197,8 @@ class ClusterNode:
         await asyncio.sleep(NOTICE_S)
         await self._peer_statuses.wait_for_peers(Standing.CLOSED)  # then it is known what their clients received from here
         await self._wait_until_settled()
-        for stream in self._streams():
-            stream.consumers.save()
+        for partition in self.router.partitions():
+            partition.save_parts()
         for leader in list(self.replicator.leaders.values()):
             self.replicator.close_for_hand_over(leader)  # a partition that closes stages its newest leases and audit events
         await self._wait_until_settled()
@@ -223,11 +214,8 @@ class ClusterNode:
     def _is_unsettled(self) -> bool:
         partitions = self.router.partitions()
         is_staged = bool(self.replicator.staged_bytes) or self._audit_relay.is_busy
-        is_moving = self.has_place_for_clients() and any(each.consumers.has_absent_clients() for each in self._streams())
+        is_moving = self.has_place_for_clients() and any(each.has_moving_clients() for each in partitions)
         return is_staged or is_moving or any(each.push_dispatcher.is_waiting() for each in partitions)
-
-    def _streams(self) -> list[Stream]:
-        return [stream for partition in self.router.partitions() for stream in partition.streams.streams.values()]
 
     def _tick(self) -> None:
         self._ticking = self._broker.hooks.call_later(TICK_S, self._tick)
@@ -332,7 +320,6 @@ class ClusterNode:
         """A link that this broker opened has closed."""
         self._peer_statuses.on_link_down(link)
         self._interest.on_link_down(link)
-        self._deliveries.on_link_down(link)
         self.replicator.on_link_down(link)
         self._coordinator.on_link_down(link)
         self.router.on_link_down(link)
@@ -346,7 +333,6 @@ class ClusterNode:
         """A link that another broker opened has closed."""
         self._peer_statuses.on_link_down(link)
         self._interest.on_link_down(link)
-        self._deliveries.on_link_down(link)
         self.router.on_link_down(link)
 
     # --- The view of the cluster (view.py) ------------------------------------------------------------------------
@@ -391,7 +377,7 @@ class ClusterNode:
     def may_serve(self) -> bool:
         return self.session.lease_holds()
 
-    # --- For Kafka clients ----------------------------------------------------------------------------------------
+    # --- For extensions -------------------------------------------------------------------------------------------
 
     def partition(self, slot: int) -> Partition | None:
         """The partition of a slot, if this broker serves it."""
@@ -401,9 +387,13 @@ class ClusterNode:
         """Whether too much waits on a link to this broker, whichever of the two has opened it."""
         return any(link.node == node and link.is_congested for link in self._peer_statuses.received)
 
-    def kafka_addresses(self) -> Mapping[str, str]:
-        """The addresses of the brokers that serve Kafka clients, by name."""
-        return {**self._peer_statuses.kafka_addresses(), self.node: self._peer_statuses.kafka_address}
+    def advertise(self, field: str, address: str) -> None:
+        """Tell the other brokers the address of a listener, in this field of `Standing`. Call it before `start`."""
+        self._peer_statuses.addresses[field] = address
+
+    def advertised(self, field: str) -> Mapping[str, str]:
+        """These addresses of all brokers that have one, by name."""
+        return {**self._peer_statuses.addresses_in(field), self.node: self._peer_statuses.addresses[field]}
 
     # --- Monitoring -----------------------------------------------------------------------------------------------
 

@@ -93,7 +93,9 @@ class ServedPartitions:
         self._leaders[slot] = leader
         on_damaged = partial(self.on_damaged, slot)
         try:
-            partition = Partition(self._host, self._broker.store, leader.commit, slot=slot, slots=self._view.slots)
+            partition = Partition(
+                self._host, self._broker.store, leader.commit, self._broker.extensions, slot=slot, slots=self._view.slots
+            )
         except StorageError as failure:
             on_damaged(failure)
             return

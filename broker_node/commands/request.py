@@ -25,12 +25,12 @@ from broker_node.base.subjects import DONE_PREFIX, QUEUE_COMMAND_PREFIX
 from broker_node.base.tracing import RequestSpan
 from broker_node.client import Client
 from broker_node.commands.audit import Audit
+from broker_node.extension import Parts
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.listing import Listed, Page
 from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
-from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.registry.clients import OnMailboxOwner, Registrant
 from broker_node.registry.discovery import OnReply
 from broker_node.registry.registry import Done, OnRegistered
@@ -159,16 +159,6 @@ class Agents(Protocol):
         """
 
 
-class Peers(Protocol):
-    """The commands of other clusters (broker_node/features/federation)."""
-
-    def on_hello(self, request: Request) -> None: ...
-
-    def on_data(self, request: Request) -> None: ...
-
-    def on_status(self, request: Request) -> None: ...
-
-
 class Broker(Protocol):
     """What requests and their handlers need of the broker."""
 
@@ -179,15 +169,11 @@ class Broker(Protocol):
     injection_scores: InjectionScores
     mixed_sends: MixedSends
     settings: Settings
-    stream_directory: Directory
+    parts: Parts
     is_writable: bool
 
     @property
     def agents(self) -> Agents: ...
-
-    @property
-    def federation(self) -> Peers | None:
-        """None without --cluster-name."""
 
     def route(self, subject: bytes) -> Route:
         """Resolve a subject."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from broker_node.base.dialect import Dialect
@@ -49,15 +50,13 @@ from broker_node.commands.handlers import (
     wait_end,
 )
 from broker_node.commands.request import Command, Permission, Repeat, Request, Route, Scope
-from broker_node.features.federation import peer_data, peer_hello, peer_status
-from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_set
-from broker_node.features.webhooks import webhook_get, webhook_remove, webhook_set
 from mq9.errors import error
 from mq9.protocol.address import hash_token, split_token
 
 _P, _R, _S, _D = Permission, Repeat, Scope, Dialect
+Commands = Mapping[tuple[bytes, bytes], Command]
 
-# The two subject tokens after `$mq9.AI.` -> the command. This is the only list of commands.
+# The two subject tokens after `$mq9.AI.` -> the command. Extensions add their rows: see `with_rows`.
 COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"MAILBOX", b"CREATE"): Command(
         mailbox_create.handle, _S.IN_BODY, _P.MANAGE, b"$mailboxes", dialect=_D.V2, error_fields={"mail_address": ""}
@@ -98,10 +97,6 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"WAIT", b"END"): Command(wait_end.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),  # it concerns only the own connection
     (b"OBJECT", b"PUT"): Command(object_put.handle, _S.ADDRESS, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True),
     (b"OBJECT", b"GET"): Command(object_get.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),  # the id is the permission
-    (b"SCHEDULE", b"SET"): Command(schedule_set.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
-    (b"SCHEDULE", b"LIST"): Command(schedule_list.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
-    (b"SCHEDULE", b"PAUSE"): Command(schedule_pause.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
-    (b"SCHEDULE", b"REMOVE"): Command(schedule_remove.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"AGENT", b"REGISTER"): Command(agent_register.handle, _S.AGENT, _P.MANAGE, b"$agents", _R.ALWAYS),
     (b"AGENT", b"REPORT"): Command(agent_report.handle, _S.AGENT, _P.MANAGE, b"$agents", _R.ALWAYS),
     (b"AGENT", b"UNREGISTER"): Command(agent_unregister.handle, _S.AGENT, _P.MANAGE, b"$agents"),
@@ -109,21 +104,30 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         agent_discover.handle, _S.BROKER, _P.RECEIVE, b"$agents", _R.ALWAYS, error_fields={"agents": [], "total": 0}
     ),
     (b"AGENT", b"SEND"): Command(agent_send.handle, _S.BROKER, _P.RECEIVE, b"$agents"),
-    (b"WEBHOOK", b"SET"): Command(webhook_set.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
-    (b"WEBHOOK", b"GET"): Command(webhook_get.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
-    (b"WEBHOOK", b"REMOVE"): Command(webhook_remove.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"ACCESS", b"GET"): Command(access_get.handle, _S.BROKER, _P.MANAGE, b"$access"),
     (b"ACCESS", b"SET"): Command(access_set.handle, _S.BROKER, _P.MANAGE, b"$access"),
     (b"AUDIT", b"READ"): Command(audit_read.handle, _S.SLOT, _P.RECEIVE, b"$audit", _R.ALWAYS),
-    (b"PEER", b"HELLO"): Command(peer_hello.handle, _S.BROKER, None),  # only the users that --peers names
-    (b"PEER", b"DATA"): Command(peer_data.handle, _S.BROKER, None),
-    (b"PEER", b"STATUS"): Command(peer_status.handle, _S.BROKER, _P.RECEIVE, b"$peers", _R.ALWAYS),
     # Only the v1 dialect has these.
     (b"MAILBOX", b"MSG"): Command(mailbox_msg.handle, _S.ADDRESS_AND_PRIORITY, _P.SEND, repeat=_R.WITH_ID, dialect=_D.V1),
     (b"MAILBOX", b"LIST"): Command(mailbox_list.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS, dialect=_D.V1),
     (b"MAILBOX", b"DELETE"): Command(mailbox_delete.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, dialect=_D.V1),
 }
-COMMANDS.update({key: row._replace(name=b".".join(key).decode()) for key, row in COMMANDS.items()})
+
+
+def _named(rows: Commands) -> Commands:
+    return {key: row._replace(name=b".".join(key).decode()) for key, row in rows.items()}
+
+
+COMMANDS.update(_named(COMMANDS))
+
+
+def with_rows(tables: Iterable[Commands]) -> Commands:
+    """The commands of the core, and those of extensions."""
+    commands = dict(COMMANDS)
+    for rows in tables:
+        assert commands.keys().isdisjoint(rows), "each command has one handler"
+        commands.update(_named(rows))
+    return commands
 
 
 def _reject_reserved(request: Request) -> None:
@@ -140,12 +144,12 @@ _SEND: Final = _P.SEND
 _RESERVED: Final = Command(_reject_reserved, _S.BROKER, None)
 
 
-def resolve(subject: bytes) -> Route:
+def resolve(commands: Commands, subject: bytes) -> Route:
     """The route of a subject under `$mq9.AI.`. An unknown subject gets a command that rejects it."""
     if subject in BROKER_ONLY:
         return Route(subject, _RESERVED, b"")
     _, _, noun, verb, argument = parts if len(parts := subject.split(b".", 4)) == 5 else (*parts, b"", b"", b"")[:5]
-    command = COMMANDS.get((noun, verb))
+    command = commands.get((noun, verb))
     if command is None:
         return Route(subject, _UNKNOWN, b"")
     takes_argument = command.scope not in _WITHOUT_ARGUMENT

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from broker_node.access.control import AccessControl
 from broker_node.base.counters import Counters
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.scans import ScanQueue
-from broker_node.features.webhooks.calls import WebhookCalls
 from broker_node.mailbox.accounts import Accounts
 from broker_node.mailbox.context.histories import Histories
 from broker_node.mailbox.model import Mailbox
@@ -22,7 +21,6 @@ from broker_node.storage.memory_store import MemoryBudget
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError
 from mq9.settings import Settings
-from mq9.shares import Shares
 
 
 class PartitionOwner(Protocol):
@@ -77,12 +75,3 @@ class PartitionHost(NamedTuple):
     access: AccessControl
     histories: Histories  # of the sessions for which clients have requested a context
     outputs: LiveOutputs  # of tasks
-    webhook_calls: WebhookCalls
-    directory: Any  # of all streams (protocols/jetstream/streams/directory.py)
-    outlet: Any  # for the messages of their consumers (protocols/jetstream/consumers/outlet.py)
-    consumer_places: Shares  # one for each consumer
-    consumer_items: Shares  # what they keep in memory: see CONSUMER_ITEMS_MAX
-    batch_bytes: Shares  # of the open batches of streams
-    schedule_places: Shares  # one for each schedule in a stream
-    mqtt: Any  # what the sessions of MQTT clients share (protocols/mqtt/sessions/session_host.py)
-    on_partition: Callable[[Any], None] | None = None  # with peers: gives each new partition its outbox and its inbox

@@ -13,9 +13,7 @@ from heapq import nlargest
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec.structs import asdict
-
-from broker_node.monitor import pages, streams
+from broker_node.monitor import pages
 from broker_node.monitor.history import POINTS, SPANS_S, History
 from broker_node.monitor.pages import Page, Query, Server, completed
 from mq9.limits import MONITOR_PEER_WAIT_S, MONITOR_REQUEST_S, MONITOR_SAMPLE_S
@@ -34,6 +32,7 @@ class ClusterPages:
 
     def __init__(self, server: Server) -> None:
         self.server = server
+        self.added = {path: page for each in server.extensions for path, page in each.pages.items()}
         self._history = History()
         self._others: dict[str, Page | None] = {}  # the latest `pages.summary` of the other brokers
         self._unserved: set[int] = set()  # slots, in the latest sample
@@ -43,8 +42,9 @@ class ClusterPages:
         if server.node is not None:
             from broker_node.monitor import peers  # noqa: PLC0415  # a single broker does not load the code of clusters
 
-            own = {"summary": pages.summary, "/mailz": pages.mailz, "/connz": pages.connz, "/jsz": streams.own_streams}
-            readers = {path: partial(read, server) for path, read in own.items()}
+            own = {"summary": pages.summary, "/mailz": pages.mailz, "/connz": pages.connz}
+            added = {path: page.read for path, page in self.added.items()}
+            readers = {path: partial(read, server) for path, read in (*own.items(), *added.items())}
             self._peers = peers.PeerPages(server, {**readers, "/historyz": self._own_history})
 
     def start(self) -> None:
@@ -99,9 +99,7 @@ class ClusterPages:
             if "slots" in each:
                 each["slots_served"] = len(each.pop("slots"))
         page = pages.backlogz(server, held) | {"brokers": brokers, "slots_unserved": self._slots_unserved}
-        if server.broker.federation is not None:
-            page["other_clusters"] = [asdict(each) for each in server.broker.federation.status()]
-        return page
+        return page | pages.added_fields(server, "/backlogz")
 
     async def historyz(self, query: Query) -> Page:
         """The history of the last `span_s` seconds. Other brokers supply the points that this one does not have."""
@@ -137,11 +135,12 @@ class ClusterPages:
             raise BadQuery("all=1 and subs=1 cannot be combined")
         return await self._joined("/connz", query, "connections", ("num_connections", "total"))
 
-    async def jsz(self, query: Query) -> Page:
-        """The streams of all brokers."""
-        asked = streams.own_query(self.server, query)
-        own = await completed(streams.own_streams(self.server, asked))
-        return streams.jsz(self.server, query, {pages.name_of(self.server): own, **await self._read_others("/jsz", asked)})
+    async def added_page(self, query: Query, path: str) -> Page:
+        """A page of an extension."""
+        server, page = self.server, self.added[path]
+        asked = page.ask(server, query)
+        own = await completed(page.read(server, asked))
+        return page.join(server, query, {pages.name_of(server): own, **await self._read_others(path, asked)})
 
     async def _joined(self, path: str, query: Query, rows: str, sums: tuple[str, ...]) -> Page:
         """A page with the list `rows` of all brokers. `missing` names those that have not replied."""

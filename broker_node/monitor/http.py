@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
@@ -27,7 +28,6 @@ PAGES: Final[dict[str, Callable[[ClusterPages, Query], Awaitable[Page]]]] = {
     "/connz": ClusterPages.connz,
     "/subsz": _own(pages.subsz),
     "/mailz": ClusterPages.mailz,
-    "/jsz": ClusterPages.jsz,
     "/backlogz": ClusterPages.backlogz,
     "/historyz": ClusterPages.historyz,
 }
@@ -49,14 +49,16 @@ class Monitor(MetricsServer):
 
     def __init__(self, server: Server, cluster: ClusterPages) -> None:
         self._cluster = cluster
-        own = [web.get("/", self._index), *(web.get(path, self._page) for path in PAGES)]
+        self._pages = dict(PAGES)
+        self._pages.update((path, partial(ClusterPages.added_page, path=path)) for path in cluster.added)
+        own = [web.get("/", self._index), *(web.get(path, self._page) for path in self._pages)]
         super().__init__(server, [*own, *agents.routes(server), *console.routes(server)])
 
     async def _index(self, request: web.Request) -> web.Response:
         if "text/html" in request.headers.get("Accept", ""):
             raise web.HTTPFound("/console/")  # a person with a browser
-        return json_page({"pages": [*PAGES, "/agents", "/metrics"]})
+        return json_page({"pages": [*self._pages, "/agents", "/metrics"]})
 
     async def _page(self, request: web.Request) -> web.Response:
-        page = await PAGES[request.path](self._cluster, request.query)
+        page = await self._pages[request.path](self._cluster, request.query)
         return json_page(page, status=503 if page.get("status") == "unavailable" else 200)

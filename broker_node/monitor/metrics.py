@@ -7,7 +7,7 @@ No label contains a mail address, a subject or a client, because their number ha
 from __future__ import annotations
 
 import platform
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry, ProcessCollector
@@ -21,6 +21,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from broker_node.base.counters import BUCKETS_S, Durations
+from broker_node.server_extension import Measure
 from broker_node.storage.commit import CHANGES_BUCKETS, SYNC_BUCKETS_S
 from mq9 import __version__
 
@@ -50,16 +51,6 @@ TRAFFIC: Final = {
     "write_timeouts": ("mq9_write_timeouts", "Connections closed because the socket accepted nothing until the write deadline."),
 }
 
-# field of `MqttSessions.stats` -> (kind, metric, description)
-MQTT: Final = {
-    "stored": (GaugeMetricFamily, "mq9_mqtt_sessions", "Persistent MQTT sessions in the slots that this broker leads."),
-    "offline": (GaugeMetricFamily, "mq9_mqtt_sessions_offline", "Those of them whose client is not connected."),
-    "filters": (GaugeMetricFamily, "mq9_mqtt_filters", "Filters that fill queues; each broker knows those of all sessions."),
-    "copies": (CounterMetricFamily, "mq9_mqtt_queued_messages", "Messages that were stored in the queues of sessions."),
-    "dropped": (CounterMetricFamily, "mq9_mqtt_dropped_messages", "Messages that full queues have dropped."),
-    "wills": (CounterMetricFamily, "mq9_mqtt_wills", "Wills that were published."),
-}
-
 # field of `ClusterNode.stats` -> (metric, description)
 CLUSTER: Final = {
     "lease": ("mq9_cluster_lease", "1 while the broker has a valid lease, 0 while it may not serve any slot."),
@@ -76,22 +67,6 @@ CLUSTER: Final = {
         "Slots this broker serves: it leads them with enough replicas and a valid lease.",
     ),
     "slots_followed": ("mq9_cluster_slots_followed", "Slots this broker is a follower of."),
-}
-
-# field of `PeerStatus` -> (kind, metric, description). The label `peer` is a name in --peers.
-PEERS: Final = {
-    "connected": (GaugeMetricFamily, "mq9_peer_connected", "1 while this broker can reach the other cluster."),
-    "waiting_messages": (GaugeMetricFamily, "mq9_peer_waiting_messages", "Messages in the outbox for the other cluster."),
-    "waiting_bytes": (GaugeMetricFamily, "mq9_peer_waiting_bytes", "Their size, as --peer-max-bytes counts it."),
-    "oldest_s": (GaugeMetricFamily, "mq9_peer_oldest_seconds", "Age of the oldest of them."),
-    "sent": (CounterMetricFamily, "mq9_peer_sent_messages", "Messages that the other cluster has accepted."),
-    "refused": (CounterMetricFamily, "mq9_peer_refused_messages", "Messages that have moved to the mailbox refused.NAME."),
-    "expired": (CounterMetricFamily, "mq9_peer_expired_messages", "Messages whose time to live has ended in the outbox."),
-    "received": (
-        CounterMetricFamily,
-        "mq9_peer_received_messages",
-        "Messages from the other cluster that this broker has stored.",
-    ),
 }
 
 # histogram in `Counters` -> description
@@ -114,16 +89,15 @@ class BrokerCollector(Collector):
         )
         yield GaugeMetricFamily("mq9_uptime_seconds", "Time since start.", self._server.uptime_s())
         yield from self._clients()
-        yield from self._mqtt()
         yield from self._backlog()
-        yield from self._consumers()
         yield from self._commands()
         yield self._findings()
         yield from self._commits()
         yield from self._store()
         yield from self._archive()
         yield from self._cluster()
-        yield from self._peers()
+        for extension in self._server.extensions:
+            yield from map(_family, extension.metrics())
 
     def _clients(self) -> Iterator[Metric]:
         clients, sublist = self._server.clients, self._server.broker.core.sublist
@@ -132,7 +106,6 @@ class BrokerCollector(Collector):
         yield GaugeMetricFamily(
             "mq9_connections_unauthenticated", "Clients that have not authenticated.", len(clients.unauthenticated)
         )
-        yield GaugeMetricFamily("mq9_kafka_connections", "Connected Kafka clients.", self._server.kafka_connections)
         yield GaugeMetricFamily("mq9_subscriptions", "Subscriptions.", len(sublist))
         totals = self._server.totals()
         for name, (metric, doc) in TRAFFIC.items():
@@ -141,14 +114,6 @@ class BrokerCollector(Collector):
         yield CounterMetricFamily(
             "mq9_route_cache_misses", "Publications whose subscriptions were searched in the tree.", sublist.misses
         )
-
-    def _mqtt(self) -> Iterator[Metric]:
-        """A broker without a port for MQTT clients can lead sessions too."""
-        doc = "Connected MQTT clients. The metrics above count them too."
-        yield GaugeMetricFamily("mq9_mqtt_connections", doc, self._server.mqtt_connections)
-        stats = self._server.broker.mqtt_sessions.stats()
-        for field, (kind, name, doc) in MQTT.items():
-            yield kind(name, doc, stats[field])
 
     def _commands(self) -> Iterator[Metric]:
         counters = self._server.broker.counters
@@ -189,24 +154,6 @@ class BrokerCollector(Collector):
         )
         yield GaugeMetricFamily("mq9_tasks", "Tasks that have not ended.", backlog.tasks)
         yield GaugeMetricFamily("mq9_tasks_asking", "Tasks that wait for an answer of their caller.", backlog.questions)
-
-    def _consumers(self) -> Iterator[Metric]:
-        """The backlog of the durable consumers of the streams that this broker leads."""
-        pending = unacked = lag_max = 0
-        for partition in self._server.broker.cluster.partitions():
-            for stream in partition.streams.streams.values():
-                for consumer in stream.consumers.by_name.values():
-                    if consumer.config.durable_name:
-                        pending += consumer.backlog.count
-                        unacked += len(consumer.unacked.open)
-                        lag_max = max(lag_max, consumer.backlog.count + len(consumer.unacked.open))
-        yield GaugeMetricFamily("mq9_consumer_pending_messages", "Messages of streams that wait for a durable consumer.", pending)
-        yield GaugeMetricFamily(
-            "mq9_consumer_unacked_messages", "Messages that durable consumers have delivered, without an ACK so far.", unacked
-        )
-        yield GaugeMetricFamily(
-            "mq9_consumer_lag_max", "Pending and unacknowledged messages of the durable consumer that has most.", lag_max
-        )
 
     def _commits(self) -> Iterator[Metric]:
         commit = self._server.broker.commit
@@ -249,18 +196,6 @@ class BrokerCollector(Collector):
         yield CounterMetricFamily("mq9_archive_downloads", "Blocks of archived messages that were read from it.", downloads)
         yield CounterMetricFamily("mq9_archive_failures", "Failed uploads, downloads and deletions.", failures)
 
-    def _peers(self) -> Iterator[Metric]:
-        """Without --peers, these metrics exist but have no value."""
-        federation = self._server.broker.federation
-        statuses = federation.own_status() if federation is not None else []
-        for field, (kind, name, doc) in PEERS.items():
-            metric = kind(name, doc, labels=("peer",))
-            for status in statuses:
-                metric.add_metric((status.name,), getattr(status, field))
-            yield metric
-        limit = self._server.settings.peer_max_bytes if statuses else None
-        yield GaugeMetricFamily("mq9_peer_limit_bytes", "Size of the outbox for each other cluster.", limit)
-
     def _cluster(self) -> Iterator[Metric]:
         """Outside a cluster, these metrics exist but have no value."""
         node = self._server.node
@@ -269,6 +204,16 @@ class BrokerCollector(Collector):
             # A broker without storage must not lower the average of the slots that brokers lead.
             value = None if stats.get("without_storage") and name.startswith("slots_") else stats.get(name)
             yield GaugeMetricFamily(metric, doc, len(value) if isinstance(value, list) else value)
+
+
+def _family(measure: Measure) -> Metric:
+    kind = CounterMetricFamily if measure.is_counter else GaugeMetricFamily
+    if not isinstance(measure.value, Mapping):
+        return kind(measure.name, measure.doc, measure.value)
+    metric = kind(measure.name, measure.doc, labels=(measure.label,))
+    for label, value in measure.value.items():
+        metric.add_metric((label,), value)
+    return metric
 
 
 def _histogram(name: str, doc: str, bounds: Sequence[float], counts: Sequence[int], total: float) -> Metric:

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from broker_node.mailbox.model import Mailbox, StorageBackend
     from broker_node.partition import Partition
     from broker_node.pubsub.sublist import Subscription
+    from broker_node.server_extension import ServerExtension
     from mq9.clock import Clock
     from mq9.settings import Settings
 
@@ -66,15 +67,9 @@ class Server(Protocol):
     node: ClusterNode | None  # None outside a cluster
     port: int
     monitor_port: int
-    mqtt_port: int  # 0: off, as the next one
-    mqtt_ws_port: int
+    ports: dict[str, int]  # all that are bound for clients, by the name of their setting
+    extensions: list[ServerExtension]
     is_draining: bool
-
-    @property
-    def kafka_connections(self) -> int: ...
-
-    @property
-    def mqtt_connections(self) -> int: ...
 
     def uptime_s(self) -> float: ...
 
@@ -181,23 +176,14 @@ def varz(server: Server, query: Query) -> Page:
         "slow_consumers": traffic["slow_consumers"],
         "stale_connections": traffic["stale_connections"],
         "subscriptions": len(server.broker.core.sublist),
-        "mqtt": _mqtt(server),
+        **added_fields(server, "/varz"),
         **cluster,
     }
 
 
-def _mqtt(server: Server) -> Page:
-    """The ports for MQTT clients, their connections, and the persistent sessions that this broker leads."""
-    stats = server.broker.mqtt_sessions.stats()
-    return {
-        "port": server.mqtt_port,
-        "ws_port": server.mqtt_ws_port,
-        "connections": server.mqtt_connections,
-        "sessions": stats["stored"],
-        "sessions_offline": stats["offline"],
-        "queued_messages": stats["copies"],
-        "dropped_messages": stats["dropped"],
-    }
+def added_fields(server: Server, path: str) -> Page:
+    """What the extensions add to a page."""
+    return {name: value for each in server.extensions for name, value in each.page_fields(server, path).items()}
 
 
 def connz(server: Server, query: Query) -> Page:
@@ -249,8 +235,8 @@ def _connection(server: Server, session: AnySession, *, with_subs: bool) -> Page
     }
     from_connect = {"name": session.name, "lang": session.lang, "version": session.version}
     row |= {name: value for name, value in from_connect.items() if value}
-    if session.protocol == "mqtt":
-        row["mqtt_client"] = session.name
+    if session.protocol != "nats":
+        row[f"{session.protocol}_client"] = session.name
     tls = session.link.tls_info()
     if tls is not None:
         row["tls_version"], row["tls_cipher_suite"] = tls

@@ -15,7 +15,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable
-from dataclasses import fields, replace
+from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +23,7 @@ from broker_node.clients.lame_duck import is_set
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.conversion import convert, needs_conversion
 from broker_node.cluster.membership.first_broker import set_users
-from broker_node.ready import mqtt_addresses
+from broker_node.ready import other_addresses
 from broker_node.storage.lmdb_store import LmdbStore
 from mq9 import __version__
 from mq9.access.policy import Policy
@@ -166,8 +166,9 @@ class _Workers:
             brokers.update({process.name: process for process in new})
             await local_cluster.start(new)
         url = f"nats://{host_port(self._settings.host, self._port)}"
-        mqtt = mqtt_addresses(self._settings, self._settings.mqtt_port, self._settings.mqtt_ws_port)
-        output.line(f"mq9 {__version__} ready {url} workers={self._settings.workers} data={self._root}{mqtt}")
+        ports = {name: port for name, port in asdict(self._settings).items() if name.endswith("_port") and port > 0}
+        others = other_addresses(self._settings, ports)
+        output.line(f"mq9 {__version__} ready {url} workers={self._settings.workers} data={self._root}{others}")
         sys.stdout.flush()
         await self._remove([name for name in reversed(brokers) if name not in wanted], brokers)
 

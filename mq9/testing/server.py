@@ -19,6 +19,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
+from broker_node.installed import FullBroker
 from mq9.clock import Clock, SystemClock
 from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
@@ -198,4 +199,4 @@ class MemoryServer:
 
     def _new_broker(self, settings: Settings, _: Clock, hooks: LoopHooks) -> Broker:
         self._timers = MovableTimers(hooks, self.clock)
-        return Broker(settings, self.clock, self._timers)
+        return FullBroker(settings, self.clock, self._timers)

@@ -10,7 +10,7 @@ from typing import Any, Final
 import pytest
 
 from broker_node.commands.request import Command, Request, Scope
-from broker_node.commands.table import COMMANDS
+from broker_node.installed import COMMANDS, EXTENSIONS
 from broker_node.monitor.http import PAGES
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.messages import APIS
@@ -166,6 +166,7 @@ def test_every_way_has_a_decision() -> None:
     assert APIS.keys() == KAFKA.keys()
     sources = {path.relative_to(ROOT).as_posix(): path.read_text() for path in (ROOT / "broker_node").rglob("*.py")}
     routes = {path for text in sources.values() for path in re.findall(r'web\.\w+\("(/[^"]*)"', text)}
+    routes |= {path for each in EXTENSIONS for path in getattr(each, "pages", ())}
     assert routes | PAGES.keys() == HTTP.keys()
     assert {path for path, text in sources.items() if _OPENS.search(text)} == PLACES.keys()
 

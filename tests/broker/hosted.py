@@ -16,6 +16,7 @@ from typing import Any
 from broker_node.base.event_loop import new_event_loop
 from broker_node.broker import Broker
 from broker_node.clients.connection import Timing
+from broker_node.installed import FullBroker
 from broker_node.server import Server
 from mq9.testing.clock import ManualClock
 from mq9.testing.server import MemoryServer
@@ -33,7 +34,7 @@ class Hosted(MemoryServer):
         self,
         *,
         timing: Timing | None = None,
-        make_broker: Callable[..., Broker] = Broker,
+        make_broker: Callable[..., Broker] = FullBroker,
         loop_factory: Callable[[], asyncio.AbstractEventLoop] = new_event_loop,
         **values: Any,
     ) -> None:

@@ -7,9 +7,9 @@ import logging
 import ssl
 from typing import Any
 
-from broker_node.broker import Broker
 from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.manager import ConnectionManager
+from broker_node.installed import FullBroker
 from mq9.settings import Settings
 from mq9.testing.clock import ManualClock, ManualLoop
 
@@ -95,7 +95,7 @@ class Rig:
         self.clock = clock or ManualClock()
         self.loop = ManualLoop(self.clock)
         settings = Settings(**{"storage": "memory", "max_payload": 8192, "max_pending": 65_536, **values})
-        self.broker = Broker(settings, self.clock, self.loop)
+        self.broker = FullBroker(settings, self.clock, self.loop)
         self.manager = ConnectionManager(settings, self.clock, self.broker, self.loop, self, timing=Timing())
         self.manager.info = {"server_id": "N"}
         self.connection = Connection(self.manager, tls)

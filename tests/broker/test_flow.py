@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from broker_node.base.event_loop import new_event_loop
-from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.clients.session import Session
+from broker_node.installed import FullBroker
 from mq9.limits import READ_PAUSE_PENDING_BYTES
 from mq9.testing.clock import BusyClock
 from tests.broker.conftest import Host
@@ -122,7 +122,7 @@ def test_slow_socket_with_progress_stays_open(host: Host) -> None:
 # --- Clients that do not read their own replies -----------------------------------------------------------------------
 
 
-class _LargeReplies(Broker):
+class _LargeReplies(FullBroker):
     """Replies to every command with 64 KiB."""
 
     def on_command(self, client: Client, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
@@ -148,7 +148,7 @@ def test_client_with_unread_replies_is_paused(host: Host, any_loop: Any) -> None
     assert hosted.on_loop(lambda: (session.in_msgs, session.link.is_stopped, manager.traffic.slow_consumers)) == (1000, False, 0)
 
 
-class _Overloaded(Broker):
+class _Overloaded(FullBroker):
     """The test decides whether the broker is overloaded."""
 
     overloaded = False

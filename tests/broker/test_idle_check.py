@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.server import MemoryServer
 from tests.cluster.in_process_cluster import InProcessCluster
@@ -49,7 +50,7 @@ def test_a_place_of_a_client_that_has_gone_is_found() -> None:
 
 def test_a_place_that_no_partition_returns_is_found() -> None:
     broker = InProcessBroker()
-    broker.broker.partition.consumer_places.add("anna")
+    broker.broker.partition.parts[StreamHost].consumer_places.add("anna")
     broker.close()
     with found("'Partition.consumer_places': 1"):
         IDLE.check_closed()

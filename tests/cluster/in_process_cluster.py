@@ -13,8 +13,8 @@ from typing import Any
 from broker_node.broker import Broker
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
+from broker_node.installed import FullBroker
 from broker_node.partition import Partition
-from broker_node.protocols.jetstream.cluster.deliveries import RemoteDeliveries
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.layout import slot_of
 from broker_node.storage.memory_store import MemoryStore
@@ -72,7 +72,7 @@ class ClusterBroker(InProcessBroker):
         self.settings = Settings(storage="memory", commit="inline", disk_reserve=0, embedding="none", **settings)  # type: ignore[arg-type]
         self.router: MailboxRouter
         core = ClusterRouter(self.loop) if cluster.has_interest else None
-        self.broker = Broker(self.settings, self.clock, self.loop, cluster.store, self._new_router, core)
+        self.broker = FullBroker(self.settings, self.clock, self.loop, cluster.store, self._new_router, core)
         self._interest_handlers: dict[str, Callable[..., None]] = {}
         self.links.on_batch = self._on_batch
         self.links.on_up = self.router.on_link_up
@@ -84,8 +84,6 @@ class ClusterBroker(InProcessBroker):
     def _share_interest(self, core: ClusterRouter) -> None:
         """Connect the parts as broker_node/cluster/node.py does."""
         interest = core.interest
-        deliveries = RemoteDeliveries(self.broker.outlet, interest, self.loop)
-        self.router.notices.update(deliveries.notices)
         self._interest_handlers = {"interests": interest.on_interests, "messages": interest.on_messages}
 
         def on_up(link: MemoryLink) -> None:
@@ -94,7 +92,6 @@ class ClusterBroker(InProcessBroker):
 
         def on_down(link: MemoryLink) -> None:
             interest.on_link_down(link)
-            deliveries.on_link_down(link)
             self.router.on_link_down(link)
 
         self.links.on_up = on_up

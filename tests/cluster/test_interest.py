@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, initialize, rule
 from msgspec import Struct
 
-from broker_node.broker import Broker
 from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.manager import ConnectionManager
 from broker_node.cluster.pubsub.interest import REMOVED_PER_TURN, Interest
 from broker_node.cluster.pubsub.router import ClusterRouter
+from broker_node.installed import FullBroker
 from broker_node.pubsub.router import INVALID_SUBJECT, CoreRouter
 from broker_node.pubsub.sublist import Subscription
 from mq9.settings import Settings
@@ -110,7 +110,7 @@ class ClusterBroker:
         self.loop = loop
         options = Settings(storage="memory")
         self.core = ClusterRouter(loop)
-        self.broker = Broker(options, loop.clock, loop, core=self.core)
+        self.broker = FullBroker(options, loop.clock, loop, core=self.core)
         self.interest = self.core.interest
         self.hub = ConnectionManager(options, loop.clock, self.broker, loop, self, timing=Timing())
         attach(self.interest, network.join(name, incarnation))

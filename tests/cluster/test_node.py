@@ -18,6 +18,7 @@ from broker_node.broker import Broker
 from broker_node.cluster.node import ClusterNode
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
+from broker_node.installed import FullBroker
 from mq9.limits import STAGED_BYTES_MAX
 from mq9.settings import Settings
 from mq9.testing.clock import ManualClock, ManualLoop
@@ -294,7 +295,7 @@ def make_node(directory: Path) -> tuple[ClusterNode, Broker]:
         return nodes[0].router
 
     loop = ManualLoop(ManualClock())
-    broker = Broker(settings, loop.clock, loop, make_cluster=make_cluster, core=ClusterRouter(loop))
+    broker = FullBroker(settings, loop.clock, loop, make_cluster=make_cluster, core=ClusterRouter(loop))
     return nodes[0], broker
 
 

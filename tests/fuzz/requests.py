@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from hypothesis import strategies as st
 
-from broker_node.commands.table import COMMANDS
+from broker_node.installed import COMMANDS
 from broker_node.registry.requests import DiscoverRequest
 from mq9.protocol import requests as bodies
 

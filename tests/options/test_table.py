@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from broker_node.commands.table import COMMANDS
+from broker_node.installed import COMMANDS
 from broker_node.mailbox.reading.ack_processor import Outcome
 from broker_node.mailbox.tasks.task_store import TaskState
 from mq9.client import wire

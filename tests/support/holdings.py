@@ -115,8 +115,7 @@ OF_SERVERS: Final[Holdings] = {"CoreRouter": "sublist", "ClusterRouter": "sublis
 
 # The places of what is stored, or kept for a while. Each partition returns its part when it closes, so any rest is a leak.
 OF_PARTITIONS: Final[Holdings] = {
-    "Partition": "consumer_places consumer_items batch_bytes schedule_places",  # of a single broker
-    "PartitionHost": "consumer_places consumer_items batch_bytes schedule_places",
+    "StreamHost": "consumer_places consumer_items batch_bytes schedule_places",
     "Histories": "memory",
     "LiveOutputs": "memory _entries",
     "SessionHost": "filter_bytes",

@@ -8,13 +8,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker_node.commands.table import COMMANDS
+from broker_node.installed import COMMANDS, EXTENSIONS
 from broker_node.monitor.http import PAGES
 from broker_node.registry.requests import DiscoverRequest
 from mq9.protocol import requests
 from scripts import surface
 from scripts.docs_tables import pages, rewritten
-from tests.tidy.sources import ROOT
+from tests.tidy.sources import ROOT, python
 
 DOCUMENTS = [ROOT / "README.md", ROOT / "ARCHITECTURE.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
@@ -41,7 +41,9 @@ def test_every_command_has_one_handler_file() -> None:
     commands = {"_".join(token.decode().lower() for token in noun_verb) for noun_verb in COMMANDS}
     modules = {command.handler.__module__.rpartition(".")[2] for command in COMMANDS.values()}
     files = {
-        path.stem for folder in ("commands", "v1") for path in (ROOT / "broker_node" / folder / "handlers").glob("[a-z]*.py")
+        source.module.rpartition(".")[2]
+        for source in python("broker_node")
+        if "\ndef handle(request: " in source.text and "protocols" not in source.path
     }
     assert commands == modules == files
 
@@ -65,7 +67,8 @@ def test_discover_fields_are_on_the_protocol_page() -> None:
 
 def test_monitoring_pages_are_on_the_operations_page() -> None:
     text = (ROOT / "docs" / "operations.md").read_text()
-    assert not [path for path in (*PAGES, "/metrics") if f"`{path}`" not in text]
+    added = [path for each in EXTENSIONS for path in getattr(each, "pages", ())]
+    assert not [path for path in (*PAGES, *added, "/metrics") if f"`{path}`" not in text]
 
 
 def test_every_limit_has_a_reason() -> None:

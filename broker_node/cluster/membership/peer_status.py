@@ -1,5 +1,5 @@
 """The status that brokers send each other: whether the lease is valid, how far a broker has stopped, its backlog, and the
-addresses of its listeners for Kafka and for WebSocket clients.
+addresses of its other listeners.
 
 A broker sends its status when a link opens and when the status changes. Messages on a link keep their order.
 So a broker that receives a status has also received everything that was sent before it.
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -36,7 +36,7 @@ class PeerStatuses:
         self._stage = Standing.SERVES
         self._is_stopping = False
         self._backlog = b""
-        self.kafka_address = ""  # this and the next one are set before the first link opens
+        self.addresses: dict[str, Any] = {}  # by field of `Standing`; this and the next one are set before the first link opens
         self.websocket_address = ""
         self.moment = b""  # of the backup, if this is the first start after a restore
         self._of_other_moments: set[str] = set()
@@ -74,13 +74,13 @@ class PeerStatuses:
     def _send(self, link: Link) -> None:
         status = Standing(
             lease=self._lease_holds(), stage=self._stage, backlog=self._backlog, is_stopping=self._is_stopping,
-            kafka_address=self.kafka_address, websocket_address=self.websocket_address, moment=self.moment,
+            websocket_address=self.websocket_address, moment=self.moment, **self.addresses,
         )  # fmt: skip
         link.send("standings", status)
 
-    def kafka_addresses(self) -> dict[str, str]:
-        """The addresses of the other brokers for Kafka clients, by name."""
-        return {link.node: status.kafka_address for link, status in self.received.items() if status.kafka_address}
+    def addresses_in(self, field: str) -> dict[str, str]:
+        """The addresses of the other brokers in a field of `Standing`, by name."""
+        return {link.node: address for link, status in self.received.items() if (address := getattr(status, field))}
 
     def websocket_addresses(self) -> dict[str, str]:
         """The addresses of the other brokers for WebSocket clients, by name."""

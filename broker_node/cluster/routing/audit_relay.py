@@ -15,10 +15,10 @@ from typing import Final
 import msgspec
 
 from broker_node.base.loop_hooks import LoopHooks
+from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.audit import OMITTED, Done
 from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.protocols.jetstream.cluster.directory_copies import Requests
 from broker_node.storage.layout import slot_of
 from mq9.access.principal import NO_ACTOR
 from mq9.errors import Mq9Error, error

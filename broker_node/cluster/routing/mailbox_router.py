@@ -2,8 +2,7 @@
 
     requests of clients here     forwarder.py                       requests of remote clients   remote_requests.py
     subscriptions of them        ../push/routed_subscriptions.py    subscriptions of these       ../push/remote_subscribers.py
-    lists of public mailboxes    public_directory.py                the subjects of streams      stream_directory.py
-    the sessions of MQTT         session_directory.py
+    lists of public mailboxes    public_directory.py
 
 The router passes events between them, the partitions of this broker and the links to other brokers.
 """
@@ -18,6 +17,7 @@ import msgspec
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.subjects import PUBLIC_LIST
 from broker_node.client import Client
+from broker_node.cluster.extension import ClusterExtension
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.push.remote_subscribers import RemoteSubscribers
 from broker_node.cluster.push.routed_subscriptions import RoutedSubscriptions
@@ -34,9 +34,6 @@ from broker_node.commands.request import Agents, Request
 from broker_node.mailbox.context import context
 from broker_node.mailbox.writing import transfers
 from broker_node.partition import Partition
-from broker_node.protocols.jetstream.cluster.directory_copies import DirectoryCopies
-from broker_node.protocols.jetstream.streams import copy_reads
-from broker_node.protocols.mqtt.sessions.directory import SessionBrokers
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.limits import RECLAIM_TICK_S
@@ -82,22 +79,18 @@ class MailboxRouter:
         self._lists = PublicMailboxLists(view, self.partitions_here, self.forwarder, broker.scans)
         self.list_public = self._lists.find
         self.change_access = change_access
-        self._streams = DirectoryCopies(broker.stream_directory, view, self, broker.clock)
-        self._sessions = SessionBrokers(broker.mqtt_sessions, view, self, broker.hooks)
-        self.notices: dict[bytes, Callable[[PeerLink, bytes], None]] = {}  # the node adds those about messages of consumers
-        self.internal_handlers: dict[bytes, InternalHandler] = {  # the monitoring adds its own
+        self.notices: dict[bytes, Callable[[PeerLink, bytes], None]] = {}  # of extensions
+        self.internal_handlers: dict[bytes, InternalHandler] = {  # the monitoring and extensions add their own
             LIST_PUBLIC: self._lists.on_request,
-            transfers.CHECK: lambda slot, body, done: self._partition(slot).transfers.on_check(body, done),
-            transfers.STORE: lambda slot, body, done: self._partition(slot).transfers.on_store(body, done),
-            context.SELECT: lambda slot, body, done: self._partition(slot).contexts.on_request(body, done),
+            transfers.CHECK: lambda slot, body, done: self.partition(slot).transfers.on_check(body, done),
+            transfers.STORE: lambda slot, body, done: self.partition(slot).transfers.on_store(body, done),
+            context.SELECT: lambda slot, body, done: self.partition(slot).contexts.on_request(body, done),
             OLD_DEAD_LETTER: _reject_dead_letter,
-            copy_reads.READ: lambda slot, body, done: copy_reads.on_read(self._partition(slot), body, done),
-            **self._streams.handlers,
-            **self._sessions.handlers,
         }
         self.remote_requests = RemoteRequestHandler(broker, view, self.partitions_here, self.internal_handlers)
-        if broker.federation is not None:
-            broker.federation.join(self)
+        self._extensions = [each for each in broker.extensions if isinstance(each, ClusterExtension)]
+        for extension in self._extensions:
+            extension.join(self, view)
         # In this order within a batch: a client that disconnected has sent its requests before.
         self.handlers: Mapping[str, Callable[[Any, Iterable[Any]], None]] = {
             "forwards": self.remote_requests.on_forwards,
@@ -214,7 +207,7 @@ class MailboxRouter:
         }
 
     def close(self) -> None:
-        self._is_closed = self._sessions.is_closed = True
+        self._is_closed = True
         if self._tick_timer is not None:
             self._tick_timer.cancel()
         self.subscriptions.close()
@@ -256,7 +249,8 @@ class MailboxRouter:
     def feature_level(self) -> int:
         return self._view.feature_level
 
-    def _partition(self, slot: int) -> Partition:
+    def partition(self, slot: int) -> Partition:
+        """For the handler of a request of another broker. Raises UNAVAILABLE."""
         partition = self.partitions_here.get(slot)
         if partition is None:  # the lease has just ended
             raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
@@ -278,16 +272,16 @@ class MailboxRouter:
             if leader[0] and self._leaders.get(slot.slot) != leader:
                 self._leaders[slot.slot] = leader
                 self._broker.directory.resync()  # the former leader may have died before it sent an event
-                self._streams.on_leader(slot.slot)
-                self._sessions.on_leader(slot.slot)
+                for extension in self._extensions:
+                    extension.on_leader(slot.slot)
 
     def on_link_up(self, link: PeerLink) -> None:
         """This broker opened a link."""
         self._links[link.node] = link
         notice = Reply(0, subject=MISSED_PUBLIC)  # the other broker missed the events of public mailboxes
         link.send_row("replies", notice, notice.size)
-        self._streams.on_link_up(link.node)
-        self._sessions.on_link_up(link.node)
+        for extension in self._extensions:
+            extension.on_link_up(link)
         self.subscriptions.on_link_up(link)
         self.forwarder.on_link_up(link)
 
@@ -299,7 +293,8 @@ class MailboxRouter:
         self.forwarder.on_link_down(link)
         self.subscribers.on_link_down(link)
         self.remote_requests.on_link_down(link)
-        self._sessions.on_link_down(link.node)
+        for extension in self._extensions:
+            extension.on_link_down(link)
 
     def _on_replies(self, link: PeerLink, batches: Iterable[bytes]) -> None:
         for batch in batches:

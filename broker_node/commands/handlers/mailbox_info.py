@@ -29,8 +29,7 @@ def reply(request: Request, mailbox: Mailbox) -> None:
     def scan() -> Scan:
         is_owner = bool(request.owner_hash) or not mailbox.definition.public  # everybody knows the name of a public mailbox
         fields = describe(mailbox, partition.groups, partition.clock, for_owner=is_owner)
-        if mailbox.definition.is_mqtt_queue:  # only operators find it, by its id
-            fields["mqtt"] = partition.mqtt_sessions.describe(mailbox.address, mailbox)
+        fields |= partition.fields_of(mailbox)
         address = request.address if mailbox.address == request.argument else mailbox.name
         request.respond(success(**{**fields, "mail_address": address}))
         yield describing_rows(mailbox)

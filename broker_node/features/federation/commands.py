@@ -44,16 +44,17 @@ _tasks: Final = msgspec.json.Decoder(list[dict[str, msgspec.Raw]])
 class RemoteCommands:
     """Resolves subjects, and handles the commands for other clusters."""
 
-    def __init__(self, names: ClusterNames, peers: Mapping[str, Peer]) -> None:
+    def __init__(self, commands: table.Commands, names: ClusterNames, peers: Mapping[str, Peer]) -> None:
+        self._commands = commands
         self._names = names
         self._peers = peers
-        rows = {row.name: row for row in table.COMMANDS.values()}
+        rows = {row.name: row for row in commands.values()}
         self._rows = {name: rows[name]._replace(handler=self._call) for name in TASK_COMMANDS}
         self._rows[SEND] = rows[SEND]._replace(handler=self._send, run=None)
 
     def resolve(self, subject: bytes) -> Route:
         """`table.resolve` for a broker that knows names of clusters."""
-        route = table.resolve(subject)
+        route = table.resolve(self._commands, subject)
         command = route.command
         if b"@" not in subject or command.scope not in (Scope.ADDRESS, Scope.ADDRESS_AND_ID) or command.dialect is Dialect.V1:
             return route
@@ -62,7 +63,7 @@ class RemoteCommands:
         try:
             address = normalized(self._names, address)
             if not self._names.peer_of(address):
-                return table.resolve(b".".join([*start, address + dot + last]))._replace(subject=subject)
+                return table.resolve(self._commands, b".".join([*start, address + dot + last]))._replace(subject=subject)
             if b"~" in last:
                 raise error("INVALID_ADDRESS", reason="an owner token must not leave its cluster")
             if command.name not in self._rows:

@@ -13,13 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import ClassVar, Final, Protocol
 
 import msgspec
 
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.client import Client
 from broker_node.commands.request import Broker, Request, Route
+from broker_node.commands.table import Commands
 from broker_node.features.federation import discovery
 from broker_node.features.federation.addresses import normalize_request
 from broker_node.features.federation.commands import RemoteCommands
@@ -50,6 +51,7 @@ class FederatedBroker(Broker, Host, Protocol):
     """What federation uses of the broker."""
 
     hooks: LoopHooks
+    commands: ClassVar[Commands]
 
     def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
         """The slot of a mailbox, and its partition if it is on this broker."""
@@ -89,7 +91,7 @@ class Federation:
         }
         self._broker = broker
         self._former: dict[str, Peer] = {}  # clusters that have messages in the outbox, and are not in --peers any more
-        self._commands = RemoteCommands(names, self.peers)
+        self._commands = RemoteCommands(broker.commands, names, self.peers)
         self._inboxes: dict[int | None, Inbox] = {}  # by slot
         self._accepted: dict[int, tuple[str, Link]] = {}  # by client
         self._visitors: dict[Link, Visitor] = {}
@@ -141,6 +143,10 @@ class Federation:
     def normalize(self, request: Request) -> None:
         """Call it before the gate: see `normalize_request`."""
         normalize_request(self.names, request)
+
+    def may_change(self, header: bytes) -> bool:
+        """Whether the header may name a cluster."""
+        return b"@" in header
 
     # --- Partitions -----------------------------------------------------------------------------------------------
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from broker_node.commands.request import Request
+from broker_node.features.federation.federation import Federation
 from mq9.errors import error
 
 
 def handle(request: Request) -> None:
     """There is no reply, except an error."""
-    if request.broker.federation is None:
+    if Federation not in request.broker.parts:
         raise error("FORBIDDEN", reason="this connection is no link of a peer")
-    request.broker.federation.on_data(request)
+    request.broker.parts[Federation].on_data(request)

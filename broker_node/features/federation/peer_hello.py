@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from broker_node.commands.request import Request
+from broker_node.features.federation.federation import Federation
 from mq9.errors import error
 
 
 def handle(request: Request) -> None:
     """Reply: `{error, name, to, release}`. Further replies are the bytes of the link."""
-    if request.broker.federation is None:
+    if Federation not in request.broker.parts:
         raise error("FORBIDDEN", reason="this broker has no peers: start it with --cluster-name and --peers")
-    request.broker.federation.on_hello(request)
+    request.broker.parts[Federation].on_hello(request)

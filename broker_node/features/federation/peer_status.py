@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from broker_node.commands.request import Request
+from broker_node.features.federation.federation import Federation
 from mq9.protocol.replies import success
 
 
 def handle(request: Request) -> None:
     """Reply: `{error, cluster, peers}`, with the sums of all brokers."""
-    if request.broker.federation is None:
+    if Federation not in request.broker.parts:
         request.respond(success(cluster="", peers=[]))
     else:
-        request.broker.federation.on_status(request)
+        request.broker.parts[Federation].on_status(request)

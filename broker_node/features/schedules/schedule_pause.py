@@ -9,6 +9,7 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.features.schedules.requests import describe, find_mailbox, parse_name
+from broker_node.features.schedules.schedules import Schedules
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 
@@ -27,7 +28,7 @@ def handle(request: Request) -> None:
     """Reply: `{error, schedule}`, once the change is durable."""
     body = decode(_decoder, request.payload)
     mailbox, name = find_mailbox(request), parse_name(request, body.name)
-    schedule = request.partition.schedules.pause(mailbox, name, is_paused=body.paused is not False)
+    schedule = request.partition.parts[Schedules].pause(mailbox, name, is_paused=body.paused is not False)
     if request.event is not None:
         request.event.detail += "; paused" if schedule.is_paused else "; resumed"
     reply = success(schedule=describe(name, schedule, request.partition.clock))

@@ -8,6 +8,7 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.features.schedules.requests import find_mailbox, parse_name
+from broker_node.features.schedules.schedules import Schedules
 from mq9.protocol.requests import decode
 
 
@@ -24,5 +25,5 @@ def handle(request: Request) -> None:
     """Reply: `{error:""}`, once the removal is durable."""
     body = decode(_decoder, request.payload)
     mailbox = find_mailbox(request)
-    request.partition.schedules.remove(mailbox, parse_name(request, body.name))
+    request.partition.parts[Schedules].remove(mailbox, parse_name(request, body.name))
     mailbox.backend.commit.then(request.finish)

@@ -15,6 +15,7 @@ from broker_node.commands.content import Outgoing, screen_schedule
 from broker_node.commands.request import Request
 from broker_node.commands.sends import headers_block, item_payload
 from broker_node.features.schedules.requests import describe, find_mailbox, next_ms, parse_name
+from broker_node.features.schedules.schedules import Schedules
 from broker_node.features.schedules.store import Missed, Schedule, ScheduledMessage, Times
 from broker_node.mailbox.model import Mailbox, Transfer
 from mq9.clock import Clock
@@ -71,7 +72,7 @@ def handle(request: Request) -> None:
     if body.cron and is_extended(wanted.times.cron):
         request.partition.check_level(QUARTZ_DAYS, "years, and days such as 15W and L-2,")
     message = _admit_message(request, mailbox, body.message or MessageItem())
-    schedule, is_new = request.partition.schedules.set(mailbox, name, wanted, message)
+    schedule, is_new = request.partition.parts[Schedules].set(mailbox, name, wanted, message)
     reply = success(schedule=describe(name, schedule, clock), is_new=is_new, upcoming=_upcoming(schedule, clock))
     mailbox.backend.commit.then(partial(request.finish, reply=reply))
 

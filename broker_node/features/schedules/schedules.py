@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
+from broker_node.extension import PartitionPart
 from broker_node.features.schedules.store import (
     Queue,
     Schedule,
@@ -51,7 +52,7 @@ _ROWS_PER_RUN: Final = 25  # a scan reads this many rows in the time of one run
 _FIRST_OWNER: Final = -(1 << 20)  # of the scans; neither connections nor the reclaimer have these ids
 
 
-class Schedules:
+class Schedules(PartitionPart):
     """The schedules of one partition. Its methods stage changes; the caller waits for their commit."""
 
     def __init__(self, writer: MessageWriter, sends: Sends) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from broker_node.commands.request import Request
+from broker_node.features.webhooks.webhooks import Webhooks
 from mq9.protocol.replies import success
 
 
@@ -10,5 +11,5 @@ def handle(request: Request) -> None:
     """Reply: as WEBHOOK.SET, once earlier changes are durable."""
     partition, mailbox = request.partition, request.mailbox()
     partition.run_after_commit(
-        mailbox, lambda: request.respond(success(webhook=partition.webhooks.describe(mailbox))), request.fail
+        mailbox, lambda: request.respond(success(webhook=partition.parts[Webhooks].describe(mailbox))), request.fail
     )

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from broker_node.commands.request import Request
+from broker_node.features.webhooks.webhooks import Webhooks
 
 
 def handle(request: Request) -> None:
     """Reply: `{error:""}`, once the removal is durable."""
-    request.partition.webhooks.remove(request.mailbox(), request.finish)
+    request.partition.parts[Webhooks].remove(request.mailbox(), request.finish)

@@ -9,7 +9,7 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.features.webhooks.signature import key_of
-from broker_node.features.webhooks.webhooks import Webhook
+from broker_node.features.webhooks.webhooks import Webhook, Webhooks
 from mq9.features import WEBHOOKS
 from mq9.networks import check_url
 from mq9.protocol.replies import success
@@ -29,7 +29,7 @@ webhook_decoder: Final = msgspec.json.Decoder(WebhookRequest)
 def handle(request: Request) -> None:
     """Reply: `{error, webhook: {url, secret, calls, failures, last_ms, problem}}`, once the webhook is durable."""
     body = decode(webhook_decoder, request.payload)
-    mailbox, webhooks = request.mailbox(), request.partition.webhooks
+    mailbox, webhooks = request.mailbox(), request.partition.parts[Webhooks]
     request.partition.check_level(WEBHOOKS, "webhooks")
     url = (body.url or "").strip()
     check_url(url, webhooks.calls.allowed, "--webhook-networks")

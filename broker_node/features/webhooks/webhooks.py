@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from broker_node.base.timers import Timer
+from broker_node.extension import PartitionPart
 from broker_node.features.webhooks.calls import Call, WebhookCalls
 from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
 from broker_node.features.webhooks.waiting_work import NO_GROUP, Progress, Work, find_work
@@ -92,7 +93,7 @@ class _Watch:
         return self.earliest_s if self.is_new(work) else max(self.earliest_s, self.repeat_s)
 
 
-class Webhooks:
+class Webhooks(PartitionPart):
     """The webhooks of one partition. All of them are in memory."""
 
     def __init__(self, groups: GroupStore, fair: FairTaker, calls: WebhookCalls) -> None:

@@ -8,7 +8,7 @@ With the prefix `$mqtt.`, it finds the queues of MQTT sessions instead, by a par
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import Any, Final, Protocol
 
 from broker_node.mailbox.mailboxes import Mailboxes
@@ -28,20 +28,13 @@ _AFTER_ALL_ROWS: Final = b"\xff" * 9  # after the id of a mailbox: greater than 
 Found = list[tuple[bytes, dict[str, Any]]]
 
 
-class MqttSessions(Protocol):
-    """What a search uses of broker_node/protocols/mqtt/sessions/session_store.py."""
-
-    def describe(self, address: bytes) -> dict[str, Any]: ...
-
-
 class Partition(Protocol):
     """What a search uses of a partition (broker_node/partition.py)."""
 
     mailboxes: Mailboxes
     groups: GroupStore
 
-    @property
-    def mqtt_sessions(self) -> MqttSessions: ...
+    def search_hidden(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]: ...
 
     def find_public(self, page: Page, found: Found) -> Generator[int, None, bytes]: ...
 
@@ -68,7 +61,7 @@ def find_mailboxes(partition: Partition, page: Page, found: Found) -> Generator[
                 if row[0] <= after:
                     continue  # another task of the last mailbox
                 after = row[0]
-                session = _session_of(partition, row, search) if is_of_queues else {}
+                session = partition.search_hidden(unpack_state(*row).address, search.has_text) if is_of_queues else {}
                 if not (session if is_of_queues else _is_match(row, search)):
                     continue
                 after = row[0][:_ID_BYTES] + _AFTER_ALL_ROWS
@@ -96,12 +89,6 @@ def _is_match(row: Row, search: Search) -> bool:
     if search.task_states:
         return unseal(*row).decode() in search.task_states
     return search.has_text(unpack_state(*row).address)
-
-
-def _session_of(partition: Partition, row: Row, search: Search) -> dict[str, Any]:
-    """The field `mqtt`, if the row is that of a queue whose client id contains the text; else nothing."""
-    session = partition.mqtt_sessions.describe(unpack_state(*row).address)
-    return {"mqtt": session} if session and search.has_text(session["client_id"].encode()) else {}
 
 
 def _live_mailbox(mailboxes: Mailboxes, backend: StorageBackend, number: int) -> Mailbox | None:

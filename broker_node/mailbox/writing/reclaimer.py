@@ -15,7 +15,6 @@ from functools import partial
 from typing import Final
 
 from broker_node.base.scans import Scan
-from broker_node.features.schedules import store as schedule_store
 from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
@@ -64,6 +63,8 @@ class Reclaimer:
         self.running: set[StorageBackend] = set()  # backends whose last deletions are not durable, or not complete
         self.positions: dict[StorageBackend, bytes] = {}  # the changes for all EXPIRY rows before this key are staged
         self.rests_until_s: dict[StorageBackend, float] = {}
+        # Extensions add a function that gets the key of each row of a removed mailbox, and deletes what refers to it.
+        self.before_deletion: dict[Table, Callable[[StorageBackend, bytes], None]] = {}
         self.is_closed = False
         self.last_failure = ""
         self.reported_damage: set[str] = set()
@@ -292,8 +293,8 @@ class Reclaimer:
                 for row_key in keys:
                     if table == Table.ARCHIVE:
                         self.archiver.stage_removal(row_key)
-                    if table == Table.SCHEDULE:
-                        schedule_store.stage_removal(backend, row_key)
+                    elif table in self.before_deletion:
+                        self.before_deletion[table](backend, row_key)
                     batch.delete(table, row_key)
                 used += len(keys)
             if used < limit:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from broker_node.cluster.membership.isolation import IsolationDetector
     from broker_node.cluster.routing.mailbox_router import MailboxRouter
 
+ADDRESS_FIELD: Final = "kafka_address"  # of `Standing` in proto/
 NO_BROKER: Final = -1  # the number of the leader of a slot that has none
 
 
@@ -46,7 +47,7 @@ class ClusterNode(Protocol):
 
     def is_congested_to(self, node: str) -> bool: ...
 
-    def kafka_addresses(self) -> Mapping[str, str]:
+    def advertised(self, field: str) -> Mapping[str, str]:
         """The addresses of all brokers for Kafka clients, by name. Brokers without this interface are not there."""
 
 
@@ -80,7 +81,7 @@ class Brokers:
 
     def addresses(self) -> list[BrokerAddress]:
         """All brokers."""
-        addresses = self._node.kafka_addresses() if self._node is not None else {"": self._address}
+        addresses = self._node.advertised(ADDRESS_FIELD) if self._node is not None else {"": self._address}
         return [_parse_address(node, address) for node, address in sorted(addresses.items())]
 
     def leader(self, slot: int) -> int:
@@ -88,7 +89,7 @@ class Brokers:
         if self._node is None:
             return self.number
         name = self._node.leader(slot)
-        return number_of(name) if name in self._node.kafka_addresses() else NO_BROKER
+        return number_of(name) if name in self._node.advertised(ADDRESS_FIELD) else NO_BROKER
 
     def shortage(self, slot: int) -> str:
         """Cause and remedy if too few brokers run for this slot; otherwise empty."""

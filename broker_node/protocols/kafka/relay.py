@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from broker_node.commands.forwardable import InternalRequest
-from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
+from broker_node.protocols.kafka.brokers import ADDRESS_FIELD, Brokers, ClusterNode
 from broker_node.protocols.kafka.client import ClientState, KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.connection import process
@@ -82,7 +82,7 @@ class KafkaRelay:
         for connection, reply in self._asked.items():
             if connection.has_ended and not reply.done():
                 reply.set_exception(ConnectionResetError())
-        linked = self._node.kafka_addresses()
+        linked = self._node.advertised(ADDRESS_FIELD)
         for task, running in self.running.items():
             if running.node not in linked:
                 task.cancel()
@@ -92,7 +92,7 @@ class KafkaRelay:
     async def ask(self, connection: Connection, body: Any, frame: bytes) -> bytes | None:
         """The encoded reply of another broker. None: this broker must reply. Raises ConnectionError or ProtocolError."""
         node, client = self._node, connection.client
-        addresses = node.kafka_addresses()
+        addresses = node.advertised(ADDRESS_FIELD)
         others = {name for name, address in addresses.items() if address == addresses[node.node] and name != node.node}
         self._has_shared_address |= bool(others)
         if self._has_shared_address and node.isolation.is_isolated:  # only a new connection can reach another broker

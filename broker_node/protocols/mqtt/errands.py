@@ -13,6 +13,7 @@ from broker_node.client import Client
 from broker_node.commands.forwardable import NullClient
 from broker_node.commands.request import Request
 from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED
+from broker_node.protocols.jetstream.api.entrance import StreamEntrance
 from broker_node.protocols.jetstream.api.routes import resolve
 from broker_node.protocols.mqtt.interfaces import Done
 from mq9.access.principal import Actor
@@ -44,7 +45,7 @@ def store_in_stream(broker: Broker, client: Client, message: Message, stream: by
     """Pass a publication to the stream that has its subject. The grant `publish` is checked."""
     errand = Errand(client.access, client.actor, None if done is None else lambda reply: done(failure_in(reply)))
     reply_to = ALWAYS_ANSWERED if done is not None else b""
-    broker.on_stream_message(errand, Message(message.subject, reply_to, message.header, message.payload), stream)
+    broker.parts[StreamEntrance].on_message(errand, Message(message.subject, reply_to, message.header, message.payload), stream)
 
 
 def ask_stream(broker: Broker, client: Client, request: Message, done: Replied, *, owner: int = 0) -> None:

@@ -11,6 +11,7 @@ from zlib import crc32
 
 from broker_node.client import Client
 from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.mqtt.errands import Errand, store_in_stream
 from broker_node.protocols.mqtt.interfaces import Done
 from broker_node.protocols.mqtt.mailbox_topics import send_to_mailbox
@@ -28,6 +29,7 @@ from mq9.shares import network_of
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
+    from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 
 
 def checked_message(broker: Broker, packet: Publish) -> Message:
@@ -102,13 +104,13 @@ class Parts:
             self._done(self._failure)
 
 
-def spread(broker: Broker, publication: Publication, done: Done, *, is_will: bool = False) -> None:
+def spread(sessions: MqttSessions, publication: Publication, done: Done, *, is_will: bool = False) -> None:
     """Pass a message on. With QoS 1 or 2, and for a will, `done` is called when all its copies are durable."""
-    packet, message, client, sender, _ = publication
-    subject, qos, streams = message.subject, packet.qos, broker.stream_directory
+    broker, (packet, message, client, sender, _) = sessions.broker, publication
+    subject, qos, streams = message.subject, packet.qos, broker.parts[Directory]
     broker.core.publish(subject, message.reply, message.header, message.payload, None)
     stream = streams.stream_of(subject) if streams.has_subjects else b""
-    is_awaited, copies = qos > 0 or is_will, broker.mqtt_sessions.copies
+    is_awaited, copies = qos > 0 or is_will, sessions.copies
     is_unsure = is_awaited and not copies.is_current  # the broker may not know the stream of the subject yet
     if not is_awaited:
         done(None)
@@ -122,21 +124,22 @@ def spread(broker: Broker, publication: Publication, done: Done, *, is_will: boo
     if packet.retain:
         retain(broker, client, message, packet.properties.message_expiry_s, done)
     if qos:
-        broker.mqtt_sessions.enqueue(message, qos, sender, done, packet if packet.packet_id else None)
+        sessions.enqueue(message, qos, sender, done, packet if packet.packet_id else None)
     elif is_will:
         done(None)  # no session gets a copy
 
 
 def _store_if_streamed(broker: Broker, publication: Publication, done: Done, failure: Mq9Error | None) -> None:
-    stream = broker.stream_directory.stream_of(publication.message.subject)
+    stream = broker.parts[Directory].stream_of(publication.message.subject)
     if stream and failure is None:
         store_in_stream(broker, publication.client, with_id(publication, b"Nats-Msg-Id"), stream, done)
     else:
         done(failure)
 
 
-def publish_will(broker: Broker, will: Publish, author: Author | None, actor: Actor, sender: bytes, done: Done) -> None:
+def publish_will(sessions: MqttSessions, will: Publish, author: Author | None, actor: Actor, sender: bytes, done: Done) -> None:
     """Publish the will of a client that has gone, if its user still may. `sender` is the address of its session."""
+    broker = sessions.broker
     client = Errand(broker.access.access_of_author(author), actor)
     identity = ANONYMOUS if client.access is None else client.access.identity
     client.account = broker.access.account_of(identity, network_of(actor.address))
@@ -146,7 +149,7 @@ def publish_will(broker: Broker, will: Publish, author: Author | None, actor: Ac
             send = partial(send_to_mailbox, broker, client, will.topic, message, done)
         else:
             check_grant(client, message)
-            send = partial(spread, broker, Publication(will, message, client, sender), done, is_will=True)
+            send = partial(spread, sessions, Publication(will, message, client, sender), done, is_will=True)
     except MqttError as failure:
         done(error("INVALID_REQUEST", reason=str(failure)))
     except Mq9Error as failure:

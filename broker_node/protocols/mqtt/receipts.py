@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from broker_node.protocols.mqtt.interfaces import Done, Link, Session
 from broker_node.protocols.mqtt.mailbox_topics import send_to_mailboxes
 from broker_node.protocols.mqtt.publishing import Publication, check_grant, checked_message, shown_subject, spread, with_id
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
 from broker_node.protocols.mqtt.wire.packets import V5, Ack, AckKind, MqttError, Properties, Publish, Reason
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, to_subject
@@ -125,7 +126,7 @@ class Receipts:
             sends.append((packet.topic, with_id(publication, b"mq9-msg-id"), done))
         else:
             self._subscriptions.own = message
-            spread(broker, publication, done)
+            spread(broker.parts[MqttSessions], publication, done)
             self._subscriptions.own = None
 
     def _begin(self, packet: Publish) -> Done | None:

@@ -16,6 +16,7 @@ from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls_first import TlsFirst
 from broker_node.protocols.mqtt.connection import MqttConnection
 from broker_node.protocols.mqtt.conversation import Hub
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_LOGIN_S
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ class MqttServer:
 
     def __init__(self, broker: Broker, clients: ConnectionManager, tls: Callable[[], ssl.SSLContext | None]) -> None:
         """`tls` returns the certificate for a new connection."""
-        self.hub = Hub(broker, broker.mqtt_sessions)
+        self.hub = Hub(broker, broker.parts[MqttSessions])
         self.connections = 0  # of clients that have got their CONNACK
         self._clients = clients
         self._tls = tls

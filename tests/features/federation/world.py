@@ -61,9 +61,7 @@ class Site:
         return [node.broker for node in self.nodes]
 
     def federation(self, index: int = 0) -> Federation:
-        federation = self.brokers[index].federation
-        assert federation is not None
-        return federation
+        return self.brokers[index].parts[Federation]
 
     def load(self, *lines: str) -> None:
         """The access document. `operator` can still do everything."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
-from broker_node.features.webhooks.calls import Call
+from broker_node.features.webhooks.calls import Call, WebhookCalls
 from mq9.http_post import Outcome
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
@@ -39,7 +39,7 @@ class RecordingSender:
 
     def attach(self, broker: InProcessBroker) -> None:
         self._broker = broker
-        broker.broker.webhook_calls.sender = self
+        broker.broker.parts[WebhookCalls].sender = self
 
     def send(self, call: Call) -> None:
         self.seen.append(Seen(self._broker.clock.monotonic_s(), call))

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from standardwebhooks import Webhook
 
+from broker_node.features.webhooks.calls import WebhookCalls
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Identity, Principal
@@ -286,7 +287,7 @@ def test_nothing_remains(site: Site, end: str, storage: str) -> None:
     assert not site.calls_in(20)
     partition = site.broker.broker.partition
     assert not any(each.store.keys(Table.WEBHOOK, b"", b"\xff", 1) for each in (partition.durable, partition.memory))
-    assert (site.broker.broker.webhook_calls.webhooks.used, partition.mailboxes.before_commit) == (0, None)
+    assert (site.broker.broker.parts[WebhookCalls].webhooks.used, partition.mailboxes.before_commit) == (0, None)
     site.client.command("MAILBOX.CREATE", {"name": "other"})
     assert site.client.command("WEBHOOK.GET.other")["code"] == "WEBHOOK_NOT_FOUND"
 

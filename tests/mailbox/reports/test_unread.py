@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from broker_node.mailbox.reports.unread import ROUND_S, UNREAD_MS
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from mq9.testing.broker import InProcessBroker
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.mqtt.devices import Device, clean, offline, packet
@@ -53,7 +54,7 @@ def test_queues_of_offline_devices_are_no_backlog(tmp_path: Path) -> None:
     for _ in range(3):
         broker.advance(ROUND_S)
     backlog = broker.broker.lag_reporter.report()
-    assert broker.broker.mqtt_sessions.stats()["copies"] == 2
+    assert broker.broker.parts[MqttSessions].stats()["copies"] == 2
     assert (backlog.unread, backlog.lag, backlog.oldest_ms, backlog.groups) == ({}, 0, 0, [])
     broker.close()
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from broker_node.protocols.jetstream.api.entrance import StreamEntrance
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.memory_store import MemoryStore
@@ -49,7 +50,9 @@ def results(seed: int, store: Store, brokers: str, *, is_together: bool = True) 
     client = broker.client()
     for name, options in BOXES.items():
         assert not client.command("MAILBOX.CREATE", {"name": name, **options})["error"]
-    broker.broker.on_stream_message(client, Publish(b"$JS.API.STREAM.CREATE.stream", b"created", b"", b'{"name": "stream"}'))
+    broker.broker.parts[StreamEntrance].on_message(
+        client, Publish(b"$JS.API.STREAM.CREATE.stream", b"created", b"", b'{"name": "stream"}')
+    )
     if seed % 2:
         for each in cluster.brokers.values() if cluster is not None else (broker,):
             each.broker.access.load(GRANTS)

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from broker_node.base.subjects import JS_REQUESTS
+from broker_node.protocols.jetstream.api.entrance import StreamEntrance
+from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.pubsub.sublist import Subscription
 from mq9.nats.encoder import NO_RESPONDERS
 from mq9.nats.frames import Publish
@@ -79,11 +81,11 @@ class JsClient(InProcessClient):
             subject.encode(), reply.encode(), header, body if isinstance(body, bytes) else msgspec.json.encode(body)
         )
         if message.subject.startswith(JS_REQUESTS):
-            broker.on_stream_message(self, message)
+            broker.parts[StreamEntrance].on_message(self, message)
             return
         receivers = broker.core.publish(message.subject, message.reply, header, message.payload, None)
-        if stream := broker.stream_directory.stream_of(message.subject):
-            broker.on_stream_message(self, message, stream)
+        if stream := broker.parts[Directory].stream_of(message.subject):
+            broker.parts[StreamEntrance].on_message(self, message, stream)
         elif reply and receivers <= 0:
             self.reply(message.reply, NO_RESPONDERS, b"")
 

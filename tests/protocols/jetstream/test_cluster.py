@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from mq9.features import JETSTREAM
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.protocols.jetstream.clients import JsClient, Message
@@ -65,11 +67,11 @@ def test_every_broker_serves_every_stream(cluster: Brokers) -> None:
 
 
 def test_reply_to_create_waits_for_all_brokers(cluster: Brokers) -> None:
-    name, directory = cluster.name_at("a"), cluster["c"].broker.stream_directory
+    name, directory = cluster.name_at("a"), cluster["c"].broker.parts[Directory]
     cluster.relieve("c")
     cluster.network.hold("a", "c")
     replies = cluster.clients["a"].request(f"$JS.API.STREAM.CREATE.{name}", {"name": name, "subjects": ["x"]})
-    assert cluster["b"].broker.stream_directory.stream_of(b"x")
+    assert cluster["b"].broker.parts[Directory].stream_of(b"x")
     assert not replies
     cluster.network.release("a", "c")
     cluster.run()
@@ -102,7 +104,7 @@ def test_broker_learns_of_a_slot_without_a_leader(cluster: Brokers) -> None:
     cluster.remove_leader(cluster.slot(f"$js.{name}"))
     cluster.network.connect("b", "c")
     cluster.run()
-    directory = cluster["c"].broker.stream_directory
+    directory = cluster["c"].broker.parts[Directory]
     assert (directory.stream_of(b"old"), directory.stream_of(b"new")) == (b"", name.encode())
 
 
@@ -166,7 +168,7 @@ def test_streams_need_the_newest_release_everywhere(cluster: Brokers) -> None:
 
 
 def test_slow_subscriber_elsewhere_stops_the_sender(cluster: Brokers) -> None:
-    outlet, client, sent = cluster["a"].broker.outlet, cluster.clients["b"], [0]
+    outlet, client, sent = cluster["a"].broker.parts[StreamHost].outlet, cluster.clients["b"], [0]
 
     def send() -> None:
         while sent[0] < 500 and outlet.has_interest(b"to") and outlet.is_ready(b"to"):
@@ -184,7 +186,7 @@ def test_slow_subscriber_elsewhere_stops_the_sender(cluster: Brokers) -> None:
 def test_queue_group_has_members_on_all_brokers(cluster: Brokers) -> None:
     members = [client.listen("to", "workers") for client in cluster.clients.values()]
     for number in range(300):
-        cluster["a"].broker.outlet.send(b"to", b"s", b"", b"", b"%d" % number)
+        cluster["a"].broker.parts[StreamHost].outlet.send(b"to", b"s", b"", b"", b"%d" % number)
     cluster.run()
     assert sorted(int(each.payload) for messages in members for each in messages) == list(range(300))
     assert all(members)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from mq9.limits import STREAM_COPY_RETRY_S, STREAM_COPY_WAIT_S
 from mq9.testing.broker import InProcessBroker
 from tests.policy.samples import CARD
@@ -125,7 +126,7 @@ def test_no_message_returns_to_its_stream(js: JsClient) -> None:
 
 
 def test_each_source_counts_as_a_consumer(js: JsClient) -> None:
-    places, sources = js.broker.broker.partition.consumer_places, [{"name": name} for name in "ABC"]
+    places, sources = js.broker.broker.partition.parts[StreamHost].consumer_places, [{"name": name} for name in "ABC"]
     places.limit = 2
     assert js.api("STREAM.CREATE.S", {"sources": sources})["error"]["err_code"] == 10026
     create(js, "S", sources=sources[:2])

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from broker_node.protocols.jetstream.consumers.moved_pulls import moved_status
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from tests.protocols.jetstream.clients import JsClient, Message
 from tests.protocols.jetstream.consuming import SECOND, numbers, seqs, statuses
 from tests.protocols.jetstream.test_cluster import Brokers
@@ -157,6 +158,6 @@ def test_a_republished_status_causes_no_pull(cluster: Moves) -> None:
     cluster.put()
     got = cluster.clients["b"].listen("to")
     header = moved_status(1, 0, f"{cluster.name}.C", b"{}")[:-2] + b"Nats-Stream: other\r\n\r\n"
-    cluster["a"].broker.outlet.send(b"to", b"to", b"", header, b"")
+    cluster["a"].broker.parts[StreamHost].outlet.send(b"to", b"to", b"", header, b"")
     cluster.run()
     assert (seqs(got), statuses(got)) == ([], ["409 Leadership Change"])

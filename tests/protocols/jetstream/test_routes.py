@@ -10,6 +10,7 @@ from nats.errors import NoRespondersError
 
 from broker_node.protocols.jetstream.api.calls import KINDS, UNKNOWN, Call, parse
 from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.subjects import is_valid, overlap
 from mq9.access.principal import Principal
 from mq9.limits import STREAM_DIRECTORY_BYTES_MAX
@@ -90,7 +91,7 @@ def test_directory_finds_every_overlap() -> None:
 
 
 def test_directory_has_a_limit(js: JsClient) -> None:
-    directory = js.broker.broker.stream_directory
+    directory = js.broker.broker.parts[Directory]
     directory.route("LARGE", (b"x" * STREAM_DIRECTORY_BYTES_MAX,))
     assert js.api("STREAM.CREATE.S", {"name": "S"})["error"]["err_code"] == 10027
     directory.route("LARGE", ())
@@ -98,7 +99,7 @@ def test_directory_has_a_limit(js: JsClient) -> None:
 
 
 def test_an_account_leaves_room_in_the_directory(js: JsClient) -> None:
-    directory, config = js.broker.broker.stream_directory, {"subjects": ["a.b.c"]}
+    directory, config = js.broker.broker.parts[Directory], {"subjects": ["a.b.c"]}
     greedy, other = JsClient(js.broker), JsClient(js.broker)
     greedy.account, other.account = Principal("greedy"), Principal("other")
     assert "error" not in greedy.api("STREAM.CREATE.A", config)
@@ -110,7 +111,7 @@ def test_an_account_leaves_room_in_the_directory(js: JsClient) -> None:
 
 
 def test_outlet_reports_interest_and_room(js: JsClient) -> None:
-    outlet, calls = js.broker.broker.outlet, []
+    outlet, calls = js.broker.broker.parts[StreamHost].outlet, []
     outlet.watch(b"to.x", lambda: calls.append((outlet.has_interest(b"to.x"), outlet.is_ready(b"to.x"))))
     assert not outlet.send(b"to.x", b"a", b"", b"", b"lost")
     messages = js.listen("to.*")
@@ -128,7 +129,7 @@ def test_slow_observer_does_not_stop_a_consumer(js: JsClient) -> None:
     observer.listen(">")
     js.listen("to")
     observer.stall()
-    assert js.broker.broker.outlet.is_ready(b"to")
+    assert js.broker.broker.parts[StreamHost].outlet.is_ready(b"to")
 
 
 def test_stream_stores_advisories(js: JsClient) -> None:

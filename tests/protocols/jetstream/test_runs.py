@@ -12,6 +12,8 @@ from typing import Any, Final
 
 import pytest
 
+from broker_node.protocols.jetstream.api.entrance import StreamEntrance
+from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.storage.interface import Table
 from mq9.nats.frames import Publish
 from tests.broker.rig import Rig
@@ -63,7 +65,7 @@ class Side:
         return sorted(FRAME.split(received), key=lambda frame: [] if b"$JS.ACK" in frame else [*frame.split()[1:2], frame])
 
     def state(self) -> list[Any]:
-        stream = self.rig.broker.partition.streams.find("S")
+        stream = self.rig.broker.partition.parts[Streams].find("S")
         writer, store = stream.writer, stream.mailbox.backend.store
         assert not any((writer.added, writer.removed, writer.changing, self.rig.errors.lines))
         tables = [store.scan(table, b"", b"\xff" * 20, 99_999) for table in (Table.MESSAGE, Table.SUBJECT, Table.STATE)]
@@ -154,9 +156,9 @@ def test_runs_equal_single_requests(seed: int, tmp_path: Path) -> None:
         assert received == slow.exchange(frames)
         assert fast.state() == slow.state()
         script.delivered += [each.decode() for each in ACK_SUBJECT.findall(b"".join(received))]
-        script.lasts = {each: fast.rig.broker.partition.streams.find("S").last_of(each.encode()) for each in SUBJECTS}
+        script.lasts = {each: fast.rig.broker.partition.parts[Streams].find("S").last_of(each.encode()) for each in SUBJECTS}
     assert fast.events() == slow.events()
-    assert fast.rig.broker.partition.streams.find("S").last_seq > 20
+    assert fast.rig.broker.partition.parts[Streams].find("S").last_seq > 20
     if config.get("storage") != "memory":  # a run waits once for its commit
         assert fast.rig.broker.commit.stats.completions < slow.rig.broker.commit.stats.completions
     fast.rig.finish()
@@ -180,10 +182,10 @@ class MixedRuns(Run):
             Publish(subject.encode(), each.pop().subject.encode(), header_block(lines) if lines else b"", b"x")
             for subject, each, lines in zip(subjects, replies, headers, strict=True)
         ]
-        taken = self.broker.broker.process_stream_run(self.js, reply, run)
+        taken = self.broker.broker.parts[StreamEntrance].process_run(self.js, reply, run)
         self.taken += taken
         for message in run[taken:]:
-            self.broker.broker.on_stream_message(self.js, message, b"S")
+            self.broker.broker.parts[StreamEntrance].on_message(self.js, message, b"S")
         return [(each, self.model.publish(name, lines)) for each, name, lines in zip(replies, subjects, headers, strict=True)]
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter, matches, overlap
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import message_key, subject_key
@@ -40,7 +41,7 @@ def fill(js: JsClient, keys: int, messages: int = MANY) -> None:
 
 def stream_of(js: JsClient) -> Stream:
     [partition] = js.broker.broker.cluster.partitions()
-    return partition.streams.find("S")
+    return partition.parts[Streams].find("S")
 
 
 def rows(js: JsClient, table: Table) -> int:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter, matches
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
@@ -96,7 +97,7 @@ class Run:
 
     def listen(self) -> None:
         [partition] = self.broker.broker.cluster.partitions()
-        self.stream: Stream = partition.streams.find("S")
+        self.stream: Stream = partition.parts[Streams].find("S")
         self.stream.listeners.append(self)
         self.store.on_written = self.compare_reads
 
@@ -151,7 +152,7 @@ class Run:
         replies = [self.js.begin("nobody") for _ in range(count)]
         header = self.random.choice([b"", b"NATS/1.0\r\na: b\r\n\r\n"])
         run = [Publish(subject.encode(), each.pop().subject.encode(), header, b"x") for each in replies]
-        self.broker.broker.on_stream_run(self.js, run, b"S")
+        self.broker.broker.publisher.publish_run(self.js, run, wants_echo=True)
         return [(each, self.model.publish(subject, {})) for each in replies]
 
     def step(self) -> None:

@@ -12,7 +12,7 @@ from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch
 from broker_node.commands.request import Request
 from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.protocols.mqtt.interfaces import Session
-from broker_node.protocols.mqtt.sessions.sessions import Wanted
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions, Wanted
 from broker_node.protocols.mqtt.wire.messages import message_of
 from broker_node.protocols.mqtt.wire.packets import Filter, Properties, Publish, Reason
 from broker_node.pubsub.sublist import Subscription
@@ -53,7 +53,7 @@ class Device:
         self.client = client_of(broker, user)
         self.opened: list[Session | Mq9Error] = []
         self.lost: list[Reason] = []
-        broker.broker.mqtt_sessions.open(
+        broker.broker.parts[MqttSessions].open(
             self.client, user, Wanted(client_id, is_clean, expiry_s, will), self.lost.append, self.opened.append
         )
         broker.loop.run()
@@ -76,7 +76,7 @@ class Device:
 
     def publish(self, packet: Publish) -> Results:
         message = message_of(packet, self.broker.clock.wall_ms())
-        enqueue = self.broker.broker.mqtt_sessions.enqueue
+        enqueue = self.broker.broker.parts[MqttSessions].enqueue
         return self.call(lambda done: enqueue(message, packet.qos, self.session.address, done, packet))
 
     def close(self, *, keeps_will: bool = False, expiry_s: int | None = None) -> None:

@@ -10,6 +10,7 @@ from broker_node.clients.session_access import SessionAccess
 from broker_node.protocols.mqtt.client import MqttClient
 from broker_node.protocols.mqtt.conversation import Hub
 from broker_node.protocols.mqtt.interfaces import Caller
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import (
     V5,
     Ack,
@@ -49,7 +50,7 @@ class SimulatedDevice:
         self.caller.access = self.permissions.begin(ANONYMOUS)
         self.packets: list[Outgoing] = []
         connect = Connect(V5, client_id, is_clean, 0, properties=Properties(**{"session_expiry_s": 86_400, **properties}))
-        self.conversation = Hub(host.broker, host.broker.mqtt_sessions).open_conversation(self, connect)
+        self.conversation = Hub(host.broker, host.broker.parts[MqttSessions]).open_conversation(self, connect)
         self._loop.run()
 
     def request(self, packet: Any) -> None:

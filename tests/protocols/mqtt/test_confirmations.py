@@ -10,6 +10,7 @@ import pytest
 
 from broker_node.commands.request import Agents
 from broker_node.protocols.mqtt.publishing import Parts
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import V3, Ack, Publish, Reason
 from broker_node.registry.clients import OnMailboxOwner
 from mq9.errors import Mq9Error, error
@@ -70,7 +71,7 @@ class Plant(Cluster):
 def plant(caplog: pytest.LogCaptureFixture) -> Iterator[Plant]:
     plant = Plant()
     yield plant
-    assert plant["c"].broker.mqtt_sessions.copies.waiting_bytes == 0
+    assert plant["c"].broker.parts[MqttSessions].copies.waiting_bytes == 0
     plant.close()
     assert [record.message for record in caplog.get_records("call") if record.exc_info] == []
 

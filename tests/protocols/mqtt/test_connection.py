@@ -14,6 +14,7 @@ from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect as connect_websocket
 from websockets.typing import Origin, Subprotocol
 
+from broker_node.protocols.mqtt.extension import MqttExtension
 from broker_node.protocols.mqtt.wire.codec import encode
 from broker_node.protocols.mqtt.wire.packets import V3, V5, Ack, ConnAck, Connect, Disconnect, Outgoing, Ping, Publish, Reason
 from mq9.limits import MQTT_LOGIN_S, MQTT_RUN_MAX
@@ -143,24 +144,24 @@ def test_connections_share_one_limit_and_end_with_a_reason(device: Open) -> None
         with suppress(ConnectionError):
             assert device(small).until_closed() == []
         (session,) = small.on_loop(lambda: [each for each in small.server.clients.sessions.values() if each.protocol == "mqtt"])
-        assert (session.name, session.version, small.server.mqtt_connections) == ("first", "5.0", 1)
+        assert (session.name, session.version, small.server.broker.parts[MqttExtension].connections) == ("first", "5.0", 1)
         small.begin_drain()
         assert _reasons(first.until_closed()) == [(Disconnect, Reason.SERVER_SHUTTING_DOWN)]
         first.close()
     finally:
         small.stop()
-    assert small.server.mqtt_connections == 0
+    assert small.server.broker.parts[MqttExtension].connections == 0
 
 
 def test_plain_client_on_the_websocket_port_is_closed(hosted: Hosted) -> None:
-    with RawDevice(hosted.server.mqtt_ws_port) as client:
+    with RawDevice(hosted.server.ports["mqtt_ws_port"]) as client:
         client.send(Connect(V5, "plain", True, 0))
         assert client.until_closed() == []
 
 
 def test_websocket_frames_may_cut_packets_anywhere(hosted: Hosted) -> None:
     stream = written(Connect(V3, "browser", True, 0), V3) + written(Ping(), V3)
-    with connect_websocket(f"ws://{HOST}:{hosted.server.mqtt_ws_port}/mqtt", subprotocols=MQTT, proxy=None) as client:
+    with connect_websocket(f"ws://{HOST}:{hosted.server.ports['mqtt_ws_port']}/mqtt", subprotocols=MQTT, proxy=None) as client:
         assert client.subprotocol == "mqtt"
         for start in range(0, len(stream), 5):
             client.send(stream[start : start + 5])
@@ -176,7 +177,7 @@ def test_websocket_frames_may_cut_packets_anywhere(hosted: Hosted) -> None:
 def test_websocket_needs_subprotocol_and_origin(hosted: Hosted, options: dict[str, Any], status: int) -> None:
     with (
         pytest.raises(InvalidStatus) as raised,
-        connect_websocket(f"ws://{HOST}:{hosted.server.mqtt_ws_port}", proxy=None, **options),
+        connect_websocket(f"ws://{HOST}:{hosted.server.ports['mqtt_ws_port']}", proxy=None, **options),
     ):
         pass
     assert raised.value.response.status_code == status

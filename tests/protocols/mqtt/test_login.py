@@ -59,7 +59,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 @pytest.fixture
 def device(site: Site) -> Iterator[Open]:
     with ExitStack() as stack:
-        yield lambda: stack.enter_context(RawDevice(site.hosted.server.mqtt_port, site.tls))
+        yield lambda: stack.enter_context(RawDevice(site.hosted.server.ports["mqtt_port"], site.tls))
     site.load(site.document)
 
 
@@ -136,7 +136,7 @@ def test_quota_counts_mqtt_connections(site: Site, device: Open) -> None:
 @pytest.mark.anyio
 async def test_websocket_has_tls_too(site: Site) -> None:
     """The blocking client of websockets uses one TLS socket in two threads, which is not safe."""
-    url = f"wss://localhost:{site.hosted.server.mqtt_ws_port}"
+    url = f"wss://localhost:{site.hosted.server.ports['mqtt_ws_port']}"
     async with connect_websocket(url, ssl=site.tls, subprotocols=[Subprotocol("mqtt")], proxy=None) as client:
         await client.send(written(Connect(V3, "browser", True, 0, "token", site.key.encode()), V3))
         assert await client.recv() == b"\x20\2\0\0"
@@ -150,10 +150,10 @@ def test_certificate_names_the_user(tmp_path: Path) -> None:
     hosted = Hosted(mqtt_port=0, tls_verify=True, **dict[str, Any]({name: str(path) for name, path in files.items()}))
     try:
         own = client_context(authority, authority.issue("gateway", hosts=["gateway.example.org"]))
-        with RawDevice(hosted.server.mqtt_port, own) as client:
+        with RawDevice(hosted.server.ports["mqtt_port"], own) as client:
             assert client.connect("certified").connack.reason == Reason.SUCCESS
             assert _user_of(hosted, "certified") == "gateway"
-        with suppress(Closed, OSError), RawDevice(hosted.server.mqtt_port, client_context(authority)) as client:
+        with suppress(Closed, OSError), RawDevice(hosted.server.ports["mqtt_port"], client_context(authority)) as client:
             pytest.fail(f"a client without a certificate has got {client.connect().connack}")
     finally:
         hosted.stop()

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from broker_node.protocols.mqtt.sessions.session_rows import address_of
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from mq9.errors import Mq9Error
 from mq9.features import MQTT
@@ -67,7 +68,7 @@ def test_publishers_on_every_broker_reach_a_queue(cluster: Cluster) -> None:
     edge = cluster.id_at("a")
     offline(cluster["b"], edge, "cmd/+")
     for name in "abc":
-        assert cluster[name].broker.mqtt_sessions.on_core_message(Message(b"cmd.nats", b"", b"", name.encode())) == 1
+        assert cluster[name].broker.parts[MqttSessions].on_core_message(Message(b"cmd.nats", b"", b"", name.encode())) == 1
         assert clean(cluster[name], name).publish(packet("cmd/mqtt", name.upper().encode())) == [None]
     assert b"".join(Device(cluster["c"], edge).payloads()) == b"aAbBcC"
 
@@ -102,7 +103,7 @@ def test_suback_waits_for_all_linked_brokers(cluster: Cluster) -> None:
     assert first == []
     cluster.network.release("a", "c")
     cluster.run()
-    assert (first, cluster["c"].broker.mqtt_sessions.stats()["filters"]) == ([None], 1)
+    assert (first, cluster["c"].broker.parts[MqttSessions].stats()["filters"]) == ([None], 1)
     cluster.network.hold("a", "c")
     second = device.subscribe("two")
     cluster.advance(MQTT_ANNOUNCE_WAIT_S + 0.1)
@@ -132,7 +133,7 @@ def test_publisher_gets_an_error_without_a_leader(cluster: Cluster) -> None:
     results, refused = publisher.publish(packet("a")), Device(cluster["b"], edge)
     cluster.advance(MQTT_LEADER_WAIT_S + 6)
     assert [each.code for each in [*results, *refused.opened] if isinstance(each, Mq9Error)] == ["UNAVAILABLE"] * 2
-    assert cluster["c"].broker.mqtt_sessions.copies.waiting_bytes == 0
+    assert cluster["c"].broker.parts[MqttSessions].copies.waiting_bytes == 0
     cluster.elect(slot, "b")
     assert Device(cluster["b"], edge).payloads() == [b"stored"]
 
@@ -142,7 +143,7 @@ def test_new_broker_learns_filters_without_mqtt_clients(cluster: Cluster) -> Non
     offline(cluster["a"], cluster.id_at("c"), "a")
     cluster.fail("c", "b")
     cluster.start("c")
-    assert cluster["c"].broker.mqtt_sessions.stats()["filters"] == 2
+    assert cluster["c"].broker.parts[MqttSessions].stats()["filters"] == 2
 
 
 @pytest.mark.parametrize("leader", ["a", "b"])
@@ -182,7 +183,7 @@ def test_disconnect_without_a_leader_cancels_the_will(cluster: Cluster) -> None:
     cluster.advance(MQTT_LEADER_WAIT_S + 6)
     cluster.elect(slot, "c")
     cluster.advance(2)
-    assert (cluster["c"].broker.mqtt_sessions.stats()["offline"], wills) == (1, [])
+    assert (cluster["c"].broker.parts[MqttSessions].stats()["offline"], wills) == (1, [])
 
 
 def test_brokers_of_an_earlier_release_refuse_clients(cluster: Cluster) -> None:
@@ -224,7 +225,7 @@ def test_confirmed_messages_arrive_once_and_in_order(cluster: Cluster, seed: int
         name, results = chance.choice("abc"), Results()
         payload = b"%b%03d" % (name.encode(), number)
         sent.append((payload, results, [device for device, result in subscribed.items() if result == [None]]))
-        cluster[name].broker.mqtt_sessions.enqueue(Message(b"a", b"", b"", payload), 2, b"", results.append)
+        cluster[name].broker.parts[MqttSessions].enqueue(Message(b"a", b"", b"", payload), 2, b"", results.append)
         disturb(cluster, chance)
     for slot in [slot for slot, (name, _) in cluster.leaders.items() if not name]:
         cluster.elect(slot, "a")

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from broker_node.protocols.mqtt.sessions.session_queue import qos_in, subject_in
-from broker_node.protocols.mqtt.sessions.sessions import Wanted
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions, Wanted
 from broker_node.protocols.mqtt.wire.packets import Filter, Properties, Publish, Reason
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
@@ -62,7 +62,7 @@ def rows(broker: InProcessBroker) -> int:
 
 
 def stats(broker: InProcessBroker) -> dict[str, int]:
-    return broker.broker.mqtt_sessions.stats()
+    return broker.broker.parts[MqttSessions].stats()
 
 
 def skip(broker: InProcessBroker, seconds: float) -> None:
@@ -133,7 +133,7 @@ def test_session_expires_only_while_offline(broker: InProcessBroker) -> None:
     assert (stats(broker)["stored"], stats(broker)["offline"]) == (1, 1)
     skip(broker, 6)
     assert rows(broker) == broker.broker.partition.count_mailboxes() == stats(broker)["filters"] == 0
-    assert broker.broker.mqtt_sessions.host.filter_bytes.used == 0
+    assert broker.broker.parts[MqttSessions].host.filter_bytes.used == 0
     assert Device(broker, "edge", expiry_s=0xFFFFFFFF).session.expiry_s == MQTT_SESSION_EXPIRY_S_MAX
 
 
@@ -173,7 +173,7 @@ def test_failed_commits_change_nothing(broker: InProcessBroker, store: FillingSt
 
 
 def test_filters_of_one_user_leave_room_for_others(guarded: InProcessBroker) -> None:
-    guarded.broker.mqtt_sessions.host.filter_bytes.limit = 10_000
+    guarded.broker.parts[MqttSessions].host.filter_bytes.limit = 10_000
     greedy = Device(guarded, "edge", user="mallory")
     assert greedy.subscribe("/" * 33) == [None]
     [failure] = greedy.subscribe("a/b")
@@ -203,7 +203,7 @@ def test_one_copy_has_the_highest_qos_of_the_filters(broker: InProcessBroker) ->
 
 def test_wildcards_collect_no_replies_of_others(broker: InProcessBroker) -> None:
     offline(broker, "edge", "#", "+/x", "$SYS/named")
-    copy = broker.broker.mqtt_sessions.on_core_message
+    copy = broker.broker.parts[MqttSessions].on_core_message
     counts = [copy(Message(subject, b"", b"", b"")) for subject in (b"_INBOX.x", b"$SYS.x", b"$SYS.named", b"a.x")]
     assert counts == [0, 0, 1, 1]
 
@@ -212,7 +212,7 @@ def test_only_priority_and_ttl_control_a_queue(broker: InProcessBroker) -> None:
     offline(broker, "edge", "a")
     options = header_block(task="t1", key="k", delay=60, msg_id="1", storage="archive", max_deliver=1, priority="x", ttl="?")
     for header in (options, options, header_block(ttl=5), b"NATS/1.0 503\r\nmqtt-copy: 2 forged\r\n\r\n"):
-        broker.broker.mqtt_sessions.on_core_message(Message(b"a", b"_INBOX.r", header, b"x"))
+        broker.broker.parts[MqttSessions].on_core_message(Message(b"a", b"_INBOX.r", header, b"x"))
     clean(broker).publish(Publish("a", b"expired", 1, packet_id=1, properties=Properties(message_expiry_s=5)))
     skip(broker, 6)
     found = Device(broker, "edge").fetch()
@@ -238,10 +238,10 @@ def test_full_queue_drops_oldest_of_lowest_priority(broker: InProcessBroker) -> 
 def test_burst_above_the_limit_leaves_the_newest(broker: InProcessBroker) -> None:
     offline(broker, "edge", "a")
     for number in range(2500):  # several batches
-        broker.broker.mqtt_sessions.on_core_message(Message(b"a", b"", b"", b"%d" % number))
+        broker.broker.parts[MqttSessions].on_core_message(Message(b"a", b"", b"", b"%d" % number))
     broker.loop.run()
     assert Device(broker, "edge").payloads() == [b"%d" % number for number in range(2400, 2500)]
-    assert broker.broker.mqtt_sessions.copies.waiting_bytes == 0
+    assert broker.broker.parts[MqttSessions].copies.waiting_bytes == 0
 
 
 def test_full_queue_first_removes_acknowledged_ones(broker: InProcessBroker) -> None:
@@ -367,7 +367,7 @@ def test_delayed_will(broker: InProcessBroker, action: str, count: int) -> None:
 def test_takeover_publishes_a_will_without_delay(broker: InProcessBroker, delay_s: int, count: int) -> None:
     wills, seen = watch_wills(broker), list[int]()
     Device(broker, "edge", will=will_of(delay_s))
-    broker.broker.mqtt_sessions.open(
+    broker.broker.parts[MqttSessions].open(
         broker.client(), "", Wanted("edge", False, 60, None), on_lost=print, done=lambda _: seen.append(len(wills))
     )
     skip(broker, 0)

@@ -11,6 +11,7 @@ from broker_node.commands.request import Request
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.api.grants import may_see
 from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
+from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import bad_request, invalid_json
 from broker_node.protocols.jetstream.streams.subjects import is_valid
 from mq9.errors import Mq9Error
@@ -34,7 +35,7 @@ def _query(request: Request) -> _Query:
 
 def _with_names(request: Request, subject: str | None, then: Callable[[list[str]], None]) -> None:
     """Call `then` with the sorted names of the streams."""
-    directory, pattern = request.broker.stream_directory, (subject or "").encode()
+    directory, pattern = request.broker.parts[Directory], (subject or "").encode()
 
     def on_complete(failure: Mq9Error | None) -> None:
         if failure is not None:
@@ -72,7 +73,7 @@ def _list(request: Request, _: Call) -> None:
             }
             respond(request, {**body, "missing": missing} if missing else body)
 
-        request.broker.stream_directory.describe(names[offset : offset + STREAM_LIST_PAGE_MAX], reply, is_brief=False)
+        request.broker.parts[Directory].describe(names[offset : offset + STREAM_LIST_PAGE_MAX], reply, is_brief=False)
 
     _with_names(request, query.subject, describe)
 
@@ -83,11 +84,11 @@ def _info(request: Request, _: Call) -> None:
         limits |= {"memory_max_stream_bytes": -1, "storage_max_stream_bytes": -1, "max_bytes_required": False}
         memory, storage, consumers = (sum(usage[column] for usage in usages.values()) for column in range(3))
         used = {"memory": memory, "storage": storage, "reserved_memory": 0, "reserved_storage": 0}
-        directory = request.broker.stream_directory
+        directory = request.broker.parts[Directory]
         api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}  # without this request
         respond(request, {**used, "streams": len(usages) + len(missing), "consumers": consumers, "limits": limits, "api": api})
 
-    _with_names(request, None, lambda names: request.broker.stream_directory.describe(names, reply, is_brief=True))
+    _with_names(request, None, lambda names: request.broker.parts[Directory].describe(names, reply, is_brief=True))
 
 
 HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {"INFO": _info, "STREAM.NAMES": _names, "STREAM.LIST": _list}

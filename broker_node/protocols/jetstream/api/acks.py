@@ -15,6 +15,7 @@ from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS,
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.resumption import is_undone
 from broker_node.protocols.jetstream.streams.errors import bad_request
+from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.nats.frames import Publish
 
 _NUMBERS: Final = 5  # deliveries, stream sequence, consumer sequence, time, pending
@@ -33,7 +34,7 @@ class _Nak(msgspec.Struct):
 
 def on_ack(request: Request, call: Call) -> None:
     """The handler. With a reply subject, the client gets an empty message when the result is durable."""
-    consumer = request.partition.streams.find(call.stream).consumers.find(call.consumer)
+    consumer = request.partition.parts[Streams].find(call.stream).consumers.find(call.consumer)
     if consumer.config.ack_policy == "none":
         raise bad_request("the consumer takes no acknowledgements")
     numbers = call.rest.split(b".")

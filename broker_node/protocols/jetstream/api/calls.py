@@ -9,6 +9,7 @@ import msgspec
 
 from broker_node.base.subjects import JS_ACK_PREFIX, JS_API_PREFIX, JS_FLOW_PREFIX, JS_PUBLISH_PREFIX
 from broker_node.commands.request import Permission, Repeat, Request
+from broker_node.protocols.jetstream.streams.streams import Streams
 
 _TYPE_PREFIX: Final = "io.nats.jetstream.api.v1."
 
@@ -126,6 +127,6 @@ def respond(request: Request, body: Mapping[str, object]) -> None:
     """Reply in JSON. After a change of a stream, the client can at once use it on every broker."""
     payload = encode(request, body)
     if name_of(request) in {"STREAM.CREATE", "STREAM.UPDATE", "STREAM.DELETE"}:
-        request.partition.directory.when_known(lambda: request.respond(payload))
+        request.partition.parts[Streams].directory.when_known(lambda: request.respond(payload))
     else:
         request.respond(payload)

@@ -25,6 +25,8 @@ from broker_node.protocols.jetstream.consumers.pull import Pull, status
 from broker_node.protocols.jetstream.consumers.push import Push
 from broker_node.protocols.jetstream.streams.config import decoded
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from broker_node.protocols.jetstream.streams.host import StreamHost
+from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
 
 _NAMES_PAGE: Final = 1024  # as in nats-server
@@ -67,7 +69,7 @@ class _Unpin(msgspec.Struct):
 
 
 def _consumers(request: Request, call: Call) -> Consumers:
-    return request.partition.streams.find(call.stream).consumers
+    return request.partition.parts[Streams].find(call.stream).consumers
 
 
 def _respond_with_info(request: Request, consumer: Consumer, failure: Mq9Error | None = None, **more: int) -> None:
@@ -213,7 +215,7 @@ def on_next(request: Request, call: Call) -> None:
     if to and isinstance(sender, Pull):
         sender.add(to, request.payload)
     elif to:
-        request.partition.outlet.send(to, to, b"", status("409 Consumer is push based"), b"")
+        request.partition.parts[StreamHost].outlet.send(to, to, b"", status("409 Consumer is push based"), b"")
 
 
 def on_flow_answer(request: Request, call: Call) -> None:

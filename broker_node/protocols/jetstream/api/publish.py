@@ -13,6 +13,7 @@ from broker_node.protocols.jetstream.streams.drafts import Publication, check_dr
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, stream_not_found
 from broker_node.protocols.jetstream.streams.storing import ID_START, Options, check_message
 from broker_node.protocols.jetstream.streams.stream_headers import options_in
+from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
 from mq9.protocol.headers import cleaned, without_object
 
@@ -25,7 +26,12 @@ _NO_OPTIONS: Final[Options] = {}
 
 def publish(request: Request, call: Call) -> None:
     """Store the message of a request under the subject `call.rest`."""
-    stream, subject, header, reply = request.partition.streams.find(call.stream), call.rest, request.header, request.reply_to
+    stream, subject, header, reply = (
+        request.partition.parts[Streams].find(call.stream),
+        call.rest,
+        request.header,
+        request.reply_to,
+    )
     if not stream.accepted.matches(subject):
         raise stream_not_found()
     if stream.transform is not None:

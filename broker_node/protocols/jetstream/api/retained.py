@@ -20,6 +20,7 @@ from broker_node.protocols.jetstream.streams.config import StreamConfig
 from broker_node.protocols.jetstream.streams.retained_space import RetainedSpace, with_account, without_account
 from broker_node.protocols.jetstream.streams.storing import check_room, store
 from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import NO_ACCOUNT
 from mq9.errors import Mq9Error
@@ -43,7 +44,7 @@ class Page(msgspec.Struct, array_like=True):
 
 def _stream(request: Request) -> Stream:
     """The stream, whose creation may only be staged."""
-    streams = request.partition.streams
+    streams = request.partition.parts[Streams]
     if RETAINED_STREAM not in streams.streams:
         request.partition.check_level(MQTT, "retained messages")
         config = StreamConfig(RETAINED_STREAM, "retained messages of MQTT", max_msgs_per_subject=1, allow_msg_ttl=True)
@@ -58,7 +59,7 @@ def _retain(request: Request, call: Call) -> None:
     """Replace the message of a subject, which follows its time to live in seconds. An empty payload removes the message."""
     ttl_s, _, subject = call.rest.partition(b".")
     if not request.payload:
-        stream = request.partition.streams.streams.get(RETAINED_STREAM)
+        stream = request.partition.parts[Streams].streams.get(RETAINED_STREAM)
         if stream is None:
             request.finish(None)
         else:
@@ -74,7 +75,7 @@ def _retain(request: Request, call: Call) -> None:
 
 def _read(request: Request, _: Call) -> None:
     asked = msgspec.msgpack.decode(request.payload, type=Read)
-    stream = request.partition.streams.streams.get(RETAINED_STREAM)
+    stream = request.partition.parts[Streams].streams.get(RETAINED_STREAM)
     if stream is None:
         request.respond(msgspec.msgpack.encode(Page()))
     else:

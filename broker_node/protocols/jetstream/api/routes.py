@@ -17,6 +17,7 @@ from broker_node.commands.request import Command, Repeat, Request, Route, Scope
 from broker_node.protocols.jetstream.api import account_api, consumer_api, retained, stream_api
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
+from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, converted
 from mq9.errors import Mq9Error
 from mq9.features import JETSTREAM
@@ -73,7 +74,7 @@ def _run(name: str, request: Request) -> None:
 def _reject(request: Request, failure: Mq9Error) -> None:
     """Reply with an error, in the form in which clients expect it for this request."""
     name, error = name_of(request), converted(failure)
-    request.broker.stream_directory.errors += request.subject.startswith(JS_API_PREFIX)
+    request.broker.parts[Directory].errors += request.subject.startswith(JS_API_PREFIX)
     is_missing = error.err_code in _NOT_FOUND
     if name in {"ACK", "FC"} or (is_missing and name in {"PUBLISH", "DIRECT.GET", "CONSUMER.MSG.NEXT"}):
         request.respond(b"", NO_RESPONDERS)  # clients take any other reply to an ACK for a success

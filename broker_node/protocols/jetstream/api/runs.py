@@ -20,7 +20,9 @@ from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.partition import Partition
 from broker_node.protocols.jetstream.api import acks, routes, stream_gets
 from broker_node.protocols.jetstream.streams import publish_runs
+from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.pubsub.router import CoreRouter
 from mq9.errors import Mq9Error, error
 from mq9.limits import STREAM_REMOVED_ROWS, STREAM_SUBJECT_BYTES_MAX
@@ -52,7 +54,7 @@ def process(broker: Host, client: Client, reply: ReplyToRun, run: list[Publish])
         return runs.guarded(runs.get, run, subject.split(b".", 5)[4])
     if subject.startswith(JS_ACK_PREFIX):
         return runs.guarded(runs.acknowledge, run, subject.split(b".", 3)[2])
-    name = b"" if subject.startswith(JS_PREFIX) else broker.stream_directory.stream_of(subject)
+    name = b"" if subject.startswith(JS_PREFIX) else broker.parts[Directory].stream_of(subject)
     return runs.guarded(runs.publish, run, name) if name else 0
 
 
@@ -91,7 +93,7 @@ class _Run:
         """Find the stream, and process the run. Never raises."""
         broker, run = self._broker, run[:_RUN_MAX]
         partition = broker.find_partition(STREAM_PREFIX + name)[1]
-        stream = partition.streams.streams.get(name.decode("utf-8", "surrogateescape")) if partition is not None else None
+        stream = partition.parts[Streams].streams.get(name.decode("utf-8", "surrogateescape")) if partition is not None else None
         try:
             count = kind(stream, run) if stream is not None else 0
         except Mq9Error:
@@ -175,7 +177,7 @@ class _Run:
             return 0
         headers, payloads = stream_gets.last_values(stream, subjects)
         if run := run[: len(headers)]:
-            self._broker.stream_directory.requests += len(run)
+            self._broker.parts[Directory].requests += len(run)
             self._add_events(stream, "JS.DIRECT.GET", run, is_change=False)
             self._reply([each.reply for each in run], headers, payloads)
         return len(run)

@@ -15,9 +15,11 @@ from broker_node.protocols.jetstream.api.publish import publish
 from broker_node.protocols.jetstream.api.stream_gets import filter_of, get_directly, get_message, run_scan
 from broker_node.protocols.jetstream.streams.config import Sequence, StreamConfig, fields_in, parse_config, typed
 from broker_node.protocols.jetstream.streams.copy_config import OriginCheck, check_copies
+from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, invalid_json, stream_not_found
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_trimmer import Purge
+from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
 from mq9.limits import (
     STREAM_INFO_BYTES_MAX,
@@ -61,7 +63,7 @@ def _with_config(request: Request, call: Call, then: Callable[[StreamConfig], No
         except Mq9Error as raised:
             request.fail(raised)
 
-    OriginCheck(request.broker.stream_directory, config, on_checked).follow(config.origins)
+    OriginCheck(request.broker.parts[Directory], config, on_checked).follow(config.origins)
 
 
 def _finish(request: Request, body: Callable[[], dict[str, Any]], failure: Mq9Error | None) -> None:
@@ -76,7 +78,7 @@ def _finish(request: Request, body: Callable[[], dict[str, Any]], failure: Mq9Er
 
 
 def _create(request: Request, call: Call) -> None:
-    streams = request.partition.streams
+    streams = request.partition.parts[Streams]
 
     def body() -> dict[str, Any]:
         info = streams.find(call.stream).info()
@@ -89,7 +91,7 @@ def _create(request: Request, call: Call) -> None:
 
 
 def _update(request: Request, call: Call) -> None:
-    streams = request.partition.streams
+    streams = request.partition.parts[Streams]
     done = partial(_finish, request, lambda: streams.find(call.stream).info())
     _with_config(request, call, lambda config: streams.update(config, request.author, done))
 
@@ -105,7 +107,7 @@ def _delete(request: Request, call: Call) -> None:
 
 
 def _info(request: Request, call: Call) -> None:
-    stream, asked = request.partition.streams.find(call.stream), typed(fields_in(request.payload), _Info)
+    stream, asked = request.partition.parts[Streams].find(call.stream), typed(fields_in(request.payload), _Info)
 
     def scan() -> Scan:
         subjects, total = (yield from _subjects(stream, asked)) if asked.subjects_filter else ({}, 0)
@@ -145,7 +147,7 @@ def _deleted(stream: Stream) -> Generator[int, None, list[int]]:
 
 
 def _changeable(request: Request, call: Call) -> Stream:
-    stream = request.partition.streams.find(call.stream)
+    stream = request.partition.parts[Streams].find(call.stream)
     if stream.config.sealed:
         raise JetStreamError(400, 10109, "invalid operation on sealed stream")
     return stream

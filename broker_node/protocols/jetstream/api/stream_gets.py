@@ -18,6 +18,7 @@ from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_r
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_headers import with_place
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
+from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter, is_literal, is_valid
 from mq9.clock import stored_ms
 from mq9.limits import (
@@ -122,7 +123,7 @@ def get_message(request: Request, call: Call) -> None:
     get = typed(fields_in(request.payload), Get)
     if get.is_empty or get.is_contradictory or get.batch or get.max_bytes or get.multi_last:
         raise bad_request()
-    stream = request.partition.streams.find(call.stream)
+    stream = request.partition.parts[Streams].find(call.stream)
 
     def scan() -> Scan:
         entry = yield from _find(stream, get)
@@ -145,7 +146,7 @@ def _status(code: int, text: str) -> JetStreamError:
 
 def get_directly(request: Request, call: Call) -> None:
     """Reply with the messages themselves. Errors are statuses."""
-    stream, subject = request.partition.streams.find(call.stream), call.rest
+    stream, subject = request.partition.parts[Streams].find(call.stream), call.rest
     if not stream.config.allow_direct:
         raise stream_not_found()
     is_key = subject and len(subject) <= STREAM_SUBJECT_BYTES_MAX and not request.payload and is_literal(subject)

@@ -10,14 +10,14 @@ A cluster without streams sends nothing.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 
 from broker_node.base.subjects import STREAM_PREFIX
-from broker_node.cluster.partitions import ServedPartitions
+from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.protocols.jetstream.streams.directory import Described, Directory, Done, SlotStreams
@@ -33,19 +33,6 @@ DESCRIBE: Final = b"$mq9.IN.STREAMS.DESCRIBE"
 
 _Replied = Callable[[Mq9Error | None, bytes], None]
 _encode: Final = msgspec.msgpack.encode
-
-
-class Requests(Protocol):
-    """Sends requests to other brokers (mailbox_router.py)."""
-
-    partitions_here: ServedPartitions
-
-    @property
-    def linked_nodes(self) -> Collection[str]: ...
-
-    def request_node(self, node: str, request: InternalRequest) -> None: ...
-
-    def request_slot(self, slot: int, subject: bytes, body: bytes, done: _Replied) -> None: ...
 
 
 class _Reading:

@@ -44,9 +44,9 @@ class Consumers:
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self.store = ConsumerStore(stream.mailbox.backend, stream.mailbox.id, stream.partition.clock)
-        self.items = stream.partition.consumer_items
+        self.items = stream.host.consumer_items
         self.by_name: dict[str, Consumer] = {}
-        self._places = stream.partition.consumer_places
+        self._places = stream.host.consumer_places
         self._unfiltered: dict[Consumer, None] = {}
         self._by_start: dict[bytes, dict[Consumer, None]] = {}  # the others, by `Filter.starts`
         self._removing = 0  # consumers whose removal is not durable yet

@@ -27,7 +27,7 @@ def _deliver(consumer: Consumer, ack_subject: bytes, room: int, bytes_max: int, 
         return 0, 0
     to, wanted = sender.only_request(now_s)
     room = min(room, wanted)
-    receive = consumer.partition.outlet.only_receiver(to, ack_subject % (0, 0, 0, 0, 0)) if room > 1 else None
+    receive = consumer.stream.host.outlet.only_receiver(to, ack_subject % (0, 0, 0, 0, 0)) if room > 1 else None
     if receive is None or backlog.first() <= unacked.after:
         return 0, 0
     seqs = backlog.lowest(room)

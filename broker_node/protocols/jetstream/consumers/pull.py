@@ -80,7 +80,7 @@ class Pull:
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
-        self._outlet = consumer.partition.outlet
+        self._outlet = consumer.stream.host.outlet
         self._requests: OrderedDict[_Request, None] = OrderedDict()
         self._no_wait: dict[_Request, None] = {}  # those that end when there are no more messages
         self._subjects: dict[bytes, int] = {}  # how many requests have each reply subject

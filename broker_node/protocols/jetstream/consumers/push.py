@@ -25,7 +25,7 @@ class Push:
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
-        self._outlet = consumer.partition.outlet
+        self._outlet = consumer.stream.host.outlet
         self._to = consumer.config.deliver_subject.encode()
         self.is_wanted = False
         self._is_refused = False  # no subscriber may read the stream

@@ -13,6 +13,7 @@ from broker_node.protocols.jetstream.streams.config import SECOND_NS, Source, St
 from broker_node.protocols.jetstream.streams.copy_reads import READ, Part, Read, on_read
 from broker_node.protocols.jetstream.streams.copy_writer import CopyWriter
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, converted
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import PAIR
 from broker_node.storage.interface import Table
@@ -30,7 +31,7 @@ _DIGEST_BYTES: Final = 16
 
 def check_places(partition: Partition, account: str, more: int) -> None:
     """Raise 10026 if the account cannot have so many more origins. Each causes work like a consumer, and counts as one."""
-    if more > 0 and not partition.consumer_places.has_room(account, more):
+    if more > 0 and not partition.parts[StreamHost].consumer_places.has_room(account, more):
         raise JetStreamError(400, 10026, "maximum consumers limit reached: each mirror and each source counts as a consumer")
 
 
@@ -47,7 +48,7 @@ class Copies:
         if self._stream.is_closed:
             return
         self._copiers = [Copier(self._stream, source) for source in config.origins]
-        self._stream.partition.consumer_places.add(self._stream.mailbox.definition.account, len(self._copiers))
+        self._stream.host.consumer_places.add(self._stream.mailbox.definition.account, len(self._copiers))
         if self._copiers and not config.sealed:
             self._stream.partition.hooks.call_soon(partial(self._start, self._copiers))  # the partition may still be loading
 
@@ -67,7 +68,7 @@ class Copies:
         for copier in self._copiers:
             if not copier.is_stopped:
                 copier.is_stopped = True
-                self._stream.partition.consumer_places.add(self._stream.mailbox.definition.account, -1)
+                self._stream.host.consumer_places.add(self._stream.mailbox.definition.account, -1)
 
     def info(self) -> dict[str, Any]:
         """The fields `mirror` and `sources` of STREAM.INFO."""
@@ -136,7 +137,7 @@ class Copier:
         read = Read(source.name, created_ms, position, source.patterns, source.opt_start_seq or 0, start_ms, consumer, may_wait)
         body, done = msgspec.msgpack.encode(read), partial(self._on_reply, read)
         if partition.slot is None:
-            on_read(partition, body, done)
+            on_read(self._stream.owner, body, done)
         else:
             partition.request_leader(self._origin, READ, body, done)
 

@@ -15,8 +15,8 @@ from mq9.errors import Mq9Error
 from mq9.limits import STREAM_COPY_BYTES, STREAM_COPY_WAIT_S, STREAM_STEP_ROWS
 
 if TYPE_CHECKING:
-    from broker_node.partition import Partition
     from broker_node.protocols.jetstream.streams.stream import Stream
+    from broker_node.protocols.jetstream.streams.streams import Streams
 
 READ: Final = b"STREAM.COPY"  # the subject of the request between brokers
 
@@ -57,25 +57,25 @@ class Part(msgspec.Struct, array_like=True):
     refusal: tuple[int, int, str] | None = None  # the arguments of a JetStreamError
 
 
-def on_read(partition: Partition, body: bytes, done: Replied) -> None:
+def on_read(streams: Streams, body: bytes, done: Replied) -> None:
     """Reply to a `Read`."""
     read = msgspec.msgpack.decode(body, type=Read)
-    stream = partition.streams.streams.get(read.origin)
+    stream = streams.streams.get(read.origin)
     is_current = stream is not None and (read.created_ms, read.position) == (_created_ms(stream), stream.last_seq)
     if stream is not None and is_current and read.may_wait:
         _Wait(stream, read, done)
     else:
-        _reply(partition, read, done)
+        _reply(streams, read, done)
 
 
 def _created_ms(stream: Stream) -> int:
     return stream.mailbox.definition.created_ms
 
 
-def _reply(partition: Partition, read: Read, done: Replied) -> None:
+def _reply(streams: Streams, read: Read, done: Replied) -> None:
     try:
-        partition.check_open()
-        part = _part(partition.streams.find(read.origin), read)
+        streams.partition.check_open()
+        part = _part(streams.find(read.origin), read)
     except Mq9Error as failure:
         refusal = converted(failure)
         part = Part(refusal=(refusal.status, refusal.err_code, refusal.text))
@@ -132,4 +132,4 @@ class _Wait:
     def _reply(self) -> None:
         if not self._stream.is_closed:
             self._stream.listeners.remove(self)
-        _reply(self._stream.partition, self._read, self._done)
+        _reply(self._stream.owner, self._read, self._done)

@@ -75,6 +75,7 @@ class Directory:
         self.slots: dict[int, SlotStreams] = {}
         self.served: dict[int, SlotDirectory] = {}  # the slots of this broker
         self.has_subjects = False
+        self.on_changed: Callable[[bool], None] = lambda _: None  # gets `has_subjects`
         self.requests = 0  # of clients of this broker, to the API
         self.errors = 0  # of requests to the API
         self._sizes = Shares(STREAM_DIRECTORY_BYTES_MAX)
@@ -129,6 +130,7 @@ class Directory:
             self._charges[name] = account, _size_of(name, subjects)
             self._sizes.add(*self._charges[name])
         self.has_subjects = bool(self._subscriptions)
+        self.on_changed(self.has_subjects)
 
     def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
         """Never called: the subscriptions only serve `stream_of`."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from broker_node.base.timers import Timer
 from broker_node.protocols.jetstream.streams.advisories import advise
 from broker_node.protocols.jetstream.streams.drafts import Publication
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from mq9.limits import STREAM_BATCH_IDLE_S
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class OpenBatches:
 
     def grow(self, batch: Batch, size_bytes: int) -> bool:
         """Count more memory for a batch. False if its account has none left."""
-        shares = self._partition.batch_bytes
+        shares = self._partition.parts[StreamHost].batch_bytes
         if not shares.has_room(batch.account, size_bytes):
             return False
         shares.add(batch.account, size_bytes)
@@ -87,7 +88,7 @@ class OpenBatches:
             return
         del self._batches[batch.key]
         self._count(batch, -1)
-        self._partition.batch_bytes.add(batch.account, -batch.size_bytes)
+        self._partition.parts[StreamHost].batch_bytes.add(batch.account, -batch.size_bytes)
         if batch.timer is not None:
             batch.timer.cancel()
         if reason and batch.key.is_atomic:

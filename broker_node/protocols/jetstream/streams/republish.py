@@ -37,9 +37,9 @@ class Republisher:
         if self._is_headers_only:
             more += b"Nats-Msg-Size: %d\r\n" % len(message.payload)
         header = with_place(message, stream.name, step.seq, stream.time_of(message.create_ms), more)
-        payload, outlet = b"" if self._is_headers_only else message.payload, stream.partition.outlet
+        payload, outlet = b"" if self._is_headers_only else message.payload, stream.host.outlet
         outlet.send(to, to, b"", header, payload)
-        stream.partition.mqtt_sessions.on_core_message(Publish(to, b"", header, payload))
+        stream.host.pass_to_sinks(Publish(to, b"", header, payload))
         if name not in passed and len(passed) < STREAM_COPY_HOPS_MAX:  # otherwise streams could pass it on without end
             line = b"mq9-republished-by: %b\r\n" % b" ".join([*passed, name])
             outlet.store(Publish(to, b"", with_lines(without_lines(header, _OF_FIRST_STREAM), line), payload))

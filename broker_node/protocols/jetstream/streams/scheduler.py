@@ -16,6 +16,7 @@ from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.protocols.jetstream.streams.config import timestamp
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.schedule_times import is_single, next_ms
 from broker_node.protocols.jetstream.streams.storing import Options, check_message, check_options, check_room, store
 from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in
@@ -121,7 +122,7 @@ class Scheduler:
 
     def check_room(self, count: int) -> None:
         """Raise LIMIT_EXCEEDED unless the stream can have so many more schedules."""
-        if count and not self._partition.schedule_places.has_room(self._account, count):
+        if count and not self._partition.parts[StreamHost].schedule_places.has_room(self._account, count):
             raise error("LIMIT_EXCEEDED", reason="schedules in the streams of this broker")
 
     def on_staged(self, seq: int, options: Options, due_ms: int, author: Author | None) -> None:
@@ -144,7 +145,7 @@ class Scheduler:
         if (previous := self._schedules.get(seq)) is not None:
             self._queue.remove((previous.due_ms, seq))
         else:
-            self._partition.schedule_places.add(self._account)
+            self._partition.parts[StreamHost].schedule_places.add(self._account)
         self._schedules[seq] = schedule
         self._queue.add((schedule.due_ms, seq))
         self._stream.writer.on_remove = self._delete
@@ -152,7 +153,7 @@ class Scheduler:
     def _forget(self, seq: int) -> None:
         self._queue.remove((self._schedules.pop(seq).due_ms, seq))
         self._failing.discard(seq)
-        self._partition.schedule_places.add(self._account, -1)
+        self._partition.parts[StreamHost].schedule_places.add(self._account, -1)
 
     def _set(self, seq: int, schedule: _Schedule) -> None:
         self._keep(seq, schedule)

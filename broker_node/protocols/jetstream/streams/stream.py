@@ -15,6 +15,7 @@ from broker_node.protocols.jetstream.streams.api_levels import with_levels
 from broker_node.protocols.jetstream.streams.config import StreamConfig, stored_config, timestamp
 from broker_node.protocols.jetstream.streams.copies import Copies
 from broker_node.protocols.jetstream.streams.errors import stream_not_found
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.open_batches import OpenBatches
 from broker_node.protocols.jetstream.streams.republish import Republisher
 from broker_node.protocols.jetstream.streams.scheduler import Scheduler
@@ -30,6 +31,7 @@ from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:
     from broker_node.partition import Partition
+    from broker_node.protocols.jetstream.streams.streams import Streams
 
 log = logging.getLogger("mq9.streams")
 
@@ -47,9 +49,11 @@ class Listener(Protocol):
 class Stream(StreamReader):
     """A mailbox that is a stream. It stays in memory while its partition is open."""
 
-    def __init__(self, partition: Partition, mailbox: Mailbox) -> None:
-        super().__init__(StreamWriter(mailbox, partition.reader, self._on_durable))
-        self.partition: Partition = partition
+    def __init__(self, owner: Streams, mailbox: Mailbox) -> None:
+        super().__init__(StreamWriter(mailbox, owner.partition.reader, self._on_durable))
+        self.owner: Streams = owner
+        self.host: StreamHost = owner.host
+        self.partition: Partition = owner.partition
         self.name = mailbox.address.removeprefix(STREAM_PREFIX).decode()
         self.listeners: list[Listener] = []
         self.resumed: dict[int, None] = {}  # see resumption.py
@@ -176,7 +180,7 @@ class Stream(StreamReader):
 
     def on_retired(self) -> None:
         """The removal of the mailbox is staged."""
-        self.partition.streams.on_retired(self)
+        self.owner.on_retired(self)
 
     def expire(self, seqs: list[int]) -> None:
         """The time to live of these messages is over."""

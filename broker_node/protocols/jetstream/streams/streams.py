@@ -8,12 +8,15 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from broker_node.extension import PartitionPart
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import FOREVER, STREAM_PREFIX, Definition, Mailbox
 from broker_node.protocols.jetstream.streams.advisories import advise_stream
 from broker_node.protocols.jetstream.streams.config import StreamConfig, check_new, updated
 from broker_node.protocols.jetstream.streams.copies import check_places
+from broker_node.protocols.jetstream.streams.directory import SlotDirectory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, stream_not_found
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_key
@@ -28,34 +31,37 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.streams")
 
 
-class Streams:
+class Streams(PartitionPart):
     """All streams of one partition."""
 
-    def __init__(self, partition: Partition) -> None:
-        self._partition = partition
+    def __init__(self, partition: Partition, host: StreamHost) -> None:
+        self.partition = partition
+        self.host = host
+        self.directory = SlotDirectory(host.directory, partition.slot, partition.durable.commit, self.info_of)
         self.streams: dict[str, Stream] = {}
 
-    def load(self) -> None:
-        """Open the stored streams. The partition calls this before it serves clients."""
-        partition = self._partition
+    def start(self) -> None:
+        """Open the stored streams."""
+        partition = self.partition
         for slot in range(SLOTS) if partition.slot is None else (partition.slot,):
             start = mailbox_key(STREAM_PREFIX, slot)
             for key in partition.durable.store.keys(Table.MAILBOX, start, start + b"\xff", 1 << 30):
                 self._load(key[2:])
         for name, stream in self.streams.items():
-            partition.directory.set(name, stream.config.patterns, stream.mailbox.definition.account)
+            self.directory.set(name, stream.config.patterns, stream.mailbox.definition.account)
+        self.directory.open()
 
     def _load(self, address: bytes) -> None:
         try:
-            self._partition.mailboxes.lookup(address)  # this calls `on_active`
+            self.partition.mailboxes.lookup(address)  # this calls `on_active`
         except StorageError as failure:
             log.error("a stream cannot be opened: %s; run `mq9 verify`", failure.text)  # noqa: TRY400  # damaged data, not a bug
 
     def on_active(self, mailbox: Mailbox) -> None:
-        """The mailbox of a stream was created or loaded."""
-        mailbox.stream = stream = Stream(self._partition, mailbox)
-        self.streams[stream.name] = stream
-        stream.trimmer.start()
+        if mailbox.definition.stream:
+            mailbox.stream = stream = Stream(self, mailbox)
+            self.streams[stream.name] = stream
+            stream.trimmer.start()
 
     def find(self, name: str) -> Stream:
         """The stream with this name. Raises 10059."""
@@ -68,8 +74,15 @@ class Streams:
         """The body of STREAM.INFO; empty if the stream does not exist."""
         return self.streams[name].info() if name in self.streams else {}
 
+    def has_moving_clients(self) -> bool:
+        return any(stream.consumers.has_absent_clients() for stream in self.streams.values())
+
+    def prepare_hand_over(self) -> None:
+        for stream in self.streams.values():
+            stream.consumers.save()
+
     def close(self) -> None:
-        """The partition closes."""
+        self.directory.close()
         for stream in self.streams.values():
             stream.close(is_deleted=False)
 
@@ -85,9 +98,9 @@ class Streams:
             except Mq9Error as raised:
                 done(raised)
 
-        audit = self._partition.audit
+        audit = self.partition.audit
         then = audit.bind(then) if audit is not None else then
-        self._partition.directory.reserve(config.name, config.patterns, on_reserved, account)
+        self.directory.reserve(config.name, config.patterns, on_reserved, account)
 
     # --- Creating -------------------------------------------------------------------------------------------------
 
@@ -100,7 +113,7 @@ class Streams:
             self._reserve(config, account.name, partial(self._create, config, account, author, done), done)
 
     def _create(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
-        partition, address = self._partition, STREAM_PREFIX + config.name.encode()
+        partition, address = self.partition, STREAM_PREFIX + config.name.encode()
         is_taken = partition.mailboxes.lookup(address) is not None
         existing = self.streams.get(config.name)
         if existing is not None and existing.config == config:
@@ -119,7 +132,7 @@ class Streams:
 
         def on_durable(failure: Mq9Error | None) -> None:
             if failure is None:
-                partition.directory.set(config.name, config.patterns, account.name)
+                self.directory.set(config.name, config.patterns, account.name)
                 advise_stream(partition, config.name, "create")
             else:
                 self._forget(stream)
@@ -145,15 +158,15 @@ class Streams:
             raise stream.closed_error()
         old, new = stream.config, updated(stream.config, config)
         stream.consumers.check_limits(new.consumer_limits)
-        check_places(self._partition, stream.mailbox.definition.account, len(new.origins) - len(old.origins))
+        check_places(self.partition, stream.mailbox.definition.account, len(new.origins) - len(old.origins))
         is_lower = new.max_msgs_per_subject > 0 and not 0 < old.max_msgs_per_subject <= new.max_msgs_per_subject
 
         def on_durable(failure: Mq9Error | None) -> None:
             if failure is not None:
                 done(failure)
                 return
-            self._partition.directory.set(stream.name, new.patterns, stream.mailbox.definition.account)
-            advise_stream(self._partition, stream.name, "modify")
+            self.directory.set(stream.name, new.patterns, stream.mailbox.definition.account)
+            advise_stream(self.partition, stream.name, "modify")
             if new.retention != old.retention and not stream.is_closed:
                 stream.consumers.search_unneeded()
             stream.trimmer.run_in_turn(stream.trimmer.apply_limits(of_subjects=is_lower), done)
@@ -174,13 +187,13 @@ class Streams:
 
     def _on_deleted(self, failure: Mq9Error | None, stream: Stream) -> None:
         if failure is None:
-            advise_stream(self._partition, stream.name, "delete")
+            advise_stream(self.partition, stream.name, "delete")
         if failure is not None:  # later completions may still have to forget a new stream with this name
-            self._partition.hooks.call_soon(partial(self._restore, stream.mailbox.address))
+            self.partition.hooks.call_soon(partial(self._restore, stream.mailbox.address))
         elif stream.name not in self.streams or self.streams[stream.name].mailbox.backend is stream.mailbox.backend:
-            self._partition.directory.remove(stream.name)  # a new stream in the other backend can be durable already
+            self.directory.remove(stream.name)  # a new stream in the other backend can be durable already
 
     def _restore(self, address: bytes) -> None:
         with suppress(Mq9Error):
-            self._partition.check_open()
+            self.partition.check_open()
             self._load(address)

@@ -21,10 +21,10 @@ from typing import Final
 import msgspec
 
 from broker_node.base.loop_hooks import LoopHooks
+from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.mailboxes import ignore_result
-from broker_node.protocols.jetstream.cluster.directory_copies import Requests
 from broker_node.protocols.mqtt.sessions.session_filters import Entry
 from broker_node.protocols.mqtt.sessions.session_host import Done, Update
 from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, NO_VERSION, Replied, Result, SessionRequest, Version

@@ -5,7 +5,7 @@ The leader of a slot is the only source for its filters. protocols/mqtt/sessions
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -62,6 +62,7 @@ class FilterDirectory:
 
     def __init__(self) -> None:
         self.count = 0
+        self.on_changed: Callable[[bool], None] = lambda _: None  # gets whether there are filters
         self.slots: dict[int, SlotFilters] = {}
         self._subjects = Sublist()
 
@@ -101,6 +102,7 @@ class FilterDirectory:
                 routes[key] = route = _Route(entry)
                 for sub in route.subscriptions:
                     self._subjects.add(sub)
+        self.on_changed(self.count > 0)
 
     def replace(self, slot: int, version: Version, entries: list[Entry]) -> None:
         """The slot has exactly these filters."""

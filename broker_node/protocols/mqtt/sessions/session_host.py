@@ -14,7 +14,6 @@ from broker_node.protocols.mqtt.sessions.session_rows import Replied, SessionReq
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.limits import MQTT_FILTER_BYTES_MAX
-from mq9.nats.frames import Publish as Message
 from mq9.shares import Shares
 
 if TYPE_CHECKING:
@@ -78,7 +77,6 @@ class SessionHost:
     publish_will: Callable[[Will, bytes, Done], None]  # also gets the address of its session
     remove_groups: Callable[[bytes, Iterable[str]], None]  # of an ended session, in the mailboxes that its patterns name
     on_taken: Callable[[bytes, Version], None]  # see `Update.taken`
-    on_core_message: Callable[[Message], int]  # for a publication of the broker itself
     brokers: Brokers = field(init=False)
     process: int = field(default_factory=lambda: secrets.randbits(63))
     directory: FilterDirectory = field(default_factory=FilterDirectory)

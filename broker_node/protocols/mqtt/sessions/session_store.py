@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from broker_node.base.timers import Timer
+from broker_node.extension import PartitionPart
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import UNTIL_ACKED, Definition, Mailbox
 from broker_node.protocols.mqtt.sessions.overview import details_of, summary_of
@@ -77,7 +78,7 @@ class _Step:
     waits: bool = False  # for the other brokers
 
 
-class SlotSessions:
+class SlotSessions(PartitionPart):
     """The sessions of a slot, or outside a cluster of all slots."""
 
     def __init__(self, partition: Partition, host: SessionHost) -> None:
@@ -87,7 +88,6 @@ class SlotSessions:
         self.is_used = False  # the slot has had a session since it was opened
         self._partition = partition
         self._host = host
-        self.on_core_message = host.on_core_message
         self._slot = partition.slot or 0
         self._commit = partition.durable.commit
         self._rows = Rows(partition)
@@ -126,7 +126,15 @@ class SlotSessions:
         except Mq9Error as failure:
             done(self._partition.client_error(failure), NO_RESULT)
 
-    def describe(self, address: bytes, queue: Mailbox | None = None) -> dict[str, Any]:
+    def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
+        """Only operators find a queue, by its id."""
+        return {"mqtt": self._describe(mailbox.address, mailbox)} if mailbox.definition.is_mqtt_queue else {}
+
+    def search(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]:
+        session = self._describe(address)
+        return {"mqtt": session} if session and has_text(session["client_id"].encode()) else {}
+
+    def _describe(self, address: bytes, queue: Mailbox | None = None) -> dict[str, Any]:
         """A session for operators; empty if there is none. With its `queue`, also its filters and next messages."""
         session, clock = self._sessions.get(address), self._partition.clock
         if session is None:
@@ -346,10 +354,10 @@ class SlotSessions:
             if session.timer is None or session.timer.call is None:
                 session.timer = self._partition.timers.at(self._partition.clock.monotonic_s(), self._abandon, address)
 
-    def on_removed(self, queue: Mailbox) -> None:
-        """A queue was removed. If an operator has done it, the session ends too."""
-        if queue.address in self._sessions:
-            self._stage(queue.address, self._end)
+    def on_removed(self, mailbox: Mailbox) -> None:
+        """If an operator has removed a queue, its session ends too."""
+        if mailbox.definition.is_mqtt_queue and mailbox.address in self._sessions:
+            self._stage(mailbox.address, self._end)
 
     # --- After the commit -----------------------------------------------------------------------------------------
 

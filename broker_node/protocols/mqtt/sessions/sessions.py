@@ -99,13 +99,12 @@ class MqttSessions:
     """The sessions of the connections of this broker, and the way to those of the others."""
 
     def __init__(self, broker: Broker) -> None:
-        self.host = SessionHost(
-            broker.clock, self._publish_will, partial(remove_groups, broker), self._on_taken, self.on_core_message
-        )
+        self.host = SessionHost(broker.clock, self._publish_will, partial(remove_groups, broker), self._on_taken)
         self.host.brokers = _OneBroker(self.host)
         self.directory = self.host.directory
+        self.directory.on_changed = partial(broker.publisher.use, self)
         self.copies = Copies(self.host, broker.hooks)
-        self._broker = broker
+        self.broker = broker
         self._numbers = itertools.count(1)
         self._connections: dict[bytes, list[ConnectedSession]] = {}  # by address; also those that wait for `Open`
         self._unsaved_ends: dict[int, list[Change]] = {}  # by slot
@@ -205,7 +204,7 @@ class MqttSessions:
         """Until the leader knows that the connection has ended, the session does not expire."""
         slot = self.host.brokers.slot_of(change.address)
         if slot not in self._unsaved_ends:
-            self._broker.hooks.call_later(MQTT_RETRY_S, partial(self._probe, slot))
+            self.broker.hooks.call_later(MQTT_RETRY_S, partial(self._probe, slot))
         self._unsaved_ends.setdefault(slot, []).append(change)
 
     def _probe(self, slot: int) -> None:
@@ -213,8 +212,8 @@ class MqttSessions:
             if failure is None:
                 for change in self._unsaved_ends.pop(slot)[1:]:
                     self.send(change, ignore_result)
-            elif not self._broker.is_closed:
-                self._broker.hooks.call_later(MQTT_RETRY_S, partial(self._probe, slot))
+            elif not self.broker.is_closed:
+                self.broker.hooks.call_later(MQTT_RETRY_S, partial(self._probe, slot))
 
         self.host.brokers.request(slot, self._unsaved_ends[slot][0], on_replied)
 
@@ -233,8 +232,21 @@ class MqttSessions:
         qos = flags_in(message.header)[0] if self.directory.count and len(message.header) <= HEADERS_BYTES_MAX else 0
         return self.copies.add(Publication(message, qos, b"", ignore_result)) if qos else 0
 
+    def wants(self, subject: bytes) -> bool:
+        """With the next three methods, the sessions are a `Sink` of the publisher."""
+        return bool(self.directory.match(subject))
+
+    def replies_to(self, subject: bytes) -> bool:
+        return False
+
+    def take(self, client: Client, message: Message) -> bool:
+        return self.on_core_message(message) > 0
+
+    def take_run(self, client: Client, run: list[Message]) -> bool:
+        return self.wants(run[0].subject) and sum(map(self.on_core_message, run)) > 0
+
     def _publish_will(self, will: Will, address: bytes, done: Done) -> None:
-        publish_will(self._broker, will.packet, will.author, will.actor, address, done)
+        publish_will(self, will.packet, will.author, will.actor, address, done)
 
 
 def _on_checked(sessions: list[ConnectedSession], _: Mq9Error | None, result: Result) -> None:

@@ -1,4 +1,4 @@
-"""The page /jsz: streams and their consumers, with the names and types of nats-server.
+"""Streams and their consumers in the metrics, and on the page /jsz, with the names and types of nats-server.
 
 The monitoring port has no login. So the page names a stream only if everybody who reaches this port could also list it as a
 client, or if its metadata make it public. It never shows the subject to which a consumer delivers: that can be a private inbox.
@@ -10,7 +10,10 @@ from collections.abc import Iterator
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
+from broker_node.broker import Broker
 from broker_node.monitor.pages import Page, Query, Server, name_of
+from broker_node.protocols.jetstream.streams.streams import Streams
+from broker_node.server_extension import Measure
 from mq9.errors import StorageError
 from mq9.limits import SCAN_ROWS
 from mq9.monitor.queries import is_set
@@ -27,6 +30,27 @@ _STREAM_CONFIG: Final = ("name", "subjects", "retention", "storage", "discard", 
 _CONSUMER_CONFIG: Final = ("durable_name", "deliver_policy", "ack_policy", "ack_wait", "max_deliver", "max_ack_pending")
 
 
+def served_streams(broker: Broker) -> list[Stream]:
+    """The streams of all partitions."""
+    return [stream for partition in broker.cluster.partitions() for stream in partition.parts[Streams].streams.values()]
+
+
+def consumer_metrics(broker: Broker) -> Iterator[Measure]:
+    """The backlog of the durable consumers of the streams that this broker leads."""
+    pending = unacked = lag_max = 0
+    for stream in served_streams(broker):
+        for consumer in stream.consumers.by_name.values():
+            if consumer.config.durable_name:
+                pending += consumer.backlog.count
+                unacked += len(consumer.unacked.open)
+                lag_max = max(lag_max, consumer.backlog.count + len(consumer.unacked.open))
+    yield Measure("mq9_consumer_pending_messages", "Messages of streams that wait for a durable consumer.", pending)
+    yield Measure(
+        "mq9_consumer_unacked_messages", "Messages that durable consumers have delivered, without an ACK so far.", unacked
+    )
+    yield Measure("mq9_consumer_lag_max", "Pending and unacknowledged messages of the durable consumer that has most.", lag_max)
+
+
 def own_query(server: Server, query: Query) -> Query:
     """The parameters for `own_streams` of each broker. The broker with the monitoring port decides which names it shows."""
     settings = server.clients.settings
@@ -38,8 +62,7 @@ def own_query(server: Server, query: Query) -> Query:
 
 def own_streams(server: Server, query: Query) -> Page:
     """One row for each stream that this broker serves: its numbers, and `detail` if the page shows it."""
-    streams = [stream for partition in server.broker.cluster.partitions() for stream in partition.streams.streams.values()]
-    return {"rows": _rows(streams, query, {"leader": name_of(server)})}
+    return {"rows": _rows(served_streams(server.broker), query, {"leader": name_of(server)})}
 
 
 def _rows(streams: list[Stream], query: Query, cluster: Page) -> Iterator[Page | None]:

@@ -1,0 +1,27 @@
+"""What an extension (broker_node/extension.py) can do in a cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from broker_node.extension import Extension
+
+if TYPE_CHECKING:  # a single broker does not load the code of clusters
+    from broker_node.cluster.routing.mailbox_router import MailboxRouter
+    from broker_node.cluster.view import ClusterView, PeerLink
+
+
+class ClusterExtension(Extension):
+    """Outside a cluster, none of these methods is called."""
+
+    def join(self, router: MailboxRouter, view: ClusterView) -> None:
+        """No link or partition is open yet. Add requests between brokers to `router.internal_handlers` or `router.notices`."""
+
+    def on_leader(self, slot: int) -> None:
+        """The slot has a new leader, or a new epoch."""
+
+    def on_link_up(self, link: PeerLink) -> None:
+        """This broker has opened a link."""
+
+    def on_link_down(self, link: PeerLink) -> None:
+        """A link has closed, whichever broker had opened it."""

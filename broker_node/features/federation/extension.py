@@ -1,0 +1,97 @@
+"""Attaches federation to a broker. Without --cluster-name, it has only commands that say so, and metrics without values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, ClassVar, Final
+
+import anyio
+from msgspec.structs import asdict
+
+from broker_node.broker import Broker
+from broker_node.client import Client
+from broker_node.cluster.extension import ClusterExtension
+from broker_node.commands.request import Command, Permission, Repeat, Scope
+from broker_node.features.federation import peer_data, peer_hello, peer_status
+from broker_node.features.federation.dialer import Dialer, dialers_of
+from broker_node.features.federation.federation import Federation
+from broker_node.monitor.pages import Page, Server
+from broker_node.partition import Partition
+from broker_node.server_extension import Measure, ServerExtension, ServerHost
+
+if TYPE_CHECKING:
+    from broker_node.cluster.routing.mailbox_router import MailboxRouter
+    from broker_node.cluster.view import ClusterView
+
+# field of `PeerStatus` -> metric, description, and whether it is a counter. The label `peer` is a name in --peers.
+_METRICS: Final = {
+    "connected": ("mq9_peer_connected", "1 while this broker can reach the other cluster.", False),
+    "waiting_messages": ("mq9_peer_waiting_messages", "Messages in the outbox for the other cluster.", False),
+    "waiting_bytes": ("mq9_peer_waiting_bytes", "Their size, as --peer-max-bytes counts it.", False),
+    "oldest_s": ("mq9_peer_oldest_seconds", "Age of the oldest of them.", False),
+    "sent": ("mq9_peer_sent_messages", "Messages that the other cluster has accepted.", True),
+    "refused": ("mq9_peer_refused_messages", "Messages that have moved to the mailbox refused.NAME.", True),
+    "expired": ("mq9_peer_expired_messages", "Messages whose time to live has ended in the outbox.", True),
+    "received": ("mq9_peer_received_messages", "Messages from the other cluster that this broker has stored.", True),
+}
+
+
+class FederationExtension(ClusterExtension, ServerExtension):
+    """Passes the events of the broker to its `Federation`, if it has one."""
+
+    commands: ClassVar = {
+        (b"PEER", b"HELLO"): Command(peer_hello.handle, Scope.BROKER, None),  # only the users that --peers names
+        (b"PEER", b"DATA"): Command(peer_data.handle, Scope.BROKER, None),
+        (b"PEER", b"STATUS"): Command(peer_status.handle, Scope.BROKER, Permission.RECEIVE, b"$peers", Repeat.ALWAYS),
+    }
+
+    def __init__(self, broker: Broker) -> None:
+        super().__init__(broker)
+        names = broker.access.names
+        self.rewriter = self._federation = broker.parts.add(Federation(broker, names)) if names is not None else None
+        self._dialers: list[Dialer] = []
+
+    def join(self, router: MailboxRouter, view: ClusterView) -> None:
+        if self._federation is not None:
+            self._federation.join(router)
+
+    def open(self, partition: Partition) -> None:
+        if self._federation is not None:
+            self._federation.on_partition(partition)
+
+    def start(self) -> None:
+        if self._federation is not None:
+            self._federation.start()
+
+    def on_client_closed(self, client: Client) -> None:
+        if self._federation is not None:
+            self._federation.client_closed(client)
+
+    def close(self) -> None:
+        if self._federation is not None:
+            self._federation.close()
+
+    async def listen(self, server: ServerHost) -> None:
+        self._dialers = dialers_of(self._federation, server.settings)
+        if self._federation is not None and server.node is not None:
+            server.node.session.other_clusters = self._federation.own_status
+
+    async def run(self) -> None:
+        async with anyio.create_task_group() as tasks:
+            for dialer in self._dialers:
+                tasks.start_soon(dialer.run)
+
+    def metrics(self) -> Iterator[Measure]:
+        statuses = self._federation.own_status() if self._federation is not None else []
+        for field, (name, doc, is_counter) in _METRICS.items():
+            yield Measure(name, doc, {each.name: getattr(each, field) for each in statuses}, is_counter, "peer")
+        limit = self.broker.settings.peer_max_bytes if statuses else None
+        yield Measure("mq9_peer_limit_bytes", "Size of the outbox for each other cluster.", limit)
+
+    def page_fields(self, server: Server, path: str) -> Page:
+        if self._federation is None or path != "/backlogz":
+            return {}
+        return {"other_clusters": [asdict(each) for each in self._federation.status()]}
+
+
+EXTENSION: Final = FederationExtension

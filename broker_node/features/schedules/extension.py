@@ -1,0 +1,30 @@
+"""Attaches schedules to a broker."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from broker_node.commands.request import Command, Permission, Repeat, Scope
+from broker_node.extension import Extension
+from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_set, store
+from broker_node.features.schedules.schedules import Schedules
+from broker_node.partition import Partition
+from broker_node.storage.interface import Table
+
+
+class ScheduleExtension(Extension):
+    """Each partition runs the schedules of its mailboxes."""
+
+    commands: ClassVar = {
+        (b"SCHEDULE", b"SET"): Command(schedule_set.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+        (b"SCHEDULE", b"LIST"): Command(schedule_list.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+        (b"SCHEDULE", b"PAUSE"): Command(schedule_pause.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+        (b"SCHEDULE", b"REMOVE"): Command(schedule_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+    }
+
+    def open(self, partition: Partition) -> Schedules:
+        partition.reclaimer.before_deletion[Table.SCHEDULE] = store.stage_removal
+        return Schedules(partition.writer, partition.sends)
+
+
+EXTENSION: Final = ScheduleExtension

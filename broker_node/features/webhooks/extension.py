@@ -1,0 +1,39 @@
+"""Attaches webhooks to a broker."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from broker_node.broker import Broker
+from broker_node.commands.request import Command, Permission, Repeat, Scope
+from broker_node.extension import Extension
+from broker_node.features.webhooks import webhook_get, webhook_remove, webhook_set
+from broker_node.features.webhooks.calls import WebhookCalls
+from broker_node.features.webhooks.sender import HttpSender
+from broker_node.features.webhooks.webhooks import Webhooks
+from broker_node.partition import Partition
+from mq9.networks import parse_networks
+
+
+class WebhookExtension(Extension):
+    """Each partition decides when its mailboxes call. All share the limits of the HTTP calls."""
+
+    commands: ClassVar = {
+        (b"WEBHOOK", b"SET"): Command(webhook_set.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+        (b"WEBHOOK", b"GET"): Command(webhook_get.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+        (b"WEBHOOK", b"REMOVE"): Command(webhook_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+    }
+
+    def __init__(self, broker: Broker) -> None:
+        super().__init__(broker)
+        networks = parse_networks(broker.settings.webhook_networks, "--webhook-networks")
+        self._calls = broker.parts.add(WebhookCalls(networks, HttpSender(networks, broker.hooks.call_soon_threadsafe)))
+
+    def open(self, partition: Partition) -> Webhooks:
+        return Webhooks(partition.groups, partition.fetcher.taker.fair, self._calls)
+
+    def close(self) -> None:
+        self._calls.close()
+
+
+EXTENSION: Final = WebhookExtension

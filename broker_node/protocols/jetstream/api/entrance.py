@@ -1,0 +1,88 @@
+"""Where the requests of JetStream clients, and the publications to the subjects of streams, become requests of the broker."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from broker_node.base.subjects import JS_API_PREFIX, JS_PREFIX, JS_REQUESTS
+from broker_node.broker import Broker
+from broker_node.client import Client, ReplyToRun
+from broker_node.commands.forwardable import NullClient
+from broker_node.commands.request import Request, Route
+from broker_node.protocols.jetstream.api import grants, routes, runs
+from broker_node.protocols.jetstream.streams.directory import Directory
+from mq9.nats.frames import Publish
+
+_PULL_PREFIX: Final = JS_API_PREFIX + b"CONSUMER.MSG.NEXT."
+
+
+class StreamEntrance:
+    """The `Api` and the `Sink` of JetStream. No method raises."""
+
+    prefixes = JS_REQUESTS
+
+    def __init__(self, broker: Broker, directory: Directory) -> None:
+        self._broker = broker
+        self._directory = directory
+        directory.on_changed = partial(broker.publisher.use, self)
+
+    def on_message(self, client: Client, message: Publish, stream: bytes = b"") -> None:
+        """A request, or a permitted message that `stream` stores."""
+        if stream:
+            self._broker.on_request(client, routes.publication_route(stream, message.subject, message.header), message, None)
+        else:
+            self._broker.on_request(client, routes.resolve(message.subject, message.payload), message, self._admit)
+
+    def _admit(self, request: Request) -> None:
+        self._directory.requests += request.subject.startswith(JS_API_PREFIX)
+        grants.admit(request)
+        self._broker.core.announce()  # the leader of the stream must know where the client expects its messages
+
+    def store_own(self, message: Publish, stream: bytes) -> None:
+        """Store a message of the broker itself, such as an advisory."""
+        if not self._broker.is_closed:
+            self.on_message(NullClient(), message, stream)
+
+    def pass_to_sinks(self, message: Publish) -> None:
+        """Give a message of the broker itself to the other extensions."""
+        for sink in self._broker.publisher.sinks:
+            if sink is not self:
+                sink.take(NullClient(), message)
+
+    # --- Requests -------------------------------------------------------------------------------------------------
+
+    def on_request(self, client: Client, message: Publish, *, wants_echo: bool) -> None:
+        if client.access is None and message.subject.startswith(JS_API_PREFIX):  # as in nats-server, to follow requests
+            self._broker.core.show(message, None if wants_echo else client)
+        self.on_message(client, message)
+
+    def process_run(self, client: Client, reply: ReplyToRun, run: list[Publish]) -> int:
+        for sink in self._broker.publisher.sinks:
+            if sink is not self and any(sink.wants(message.subject) for message in run):
+                return 0
+        return runs.process(self._broker, client, reply, run)
+
+    def may_wait(self, subject: bytes) -> bool:
+        return subject.startswith(_PULL_PREFIX)
+
+    def resolve(self, subject: bytes) -> Route | None:
+        return routes.resolve(subject) if subject.startswith(JS_PREFIX) else None
+
+    # --- Publications ---------------------------------------------------------------------------------------------
+
+    def wants(self, subject: bytes) -> bool:
+        return bool(self._directory.stream_of(subject))
+
+    replies_to = wants
+
+    def take(self, client: Client, message: Publish) -> bool:
+        if stream := self._directory.stream_of(message.subject):
+            self.on_message(client, message, stream)
+        return bool(stream)
+
+    def take_run(self, client: Client, run: list[Publish]) -> bool:
+        if stream := self._directory.stream_of(run[0].subject):
+            for message in run[runs.store_published(self._broker, client, run, stream) :]:
+                self.on_message(client, message, stream)
+        return bool(stream)

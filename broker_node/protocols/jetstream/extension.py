@@ -1,0 +1,98 @@
+"""Attaches JetStream to a broker."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from broker_node.broker import Broker
+from broker_node.client import Client
+from broker_node.clients.base_session import AnySession
+from broker_node.clients.session import Session
+from broker_node.cluster.extension import ClusterExtension
+from broker_node.partition import Partition
+from broker_node.protocols.jetstream import monitoring
+from broker_node.protocols.jetstream.api.entrance import StreamEntrance
+from broker_node.protocols.jetstream.consumers.outlet import Outlet
+from broker_node.protocols.jetstream.streams import copy_reads
+from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
+from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.protocols.jetstream.streams.host import StreamHost
+from broker_node.protocols.jetstream.streams.streams import Streams
+from broker_node.server_extension import JoinedPage, Measure, ServerExtension
+
+if TYPE_CHECKING:
+    from broker_node.cluster.routing.mailbox_router import MailboxRouter
+    from broker_node.cluster.view import ClusterView, PeerLink
+    from broker_node.protocols.jetstream.cluster.deliveries import RemoteDeliveries
+    from broker_node.protocols.jetstream.cluster.directory_copies import DirectoryCopies
+
+
+class JetStreamExtension(ClusterExtension, ServerExtension):
+    """Each partition has its streams. The broker knows the subjects of all streams."""
+
+    info: ClassVar = {"jetstream": True, "api_lvl": API_LEVEL}
+    pages: ClassVar = {"/jsz": JoinedPage(monitoring.own_query, monitoring.own_streams, monitoring.jsz)}
+    _copies: DirectoryCopies  # only in a cluster
+
+    def __init__(self, broker: Broker) -> None:
+        super().__init__(broker)
+        directory = broker.parts.add(Directory(broker.hooks))
+        self.api = entrance = broker.parts.add(StreamEntrance(broker, directory))
+        outlet = Outlet(broker.core.sublist, broker.hooks, directory, entrance.store_own, entrance.on_message)
+        self._host = broker.parts.add(StreamHost(directory, outlet, entrance.pass_to_sinks))
+        self._deliveries: RemoteDeliveries | None = None
+
+    def open(self, partition: Partition) -> Streams:
+        return Streams(partition, partition.parts.add(self._host))
+
+    def on_client_writable(self, client: Client) -> None:
+        self._host.outlet.on_client_changed(client)
+
+    def on_client_closed(self, client: Client) -> None:
+        self._host.outlet.on_client_changed(client)
+
+    # --- In a cluster ---------------------------------------------------------------------------------------------
+
+    def join(self, router: MailboxRouter, view: ClusterView) -> None:
+        from broker_node.cluster.pubsub.router import ClusterRouter  # noqa: PLC0415  # a single broker does not load it
+        from broker_node.protocols.jetstream.cluster import deliveries, directory_copies  # noqa: PLC0415  # as above
+
+        def on_read(slot: int, body: bytes, done: copy_reads.Replied) -> None:
+            copy_reads.on_read(router.partition(slot).parts[Streams], body, done)
+
+        broker = self.broker
+        self._copies = directory_copies.DirectoryCopies(self._host.directory, view, router, broker.clock)
+        router.internal_handlers.update({copy_reads.READ: on_read, **self._copies.handlers})
+        if isinstance(broker.core, ClusterRouter):
+            self._deliveries = deliveries.RemoteDeliveries(self._host.outlet, broker.core.interest, broker.hooks)
+            router.notices.update(self._deliveries.notices)
+
+    def on_leader(self, slot: int) -> None:
+        self._copies.on_leader(slot)
+
+    def on_link_up(self, link: PeerLink) -> None:
+        self._copies.on_link_up(link.node)
+
+    def on_link_down(self, link: PeerLink) -> None:
+        if self._deliveries is not None:
+            self._deliveries.on_link_down(link)
+
+    # --- In a server ----------------------------------------------------------------------------------------------
+
+    def metrics(self) -> Iterator[Measure]:
+        return monitoring.consumer_metrics(self.broker)
+
+    def on_clients_leaving(self, sessions: Collection[AnySession], *, can_move: bool) -> None:
+        """Tell these clients that their requests to consumers have ended. nats-py ignores this, so its requests follow it."""
+        leaving: set[object] = {each for each in sessions if not (can_move and isinstance(each, Session) and each.is_nats_py)}
+
+        def is_leaving(reply_to: bytes) -> bool:
+            match = self.broker.core.sublist.match(reply_to)
+            return match is not None and any(sub.client in leaving for sub in match.plain)
+
+        for stream in monitoring.served_streams(self.broker) if leaving else ():
+            stream.consumers.on_shutdown(is_leaving)
+
+
+EXTENSION: Final = JetStreamExtension

@@ -1,0 +1,63 @@
+"""Attaches the port for Kafka clients to a server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Final
+
+from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
+from mq9.limits import KAFKA_CONNECTIONS_MAX
+from mq9.settings import Settings, host_port
+
+if TYPE_CHECKING:
+    from broker_node.protocols.kafka.server import KafkaServer
+
+
+class KafkaExtension(ServerExtension):
+    """Only a broker with --kafka-port loads the other modules of this folder."""
+
+    _address = ""  # that clients use
+    _server: KafkaServer | None = None
+
+    def reserved_descriptors(self) -> int:
+        return KAFKA_CONNECTIONS_MAX if self.broker.settings.kafka_port >= 0 else 0
+
+    async def listen(self, server: ServerHost) -> None:
+        settings = server.settings
+        if port := await server.listen(self._accept, settings.kafka_host, "kafka_port"):
+            from broker_node.protocols.kafka.brokers import ADDRESS_FIELD  # noqa: PLC0415  # see the class
+
+            self._address = settings.kafka_advertise or host_port(settings.kafka_host, port)
+            if server.node is not None:
+                server.node.advertise(ADDRESS_FIELD, self._address)
+
+    def on_joined(self, server: ServerHost) -> None:
+        if self._address:
+            from broker_node.protocols.kafka.server import KafkaServer  # noqa: PLC0415  # see the class
+
+            self._server = KafkaServer(self.broker, server.clients, server.node, self._address, server.tls)
+
+    def _accept(self) -> asyncio.Protocol:
+        assert self._server is not None, "no client is accepted before the end of the start"
+        return self._server.accept()
+
+    @staticmethod
+    def addresses(settings: Settings, ports: Mapping[str, int]) -> Iterator[str]:
+        if "kafka_port" in ports:
+            yield f"kafka={url_address(settings.kafka_host, ports['kafka_port'])}"
+
+    def tick(self) -> None:
+        if self._server is not None:
+            self._server.tick()
+
+    def metrics(self) -> Iterator[Measure]:
+        count = len(self._server.connections) if self._server is not None else 0
+        yield Measure("mq9_kafka_connections", "Connected Kafka clients.", count)
+
+    async def close_connections(self, wait_s: float) -> None:
+        if self._server is not None:
+            await self._server.close(wait_s)
+
+
+EXTENSION: Final = KafkaExtension

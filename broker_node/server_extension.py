@@ -1,0 +1,88 @@
+"""What an extension (extension.py) can do in a process with sockets: listen on ports, and appear in the monitoring."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import ClassVar, NamedTuple, Protocol
+
+from broker_node.clients.base_session import AnySession
+from broker_node.extension import Extension
+from broker_node.monitor.pages import Page, Query, Server
+from mq9.settings import Settings
+
+
+class ServerHost(Server, Protocol):
+    """What an extension uses of server.py."""
+
+    async def listen(self, make_connection: Callable[[], asyncio.Protocol], host: str, setting: str) -> int:
+        """Bind the port that this setting has, unless it is off. Returns the port, or 0. Raises OSError."""
+
+    def tls(self) -> ssl.SSLContext | None:
+        """For a new connection of a client; None without TLS."""
+
+
+class Measure(NamedTuple):
+    """One metric for Prometheus."""
+
+    name: str
+    doc: str
+    value: float | Mapping[str, float] | None  # a mapping has one number for each value of `label`
+    is_counter: bool = False
+    label: str = ""
+
+
+class JoinedPage(NamedTuple):
+    """A monitoring page to which each broker adds its part."""
+
+    ask: Callable[[Server, Query], Query]  # the parameters for `read`, from those of the HTTP request
+    read: Callable[[Server, Query], Page]  # on each broker
+    join: Callable[[Server, Query, dict[str, Page | None]], Page]  # gets the parts by the name of their broker
+
+
+class ServerExtension(Extension):
+    """The server calls the methods in the order of this class. A broker without a server calls none."""
+
+    info: ClassVar[Mapping[str, object]] = {}  # more fields of INFO for NATS clients
+    pages: ClassVar[Mapping[str, JoinedPage]] = {}  # by path
+
+    def reserved_descriptors(self) -> int:
+        """For its connections that the `ConnectionManager` does not count."""
+        return 0
+
+    async def listen(self, server: ServerHost) -> None:
+        """Bind ports. The broker has not joined its cluster yet. Raises OSError or an Mq9Error."""
+
+    def on_joined(self, server: ServerHost) -> None:
+        """The broker is a member of its cluster, if it has one. The ports accept clients next."""
+
+    @staticmethod
+    def addresses(settings: Settings, ports: Mapping[str, int]) -> Iterable[str]:  # noqa: ARG004  # for subclasses
+        """Words for the ready line. `ports` has those that are bound, by the name of their setting."""
+        return ()
+
+    async def run(self) -> None:
+        """Work in the background, until the server cancels it."""
+
+    def tick(self) -> None:
+        """Called a few times a second."""
+
+    def metrics(self) -> Iterable[Measure]:
+        """Always the same names, also while the extension is not in use."""
+        return ()
+
+    def page_fields(self, server: Server, path: str) -> Page:
+        """More fields for the page /varz or /backlogz."""
+        return {}
+
+    def on_clients_leaving(self, sessions: Collection[AnySession], *, can_move: bool) -> None:
+        """The server stops, and closes these connections soon. `can_move`: another broker accepts their clients."""
+
+    async def close_connections(self, wait_s: float) -> None:
+        """End the connections that the `ConnectionManager` does not have. Their requests get this time for their replies."""
+
+
+def url_address(host: str, port: int) -> str:
+    """The address of a listener in the ready line."""
+    return f"[{host}]:{port}" if ":" in host else f"{host or '0.0.0.0'}:{port}"  # noqa: S104  # only printed here
