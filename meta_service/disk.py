@@ -48,7 +48,7 @@ from meta_service.integrity import (
 from mq9 import limits
 from mq9.disk import LMDB_LOCK_FILE, META_NODE_LOCK_FILE, allocate_lmdb_lock, sync_file
 from mq9.errors import Mq9Error, error
-from mq9.storage.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 log = logging.getLogger(__name__)
 

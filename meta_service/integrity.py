@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from mq9.errors import Mq9Error, error
-from mq9.storage.lmdb_file import newest_meta, read_meta_pages
-from mq9.storage.pages import BadPage, PageReader
+from mq9.lmdb_format.lmdb_file import newest_meta, read_meta_pages
+from mq9.lmdb_format.pages import BadPage, PageReader
 
 log = logging.getLogger(__name__)
 

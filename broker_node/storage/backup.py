@@ -23,7 +23,7 @@ from broker_node.storage.verify import verify_directory
 from mq9 import __version__, s3
 from mq9.disk import sync_file
 from mq9.errors import Forbidden, Mq9Error, error
-from mq9.storage.lmdb_file import DATA_FILE, check_file
+from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 
 MANIFEST: Final = "backup.json"
 VERSION: Final = 1  # of the manifest; `restore` rejects other versions

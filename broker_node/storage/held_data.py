@@ -22,8 +22,8 @@ from broker_node.storage.lmdb_tables import open_environment
 from broker_node.storage.recovery import add_commits, read_commits
 from mq9.disk import LMDB_LOCK_FILE, META_NODE_LOCK_FILE
 from mq9.errors import StorageError, error
-from mq9.storage.lmdb_file import DATA_FILE, check_file, newest_meta, read_meta_pages
-from mq9.storage.pages import BadPage, PageReader
+from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file, newest_meta, read_meta_pages
+from mq9.lmdb_format.pages import BadPage, PageReader
 
 _MAP_GROWTH: Final = 1 << 36  # the data file may grow by this much before the copy begins; the map uses address space only
 _WRITE_BYTES: Final = 16 * 1024 * 1024  # of one transaction that copies rows

@@ -35,7 +35,7 @@ from broker_node.storage.directory import sync_directory
 from broker_node.storage.interface import Batch, Changes
 from mq9.disk import allocate, sync_data
 from mq9.limits import CHECKPOINT_BYTES, JOURNAL_BYTES
-from mq9.storage.lmdb_file import DATA_FILE, read_meta_pages
+from mq9.lmdb_format.lmdb_file import DATA_FILE, read_meta_pages
 
 JOURNAL_FILE: Final = "journal"
 _FRAME: Final = struct.Struct("<II")  # length of the content, checksum

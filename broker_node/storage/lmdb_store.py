@@ -64,7 +64,7 @@ from broker_node.storage.verify import verify_directory
 from broker_node.storage.verify_child import check_directory
 from mq9 import limits
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.storage.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, check_file, write_meta_pages
+from mq9.lmdb_format.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, check_file, write_meta_pages
 
 log = logging.getLogger("mq9.storage")
 

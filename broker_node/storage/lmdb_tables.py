@@ -17,7 +17,7 @@ from broker_node.storage.interface import Batch, Row, Table
 from mq9.disk import LMDB_LOCK_FILE, allocate_lmdb_lock
 from mq9.errors import Mq9Error, error
 from mq9.limits import SLOTS
-from mq9.storage.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 _NEW_DIRECTORY: Final = "new"  # a new data file is created in this folder
 # LMDB reports a bad transaction when an earlier call in it has read a damaged page.

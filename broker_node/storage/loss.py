@@ -23,8 +23,8 @@ from broker_node.storage.interface import Table
 from broker_node.storage.journal import JOURNAL_FILE, Checkpoint, JournalFile, Record, decode_commit, read_headers
 from broker_node.storage.lmdb_tables import read_commit_row
 from mq9.errors import Mq9Error, error
-from mq9.storage.lmdb_file import DATA_FILE, MetaPages, check_file
-from mq9.storage.pages import PageReader
+from mq9.lmdb_format.lmdb_file import DATA_FILE, MetaPages, check_file
+from mq9.lmdb_format.pages import PageReader
 
 _NAMED_MAX: Final = 5  # mailboxes in the error of a start
 

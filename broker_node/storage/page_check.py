@@ -12,8 +12,8 @@ from typing import NoReturn
 
 from broker_node.storage.loss import advice
 from mq9.errors import error
-from mq9.storage.lmdb_file import DATA_FILE, check_file
-from mq9.storage.pages import BadPage, PageReader
+from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
+from mq9.lmdb_format.pages import BadPage, PageReader
 
 
 def check_pages(directory: Path, limit_s: float) -> bool:

@@ -23,7 +23,7 @@ from broker_node.storage.loss import examine
 from mq9.disk import LMDB_LOCK_FILE
 from mq9.errors import Mq9Error
 from mq9.limits import MAP_BYTES_INITIAL
-from mq9.storage.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 log = logging.getLogger("mq9.storage")
 

@@ -39,7 +39,7 @@ from broker_node.storage.verify import Report, verify_directory
 from mq9.disk import LMDB_LOCK_FILE, sync_file
 from mq9.errors import StorageError, error
 from mq9.limits import DISK_RESERVE_BYTES, LOST_IDS_MAX, MAP_BYTES_INITIAL
-from mq9.storage.lmdb_file import DATA_FILE, write_meta_pages
+from mq9.lmdb_format.lmdb_file import DATA_FILE, write_meta_pages
 
 USABLE: Final = ("record", "count", "page", "structure")  # kinds of findings with which the rest of a data file can be read
 

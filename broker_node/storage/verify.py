@@ -20,7 +20,7 @@ import msgspec
 from broker_node.storage.directory import locked_for_reading, read_progress
 from broker_node.storage.findings import Done, Finding
 from mq9.errors import error, from_reply
-from mq9.storage.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 FINDINGS_MAX: Final = 1000  # findings beyond this number are only counted
 _SOURCE: Final = str(Path(__file__).resolve().parents[2])  # the child imports this package from here

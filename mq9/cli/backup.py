@@ -152,7 +152,7 @@ def _copy_cluster(directory: Path, folder: Path) -> None:
     from mq9.cli.backup_moment import back_up_parts  # noqa: PLC0415  # as the next ones: --help does not need it
     from mq9.cli.backup_part import LocalPart  # noqa: PLC0415  # needs the server packages
     from mq9.cli.cluster_files import FILE, load  # noqa: PLC0415  # needs a Unix system
-    from mq9.storage.lmdb_file import DATA_FILE  # noqa: PLC0415
+    from mq9.lmdb_format.lmdb_file import DATA_FILE  # noqa: PLC0415
 
     def names() -> list[str]:
         """The processes that have data."""

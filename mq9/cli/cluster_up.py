@@ -14,8 +14,8 @@ from mq9 import __version__
 from mq9.cli import cluster_files, directory_kinds, local_cluster, output
 from mq9.cli.cluster_files import FIRST_BROKER, HOST, ClusterFiles
 from mq9.limits import SLOTS
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.settings import FIELDS, WILDCARDS, Settings, env, host_port, resolve
-from mq9.storage.lmdb_file import DATA_FILE
 
 # What the brokers get, whatever the environment and the settings file say. The addresses are only for the check of the settings.
 _OWN: Final = {

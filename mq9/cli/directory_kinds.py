@@ -26,7 +26,7 @@ from mq9.access.policy import Policy
 from mq9.cli import cluster_files, output
 from mq9.cli.cluster_files import FILE, FIRST_BROKER
 from mq9.errors import error
-from mq9.storage.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 # --- `mq9 cluster up` -------------------------------------------------------------------------------------------------
 

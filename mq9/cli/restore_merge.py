@@ -26,8 +26,8 @@ from mq9.cli.restore_checks import check_moments, find_losses
 from mq9.disk import sync_file
 from mq9.errors import Mq9Error, error
 from mq9.limits import SLOTS
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.settings import RESTORED_ACCESS_FILE
-from mq9.storage.lmdb_file import DATA_FILE
 
 _ACCESS_NOTE: Final = "access.path"  # tells a cluster that takes this data where the users are
 _RESULTS: Final = (DATA_FILE, RESTORED_ACCESS_FILE, _ACCESS_NOTE)

@@ -31,8 +31,8 @@ from mq9.cli import cluster_files, local_cluster, output
 from mq9.cli.cluster_session import change_cluster
 from mq9.errors import Mq9Error, error
 from mq9.limits import SLOTS
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.settings import Settings, check_access, env, host_port
-from mq9.storage.lmdb_file import DATA_FILE
 from mq9.text_files import read_text
 from mq9.v1 import meta_pb2 as meta
 

@@ -1,1 +1,1 @@
-"""The files of LMDB, which brokers and meta nodes have, and the names of the stores for `mq9.testing`."""
+"""Other names of the stores in broker_node/storage, which programs pass to `mq9.testing`."""

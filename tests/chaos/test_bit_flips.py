@@ -15,7 +15,7 @@ import pytest
 
 from broker_node.storage.directory import LOCK_FILE
 from broker_node.storage.verify import verify_directory
-from mq9.storage.lmdb_file import DATA_FILE, check_file
+from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 from tests.chaos.history import Content, History, compare
 from tests.chaos.programs import ReaderProcess, Task
 from tests.chaos.readback import read_back

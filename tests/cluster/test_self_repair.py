@@ -19,9 +19,9 @@ from broker_node.storage.records import seal
 from broker_node.storage.repair import damaged_folders
 from mq9.errors import StorageError, error
 from mq9.limits import CHECKED_BYTES_MAX, DAMAGED_FOLDERS_MAX
+from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
+from mq9.lmdb_format.pages import PageReader
 from mq9.settings import Settings
-from mq9.storage.lmdb_file import DATA_FILE, check_file
-from mq9.storage.pages import PageReader
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.cluster.replicas import wait_until_equal

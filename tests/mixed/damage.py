@@ -14,7 +14,7 @@ from random import Random
 from typing import Final
 
 from broker_node.storage.journal import JOURNAL_FILE
-from mq9.storage.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 BLOCK_BYTES: Final = 4096
 HEAD_BLOCKS: Final = 2  # LMDB and the journal have their headers there

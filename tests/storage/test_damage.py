@@ -21,7 +21,7 @@ from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.verify import Report, verify_directory
 from mq9.errors import StorageError
-from mq9.storage.lmdb_file import DATA_FILE, check_file
+from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb
 from tests.storage.damage import overwrite

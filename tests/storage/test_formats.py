@@ -25,8 +25,8 @@ from broker_node.storage.interface import TABLE_COUNT, Batch, Store, Table
 from broker_node.storage.layout import FORMAT_KEY
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.verify import verify_directory
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.protocol.message import StoredMessage
-from mq9.storage.lmdb_file import DATA_FILE
 
 FIXTURES = Path(__file__).parent / "fixtures"
 CURRENT = f"v{FORMAT_VERSION}-{TABLE_COUNT}"

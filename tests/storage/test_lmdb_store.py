@@ -21,7 +21,7 @@ from broker_node.storage.interface import TABLE_COUNT, Batch, Table
 from broker_node.storage.layout import FORMAT_KEY
 from mq9 import limits
 from mq9.errors import Mq9Error, StorageError
-from mq9.storage.lmdb_file import DATA_FILE, Ballast, check_file
+from mq9.lmdb_format.lmdb_file import DATA_FILE, Ballast, check_file
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb, batch_of
 from tests.storage.processes import ROOT, command, run

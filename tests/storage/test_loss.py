@@ -25,8 +25,8 @@ from broker_node.storage.verify import verify_directory
 from broker_node.storage.verify_child import check_directory
 from mq9.errors import StorageError
 from mq9.limits import LOST_IDS_MAX
-from mq9.storage.lmdb_file import DATA_FILE, check_file
-from mq9.storage.pages import PageReader
+from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
+from mq9.lmdb_format.pages import PageReader
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb
 from tests.storage.damage import flip, overwrite

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from broker_node.storage.directory import LOCK_FILE
-from mq9.storage.lmdb_file import DATA_FILE, check_file
+from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 from tests.cluster.processes import Cluster
 from tests.storage.test_formats import FIXTURES, needs_this_machine
 from tests.support.raw import RawClient

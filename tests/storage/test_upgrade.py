@@ -17,7 +17,7 @@ import pytest
 from broker_node.storage.interface import TABLE_COUNT, Batch, Table
 from broker_node.storage.verify import verify_directory
 from mq9.errors import StorageError
-from mq9.storage.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 from tests.storage.conftest import OpenLmdb
 from tests.storage.processes import ROOT, command, run
 from tests.storage.test_formats import CURRENT, FIXTURES, needs_this_machine, unpack_fixture

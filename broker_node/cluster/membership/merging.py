@@ -24,7 +24,7 @@ from broker_node.storage.records import seal
 from broker_node.storage.timekeeper import TIME_KEY
 from mq9.errors import error
 from mq9.limits import SLOTS
-from mq9.storage.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 _ROWS: Final = 10_000  # of one read
 _BYTES: Final = 16 * 1024 * 1024  # of one read, and of one commit

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from mq9.storage.lmdb_file import META_PAGES, NO_ROOT, Meta
+from mq9.lmdb_format.lmdb_file import META_PAGES, NO_ROOT, Meta
 
 _HEADER: Final = struct.Struct("=QHHHH")  # page number, pad, flags, lower, upper
 _HEADER_BYTES: Final = _HEADER.size
