@@ -15,7 +15,6 @@ from collections.abc import Callable, Generator
 from functools import partial
 from typing import Final, NamedTuple
 
-from broker_node.mailbox.model import ConnectionId
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import SCAN_ROWS, SCANS_MAX, SCANS_PER_CONNECTION_MAX, SCANS_S
@@ -23,7 +22,7 @@ from mq9.shares import Shares
 
 Scan = Generator[int | NotLoaded, None, None]
 Fail = Callable[[Mq9Error], None]
-User = str | ConnectionId  # an account, or a connection without one
+User = str | int  # an account, or a connection without one
 
 _FEW: Final = 8  # unfinished scans of a connection
 
@@ -45,14 +44,14 @@ class ScanQueue:
         self._now_s = clock.monotonic_s
         self._call_soon = call_soon
         # By user and connection; the next turn is first. A connection without an account is a user of its own.
-        self._scans: dict[User, OrderedDict[ConnectionId, deque[_Entry]]] = {}
-        self._loading: dict[ConnectionId, set[_Entry]] = {}  # scans that wait for archived messages
+        self._scans: dict[User, OrderedDict[int, deque[_Entry]]] = {}
+        self._loading: dict[int, set[_Entry]] = {}  # scans that wait for archived messages
         self._places = Shares(SCANS_MAX)
         self._rows_left = SCAN_ROWS  # in this iteration of the event loop
         self._end_s = 0.0  # of the scans in this iteration
         self._is_running = False
 
-    def run(self, owner: ConnectionId, scan: Scan, fail: Fail, account: str = "") -> None:
+    def run(self, owner: int, scan: Scan, fail: Fail, account: str = "") -> None:
         """Run a scan, at once if possible. `fail` gets the error that it raises."""
         if self._count(owner, account) >= SCANS_PER_CONNECTION_MAX or not self._places.has_room(account):
             fail(error("LIMIT_EXCEEDED", reason="requests that read many messages or mailboxes"))
@@ -60,20 +59,20 @@ class ScanQueue:
         self._places.add(account)
         self._add(account or owner, owner, _Entry(scan, fail, account))
 
-    def has_few(self, owner: ConnectionId, account: str) -> bool:
+    def has_few(self, owner: int, account: str) -> bool:
         """Whether a scan that can also begin later should begin now: it leaves most places to the others."""
         is_small_share = self._places.of(account) <= SCANS_MAX // 10 and self._places.has_room(account)
         return is_small_share and self._count(owner, account) < _FEW
 
-    def _count(self, owner: ConnectionId, account: str) -> int:
+    def _count(self, owner: int, account: str) -> int:
         connections = self._scans.get(account or owner)
         return (len(connections.get(owner, ())) if connections else 0) + len(self._loading.get(owner, ()))
 
-    def _add(self, user: User, owner: ConnectionId, entry: _Entry) -> None:
+    def _add(self, user: User, owner: int, entry: _Entry) -> None:
         self._scans.setdefault(user, OrderedDict()).setdefault(owner, deque()).append(entry)
         self._run()
 
-    def drop(self, owner: ConnectionId) -> None:
+    def drop(self, owner: int) -> None:
         """End the scans of a connection that has closed."""
         dropped = list(self._loading.pop(owner, ()))
         for user, connections in list(self._scans.items()):
@@ -110,7 +109,7 @@ class ScanQueue:
         if self._scans:
             self._run()
 
-    def _step(self, user: User, owner: ConnectionId, scans: deque[_Entry]) -> int:
+    def _step(self, user: User, owner: int, scans: deque[_Entry]) -> int:
         """Run the first scan until it yields. Returns the rows that it has read."""
         entry = scans[0]
         failure: Mq9Error | None = None
@@ -136,7 +135,7 @@ class ScanQueue:
             entry.fail(failure)
         return 1
 
-    def _on_loaded(self, user: User, owner: ConnectionId, entry: _Entry, failure: Mq9Error | None) -> None:
+    def _on_loaded(self, user: User, owner: int, entry: _Entry, failure: Mq9Error | None) -> None:
         """Continue a scan, unless its connection has closed."""
         loading = self._loading.get(owner, set())
         if entry not in loading:

@@ -1,4 +1,4 @@
-"""Imports go in one direction: from the server down to the shared definitions, never back."""
+"""Imports go in one direction: from the server down to the shared definitions, never back. There are no exceptions."""
 
 from __future__ import annotations
 
@@ -6,182 +6,64 @@ import sys
 from functools import cache
 from typing import Final
 
+import pytest
+
+from broker_node.installed import FOLDERS
 from tests.tidy.sources import CODE, ROOT, Source, imports, python
 
-# A partition has the MQTT sessions of its slot, and a broker passes messages to them. These parts use their owner in turn.
-MQTT_IN_PARTITION: Final = {
-    "broker_node.protocols.mqtt.sessions.overview": (),
-    "broker_node.protocols.mqtt.sessions.session_filters": (),
-    "broker_node.protocols.mqtt.sessions.session_host": ("msgspec",),
-    "broker_node.protocols.mqtt.sessions.session_queue": (),
-    "broker_node.protocols.mqtt.sessions.session_rows": ("msgspec",),
-    "broker_node.protocols.mqtt.sessions.session_store": ("msgspec",),
-    "broker_node.protocols.mqtt.sessions.session_wills": (),
+# From the lowest layer to the highest: its folders, and the libraries that they may import besides msgspec. A layer imports
+# only itself and lower ones. `*` stands for each other folder or file there. The files in broker_node/ itself connect its
+# folders, so each has its own place.
+LAYERS: Final = {
+    "mq9.* mq9.protocol mq9.nats mq9.v1 mq9.lmdb_format": "boto3 botocore cryptography idna opentelemetry",
+    "mq9.access mq9.policy": "cryptography re2",
+    "mq9.monitor": "aiohttp prometheus_client",
+    "mq9.meta": "google grpc",
+    "mq9.cards": "yaml",
+    "mq9.client mq9.__init__": "anyio cryptography opentelemetry pydantic websockets",
+    "mq9.integrations": "a2a amqp celery google kombu langchain_core langgraph mcp pydantic_core starlette uvicorn",
+    "meta_service": "aiohttp anyio google grpc lmdb prometheus_client pysyncobj",
+    # The core of a broker.
+    "broker_node.base broker_node.__init__": "cronsim opentelemetry",
+    "broker_node.storage": "boto3 botocore lmdb sortedcontainers zstandard",
+    "broker_node.registry": "huggingface_hub numpy tantivy",
+    "broker_node.access": "aiohttp anyio jwt numpy",
+    "broker_node.pubsub broker_node.client": "",
+    "broker_node.mailbox": "sortedcontainers",
+    "broker_node.v1": "",
+    "broker_node.commands broker_node.partition broker_node.broker broker_node.extension broker_node.standalone "
+    "broker_node.cluster_interface": "",
+    "broker_node.clients": "websockets",
+    "broker_node.cluster": "anyio google grpc h2",
+    "broker_node.monitor broker_node.server_extension": "aiohttp prometheus_client",
+    # Extensions. JetStream is below the other protocols, because they use streams.
+    "broker_node.protocols.jetstream": "sortedcontainers",
+    "broker_node.protocols.* broker_node.features.*": "anyio crc32c",
+    # Programs.
+    "broker_node.installed broker_node.restoration": "lmdb",
+    "broker_node.server broker_node.growing_server broker_node.ready broker_node.__main__": "anyio",
+    "mq9.testing mq9.storage mq9.registry": "pytest",
+    "mq9.cli": "anyio click",
 }
-MQTT_IN_BROKER: Final = {
-    "broker_node.protocols.mqtt.errands": ("msgspec",),
-    "broker_node.protocols.mqtt.mailbox_topics": ("msgspec",),
-    "broker_node.protocols.mqtt.publishing": (),
-    "broker_node.protocols.mqtt.retained": ("msgspec",),
-    "broker_node.protocols.mqtt.sessions.session_client": ("msgspec",),
-    "broker_node.protocols.mqtt.sessions.session_copies": ("msgspec",),
-    "broker_node.protocols.mqtt.sessions.sessions": (),
-}
+RANKS: Final = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}
+LIBRARIES: Final = [{"msgspec", *names.split()} for names in LAYERS.values()]
+EXTENSIONS: Final = ("broker_node.protocols", "broker_node.features")
 
-# Packages and modules from the lowest layer to the highest, with the third-party libraries that each may import.
-# A module belongs to the longest name that fits. It imports from its own package and from the packages above it in this table.
-LAYERS: Final[dict[str, tuple[str, ...]]] = {
-    "mq9.grpc_engine": (),
-    "mq9.limits": (),
-    "mq9.shares": (),
-    "mq9.features": (),
-    "mq9.errors": (),
-    "mq9.text_files": (),
-    "mq9.clock": (),
-    "mq9.disk": (),
-    "mq9.certificates": (),
-    "mq9.certificate_ends": ("cryptography",),
-    "mq9.peers": (),
-    "mq9.peer_status": ("msgspec",),
-    "mq9.networks": (),
-    "mq9.http_response": (),
-    "mq9.http_post": ("idna",),
-    "mq9.settings": (),
-    "mq9.nats.frames": ("msgspec",),
-    "mq9.nats.encoder": (),
-    "mq9.nats.seeds": ("cryptography",),
-    "mq9.protocol.address": (),
-    "mq9.protocol.priority": (),
-    "mq9.protocol.duration": (),
-    "mq9.protocol.attempts": (),
-    "mq9.protocol.headers": (),
-    "mq9.protocol.message": (),
-    "broker_node.base._loops": (),
-    "broker_node.base.loops": ("msgspec",),
-    "mq9.nats": ("msgspec",),
-    "mq9.protocol": ("msgspec",),
-    "mq9.logs": ("msgspec",),
-    "mq9.process_one": (),
-    "mq9.program": (),
-    "mq9.tracing": ("msgspec", "opentelemetry"),
-    "mq9.v1": (),
-    "broker_node.storage": ("lmdb", "msgspec", "sortedcontainers", "zstandard"),
-    "broker_node.registry": ("huggingface_hub", "msgspec", "numpy", "tantivy", "yaml"),
-    "mq9.monitor": ("aiohttp", "msgspec", "prometheus_client"),
-    "mq9.client": ("anyio", "cryptography", "msgspec", "opentelemetry", "pydantic", "websockets"),
-    "mq9": (),
-    "mq9.s3": ("boto3", "botocore"),
-    "broker_node.storage.backup": ("boto3", "botocore", "msgspec"),
-    "mq9.access.principal": (),
-    "mq9.policy": ("msgspec", "numpy", "re2"),
-    "mq9.access": ("aiohttp", "anyio", "cryptography", "jwt", "msgspec"),
-    "mq9.meta": ("google", "grpc"),
-    "meta_service": ("aiohttp", "anyio", "google", "grpc", "lmdb", "prometheus_client", "pysyncobj"),
-    # The broker of one node.
-    "broker_node": (),
-    "broker_node.base.loop_hooks": (),
-    "broker_node.access.control": (),
-    "broker_node.base.event_loop": (),
-    "broker_node.base.counters": (),
-    "broker_node.access.injection_scores": (),
-    "broker_node.pubsub": (),
-    "broker_node.features.webhooks": (),
-    "broker_node.mailbox": ("cronsim", "msgspec", "sortedcontainers"),
-    "broker_node.storage.s3_archive": (),
-    "broker_node.base.dialect": ("msgspec",),
-    "broker_node.client": (),
-    "broker_node.base.subjects": (),
-    "broker_node.v1": ("msgspec",),
-    "broker_node.protocols.jetstream": ("msgspec", "sortedcontainers"),
-    "broker_node.protocols.mqtt.wire.packets": ("msgspec",),
-    "broker_node.protocols.mqtt.wire.topics": (),
-    "broker_node.protocols.mqtt.wire.messages": ("msgspec",),
-    "broker_node.partition": (),
-    **MQTT_IN_PARTITION,
-    "broker_node.commands.audit": (),
-    "broker_node.base.tracing": ("opentelemetry",),
-    "broker_node.commands.request": ("msgspec",),
-    "broker_node.commands.windows": (),
-    "broker_node.commands.feeds": ("msgspec",),
-    "broker_node.commands.content": ("msgspec",),
-    "broker_node.commands.references": ("msgspec",),
-    "broker_node.commands.sends": ("msgspec",),
-    "broker_node.commands.delays": ("msgspec",),
-    "broker_node.features.schedules.requests": (),
-    "broker_node.commands.delivery_options": ("msgspec",),
-    "broker_node.commands.agent_mailboxes": (),
-    "broker_node.commands.gate": (),
-    "broker_node.commands.rejections": (),
-    "broker_node.commands.handlers": ("msgspec",),
-    "broker_node.v1.handlers": ("msgspec",),
-    "broker_node.protocols.jetstream.api.calls": ("msgspec",),
-    "broker_node.protocols.jetstream.api.grants": ("msgspec",),
-    "broker_node.protocols.jetstream.api.acks": ("msgspec",),
-    "broker_node.protocols.jetstream.api.atomic_batches": ("msgspec",),
-    "broker_node.protocols.jetstream.api.fast_batches": ("msgspec",),
-    "broker_node.protocols.jetstream.api.publish": ("msgspec",),
-    "broker_node.protocols.jetstream.api.stream_gets": ("msgspec",),
-    "broker_node.protocols.jetstream.api.retained": ("msgspec",),
-    "broker_node.protocols.jetstream.api.stream_api": ("msgspec",),
-    "broker_node.protocols.jetstream.api.consumer_api": ("msgspec",),
-    "broker_node.protocols.jetstream.api.account_api": ("msgspec",),
-    "broker_node.protocols.jetstream.api.routes": ("msgspec",),
-    "broker_node.protocols.jetstream.api.runs": ("msgspec",),
-    "broker_node.commands.table": (),
-    "broker_node.commands.forwardable": (),
-    "broker_node.features.federation": ("msgspec",),
-    "broker_node.cluster_interface": (),
-    "broker_node.standalone": (),
-    "broker_node.clients.session_access": ("msgspec",),
-    "broker_node.protocols.mqtt.interfaces": (),
-    "broker_node.broker": ("msgspec",),
-    **MQTT_IN_BROKER,
-    "broker_node.clients": ("msgspec", "websockets"),
-    "broker_node.protocols.mqtt": ("msgspec",),
-    # What makes one broker of several nodes.
-    "broker_node.cluster.view": ("google", "msgspec"),
-    "broker_node.cluster.partitions": (),
-    "broker_node.cluster.routing": ("msgspec",),
-    "broker_node.cluster.push": (),
-    "broker_node.cluster.routing.mailbox_router": ("msgspec",),
-    "broker_node.cluster.transport": ("google", "grpc", "h2", "msgspec"),
-    "broker_node.cluster.replication": ("google", "msgspec"),
-    "broker_node.cluster.membership": ("anyio", "grpc", "msgspec"),
-    "broker_node.cluster.discovery": ("msgspec",),
-    "broker_node.cluster.pubsub": ("msgspec",),
-    "broker_node.cluster.node": (),
-    "broker_node.restoration": ("lmdb", "msgspec"),
-    "broker_node.protocols.kafka": ("crc32c", "msgspec"),
-    # The process.
-    "broker_node.monitor": ("aiohttp", "msgspec", "prometheus_client"),
-    "broker_node.server": ("anyio",),
-    "broker_node.growing_server": ("anyio",),
-    "broker_node.ready": (),
-    "broker_node.__main__": (),
-    "mq9.testing": ("msgspec", "pytest"),
-    "mq9.integrations": ("langchain_core", "langgraph", "mcp", "msgspec", "pydantic_core", "uvicorn"),
-    "mq9.integrations.a2a": ("a2a", "google", "msgspec", "starlette", "uvicorn"),
-    "mq9.integrations.celery": ("amqp", "celery", "kombu"),
-    "mq9.cli": ("anyio", "click", "msgspec"),
-}
-ORDER: Final = {package: index for index, package in enumerate(LAYERS)}
-ORDER["broker_node.protocols.jetstream"] = ORDER[
-    "broker_node.partition"
-]  # a partition has its streams, and they use its components
-ORDER.update(dict.fromkeys(MQTT_IN_PARTITION, ORDER["broker_node.partition"]))
-ORDER.update(dict.fromkeys(MQTT_IN_BROKER, ORDER["broker_node.broker"]))
-
-# Separate programs: they share definitions, never code that runs.
+# Folders that must not use a lower one: separate programs, and parts of the cluster that know nothing of each other.
 SEPARATE: Final = {
-    "broker_node": ("meta_service", "mq9.client"),
-    "meta_service": ("mq9.client", "broker_node.storage", "broker_node.registry"),
+    "meta_service": ("mq9.client", "mq9.integrations"),
+    "broker_node": ("meta_service", "mq9.client", "mq9.integrations"),
+    "broker_node.features": ("broker_node.protocols",),
+    "broker_node.cluster.transport": ("broker_node.cluster.replication", "broker_node.cluster.membership"),
+    "broker_node.cluster.replication": ("broker_node.cluster.membership", "broker_node.commands"),
+    "broker_node.cluster.routing": ("broker_node.cluster.replication", "broker_node.cluster.membership"),
 }
-LMDB_FORMAT: Final = ("mq9.storage.lmdb_file", "mq9.storage.pages")  # they know the files of LMDB, which both programs have
 
-# These packages decide; others read sockets and wait. So the same code runs for every transport and clock, and in tests.
+# These decide; others read sockets and wait. So the same code runs for every transport and clock, and in tests.
 WITHOUT_IO: Final = (
-    "mq9.errors", "mq9.limits", "mq9.clock", "mq9.settings", "mq9.nats", "mq9.access.grants", "mq9.protocol", "broker_node.storage",
-    "broker_node.pubsub", "broker_node.mailbox", "broker_node.v1", "broker_node.commands", "broker_node.partition",
+    "mq9.errors", "mq9.limits", "mq9.clock", "mq9.settings", "mq9.nats", "mq9.access.grants", "mq9.protocol",
+    "broker_node.storage", "broker_node.pubsub", "broker_node.mailbox", "broker_node.v1", "broker_node.commands",
+    "broker_node.partition", "broker_node.broker", "broker_node.clients.parser", "broker_node.features.schedules",
 )  # fmt: skip
 IO: Final = ("asyncio", "selectors", "socket", "ssl")
 
@@ -190,66 +72,82 @@ def _is_within(module: str, *packages: str) -> bool:
     return any(module == package or module.startswith(package + ".") for package in packages)
 
 
-def _package(module: str) -> str:
-    return max((package for package in LAYERS if _is_within(module, package)), key=len)
+def _rule(module: str) -> str:
+    """The name in LAYERS for a module."""
+    names = [name for name in RANKS if _is_within(module, name.removesuffix(".*"))]
+    assert names, f"the folder of {module} needs a layer"
+    return max(names, key=lambda name: len(name.removesuffix(".*")))
+
+
+def _is_permitted(source: str, target: str) -> bool:
+    if any(_is_within(source, folder) and _is_within(target, *others) for folder, others in SEPARATE.items()):
+        return False
+    rank, other = RANKS[_rule(source)], RANKS[_rule(target)]
+    if rank == other and _is_within(source, *EXTENSIONS):  # each can be removed alone
+        return source.split(".")[:3] == target.split(".")[:3]
+    return other <= rank
+
+
+def _name(source: Source) -> str:
+    return source.path.removesuffix(".py").replace("/", ".")
 
 
 @cache
-def _imports() -> list[tuple[Source, int, str]]:
-    return [(source, line, module) for source in python(*CODE) for line, module in imports(source)]
+def _imports() -> list[tuple[str, str]]:
+    """Imports under TYPE_CHECKING too: they are dependencies of the reader."""
+    return sorted({(_name(source), module) for source in python(*CODE) for _, module in imports(source)})
 
 
 def test_imports_go_down() -> None:
-    """Imports under TYPE_CHECKING too: they are dependencies of the reader."""
-    wrong = [
-        f"{source.path}:{line} imports {module}, which is in a higher layer"
-        for source, line, module in _imports()
-        if _is_within(module, *CODE) and ORDER[_package(module)] > ORDER[_package(source.module)]
+    assert not [
+        (source, module) for source, module in _imports() if _is_within(module, *CODE) and not _is_permitted(source, module)
     ]
-    assert not wrong
 
 
-def test_separate_programs_do_not_import_each_other() -> None:
+@pytest.mark.parametrize(
+    ("source", "target"),
+    [
+        ("broker_node.partition", "broker_node.features.webhooks.webhooks"),
+        ("broker_node.cluster.node", "broker_node.installed"),
+        ("broker_node.protocols.new.server", "broker_node.protocols.mqtt.server"),
+        ("broker_node.features.new.rows", "broker_node.protocols.jetstream.streams"),
+        ("mq9.client.client", "broker_node.base.timers"),
+    ],
+)
+def test_rules_refuse(source: str, target: str) -> None:
+    assert not _is_permitted(source, target)
+
+
+def test_only_the_list_names_extensions() -> None:
+    """The server is above them, but imports none."""
+    folders = {".".join(path.parts[-3:-1]) for path in ROOT.glob("broker_node/*/*/extension.py")}
+    assert folders == set(FOLDERS)
+    top = [(source, module) for source, module in _imports() if source.rpartition(".")[0] == "broker_node"]
+    assert not [(source, module) for source, module in top if _is_within(module, *EXTENSIONS)]
+
+
+def test_libraries_are_those_of_the_layer() -> None:
     wrong = [
-        f"{source.path}:{line} imports {module}"
-        for source, line, module in _imports()
-        for program, others in SEPARATE.items()
-        if _is_within(source.module, program) and _is_within(module, *others) and not _is_within(module, *LMDB_FORMAT)
-    ]
-    assert not wrong
-
-
-def test_libraries_are_those_of_the_table() -> None:
-    wrong = [
-        f"{source.path}:{line} imports {module}"
-        for source, line, module in _imports()
-        if not _is_within(module, *CODE)
-        and (top := module.partition(".")[0]) not in sys.stdlib_module_names
-        and top not in LAYERS[_package(source.module)]
+        (source, top)
+        for source, module in _imports()
+        if (top := module.partition(".")[0]) not in (*CODE, *LIBRARIES[RANKS[_rule(source)]])
+        and top not in sys.stdlib_module_names
     ]
     assert not wrong
 
 
 def test_decisions_are_separate_from_io() -> None:
-    wrong = [
-        f"{source.path}:{line} imports {module}"
-        for source, line, module in _imports()
-        if _is_within(source.module, *WITHOUT_IO) and _is_within(module, *IO)
-    ]
-    assert not wrong
+    assert not [(source, module) for source, module in _imports() if _is_within(source, *WITHOUT_IO) and _is_within(module, *IO)]
 
 
 def test_table_names_only_what_exists_and_is_used() -> None:
-    packages = {_package(source.module) for source in python(*CODE)}
-    used = {(_package(source.module), module.partition(".")[0]) for source, _, module in _imports()}
-    unused = [f"{package}: {library}" for package in LAYERS for library in LAYERS[package] if (package, library) not in used]
-    assert not unused
-    assert not LAYERS.keys() - packages - {"broker_node.base._loops"}  # written in C
+    assert {_rule(_name(source)) for source in python(*CODE)} == RANKS.keys()
+    used = {(RANKS[_rule(source)], module.partition(".")[0]) for source, module in _imports()}
+    assert not [(layer, each) for rank, layer in enumerate(LAYERS) for each in LAYERS[layer].split() if (rank, each) not in used]
 
 
 def test_libraries_are_declared() -> None:
-    """A package uses only what `pip install mq9` installs, or an extra names."""
+    """A package uses only what `pip install .` installs, or an extra names."""
     declared = (ROOT / "pyproject.toml").read_text().lower().replace("-", "_")
-    indirect = {"botocore", "google", "onnx", "wordllama"}  # dependencies of declared libraries, or optional ones
-    used = {library for libraries in LAYERS.values() for library in libraries} - indirect
-    assert not [library for library in sorted(used) if library.replace("nats", "nats_py") not in declared]
+    indirect = {"botocore", "google"}  # dependencies of declared libraries
+    assert not [each for libraries in LIBRARIES for each in libraries - indirect if each not in declared]
