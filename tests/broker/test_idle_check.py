@@ -52,7 +52,7 @@ def test_a_place_that_no_partition_returns_is_found() -> None:
     broker = InProcessBroker()
     broker.broker.partition.parts[StreamHost].consumer_places.add("anna")
     broker.close()
-    with found("'Partition.consumer_places': 1"):
+    with found("'StreamHost.consumer_places': 1"):
         IDLE.check_closed()
 
 

@@ -82,7 +82,7 @@ def _disconnect(part: Any) -> None:
                 task.cancel()
         case "SimulatedDevice":
             part.close()
-        case "ConnectedSession" if isinstance(part._owner._broker.hooks, ManualLoop):  # of a device without a connection
+        case "ConnectedSession" if isinstance(part._owner.broker.hooks, ManualLoop):  # of a device without a connection
             part.close(keeps_will=False, expiry_s=None)
         case _ if isinstance(part, InProcessClient) and part.presence.is_connected:
             part.close()

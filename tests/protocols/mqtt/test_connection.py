@@ -40,7 +40,7 @@ def hosted() -> Iterator[Hosted]:
 @pytest.fixture
 def device(hosted: Hosted) -> Iterator[Open]:
     with ExitStack() as stack:
-        yield lambda server=hosted: stack.enter_context(RawDevice(server.server.mqtt_port))
+        yield lambda server=hosted: stack.enter_context(RawDevice(server.server.ports["mqtt_port"]))
 
 
 def _reasons(packets: list[Outgoing]) -> list[tuple[type, int]]:
