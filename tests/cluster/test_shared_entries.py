@@ -1,4 +1,4 @@
-"""The entries of several slots in one message (decision 0062). Broker `a` leads all slots, and `b` follows."""
+"""The entries of several slots in one message (decision 0011). Broker `a` leads all slots, and `b` follows."""
 
 from __future__ import annotations
 

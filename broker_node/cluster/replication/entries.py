@@ -1,4 +1,4 @@
-"""The small entries of one commit share an `Append`, and their acknowledgements an `AppendAck` (decision 0062).
+"""The small entries of one commit share an `Append`, and their acknowledgements an `AppendAck` (decision 0011).
 
 Both contain a list of msgpack rows. A newer release can send longer rows: append new fields, with a default.
 """
