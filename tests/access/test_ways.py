@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
+import base64
+import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
+from broker_node.clients.connection import Connection, Timing
+from broker_node.clients.manager import ConnectionManager
+from broker_node.features.federation.federation import Federation
+from broker_node.protocols.jetstream.streams.config import timestamp
 from mq9.access.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
+from tests.broker.rig import Wire
 from tests.cluster.in_process_cluster import InProcessCluster
+from tests.features.federation import world
+from tests.protocols.jetstream.clients import JsClient
 
 OWN: Final = "eve may manage, receive, send own.>\neve may manage $mailboxes\neve may receive $agents\neve may manage $agents.>\n"
 LARGE: Final = 1025  # bytes
@@ -27,11 +37,25 @@ class Site:
         self.eve = brokers[0].client()
         self._boxes = 0
         self._next_id = 1
+        self.user = "eve"  # in the grants
+        self.own = OWN
+        self.streams: JsClient | None = None  # not None: `target` is the subject of a stream
+
+    def prepare(self, way: Way) -> None:
+        """A connection without credentials has the grants of anyone. A stream needs `publish` in place of `send`."""
+        self.user = "anyone" if way in (_mqtt, _mqtt_to_stream, _stream) else "eve"
+        if way is _schedule:
+            self.own += "eve may manage target\n"
+        if way in TO_STREAM:
+            self.streams = JsClient(self.brokers[0])
+            config = {"name": "S", "subjects": ["target", "own.>"], "allow_msg_schedules": way is _stream_schedule}
+            assert "error" not in self.streams.api("STREAM.CREATE.S", config)
 
     def grant(self, *lines: str) -> None:
         """Eve may use her own mailboxes, and has these grants."""
+        text = "\n".join(lines).replace("eve ", f"{self.user} ").replace(" send ", " publish " if self.streams else " send ")
         for broker in self.brokers:
-            broker.broker.access.load(OWN + "\n".join(lines))
+            broker.broker.access.load(self.own + text)
         self.eve.access = self.brokers[0].broker.access.access_of(Identity(Principal("eve"), "key", ""), "192.0.2.1")
 
     def own_box(self, **fields: Any) -> str:
@@ -52,15 +76,40 @@ class Site:
     def arrived(self) -> list[tuple[int, str]]:
         """Size and priority of the messages that have reached the mailbox, without the events of tasks."""
         self.brokers[0].advance(2)  # for retries
+        if self.streams is not None:
+            return list(self._published(self.streams))
         found = self.boss.command("MSG.QUERY.target", {"from_id": self._next_id, "encoding": "text"})["messages"]
         self._next_id = max([self._next_id, *(each["msg_id"] + 1 for each in found)])
         return [(len(each["payload"]), each["priority"]) for each in found if each.get("tags") != ["task"]]
 
+    def _published(self, streams: JsClient) -> Iterator[tuple[int, str]]:
+        while found := streams.api("STREAM.MSG.GET.S", {"seq": self._next_id, "next_by_subj": "target"}).get("message"):
+            self._next_id = found["seq"] + 1
+            yield len(base64.b64decode(found["data"])), "normal"
+
+    def start_tls(self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
+        """No connection uses TLS."""
+
+    def on_empty(self) -> None:
+        """No test waits for this event."""
+
+
+Way = Callable[[Site, bytes, str], None]
+
+
+def _settings(way: Way | None) -> dict[str, Any]:
+    return {"cluster_name": "home", "peers": "eve"} if way in (_peer, _task_of_peer) else {}
+
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def way() -> Way | None:
+    return None
+
+
+@pytest.fixture
+def site(tmp_path: Path, way: Way | None) -> Iterator[Site]:
     (tmp_path / "access").write_text("")
-    broker = InProcessBroker(access_file=str(tmp_path / "access"), embedding="none")
+    broker = InProcessBroker(access_file=str(tmp_path / "access"), embedding="none", **_settings(way))
     yield Site(broker)
     broker.close()
 
@@ -143,7 +192,64 @@ def _agent(site: Site, payload: bytes, priority: str) -> None:
     site.eve.replies(subject)
 
 
-WAYS: Final[dict[str, Callable[[Site, bytes, str], None]]] = {
+def _mqtt(site: Site, payload: bytes, priority: str, topic: str = "") -> None:
+    pytest.importorskip("broker_node.protocols.mqtt.extension")
+    from broker_node.protocols.mqtt.wire.packets import Publish  # noqa: PLC0415  # the other ways work without MQTT
+    from tests.protocols.mqtt.simulated import SimulatedDevice  # noqa: PLC0415  # the same
+
+    device = SimulatedDevice(site.brokers[0], is_clean=True, session_expiry_s=0)
+    device.conversation.on_publications([Publish(topic or f"$mq9/target/{priority}", payload, 1, packet_id=1)])
+    site.brokers[0].loop.run()
+    device.close()
+
+
+def _mqtt_to_stream(site: Site, payload: bytes, priority: str) -> None:
+    _mqtt(site, payload, priority, "target")
+
+
+def _stream(site: Site, payload: bytes, _: str) -> None:
+    host = site.brokers[0]
+    connection = Connection(ConnectionManager(host.settings, host.clock, host.broker, host.loop, site, timing=Timing()))
+    connection.connection_made(Wire(connection))
+    connection.data_received(b"CONNECT {}\r\nPUB target _INBOX.eve %d\r\n%b\r\n" % (len(payload), payload))
+    host.loop.run()
+    connection.connection_lost(None)
+
+
+def _stream_schedule(site: Site, payload: bytes, _: str) -> None:
+    eve, now = JsClient(site.brokers[0]), timestamp(site.brokers[0].clock.real_ms())
+    eve.access = site.eve.access
+    eve.put(f"own.{eve.id}", payload, {"Nats-Schedule": f"@at {now}", "Nats-Schedule-Target": "target"})
+
+
+def _schedule(site: Site, payload: bytes, priority: str) -> None:
+    message = {"payload": payload.decode(), "headers": {"mq9-priority": priority}}
+    body = {"name": site.own_box().removeprefix("own."), "at": site.brokers[0].clock.real_ms() / 1000, "message": message}
+    site.eve.command("SCHEDULE.SET.target", body)
+
+
+def _peer(site: Site, payload: bytes, priority: str, **headers: str) -> None:
+    """Eve is another cluster."""
+    home, other = site.brokers[0], world.Site("eve", "home")
+    ends = world.End(other.federation(), "home"), world.End(home.broker.parts[Federation], "eve")
+    other.operator.publish("MSG.SEND.target@home", payload, header_block(priority=priority, **headers))
+    other.loop.advance(0)
+    while any(end.chunks for end in ends):
+        for sender, receiver, loop in ((*ends, home.loop), (ends[1], ends[0], other.loop)):
+            while sender.chunks:
+                receiver.link.feed(sender.chunks.popleft())
+            loop.run()
+    for end in ends:
+        end.link.close("the end")
+    other.close()
+
+
+def _task_of_peer(site: Site, payload: bytes, priority: str) -> None:
+    _peer(site, payload, priority, task="new")
+
+
+TO_STREAM: Final = (_stream, _mqtt_to_stream, _stream_schedule)
+WAYS: Final[dict[str, Way]] = {
     "SEND": _send,
     "run of SENDs": _run,
     "run to different mailboxes": _mixed,
@@ -155,28 +261,39 @@ WAYS: Final[dict[str, Callable[[Site, bytes, str], None]]] = {
     "session in sends": _session_of_sends,
     "dead letter": _dead_letter,
     "AGENT.SEND": _agent,
+    "MQTT": _mqtt,
+    "MQTT to a stream": _mqtt_to_stream,
+    "JetStream": _stream,
+    "schedule of a stream": _stream_schedule,
+    "schedule": _schedule,
+    "peer": _peer,
+    "task of a peer": _task_of_peer,
 }
 
 
 @pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
-def test_same_result_on_every_way(site: Site, way: Callable[[Site, bytes, str], None]) -> None:
+def test_same_result_on_every_way(site: Site, way: Way) -> None:
     def sent(*grants: str, size: int = 1, priority: str = "normal", times: int = 1) -> list[tuple[int, str]]:
         site.grant(*grants)
         for _ in range(times):
             way(site, b"x" * size, priority)
         return site.arrived()
 
+    site.prepare(way)
     assert sent() == []
     assert sent("eve may send other", "eve may receive target") == []
     assert sent("eve may send target") == [(1, "normal")]
     assert sent("eve may send target", "eve never send target") == []
-    limits = "eve may send target max-bytes=1KiB priority=low,normal"
-    assert sent(limits, priority="low") == [(1, "low")]
+    limits = "eve may send target max-bytes=1KiB"
+    if way not in TO_STREAM:  # a stream has no priorities
+        limits += " priority=low,normal"
+        assert sent(limits, priority="low") == [(1, "low")]
+        assert sent(limits, priority="urgent") == []
+    assert sent(limits) == [(1, "normal")]
     assert sent(limits, size=LARGE) == []
-    assert sent(limits, priority="urgent") == []
     assert sent("eve may send target until=2027-01-01") == []  # the clock of the test is in the middle of January
     assert sent("eve may send target until=2027-02-01") == [(1, "normal")]
-    in_turn = way is _dead_letter  # the broker retries until the limit permits them
+    in_turn = way in (_dead_letter, _schedule, _stream_schedule)  # the broker retries until the limit permits them
     assert len(sent("eve may send target rate=2/s", times=3)) == (3 if in_turn else 2)
 
 
@@ -222,11 +339,12 @@ def test_groups_of_who_has_created_the_mailbox(site: Site) -> None:
 
 
 @pytest.mark.parametrize("way", [way for way in WAYS.values() if way is not _agent], ids=lambda way: way.__name__[1:])
-def test_same_result_in_a_cluster(way: Callable[[Site, bytes, str], None]) -> None:
+def test_same_result_in_a_cluster(way: Way) -> None:
     """Some of the mailboxes are on the other broker, and then move."""
-    cluster = InProcessCluster()
+    cluster = InProcessCluster(**_settings(way))
     names = ("b", "a") if cluster.leaders[cluster.slot("target")][0] == "a" else ("a", "b")
     site = Site(*(cluster[name] for name in names))
+    site.prepare(way)
     for _ in range(2):
         for grants, size, arrives in (
             (("eve may send target",), 1, True),
