@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 from urllib.parse import urljoin, urlsplit
 
+from mq9 import networks
 from mq9.cards.documents import ENDINGS
 from mq9.clock import Clock
 from mq9.errors import error
@@ -87,22 +88,8 @@ class _Pinned(http.client.HTTPConnection):
 
 
 def is_public(address: Address) -> bool:
-    """Whether an address belongs to the public internet.
-
-    Also checks IPv4 addresses inside IPv6 transition addresses.
-    """
-    if isinstance(address, ipaddress.IPv4Address):
-        return address.is_global and not address.is_multicast and address not in _IETF_PROTOCOLS
-    inner = address.ipv4_mapped or address.sixtofour or (address.teredo[1] if address.teredo else None)
-    if address in _NAT64:
-        inner = ipaddress.IPv4Address(int(address) & 0xFFFFFFFF)
-    return is_public(inner) if inner is not None else address.is_global and address in _GLOBAL_UNICAST
-
-
-# Some versions of Python count parts of these networks, and IPv6 addresses outside the global ones, as global.
-_IETF_PROTOCOLS: Final = ipaddress.IPv4Network("192.0.0.0/24")  # a cloud provider uses it for the metadata of machines
-_GLOBAL_UNICAST: Final = ipaddress.IPv6Network("2000::/3")
-_NAT64: Final = ipaddress.IPv6Network("64:ff9b::/96")
+    """Whether an address belongs to the public internet."""
+    return networks.is_allowed(str(address), ())
 
 
 def download(
