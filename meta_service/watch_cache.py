@@ -51,6 +51,8 @@ class WatchCache:
         is_full = rev == 0 or rev < config.removed_rev or rev > self.rev or cluster_id != config.cluster_id
         after = 0 if is_full else rev
         delta = meta.Delta(rev=self.rev, full=is_full)
+        if not is_full and self.changed_rev <= rev:
+            return delta
         if is_full or config.mod_rev > after:
             delta.config.CopyFrom(config)
         delta.brokers.extend(broker for broker in self.view.brokers.values() if is_full or broker.mod_rev > after)

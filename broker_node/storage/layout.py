@@ -393,11 +393,6 @@ def acked_range(mailbox: int, group: int) -> tuple[bytes, bytes]:
     return prefix + _U32.pack(group), prefix + _U32.pack(group + 1)
 
 
-def delivery_range(mailbox: int, group: int) -> tuple[bytes, bytes]:
-    """(start, stop) of the DELIVERY rows of a group."""
-    return _DELIVERY.pack(mailbox, group, 0), _DELIVERY.pack(mailbox, group + 1, 0)
-
-
 def task_key(mailbox: int, task: bytes, kind: int, generation: int = 0) -> bytes:
     """TASK key. Only events have a `generation`. Task ids contain no zero byte, so no id is a prefix of another."""
     return _U64.pack(mailbox) + task + _TASK_ROW.pack(0, kind, generation)

@@ -106,6 +106,7 @@ class LmdbStore:
         self._reader: lmdb.Transaction[bytes] | None = None  # of the newest state of LMDB; it needs `_map_lock`
         self._failure: Mq9Error | None = None
         self._closed = False
+        self._counted_pages = -1, 0  # the id of a transaction, and the pages with rows after it
         self._room_bytes = 0  # of changes for which there is room
         self._recent_limit = 0  # so many bytes of changes may wait for LMDB; `_has_room` sets it
         self._is_writable = True  # the result of the last `stat`
@@ -526,7 +527,10 @@ class LmdbStore:
         try:
             self._env.reader_check()  # the transaction of a backup that was killed would keep all free pages in use
             with self._map_lock, self._env.begin() as txn:
-                pages = sum(_pages(txn.stat(table)) for table in self._tables)
+                counted_id, pages = self._counted_pages
+                if counted_id != txn.id():
+                    pages = sum(_pages(txn.stat(table)) for table in self._tables)
+                    self._counted_pages = txn.id(), pages
         except lmdb.Error as failure:
             self._failure = self._failure or read_failure(failure, Table.META)
             self._on_damage(failure)

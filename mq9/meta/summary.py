@@ -85,6 +85,8 @@ def balancing_transfers(
     led = Counter(dict.fromkeys(weights, 0))
     movable = [slot for slot in slots if slot.primary and not (slot.adding or slot.removing)]
     led.update(slot.primary for slot in movable if slot.primary in weights)
+    if not weights or min((led[each] + 1) / weights[each] for each in led) > max((led[each] - 1) / weights[each] for each in led):
+        return []  # balanced, as usual: no pair of brokers meets the condition below
     transfers = []
     for slot in movable:
         if slot.primary not in weights or slot.slot in fixed:
