@@ -16,6 +16,8 @@ PYTEST := $(BIN)/python -m pytest
 PARALLEL := -n auto --dist worksteal
 # Tests start hundreds of processes. Without this, they compile the source each time if the environment sets the variable.
 export PYTHONDONTWRITEBYTECODE :=
+# The threads of numpy use a processor while they wait. A broker sets this too, but pytest imports numpy before it.
+test slow: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
 .PHONY: help run hnsw models test slow check lint types format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs lock clean
@@ -33,6 +35,12 @@ $(VENV)/.installed-dev: pyproject.toml broker_node/base/_loops.c scripts/venv
 	@scripts/venv $(VENV) dev
 	@touch $@ $(VENV)/.installed
 
+# Compiles the tests and their libraries once. Otherwise all processes of the first run do it at the same time.
+$(VENV)/.compiled: $(VENV)/.installed-dev
+	@echo "Compiling the tests"
+	@$(PYTEST) --collect-only >/dev/null 2>&1 || true
+	@touch $@
+
 # Everything that takes long to install. The tests of a part that could not be installed are skipped, except in CI.
 $(VENV)/.installed-slow: $(VENV)/.installed-dev models/pyproject.toml scripts/models
 	@scripts/venv $(VENV) hnsw || true
@@ -48,7 +56,7 @@ hnsw: $(VENV)/.installed ## install hnswlib, for searches among more than 50,000
 models: $(VENV)/.installed ## install the model for agents in other languages than English; downloads 0.5 GB
 	@scripts/models $(VENV)
 
-test: $(VENV)/.installed-dev ## install and run the tests
+test: $(VENV)/.compiled ## install and run the tests
 	$(PYTEST) $(PARALLEL) $(ARGS)
 
 slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out because they take longer; CI runs both

@@ -31,12 +31,14 @@ import pytest
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.cluster_server import SERVER_FIXTURES, ClusterServer, skip_reason
 from tests.support import nats_server as reference
+from tests.support.file_times import pytest_terminal_summary  # noqa: F401  # a hook
 from tests.support.forked import Templates
 from tests.support.idle import IDLE
 from tests.support.idle_fixture import idle_brokers, pytest_runtest_call_until_idle  # noqa: F401  # for every test
 from tests.support.leftovers import pytest_runtest_makereport, pytest_runtest_protocol  # noqa: F401  # hooks of every test
 from tests.support.nats_server import NatsServer
 from tests.support.process import Process, end_processes, running_processes
+from tests.support.selection import is_default_selection, pytest_ignore_collect  # noqa: F401  # a hook
 from tests.support.server import AGENT_KEY, ServerProcess, environment
 
 MakeServer = Callable[..., ServerProcess]
@@ -57,6 +59,8 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("mq9")
 
+# With the default of 700 new objects, garbage collections take a fifth of the time of imports, and a tenth in tests.
+gc.set_threshold(20_000, 5, 5)
 
 os.environ["MQ9_AGENT_KEY"] = AGENT_KEY
 
@@ -106,8 +110,7 @@ def pytest_runtest_teardown() -> Generator[None, object, object]:
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """More processes than processors, because many tests wait for servers. Most slow tests start several busy servers."""
-    is_fast = "not slow" in config.getoption("markexpr")
-    return (os.cpu_count() or 1) + (2 if is_fast else 1)
+    return (os.cpu_count() or 1) + (2 if is_default_selection(config) else 1)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -22,6 +22,7 @@ from tests.conftest import (  # noqa: F401  # fixtures of the other tests
     start_server,
 )
 from tests.support.idle_fixture import idle_brokers, pytest_runtest_call_until_idle  # noqa: F401  # for every test
+from tests.support.selection import pytest_ignore_collect  # noqa: F401  # a hook
 from tests.support.server import ServerProcess
 
 BEHAVIOURS = re.compile(r"[A-Z]\d+(?:, [A-Z]\d+)*(?=: )")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import sys
 import warnings
 from collections.abc import Mapping, Sequence
-from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -15,11 +15,13 @@ from mq9.cli.__main__ import main
 from mq9.cli.root import MODULES
 
 PROCESSES = multiprocessing.get_context("forkserver")
-PROCESSES.set_forkserver_preload([__name__])
+# Commands import these when they need them. test_client_install.py runs commands in new processes.
+LATE_MODULES = (
+    "mq9.client.client", "mq9.client.keys", "mq9.access.policy", "mq9.cards.download", "mq9.cli.agent_load",
+    "mq9.cli.message_import", "anyio._backends._asyncio", "encodings.idna",
+)  # fmt: skip
+PROCESSES.set_forkserver_preload([__name__, *(f"mq9.cli.{module}" for module in MODULES.values()), *LATE_MODULES])
 STREAMS = ("stdin", "stdout", "stderr")
-
-for module in {*MODULES.values()}:
-    import_module(f"mq9.cli.{module}")
 
 
 def run(arguments: Sequence[str], data: bytes, env: Mapping[str, str], timeout_s: float) -> tuple[int, bytes, bytes]:
@@ -35,6 +37,7 @@ def run(arguments: Sequence[str], data: bytes, env: Mapping[str, str], timeout_s
 
 
 def _run(arguments: Sequence[str], env: Mapping[str, str], folder: str) -> None:
+    gc.freeze()  # otherwise the first collection copies most pages
     for number, name in enumerate(STREAMS):
         os.dup2(os.open(Path(folder, name), os.O_RDWR | os.O_CREAT), number)
     sys.stdin = os.fdopen(0, encoding="utf-8")

@@ -18,13 +18,12 @@ CHECKS = {
     "core": ["connect", "pubsub", "wildcards", "queue", "request", "no_responders", "headers", "unsub_max", "large", "drain"],
     "mq9": ["create", "send", "fetch", "stream", "ack", "query", "delete", "register", "report", "discover", "unregister"],
 }
-SLOW = ("async-nats",)  # compiles for half a minute or more
 RUN_TIMEOUT_S = 60
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1200)]
 every_program = pytest.mark.parametrize(
     "program",
-    [pytest.param(one, id=one.name, marks=[pytest.mark.heavy] if one.name in SLOW else []) for one in PROGRAMS],
+    [pytest.param(one, id=one.name, marks=[pytest.mark.heavy] if one.tools else []) for one in PROGRAMS],
 )
 
 

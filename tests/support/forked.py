@@ -23,8 +23,14 @@ from importlib import import_module
 from typing import BinaryIO, Final
 
 # The modules of a template. A single broker must work without those of a cluster, so it has its own template.
-_SINGLE: Final = ("broker_node.server", "broker_node.ready", "mq9.program", "tests.support.idle")
-_CLUSTER: Final = (*_SINGLE, "broker_node.cluster.node", "broker_node.monitor.http", "meta_service.server")
+_SINGLE: Final = (
+    "broker_node.growing_server", "broker_node.ready", "broker_node.monitor.http", "broker_node.monitor.starting",
+    "broker_node.storage.backup", "mq9.program", "tests.support.idle", "anyio._backends._asyncio", "encodings.idna", "uvloop",
+)  # fmt: skip
+_CLUSTER: Final = (
+    *_SINGLE, "broker_node.cluster.node", "broker_node.cluster.membership.self_repair", "broker_node.cluster.pubsub.router",
+    "meta_service.server", "meta_service.monitor",
+)  # fmt: skip
 _READ_LATER: Final = ("MQ9_", "OTEL_", "OPENBLAS_", "ORT_", "PYTEST_CURRENT_TEST")  # no module of a template reads these
 _NUMBER_BYTES: Final = 4
 
@@ -117,14 +123,28 @@ def _receive_number(reports: int) -> int:
     return int.from_bytes(data, signed=True)
 
 
+def _receive(requests: socket.socket, size_bytes: int) -> bytes:
+    data = b""
+    while len(data) < size_bytes and (part := requests.recv(size_bytes - len(data))):
+        data += part
+    return data
+
+
+def _collect_ended(*_: object) -> None:
+    """Wait for children that have ended. Only then does their processor time count for `time make test`."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+
+
 def _fork_servers(requests: socket.socket) -> list[str]:
     """Serve the test process until it ends. Returns only in a new server, with its module and its arguments."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    signal.signal(signal.SIGCHLD, _collect_ended)
     while True:
         length, files, _, _ = socket.recv_fds(requests, _NUMBER_BYTES, 3)
         if not length:
             os._exit(0)
-        arguments, env, directory = json.loads(requests.recv(int.from_bytes(length), socket.MSG_WAITALL))
+        arguments, env, directory = json.loads(_receive(requests, int.from_bytes(length)))
         if not os.fork():
             break
         for file in files:
@@ -149,9 +169,12 @@ def _fork_servers(requests: socket.socket) -> list[str]:
 
 
 if __name__ == "__main__":
+    gc.disable()
     for name in sys.argv[2:]:
-        import_module(name)
+        with suppress(ModuleNotFoundError):  # a server that needs it reports this
+            import_module(name)
     import_module("tests.support.idle").report_to(socket.socket(fileno=int(sys.argv[1])))
     gc.freeze()  # otherwise the first collection of each server copies most pages
+    gc.enable()
     sys.argv = _fork_servers(socket.socket(fileno=os.dup(0)))
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

@@ -6,9 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-import boto3
-from moto.server import ThreadedMotoServer
-
 BUCKET: Final = "backups"
 CREDENTIALS: Final = {
     "AWS_ACCESS_KEY_ID": "test",
@@ -21,6 +18,9 @@ CREDENTIALS: Final = {
 @contextmanager
 def s3_server(address: str = "127.0.0.1") -> Iterator[dict[str, str]]:
     """Start a server with an empty bucket. Yields the environment variables for its clients."""
+    import boto3  # noqa: PLC0415  # as the next one: takes long, and most processes of a run do not need it
+    from moto.server import ThreadedMotoServer  # noqa: PLC0415
+
     server = ThreadedMotoServer(address, 0, verbose=False)
     server.start()
     host, port = server.get_host_and_port()
