@@ -20,7 +20,7 @@ export PYTHONDONTWRITEBYTECODE :=
 test slow: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test slow check lint types format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs lock clean
+.PHONY: help run hnsw models test programs slow check lint types format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -58,6 +58,9 @@ models: $(VENV)/.installed ## install the model for agents in other languages th
 
 test: $(VENV)/.compiled ## install and run the tests
 	$(PYTEST) $(PARALLEL) $(ARGS)
+
+programs: $(VENV)/.installed-dev ## build the clients and tools of other languages; otherwise the first `make slow` does
+	$(BIN)/python -m scripts.build_programs
 
 slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out because they take longer; CI runs both
 	$(PYTEST) $(PARALLEL) -m "(slow or heavy) and not long and not bench" --timeout 600 $(ARGS)

@@ -15,17 +15,14 @@ from typing import Final
 
 import pytest
 
-from tests.interop.programs import COPY_JARS, MAVEN, Program, prepare
+from tests.interop.programs import COPY_JARS, JVM, MAVEN, Program, prepare
 
 SDK: Final = Path(__file__).parents[1]
 
-# Half the processor time for programs that run for some seconds.
-JVM: Final = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
-MAVEN_FAST: Final = ("env", f"MAVEN_OPTS={' '.join(JVM)}", *MAVEN)
 JAVAC: Final = ("--release=17", "-sourcepath", "src/main/java:src/test/java")
 JAVA_TESTS: Final = ("src/test/java/mq9/Driver.java", "src/test/java/mq9/Habits.java")  # javac finds all classes that they need
 # Formatter, compiler warnings, Javadoc, and the files for a release.
-JAVA_PACKAGE: Final = Program("the package for Java", "java", ("mvn",), ((*MAVEN_FAST, "package"),), root=SDK)
+JAVA_PACKAGE: Final = Program("the package for Java", "java", ("mvn",), ((*MAVEN, "package"),), root=SDK)
 CARGO: Final = ("--quiet", "--locked", "--offline", "--target-dir", "{build}/target")
 SEALED: Final = "--features=sealed"  # the same for all commands, so that they share their builds
 CARGO_FETCH: Final = ("cargo", "fetch", "--quiet", "--locked")
@@ -96,7 +93,7 @@ PROGRAMS: Final = {
         "the client for Java",
         "java",
         ("mvn", "javac", "java"),
-        ((*MAVEN_FAST, COPY_JARS, "-DoutputDirectory={build}/lib"),),
+        ((*MAVEN, COPY_JARS, "-DoutputDirectory={build}/lib"),),
         (("javac", *(f"-J{option}" for option in JVM), *JAVAC, "-cp", "{build}/lib/*", "-d", "{build}/classes", *JAVA_TESTS),),
         ("java", *JVM, "-cp", "{build}/lib/*:{build}/classes", "mq9.Driver"),
         root=SDK,

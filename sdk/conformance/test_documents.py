@@ -18,7 +18,7 @@ from sdk.conformance.sdks import DOTNET, JAVA_PACKAGE, PROGRAMS, RUST_PACKAGE, S
 from sdk.conformance.sealed import AGENTS, PLANNER, TRANSLATOR
 from tests.conftest import MakeServer
 from tests.docs.test_quickstart import BLOCK, CARGO_RUN, INTERPRETERS, ROOT, Example, check_output, run
-from tests.interop.programs import UNREACHABLE, directory, prepare
+from tests.interop.programs import JVM, UNREACHABLE, directory, prepare
 from tests.interop.test_browser import run_page
 from tests.support.server import ServerProcess
 
@@ -128,7 +128,7 @@ def working(example: Example, server: ServerProcess, folder: Path, tmp_path: Pat
         subprocess.run(["go", "build", "-o", command[0], tmp_path / "main.go"], cwd=folder, check=True)
     elif example.kind == "java":
         (tmp_path / "Worker.java").write_text(example.text)
-        command = ["java", "--source", "17", "-cp", "../lib/*:../classes", str(tmp_path / "Worker.java")]
+        command = ["java", *JVM, "--source", "17", "-cp", "../lib/*:../classes", str(tmp_path / "Worker.java")]
     elif example.kind == "rust":  # `cargo run` does not forward the signal
         (folder / "examples").mkdir(exist_ok=True)
         source_file = folder / "examples" / "worker.rs"

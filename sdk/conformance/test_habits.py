@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from sdk.conformance.driver import Driver, DriverError
-from sdk.conformance.sdks import JVM, PROGRAMS, driver_command
+from sdk.conformance.sdks import PROGRAMS, driver_command
 from tests.client.server import ScriptedServer
 from tests.conftest import MakeServer
-from tests.interop.programs import directory
+from tests.interop.programs import JVM, directory
 from tests.support.certificates import Authority
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]

@@ -1,14 +1,13 @@
 """Renders the chart with the real Helm, and reads the compose file with the loader of Compose.
 
-Both tools are built from Go modules once. Helm compiles for a minute or two. Therefore the tests that need it
-have the mark `heavy` until Helm is built on this machine (make test CI=1). After that they run with all other
-tests, in seconds.
+Both tools are built from Go modules once. Helm compiles for minutes, so it comes from conda-forge if micromamba is installed.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -17,7 +16,7 @@ from typing import Any, TypeVar
 import pytest
 import yaml
 
-from tests.interop.programs import Program, is_built, prepare
+from tests.interop.programs import GO_BUILD, Program, prepare
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "helm" / "mq9"
@@ -32,25 +31,34 @@ _VERSION = " ".join(
     for package in ("chartutil", "lint/rules")
     for part, number in zip(("Major", "Minor"), KUBERNETES.split("."), strict=True)
 )
-HELM = Program(
+_COMPILED_HELM = Program(
     "helm",
     "helm",
     ("go",),
     (("go", "mod", "download"),),
-    (("go", "build", "-ldflags", _VERSION, "-o", "{build}/helm", "helm.sh/helm/v3/cmd/helm"),),
+    ((*GO_BUILD, "-ldflags", _VERSION, "-o", "{build}/helm", "helm.sh/helm/v3/cmd/helm"),),
     ("{build}/helm",),
     root=TOOLS,
 )
+_PACKAGE = ("--override-channels", "--channel=conda-forge", "kubernetes-helm=3.19.0")  # the release for KUBERNETES
+_PACKAGED_HELM = Program(
+    "helm",
+    "helm",
+    fetch=(("micromamba", "create", "--yes", "--prefix={source}/package", *_PACKAGE),),
+    command=("{source}/package/bin/helm",),
+    root=TOOLS,
+)
+HELM = _PACKAGED_HELM if shutil.which("micromamba") else _COMPILED_HELM
 CHECK = Program(
     "the checker of manifests and compose files",
     "check",
     ("go",),
     (("go", "mod", "download"),),
-    (("go", "build", "-o", "{build}/check", "."),),
+    ((*GO_BUILD, "-ldflags=-s", "-o", "{build}/check", "."),),
     ("{build}/check",),
     root=TOOLS,
 )
-BUILDS_TOOLS = [pytest.mark.timeout(1200), *([] if is_built(HELM) and is_built(CHECK) else [pytest.mark.heavy])]
+BUILDS_TOOLS = [pytest.mark.timeout(1200), pytest.mark.heavy]
 """Marks for the tests that use these tools."""
 Test = TypeVar("Test", bound=Callable[..., Any])
 

@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import MakeServer
+from tests.interop.programs import JVM
 from tests.support.server import ServerProcess
 
 ROOT = Path(__file__).parents[2]
@@ -36,7 +37,10 @@ INTERPRETERS = {
     "java": [
         "sh",
         "-c",
-        'file=$(mktemp); trap "rm $file" EXIT; printf %s "$0" > $file; java --source 17 -cp "../lib/*:../classes" $file',
+        (
+            'file=$(mktemp); trap "rm $file" EXIT; printf %s "$0" > $file; '
+            f'java {" ".join(JVM)} --source 17 -cp "../lib/*:../classes" $file'
+        ),
     ],
     "csharp": ["sh", "tests/run-example"],
     "rust": [

@@ -57,7 +57,11 @@ def _missing_nats_c() -> str:
     return "" if Path("/usr/include/nats/nats.h").exists() else "the C client is not installed (Debian: libnats-dev)"
 
 
-MAVEN = ("mvn", "--quiet", "--batch-mode")
+# Half the processor time for programs that run for some seconds.
+JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+MAVEN = ("env", f"MAVEN_OPTS={' '.join(JVM)}", "mvn", "--quiet", "--batch-mode")
+# For large tools that run for a moment: no optimization and no debugging data. All builds share the standard library.
+GO_BUILD = ("go", "build", "-gcflags=all=-N -l -dwarf=false", "-gcflags=std=")
 # The full name: without a network, Maven reports only that the short name is unknown.
 COPY_JARS = "org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies"
 PROGRAMS = (
@@ -98,7 +102,7 @@ PROGRAMS = (
         ("mvn", "javac", "java"),
         ((*MAVEN, COPY_JARS, "-DoutputDirectory={build}/lib"),),
         (("javac", "-cp", "{build}/lib/*", "-d", "{build}/classes", "Suite.java"),),
-        ("java", "-cp", "{build}/lib/*:{build}/classes", "Suite"),
+        ("java", *JVM, "-cp", "{build}/lib/*:{build}/classes", "Suite"),
     ),
     Program(
         "async-nats",
@@ -114,7 +118,7 @@ NATS_CLI = Program(
     "natscli",
     ("go",),
     (("go", "mod", "download"),),
-    (("go", "build", "-o", "{build}/nats", "github.com/nats-io/natscli/nats"),),
+    ((*GO_BUILD, "-ldflags=-s", "-o", "{build}/nats", "github.com/nats-io/natscli/nats"),),
     ("{build}/nats",),
 )
 S3S = Program(
@@ -142,8 +146,8 @@ def _digest(program: Program) -> str:
 
 def _run(command: list[str], directory: Path, timeout_s: float) -> str:
     """Run one step. Return its output if it failed or timed out, otherwise ""."""
-    # Use the installed Go toolchain: Go must not download another version of itself.
-    env = {**os.environ, "GOTOOLCHAIN": "local", "GOFLAGS": "-mod=readonly"}
+    # Use the installed Go toolchain: Go must not download another version of itself. Its compiler collects garbage less often.
+    env = {**os.environ, "GOTOOLCHAIN": "local", "GOFLAGS": "-mod=readonly", "GOGC": "400"}
     try:
         done = subprocess.run(
             command, cwd=directory, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s,
@@ -157,11 +161,6 @@ def _run(command: list[str], directory: Path, timeout_s: float) -> str:
 def directory(program: Program) -> Path:
     """The build directory of a program. Its subdirectory `source` contains the copy of the folder."""
     return cache() / f"{program.folder}-{_digest(program)}"
-
-
-def is_built(program: Program) -> bool:
-    """Whether the program is already built."""
-    return (directory(program) / "done").exists()
 
 
 def prepare(program: Program) -> list[str]:
