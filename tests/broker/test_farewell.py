@@ -13,12 +13,10 @@ import pytest
 
 from broker_node.clients.farewell import IDLE_S, QUIET_S, READ_S, REPLY_S, WAIT_S, Farewell
 from broker_node.clients.lame_duck import is_set
-from broker_node.protocols.mqtt.wire.packets import Disconnect, Publish
 from mq9 import limits, settings
 from mq9.testing.clock import ManualClock
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST
-from tests.protocols.mqtt.raw import RawDevice
 from tests.support.certificates import Authority, client_context
 
 DEFAULTS = {"lame_duck_grace_s": limits.LAME_DUCK_GRACE_S, "lame_duck_close_s": limits.LAME_DUCK_CLOSE_S}
@@ -100,20 +98,6 @@ def test_requests_that_wait_for_messages_get_a_reply(host: Host) -> None:
     hosted.begin_drain()
     [reply] = [json.loads(frame.payload) for frame in client.expect_closed() if frame.verb == b"MSG"]
     assert reply["error"] == "unavailable: the broker is stopping"
-
-
-def test_each_mqtt_publication_that_is_read_gets_its_ack(host: Host) -> None:
-    """The session of the watcher stores each message, so an ACK waits for a commit."""
-    hosted = host(**DEFAULTS, mqtt_port=0)
-    with RawDevice(hosted.server.ports["mqtt_port"]) as watcher, RawDevice(hosted.server.ports["mqtt_port"]) as device:
-        watcher.connect("watcher", is_clean=False, session_expiry_s=600).subscribe("state", qos=1)
-        watcher.disconnect()
-        device.connect().publish("state")
-        hosted.begin_drain()
-        device.send(*(Publish("state", b"x", 1, packet_id=number) for number in range(2, 22)))
-        *acks, last = device.until_closed()
-    hosted.wait_stopped()
-    assert (len(acks) + 1, type(last)) == (hosted.server.clients.traffic.in_msgs, Disconnect)
 
 
 @pytest.mark.anyio

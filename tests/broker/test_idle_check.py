@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import re
-import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
+from broker_node.installed import FOLDERS
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.server import MemoryServer
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.holdings import DERIVED, OF_CLIENTS, OF_PARTITIONS, OF_REQUESTS, OF_SERVERS
-from tests.support.idle import IDLE, LIMIT_S
-from tests.support.process import watched_pids
-from tests.support.server import HOST, ROOT, ServerProcess
+from tests.support.idle import IDLE
+from tests.support.server import ROOT, ServerProcess
 
 
 @contextmanager
@@ -72,21 +70,6 @@ def test_a_process_closes_its_clients_for_the_check(server: ServerProcess) -> No
     client.expect_closed()
 
 
-def test_what_a_process_holds_is_found(tmp_path: Path) -> None:
-    """A webhook waits for a receiver that never replies."""
-    with socket.create_server((HOST, 0)) as receiver:
-        server = ServerProcess(tmp_path, webhook_networks="localhost", embedding="none").start()
-        client = server.raw()
-        client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "box"})
-        client.call(b"$mq9.AI.WEBHOOK.SET.box", {"url": f"http://{HOST}:{receiver.getsockname()[1]}/"})
-        client.call(b"$mq9.AI.MSG.SEND.box", {})
-        receiver.settimeout(LIMIT_S)
-        with receiver.accept()[0], found("'WebhookCalls._running': 1"):
-            IDLE.check_test(watched_pids([server.process]))
-        server.close_clients()
-        server.stop()
-
-
 def test_the_lists_name_attributes_that_exist() -> None:
     """Otherwise, a new name would end the check of its counter."""
     sources = [path.read_text() for package in ("broker_node", "mq9") for path in (ROOT / package).rglob("*.py")]
@@ -96,5 +79,7 @@ def test_the_lists_name_attributes_that_exist() -> None:
             classes[name] = classes.get(name, "") + body
     for holdings in (OF_REQUESTS, OF_CLIENTS, OF_SERVERS, OF_PARTITIONS):
         for kind, names in holdings.items():
+            if kind not in classes and not {"protocols.kafka", "protocols.mqtt", "features.webhooks"}.issubset(FOLDERS):
+                continue  # the class can belong to the missing folder
             for name in set(names.split()) - DERIVED.keys():
                 assert re.search(rf"(self\.|^    ){name}\b", classes[kind], re.MULTILINE), f"{kind}.{name}"

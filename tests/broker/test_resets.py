@@ -10,11 +10,9 @@ from typing import Final
 import pytest
 from websockets.frames import Frame, Opcode
 
-from broker_node.protocols.kafka.messages import FetchPartition, FetchRequest, FetchTopic, MetadataRequest
+from broker_node.installed import FOLDERS
 from tests.broker.test_websocket import UPGRADE
 from tests.conftest import MakeServer
-from tests.protocols.kafka.raw import encode_request
-from tests.protocols.mqtt.raw import framed
 from tests.support.certificates import Authority, client_context
 from tests.support.raw import publication
 from tests.support.resets import HOST, reset
@@ -23,11 +21,6 @@ NATS: Final = [
     b'CONNECT {"verbose":false}\r\nSUB reply 1\r\nPING\r\n',
     publication(b"$mq9.AI.MAILBOX.CREATE", b'{"name":"empty"}', b"reply"),
     publication(b"$mq9.AI.MSG.FETCH.empty", b'{"config":{"max_wait_ms":20}}', b"reply"),
-]
-MQTT: Final = [framed(0x10, b"\0\4MQTT\4\2\0\0\0\0"), framed(0x82, b"\0\1\0\1a\1"), framed(0x32, b"\0\1b\0\2text")]
-KAFKA: Final = [
-    encode_request(MetadataRequest(["empty"], may_create=False), 4),
-    encode_request(FetchRequest(-1, 20, 1, 1000, 0, [FetchTopic("empty", [FetchPartition(0, 1, 1000)])]), 4),
 ]
 SEARCH: Final = b'POST /search HTTP/1.1\r\nHost: localhost\r\nContent-Length: 22\r\n\r\n{"query":{"text":"a"}}'
 
@@ -40,9 +33,6 @@ def in_websocket(steps: list[bytes], upgrade: bytes = UPGRADE) -> list[bytes]:
 DIALOGUES: Final = [
     ("port", NATS),
     ("ws_port", in_websocket(NATS)),
-    ("mqtt_port", MQTT),
-    ("mqtt_ws_port", in_websocket(MQTT, UPGRADE[:-2] + b"Sec-WebSocket-Protocol: mqtt\r\n\r\n")),
-    ("kafka_port", KAFKA),
     ("monitor_port", in_websocket(NATS, UPGRADE.replace(b"GET /", b"GET /console/connect"))),
     ("monitor_port", [SEARCH]),
     *(
@@ -50,6 +40,21 @@ DIALOGUES: Final = [
         for path in (b"/agents", b"/backlogz", b"/console/", b"/metrics")
     ),
 ]
+if "protocols.mqtt" in FOLDERS:
+    from tests.protocols.mqtt.raw import framed
+
+    MQTT = [framed(0x10, b"\0\4MQTT\4\2\0\0\0\0"), framed(0x82, b"\0\1\0\1a\1"), framed(0x32, b"\0\1b\0\2text")]
+    DIALOGUES.append(("mqtt_port", MQTT))
+    DIALOGUES.append(("mqtt_ws_port", in_websocket(MQTT, UPGRADE[:-2] + b"Sec-WebSocket-Protocol: mqtt\r\n\r\n")))
+if "protocols.kafka" in FOLDERS:
+    from broker_node.protocols.kafka.messages import FetchPartition, FetchRequest, FetchTopic, MetadataRequest
+    from tests.protocols.kafka.raw import encode_request
+
+    KAFKA = [
+        encode_request(MetadataRequest(["empty"], may_create=False), 4),
+        encode_request(FetchRequest(-1, 20, 1, 1000, 0, [FetchTopic("empty", [FetchPartition(0, 1, 1000)])]), 4),
+    ]
+    DIALOGUES.append(("kafka_port", KAFKA))
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])

@@ -60,6 +60,7 @@ SINGLE_ONLY: Final[dict[str, str]] = {  # pattern of test names -> reason
     "tests/access/test_owner_tokens.py::*in_stored_messages*": "the test writes the data directory of a single server",
     "tests/broker/test_console.py::test_operator_*": "the key of the console is in the data directory of a single server",
     "tests/broker/test_console.py::test_overview_*": "the same",
+    "tests/protocols/mqtt/test_console.py::*": "the same",
     "tests/cli/test_tasks.py::test_operator_*": "the same",
     "tests/docs/test_mqtt_page.py::*emergency_stop*": "the same",
     "tests/protocols/mqtt/test_connection.py::test_stop_of_the_broker*": "a signal to one process",

@@ -20,7 +20,7 @@ from nats.aio.client import Client as NatsClient
 from nats.aio.msg import Msg
 
 import mq9
-from broker_node.protocols.mqtt.sessions.session_rows import address_of
+from broker_node.installed import FOLDERS
 from broker_node.storage.layout import slot_of
 from mq9.limits import FORWARD_WAITING_MAX, FORWARDS_MAX
 from mq9.meta.summary import balancing_transfers
@@ -29,8 +29,11 @@ from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.processes import DEFAULT_TIMES, SETTLE_S, Cluster
 from tests.cluster.small_limits import PLACE_BYTES
 from tests.meta.cluster import until
-from tests.protocols.mqtt.raw import RawDevice
 from tests.support.ports import free_ports
+
+if "protocols.mqtt" in FOLDERS:
+    from broker_node.protocols.mqtt.sessions.session_rows import address_of
+    from tests.protocols.mqtt.raw import RawDevice
 
 TIMES: Final = 10
 TIMEOUT_S: Final = 60
@@ -119,7 +122,8 @@ class Load:
         url, agent = f"http://127.0.0.1:{free_ports(1)[0]}/", self.name("agent")  # no mailbox has a message, so none calls it
         for number in range(self.count):
             box = await self.mailbox("things")
-            await self.client.webhook_set(box, url)
+            if "features.webhooks" in FOLDERS:
+                await self.client.webhook_set(box, url)
             await self.client.mailbox_remove(box)
             await self.client.agent_register({"name": agent, "mailbox": box, "description": f"{number} {PAYLOAD.decode()}"})
             await self.client.agent_unregister(agent)
@@ -184,7 +188,7 @@ class Load:
 
 WORKLOADS: Final[list[Callable[[Load], Awaitable[None]]]] = [
     Load.windows, Load.tasks, Load.waits_and_scans, Load.connections, Load.transfers_and_contexts, Load.stored_things,
-    Load.schedules, Load.streams, Load.pull_consumers, Load.push_consumers, Load.mqtt,
+    Load.schedules, Load.streams, Load.pull_consumers, Load.push_consumers, *([Load.mqtt] if "protocols.mqtt" in FOLDERS else []),
 ]  # fmt: skip
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from broker_node.cluster.membership.shortages import Shortages
 from broker_node.cluster.replication.replicator import TICK_S
-from broker_node.protocols.mqtt.wire.packets import V3, V5, ConnAck
+from broker_node.installed import FOLDERS
 from mq9.cli.cluster_status import ClusterStatus
 from mq9.errors import Mq9Error
 from mq9.limits import FORWARD_RETRY_S, SHORTAGE_WAIT_S
@@ -26,8 +26,11 @@ from tests.cluster.test_node import BrokerProcesses, in_thread, nodes, page
 from tests.cluster.test_readiness import Seen, cluster_of
 from tests.cluster.test_start_wait import IN_SYNC
 from tests.meta.cluster import until
-from tests.protocols.mqtt.raw import RawDevice
 from tests.support.server import ServerProcess
+
+if "protocols.mqtt" in FOLDERS:
+    from broker_node.protocols.mqtt.wire.packets import V3, V5, ConnAck
+    from tests.protocols.mqtt.raw import RawDevice
 
 __all__ = ["nodes"]  # a fixture
 
@@ -93,7 +96,7 @@ def test_first_change_does_not_wait_for_brokers_that_are_off(stopped: str, for_s
     assert [each and each.code for each in outcomes] == (["UNAVAILABLE"] if fails else [])
 
 
-def mqtt_refusal(broker: ServerProcess, version: int = V5) -> ConnAck:
+def mqtt_refusal(broker: ServerProcess, version: int) -> ConnAck:
     with RawDevice(broker.mqtt_port) as device:
         return device.connect("device", version=version, is_clean=False, session_expiry_s=60).connack
 
@@ -119,9 +122,10 @@ async def until_all_say(broker: ServerProcess, text: str) -> None:
 async def test_cluster_shrinks_safely_and_names_its_shortage(nodes: BrokerProcesses) -> None:
     (a,) = await nodes.start("a", mqtt_port=0)
     await until_all_say(a, f"{TOO_FEW}: a new cluster needs 3")
-    assert (await asyncio.to_thread(mqtt_refusal, a, V3)).reason == 3  # server unavailable; only the log can have a text
-    await until("the cause in the log", in_thread(lambda: f": 'unavailable: {TOO_FEW}" in a.log))
-    assert TOO_FEW in str(await asyncio.to_thread(mqtt_refusal, a))
+    if "protocols.mqtt" in FOLDERS:
+        assert (await asyncio.to_thread(mqtt_refusal, a, V3)).reason == 3  # server unavailable; only the log can have a text
+        await until("the cause in the log", in_thread(lambda: f": 'unavailable: {TOO_FEW}" in a.log))
+        assert TOO_FEW in str(await asyncio.to_thread(mqtt_refusal, a, V5))
     b, c = await nodes.start("b", "c", catch_up_wait_s=600)
     await until("readiness", in_thread(lambda: all(page(each, IN_SYNC)[0] == 200 for each in (a, b, c))))
     assert a.raw().call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders"})["error"] == ""

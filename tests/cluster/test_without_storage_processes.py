@@ -15,6 +15,7 @@ import pytest
 from websockets.asyncio.client import connect
 
 import mq9
+from broker_node.installed import FOLDERS
 from broker_node.server import Server
 from mq9.access import operator_key
 from mq9.cli.cluster_status import ClusterStatus
@@ -29,10 +30,13 @@ from tests.cluster.test_node import metrics, page
 from tests.conftest import MakeServer
 from tests.features.federation.test_processes import DOCUMENT, TOKEN, next_message, us_settings
 from tests.meta.cluster import until
-from tests.protocols.kafka.clients import ConfluentReader
-from tests.protocols.mqtt.paho_device import Device
 from tests.support.holdings import parts_of
 from tests.support.server import ServerProcess
+
+if "protocols.kafka" in FOLDERS:
+    from tests.protocols.kafka.clients import ConfluentReader
+if "protocols.mqtt" in FOLDERS:
+    from tests.protocols.mqtt.paho_device import Device
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -119,9 +123,11 @@ async def test_it_serves_all_protocols_and_writes_no_file(tmp_path: Path) -> Non
         front = await start(cluster, "front")
         await use_mailboxes(front.url)
         await use_nats(front.url, cluster.brokers["b0"].url)
-        await asyncio.to_thread(use_mqtt, front.mqtt_port)
-        reader = ConfluentReader(front.kafka_address)
-        assert await asyncio.to_thread(reader.consume, "orders", "readers", 1) == [b"first"]
+        if "protocols.mqtt" in FOLDERS:
+            await asyncio.to_thread(use_mqtt, front.mqtt_port)
+        if "protocols.kafka" in FOLDERS:
+            reader = ConfluentReader(front.kafka_address)
+            assert await asyncio.to_thread(reader.consume, "orders", "readers", 1) == [b"first"]
         async with connect(str(front.ready.websocket)) as socket:
             await socket.send(b'CONNECT {"verbose":false}\r\nSUB r 1\r\nPUB $mq9.AI.MSG.SEND.orders r 1\r\nx\r\n')
             while b'"msg_id":2' not in await socket.recv(decode=False):
@@ -250,7 +256,8 @@ async def test_storing_broker_keeps_nothing_of_a_killed_one(tmp_path: Path) -> N
         await is_ready.wait()
         front = await start(cluster, "front-pod")
         await use_mailboxes(front.url)
-        await asyncio.to_thread(use_mqtt, front.mqtt_port)
+        if "protocols.mqtt" in FOLDERS:
+            await asyncio.to_thread(use_mqtt, front.mqtt_port)
         client = await asyncio.to_thread(front.raw)
         client.sub(b"news")
         client.sub(b"$mq9.AI.MAILBOX.MSG.translator.*")

@@ -10,18 +10,25 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+from broker_node.installed import FOLDERS
 from tests.cluster.load import pause
 from tests.mixed.cluster import Stuck, wait_until
 from tests.mixed.history import PATIENCE_S, now
 from tests.mixed.verdict import Kind, Verdict
-from tests.mixed.workloads.base import Context
-from tests.mixed.workloads.devices import Mqtt
+from tests.mixed.workloads.base import Context, Workload
 from tests.mixed.workloads.mailboxes import Federation, Pipeline, Schedules, Transfers
 from tests.mixed.workloads.register import Register
 from tests.mixed.workloads.streams import Watch, WorkQueue
 from tests.mixed.workloads.workers import FairKeys, Files, Groups, Tasks
 
-WORKLOADS: Final = (Pipeline, Transfers, Schedules, Federation, Tasks, Groups, Files, FairKeys, Watch, WorkQueue, Mqtt)
+WORKLOADS: Final[list[type[Workload]]] = [
+    Pipeline, Transfers, Schedules, Federation, Tasks, Groups, Files, FairKeys, Watch, WorkQueue,
+]  # fmt: skip
+if "protocols.mqtt" in FOLDERS:
+    from tests.mixed.workloads.devices import Mqtt
+
+    WORKLOADS.append(Mqtt)
+
 RECHECK_S: Final = 2
 ARRIVAL_S: Final = 120  # what is missing is lost if nothing else arrives for so long
 SABOTAGED_ARRIVAL_S: Final = 15

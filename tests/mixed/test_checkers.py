@@ -13,7 +13,6 @@ from tests.mixed.history import History
 from tests.mixed.run import FAULTS, Options, plan
 from tests.mixed.verdict import Kind, Verdict
 from tests.mixed.workloads.base import Ledger
-from tests.mixed.workloads.devices import check_session
 from tests.mixed.workloads.mailboxes import Attempt, Attempts
 from tests.mixed.workloads.register import Operation, check_register
 from tests.mixed.workloads.streams import Delivery, check_deliveries
@@ -104,20 +103,6 @@ def test_fair_keys(calls: list[Call], expected: set[Kind]) -> None:
 )
 def test_work_queue(deliveries: list[Delivery], expected: set[Kind]) -> None:
     assert kinds(check_deliveries, "jobs", ledger({1: 1}), ledger({1: 5}), deliveries) == expected
-
-
-@pytest.mark.parametrize(
-    ("qos", "received", "expected"),
-    [
-        (1, [[1, 2, 1]], set()),
-        (2, [[1, 2], [2]], set()),  # a restore repeats a message
-        (1, [[1]], {LOST}),
-        (2, [[1, 2, 1]], {REPEATED}),
-        (2, [[2, 1]], {WRONG}),
-    ],
-)
-def test_mqtt_session(qos: int, received: list[list[int]], expected: set[Kind]) -> None:
-    assert kinds(check_session, "device", qos, [1, 2], received) == expected
 
 
 def read(begin_s: float, revision: int, value: str) -> Operation:

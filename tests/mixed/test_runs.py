@@ -10,6 +10,7 @@ from typing import Final
 
 import pytest
 
+from broker_node.installed import FOLDERS
 from tests.cluster.namespaces import unavailable
 from tests.mixed.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS
 from tests.support.server import ROOT, environment
@@ -75,6 +76,8 @@ def test_every_checker_notices_sabotage(tmp_path: Path) -> None:
         "pipe.in", "pipe.left", "pipe.far", "session", "dead", "ticks.every", "ticks.cron", "far", "near", "tasks.out", "groups",
         "files.kept", "watched", "COPY", "JOBS", "robot", "online", "offline",
     }  # fmt: skip
+    if "protocols.mqtt" not in FOLDERS:
+        lost, repeated = (names - {"robot", "DEVICES", "online", "offline"} for names in (lost, repeated))
     assert {name for name, kind in found if kind == "lost"} >= lost
     assert {name for name, kind in found if kind == "repeated"} >= repeated
     assert {name for name, kind in found if kind == "wrongly confirmed"} >= {"register", "fair"}

@@ -1,4 +1,4 @@
-"""Streams as operators and their tools see them: /jsz, the command line, and Kafka clients."""
+"""Streams as operators and their tools see them: /jsz and the command line."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import pytest
 from mq9.cli import exits
 from tests.cli.conftest import Cli
 from tests.conftest import MakeServer
-from tests.protocols.kafka.clients import ConfluentReader
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
 
@@ -38,8 +37,8 @@ def _page(server: ServerProcess, path: str) -> Any:
         return json.load(reply)
 
 
-def test_keda_and_kafka_clients_read_a_stream(start_server: MakeServer) -> None:
-    server = start_server(monitor_port=0, kafka_port=0)
+def test_keda_reads_the_numbers_of_a_stream(start_server: MakeServer) -> None:
+    server = start_server(monitor_port=0)
     fill(server.raw(), "ORDERS")
     page = _page(server, KEDA)
     [account] = page["account_details"]
@@ -56,10 +55,6 @@ def test_keda_and_kafka_clients_read_a_stream(start_server: MakeServer) -> None:
     with urllib.request.urlopen(server.monitor_url + "/metrics", timeout=30) as reply:  # noqa: S310  # our own server
         metrics = [line for line in reply.read().decode().splitlines() if line.startswith("mq9_consumer_")]
     assert metrics == ["mq9_consumer_pending_messages 3.0", "mq9_consumer_unacked_messages 0.0", "mq9_consumer_lag_max 3.0"]
-    assert ConfluentReader(server.kafka_address).read("$js.ORDERS", 2, 2) == [
-        (2, b"ORDERS.1", b"text"),
-        (3, b"ORDERS.2", b"text"),
-    ]
 
 
 def test_protected_broker_names_only_public_streams(start_server: MakeServer) -> None:
