@@ -21,7 +21,7 @@ import pytest
 spec = importlib.util.spec_from_file_location("broker_node.base._loops", sys.argv[1])
 sys.modules["broker_node.base._loops"] = module = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(module)
-from mq9 import loops
+from broker_node.base import loops
 assert loops.read_publications is module.read_publications
 tests = [f"tests/base/test_{name}.py" for name in ("loops", "stream_loops", "slot_loops")]
 tests.append("tests/mailbox/writing/test_mixed_sends.py")
@@ -31,7 +31,8 @@ sys.exit(pytest.main(["-q", "-p", "no:cacheprovider", *tests]))
 
 @pytest.mark.slow
 @pytest.mark.skipif(not COMPILER or sys.platform != "linux", reason="there is no C compiler with sanitizers")
-def test_sanitizers_find_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("examples", [100, pytest.param(300, marks=pytest.mark.long)])
+def test_sanitizers_find_nothing(tmp_path: Path, examples: int) -> None:
     module = tmp_path / "_loops.so"
     include = f"-I{sysconfig.get_path('include')}"
     options = ["-g", "-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-shared", "-fPIC", include]
@@ -41,7 +42,7 @@ def test_sanitizers_find_nothing(tmp_path: Path) -> None:
         "LD_PRELOAD": runtime,
         "ASAN_OPTIONS": "detect_leaks=0",  # Python does not free everything at its end
         "PYTHONMALLOC": "malloc",  # so that each object has its own memory block, with a red zone around it
-        "MQ9_TEST_EXAMPLES": "300",
+        "MQ9_TEST_EXAMPLES": str(examples),
     }
     done = subprocess.run(
         [sys.executable, "-c", RUN_TESTS, module],

@@ -43,7 +43,7 @@ class Hosted(MemoryServer):
         self._clients: list[RawClient] = []
         self._make_broker = make_broker
         self._loop_factory = loop_factory
-        super().__init__(**{"embedding": "minilm", **values})
+        super().__init__(**values)
 
     def _new_event_loop(self) -> asyncio.AbstractEventLoop:
         return self._loop_factory()

@@ -152,6 +152,7 @@ def _command(client: RawClient, command: str, body: Any = None, **headers: str) 
 
 
 @pytest.mark.server(monitor_port=0)
+@pytest.mark.slow
 def test_person_logs_in_and_answers_an_agent(chromium: Browser, server: ServerProcess) -> None:
     login: dict[str, Any] = {"user": "boss", "pass": "b secret"}
     boss = server.raw(**login)
@@ -186,6 +187,7 @@ def test_person_logs_in_and_answers_an_agent(chromium: Browser, server: ServerPr
     assert not [entry for entry in chromium.log if "Content Security Policy" in entry or "exceptionThrown" in entry]
 
 
+@pytest.mark.slow
 def test_payloads_are_shown_as_text(chromium: Browser, start_server: MakeServer) -> None:
     server = start_server(monitor_port=0)
     client = server.raw()
@@ -210,6 +212,7 @@ def test_payloads_are_shown_as_text(chromium: Browser, start_server: MakeServer)
     assert chromium.run("window.attacked === undefined && !document.querySelector('main img, main script, main td b')")
 
 
+@pytest.mark.slow
 def test_person_returns_dead_letters_and_deletes_messages(chromium: Browser, start_server: MakeServer) -> None:
     server = start_server(monitor_port=0)
     client = server.raw()
@@ -237,6 +240,7 @@ def test_person_returns_dead_letters_and_deletes_messages(chromium: Browser, sta
     assert _command(client, "MSG.QUERY.orders")["messages"] == []
 
 
+@pytest.mark.slow
 def test_operator_of_the_machine_sees_the_names_of_mailboxes(chromium: Browser, start_server: MakeServer) -> None:
     server = start_server(monitor_port=0)
     _command(server.raw(), "MAILBOX.CREATE", {"name": "secret.name"})
@@ -370,6 +374,7 @@ def test_person_answers_tasks_of_several_mailboxes(chromium: Browser, server: Se
     assert not [entry for entry in chromium.log if "Content Security Policy" in entry or "exceptionThrown" in entry]
 
 
+@pytest.mark.slow
 def test_person_reads_and_removes_a_stream(chromium: Browser, start_server: MakeServer) -> None:
     server = start_server(monitor_port=0)
     fill(server.raw(), "ORDERS")

@@ -201,6 +201,7 @@ def test_backlogz_names_what_is_stuck(start_server: MakeServer) -> None:
     assert [(each["mail_address"], each["count"]) for each in page["dead_letters"]["mailboxes"]] == [("(hidden)", 1)]
 
 
+@pytest.mark.slow
 def test_backlogz_names_idle_public_mailboxes(start_server: MakeServer) -> None:
     """After a restart, no mailbox is in memory."""
     server = start_server(monitor_port=0)

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from mq9.limits import DESCRIPTORS_RESERVED
+from tests.broker.failed_start import failed_start
 from tests.support.nats_server import NatsServer
 from tests.support.process import Process
 from tests.support.raw import RawClient
@@ -33,23 +34,22 @@ def test_help_lists_the_options() -> None:
 @pytest.mark.parametrize(
     "flags", [("--port", "x"), ("--storage", "tape"), ("--no-such-flag",), ("--config", "/no/such/file.toml")]
 )
-def test_invalid_option_is_a_usage_error(flags: tuple[str, ...]) -> None:
-    result = _run(*flags)
-    assert result.returncode == 2
-    assert flags[0] in result.stderr or flags[-1] in result.stderr
-    assert "Traceback" not in result.stderr
+def test_invalid_option_is_a_usage_error(tmp_path: Path, flags: tuple[str, ...]) -> None:
+    result = failed_start(tmp_path, "broker_node", *flags)
+    assert result.code == 2
+    assert flags[0] in result.log or flags[-1] in result.log
+    assert "Traceback" not in result.log
 
 
 @pytest.mark.parametrize("module", ["broker_node", "meta_service"])
-def test_secrets_are_no_options(module: str) -> None:
+def test_secrets_are_no_options(tmp_path: Path, module: str) -> None:
     """Every user of the machine can read the options of a process."""
     for given in (["--token", "hush"], ["--token=hush"]):
-        command = [sys.executable, "-m", module, "--port", "99999", *given]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, cwd=ROOT)
-        assert result.returncode == 2
-        assert "--token" in result.stderr
-        assert "environment" in result.stderr
-        assert "hush" not in result.stderr
+        result = failed_start(tmp_path, module, "--port", "99999", *given)
+        assert result.code == 2
+        assert "--token" in result.log
+        assert "environment" in result.log
+        assert "hush" not in result.log
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])

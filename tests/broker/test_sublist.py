@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import product
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, multiple, rule
 
@@ -14,6 +14,7 @@ from broker_node.pubsub.router import INVALID_SUBJECT, CoreRouter
 from broker_node.pubsub.sublist import Sublist, Subscription
 from mq9.limits import ROUTE_CACHE_ENTRIES_MAX
 from mq9.nats.subjects import is_valid_publication
+from tests.fuzz.seeds import machine_test
 from tests.nats.matching import matches
 
 
@@ -92,8 +93,7 @@ class SublistMachine(RuleBasedStateMachine):
             assert self.sublist._root.is_empty
 
 
-TestSublist = SublistMachine.TestCase
-TestSublist.settings = settings(stateful_step_count=30)
+test_sublist_behaves_like_its_model = machine_test(SublistMachine, steps=30)
 
 
 def _sub(subject: bytes, queue: bytes = b"") -> Subscription:

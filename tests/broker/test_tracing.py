@@ -104,6 +104,7 @@ def _attributes(span: Any) -> dict[str, str]:
     return {each.key: each.value.string_value or each.value.int_value for each in span.attributes}
 
 
+@pytest.mark.slow
 def test_one_trace_survives_a_restart(start_server: MakeServer, collector: Collector) -> None:
     server = start_server()
     _run(SENDER, server.url)

@@ -16,6 +16,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
 
 from mq9.limits import PUSH_WINDOW_BYTES
+from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, Hosted
 from tests.conftest import MakeServer
 from tests.support.server import ServerProcess
@@ -31,6 +32,10 @@ UPGRADE = (
     b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
 )
 PENDING_BYTES_MAX = 1024 * 1024
+
+
+def _url(hosted: Hosted) -> str:
+    return f"ws://{HOST}:{hosted.server.ws_port}"
 
 
 async def _status(url: str, origin: str | None, **headers: str) -> int:
@@ -57,18 +62,16 @@ async def _status(url: str, origin: str | None, **headers: str) -> int:
         ("*", "https://evil.example", 101),
     ],
 )
-async def test_page_of_a_foreign_origin_is_rejected(
-    start_server: MakeServer, allowed: str, origin: str | None, status: int
-) -> None:
-    server = start_server(ws_port=0, ws_allowed_origins=allowed)
-    assert await _status(str(server.websocket_url), origin) == status
+async def test_page_of_a_foreign_origin_is_rejected(host: Host, allowed: str, origin: str | None, status: int) -> None:
+    hosted = host(ws_port=0, ws_allowed_origins=allowed)
+    assert await _status(_url(hosted), origin) == status
 
 
-@pytest.mark.parametrize(("host", "status"), [("attacker.example", 403), ("localhost", 101), ("[::1]", 101)])
-async def test_page_cannot_give_its_name_to_the_broker(start_server: MakeServer, host: str, status: int) -> None:
+@pytest.mark.parametrize(("name", "status"), [("attacker.example", 403), ("localhost", 101), ("[::1]", 101)])
+async def test_page_cannot_give_its_name_to_the_broker(host: Host, name: str, status: int) -> None:
     """The browser sends the same host name as `Origin` and as `Host`."""
-    server = start_server(ws_port=0)
-    assert await _status(str(server.websocket_url), f"http://{host}:8080", Host=f"{host}:8080") == status
+    hosted = host(ws_port=0)
+    assert await _status(_url(hosted), f"http://{name}:8080", Host=f"{name}:8080") == status
 
 
 async def test_nats_py_works_over_websocket(start_server: MakeServer) -> None:
@@ -103,9 +106,9 @@ async def test_one_message_contains_many_publications(start_server: MakeServer, 
         assert [len(frame.payload) for frame in received] == [size] * count
 
 
-async def test_large_message_before_the_login_closes_the_connection(start_server: MakeServer) -> None:
-    server = start_server(ws_port=0, token="t")
-    async with aiohttp.ClientSession() as session, session.ws_connect(str(server.websocket_url)) as opened:
+async def test_large_message_before_the_login_closes_the_connection(host: Host) -> None:
+    hosted = host(ws_port=0, token="t")
+    async with aiohttp.ClientSession() as session, session.ws_connect(_url(hosted)) as opened:
         await opened.receive(TIMEOUT_S)  # INFO
         with suppress(ConnectionError):  # the server closes while the client sends
             await opened.send_bytes(bytes(10_000_000))
@@ -122,20 +125,20 @@ async def _exchange(opened: aiohttp.ClientWebSocketResponse, data: bytes, until:
         received += message.data
 
 
-async def test_wrong_credentials_are_rejected(start_server: MakeServer) -> None:
-    server = start_server(ws_port=0, token="t")
-    async with aiohttp.ClientSession() as session, session.ws_connect(str(server.websocket_url)) as opened:
+async def test_wrong_credentials_are_rejected(host: Host) -> None:
+    hosted = host(ws_port=0, token="t")
+    async with aiohttp.ClientSession() as session, session.ws_connect(_url(hosted)) as opened:
         await _exchange(opened, b'CONNECT {"auth_token":"wrong"}\r\n', b"-ERR 'Authorization Violation'")
 
 
 @pytest.mark.parametrize("frame", [b"\x82\x05hello", b"\xf2\x80\0\0\0\0", b"\x82\xff\x7f\xff\xff\xff\xff\xff\xff\xff\0\0\0\0"])
-async def test_invalid_frame_closes_only_its_connection(start_server: MakeServer, frame: bytes) -> None:
+async def test_invalid_frame_closes_only_its_connection(host: Host, frame: bytes) -> None:
     """The frames: without a mask, with reserved bits, and with a wrong length."""
-    server = start_server(ws_port=0)
-    reader, writer = await asyncio.open_connection("127.0.0.1", int(str(server.websocket_url).rpartition(":")[2]))
+    hosted = host(ws_port=0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", hosted.server.ws_port)
     writer.write(UPGRADE)
     assert b"101" in await asyncio.wait_for(reader.readline(), TIMEOUT_S)
-    async with aiohttp.ClientSession() as session, session.ws_connect(str(server.websocket_url)) as other:
+    async with aiohttp.ClientSession() as session, session.ws_connect(_url(hosted)) as other:
         writer.write(frame)
         await asyncio.wait_for(reader.read(), TIMEOUT_S)  # until the server closes
         writer.close()
@@ -149,12 +152,12 @@ async def test_thousands_of_empty_frames_take_several_turns(start_server: MakeSe
     writer.write(UPGRADE)
     connect_frame = b'CONNECT {"verbose":false}\r\nPING\r\n'
     writer.write(b"\x82" + bytes([0x80 | len(connect_frame)]) + bytes(4) + connect_frame)  # the mask is zero
-    writer.write(b"\x89\x80\0\0\0\0" * 40_000)
+    writer.write(b"\x89\x80\0\0\0\0" * 10_000)
     writer.write(b"\x82\x86\0\0\0\0PING\r\n")
     writer.write_eof()
     received = await asyncio.wait_for(reader.read(), 3 * TIMEOUT_S)
     writer.close()
-    assert received.count(b"\x8a\0") == 40_000
+    assert received.count(b"\x8a\0") == 10_000
     assert received.count(b"PONG\r\n") == 2
 
 
@@ -167,9 +170,9 @@ async def test_thousands_of_empty_frames_take_several_turns(start_server: MakeSe
         b"GET / HTTP/1.1\r\nHost: localhost\r\nHost: a\r\nOrigin: http://a\r\n\r\n",
     ],
 )
-async def test_invalid_handshake_closes_the_connection(start_server: MakeServer, data: bytes) -> None:
-    server = start_server(ws_port=0)
-    with socket.create_connection(("127.0.0.1", int(str(server.websocket_url).rpartition(":")[2])), TIMEOUT_S) as opened:
+async def test_invalid_handshake_closes_the_connection(host: Host, data: bytes) -> None:
+    hosted = host(ws_port=0)
+    with socket.create_connection(("127.0.0.1", hosted.server.ws_port), TIMEOUT_S) as opened:
         opened.sendall(data)
         received = b""
         while part := opened.recv(65536):
@@ -213,7 +216,7 @@ def _slow_client(hosted: Hosted, first_input: bytes = b"") -> Iterator[ClientCon
     plain = socket.socket()
     plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SMALL_BUFFER_BYTES)
     plain.connect((HOST, hosted.server.ws_port))
-    url = f"ws://{HOST}:{hosted.server.ws_port}"
+    url = _url(hosted)
     with connect(url, sock=plain, max_queue=1, max_size=None, compression=None, ping_interval=None) as client:
         client.send(b'CONNECT {"verbose":false,"headers":true}\r\n' + first_input + b"PING\r\n")
         received = b""

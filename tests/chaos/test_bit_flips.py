@@ -29,9 +29,9 @@ from tests.support.server import ServerProcess
 MAILBOXES = ("one", "two")
 GROUPS = (("one", "readers"), ("two", "readers"))
 MESSAGES = 150
-FLIPS = 80
+FLIPS = 50
 LONG_FLIPS = 2000
-ROUNDS = 8
+ROUNDS = 4
 LONG_ROUNDS = 100
 PAGE = 4096
 

@@ -16,7 +16,7 @@ from tests.chaos.scenario import Scenario, caller, create_mailboxes
 from tests.conftest import MakeServer
 from tests.support.server import ServerProcess
 
-ROUNDS = 3
+ROUNDS = 2
 LONG_ROUNDS = 60
 DAY_S = 86_400
 

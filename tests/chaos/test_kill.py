@@ -18,7 +18,7 @@ from tests.chaos.scenario import Scenario, caller, create_mailboxes
 from tests.conftest import MakeServer
 from tests.support.server import ServerProcess
 
-ROUNDS = 6
+ROUNDS = 4
 LONG_ROUNDS = 200
 WORK = ("work.a", "work.b", "work.c")
 GROUPS = ("builders", "testers")

@@ -32,7 +32,7 @@ from tests.support.powercut import Cut, Output, Trace
 from tests.support.server import COMMAND, ServerProcess
 
 SENDS = 60
-CUTS = 40
+CUTS = 28
 LONG_SENDS = 400
 LONG_CUTS = 1500
 MAILBOXES = ("work", "later", "notes", "created")

@@ -26,12 +26,12 @@ from tests.support.certificates import Authority
 
 pytestmark = pytest.mark.anyio
 
-# Leases short enough to wait for, and sessions that do not end because the machine is busy.
+# Leases short enough to wait for.
 SHORT_TIMES: dict[str, Any] = {
     "slots": 4, "replication_factor": 1, "min_in_sync": 1,
     "heartbeat_s": 0.1, "lease_s": 1.0, "session_s": 2.0, "barrier_s": 0.05,
 }  # fmt: skip
-
+LONG_TIMES: dict[str, Any] = {**SHORT_TIMES, "lease_s": 30.0, "session_s": 60.0}  # for tests in which no lease may end
 
 LIMIT_S = 20.0
 
@@ -82,6 +82,12 @@ class Broker(BrokerSession):
 
 @pytest.fixture
 async def single(tmp_path: Path) -> AsyncIterator[MetaCluster]:
+    async with MetaCluster(tmp_path, size=1, **LONG_TIMES) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def brief(tmp_path: Path) -> AsyncIterator[MetaCluster]:
     async with MetaCluster(tmp_path, size=1, **SHORT_TIMES) as cluster:
         yield cluster
 
@@ -127,14 +133,14 @@ async def test_brokers_see_each_other_start_and_stop(single: MetaCluster, tmp_pa
         await other.close()
 
 
-async def test_lease_returns_with_the_meta_service(single: MetaCluster, tmp_path: Path) -> None:
-    broker = Broker(single, tmp_path)
+async def test_lease_returns_with_the_meta_service(brief: MetaCluster, tmp_path: Path) -> None:
+    broker = Broker(brief, tmp_path)
     try:
         await broker.start_with_settings()
         await broker.wait_until_leading(4)
-        single.processes["n0"].signal(signal.SIGSTOP)
+        brief.processes["n0"].signal(signal.SIGSTOP)
         await broker.wait_for_lease(holds=False)
-        single.processes["n0"].signal(signal.SIGCONT)
+        brief.processes["n0"].signal(signal.SIGCONT)
         await broker.wait_for_lease(holds=True)
         assert broker.leases[:3] == [True, False, True]
         await broker.wait_until_leading(4)
@@ -157,9 +163,9 @@ async def test_busy_event_loop_does_not_end_the_lease(tmp_path: Path) -> None:
             await broker.close()
 
 
-async def test_event_loop_that_hangs_loses_its_lease(single: MetaCluster, tmp_path: Path) -> None:
+async def test_event_loop_that_hangs_loses_its_lease(brief: MetaCluster, tmp_path: Path) -> None:
     """It waits for a disk or a lock. Its clients must not wait for it."""
-    broker = Broker(single, tmp_path)
+    broker = Broker(brief, tmp_path)
     try:
         await broker.start_with_settings()
         with pytest.MonkeyPatch.context() as patch:
@@ -195,7 +201,7 @@ async def test_broker_registers_again_after_its_session_ends(single: MetaCluster
 
 
 async def test_second_broker_of_the_same_name_is_rejected(tmp_path: Path) -> None:
-    async with MetaCluster(tmp_path, size=1, **SHORT_TIMES) as cluster:
+    async with MetaCluster(tmp_path, size=1, **LONG_TIMES) as cluster:
         first = Broker(cluster, tmp_path)
         second = Broker(cluster, tmp_path, disk=b"another", peer_port=9999)
         second.client._deadline_s = 1.5  # otherwise it would retry until the first session may have ended
@@ -286,7 +292,7 @@ async def test_exception_in_an_event_handler_does_not_end_the_session(single: Me
 
 
 async def test_broker_without_the_token_is_rejected(tmp_path: Path) -> None:
-    async with MetaCluster(tmp_path, size=1, token="right", **SHORT_TIMES) as cluster:
+    async with MetaCluster(tmp_path, size=1, token="right", **LONG_TIMES) as cluster:
         wrong, right = Broker(cluster, tmp_path, cluster_token="wrong"), Broker(cluster, tmp_path, cluster_token="right")
         try:
             with pytest.raises(Mq9Error, match="token"):
@@ -300,7 +306,7 @@ async def test_broker_without_the_token_is_rejected(tmp_path: Path) -> None:
 async def test_broker_connects_with_certificates(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "certificates")
     meta_settings: dict[str, Any] = {**authority.issue("meta").settings()}
-    async with MetaCluster(tmp_path, size=1, **SHORT_TIMES, **meta_settings) as cluster:
+    async with MetaCluster(tmp_path, size=1, **LONG_TIMES, **meta_settings) as cluster:
         settings: dict[str, Any] = {f"cluster_{key}": value for key, value in authority.issue("b").settings().items()}
         broker = Broker(cluster, tmp_path, **settings)
         try:

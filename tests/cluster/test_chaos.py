@@ -52,7 +52,7 @@ async def run_faults(directory: Path, todo: list[faults.Fault], seed: int = 1, *
     ids=lambda todo: "+".join(fault.__name__ for fault in todo),
 )
 async def test_acknowledged_messages_survive_faults(tmp_path: Path, todo: tuple[faults.Fault, ...]) -> None:
-    await run_faults(tmp_path, list(todo))
+    await run_faults(tmp_path, list(todo), metas=3 if faults.kill_meta_leader in todo else 1)
 
 
 @pytest.mark.long

@@ -98,7 +98,7 @@ async def delivered_by_paused_owner(cluster: Cluster, pause_s: float = faults.AF
 
 @pytest.mark.slow
 async def test_paused_owner_delivers_nothing_again(tmp_path: Path) -> None:
-    async with Cluster(tmp_path) as cluster:
+    async with Cluster(tmp_path, metas=1) as cluster:
         assert await delivered_by_paused_owner(cluster) == []
 
 

@@ -169,7 +169,7 @@ class ClusterMachine(MailboxMachine):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    instance = Cluster(tmp_path_factory.mktemp("model"), meta_settings=LONG_SESSIONS)
+    instance = Cluster(tmp_path_factory.mktemp("model"), metas=1, meta_settings=LONG_SESSIONS)
     try:
         instance.start()
         asyncio.run(instance.settled())

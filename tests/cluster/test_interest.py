@@ -12,7 +12,6 @@ from collections.abc import Iterator
 
 import pytest
 from google.protobuf.message import Message
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, initialize, rule
 from msgspec import Struct
@@ -30,6 +29,7 @@ from mq9.v1 import peer_pb2 as wire
 from mq9.v1.peer_pb2 import PeerBatch
 from tests.broker.rig import Wire
 from tests.cluster.memory_links import MemoryLink, MemoryLinks, MemoryNetwork
+from tests.fuzz.seeds import machine_test
 
 NODES = "abc"
 MESSAGE = re.compile(rb"\bMSG (\S+) (\S+) (?:(\S+) )?\d+\r\n(.*?)\r\n")
@@ -752,7 +752,5 @@ class RacingMachine(RouterMachine):
         assert set(chosen.values()) <= {1}
 
 
-for machine in (SettledMachine, RacingMachine):
-    machine.TestCase.settings = settings(stateful_step_count=40)
-TestSettled = SettledMachine.TestCase
-TestRacing = RacingMachine.TestCase
+test_settled = machine_test(SettledMachine, steps=40)
+test_racing = machine_test(RacingMachine, steps=40)

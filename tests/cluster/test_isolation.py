@@ -146,8 +146,8 @@ def test_busy_event_loop_does_not_isolate_a_broker(tmp_path: Path, step_s: float
 async def test_broker_without_the_meta_service_redirects_clients(tmp_path: Path) -> None:
     if reason := unavailable():
         pytest.skip(reason)
-    with Network(["n0", "n1", "n2", "b0", "b1", "b2"]) as network:
-        async with Cluster(tmp_path, network=network) as cluster:
+    with Network(["n0", "b0", "b1", "b2"]) as network:
+        async with Cluster(tmp_path, metas=1, network=network) as cluster:
             await check_redirect(cluster, network, "b0", cluster.metas.names)
             await check_redirect(cluster, network, "b1", [*cluster.metas.names, "b0", "b2"])
 
@@ -157,8 +157,8 @@ async def test_broker_without_other_brokers_redirects_clients(tmp_path: Path) ->
     """It still reaches the meta service, so its lease is valid."""
     if reason := unavailable():
         pytest.skip(reason)
-    with Network(["n0", "n1", "n2", "b0", "b1", "b2"]) as network:
-        async with Cluster(tmp_path, network=network) as cluster:
+    with Network(["n0", "b0", "b1", "b2"]) as network:
+        async with Cluster(tmp_path, metas=1, network=network) as cluster:
             await check_redirect(cluster, network, "b0", ["b1", "b2"])
 
 
@@ -194,7 +194,7 @@ async def test_clients_stay_while_the_meta_service_is_down(tmp_path: Path) -> No
 @pytest.mark.slow
 async def test_broker_without_any_connection_redirects_clients(tmp_path: Path) -> None:
     """It cannot know that no other broker serves either. It accepts clients again when it can serve them."""
-    async with Cluster(tmp_path) as cluster:
+    async with Cluster(tmp_path, metas=1) as cluster:
         single, *others = cluster.names
         client = cluster.brokers[single].raw()
         cluster.kill(*cluster.metas.names, *others)

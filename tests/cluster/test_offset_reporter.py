@@ -42,7 +42,7 @@ async def wait_for_floor(meta: MetaClient, slot: int, floor: int) -> None:
 
 @pytest.mark.slow
 async def test_acknowledged_offsets_reach_the_meta_service(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, meta_settings=DEFAULT_TIMES) as cluster:
+    async with Cluster(tmp_path, metas=1, meta_settings=DEFAULT_TIMES) as cluster:
         with cluster.brokers[cluster.names[0]].dial() as client:
             client.connect()
             assert not client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": BOX.decode()})["error"]

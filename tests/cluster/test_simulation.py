@@ -25,24 +25,22 @@ from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import InvariantError
+from tests.fuzz.seeds import seeds
 
 SCHEDULES = 1000
-PARTS = 40
+PARTS = 100
 PARTS_IN_CI = 16
 LONG_SCHEDULES = 5000
 MUTANT_SCHEDULES = 150
 
 
-@pytest.mark.parametrize(
-    "part",
-    [0, *(pytest.param(part, marks=pytest.mark.slow if part < PARTS_IN_CI else pytest.mark.long) for part in range(1, PARTS))],
-)
+@pytest.mark.parametrize("part", seeds(1, slow=PARTS_IN_CI, long=PARTS))
 def test_no_schedule_loses_acknowledged_changes(part: int) -> None:
     for seed in range(part * SCHEDULES // PARTS, (part + 1) * SCHEDULES // PARTS):
         simulation.run(seed)
 
 
-@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=pytest.mark.long) for part in range(1, PARTS))])
+@pytest.mark.parametrize("part", seeds(1, long=40))
 def test_slots_without_replicas_move_completely(part: int) -> None:
     """As with workers. Such a slot has a log only while it moves. No disk is lost, because it would be the only one."""
     worlds = [simulation.run(seed, steps=500, replicas=1) for seed in range(4 * part, 4 * part + 4)]
@@ -58,7 +56,7 @@ def test_no_long_schedule_loses_acknowledged_changes(part: int) -> None:
 
 @pytest.mark.slow
 def test_schedules_contain_every_kind_of_fault() -> None:
-    """Otherwise they prove little: the first schedules contain elections, lost disks, moves and snapshots."""
+    """Otherwise they prove little: the last schedules contain elections, lost disks, moves and snapshots."""
     counts: dict[str, int] = {}
     snapshots = 0
     init: Any = SnapshotTransfer.__init__
@@ -70,7 +68,7 @@ def test_schedules_contain_every_kind_of_fault() -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(SnapshotTransfer, "__init__", count)
-        for seed in range(60):
+        for seed in range(SCHEDULES - 60, SCHEDULES):
             for event, number in simulation.run(seed).counts.items():
                 counts[event] = counts.get(event, 0) + number
     assert min(counts["fenced"], counts["wiped"], counts["moves ended"], snapshots) > 5

@@ -22,17 +22,15 @@ from tests.cluster import storage_faults
 from tests.cluster.simulated_broker import InvariantError
 from tests.cluster.simulation import NODES, SESSION_S
 from tests.cluster.storage_faults import FaultyWorld
+from tests.fuzz.seeds import seeds
 
-PARTS_IN_CI, PARTS = 6, 200
+PARTS_IN_CI, PARTS = 4, 200
 PART_SCHEDULES = 25
 MUTANT_SCHEDULES = 100
 LATE_S = 30.0  # longer than the meta service waits for a replica
 
 
-@pytest.mark.parametrize(
-    "part",
-    [0, *(pytest.param(part, marks=pytest.mark.slow if part < PARTS_IN_CI else pytest.mark.long) for part in range(1, PARTS))],
-)
+@pytest.mark.parametrize("part", seeds(1, slow=PARTS_IN_CI, long=PARTS))
 def test_no_storage_fault_loses_acknowledged_changes(part: int) -> None:
     counts: Counter[str] = Counter()
     for seed in range(part * PART_SCHEDULES, (part + 1) * PART_SCHEDULES):

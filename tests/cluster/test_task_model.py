@@ -19,6 +19,7 @@ class SeveralBrokers:
 
     def __init__(self) -> None:
         self.cluster = InProcessCluster("abc")
+        self.loop = self.cluster.loop
         self._names = itertools.cycle("abc")
         self._moves = itertools.cycle("bca")
 

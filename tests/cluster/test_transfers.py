@@ -148,10 +148,7 @@ def test_no_schedule_loses_or_repeats_a_message() -> None:
 @pytest.mark.slow
 def test_schedules_find_a_target_that_forgets_the_numbers() -> None:
     """Otherwise the test above proves little."""
-    repeated = sum(
-        (found - expected).total() for expected, found in (run_schedule(seed, forget=True) for seed in range(SCHEDULES))
-    )
-    assert repeated > 0
+    assert any((found - expected).total() for expected, found in (run_schedule(seed, forget=True) for seed in range(SCHEDULES)))
 
 
 def other_slot(exchange: Exchange, *, same_broker: bool) -> tuple[str, str]:

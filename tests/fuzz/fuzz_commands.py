@@ -12,7 +12,7 @@ import sys
 
 import atheris
 
-with atheris.instrument_imports(include=["broker_node", "mq9.protocol", "mq9.registry"]):
+with atheris.instrument_imports(include=["broker_node", "mq9.protocol"]):
     from mq9.testing.broker import InProcessBroker
     from tests.fuzz.requests import TABLE
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from mq9.protocol.priority import NORMAL
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
+from tests.fuzz.seeds import machine_test
 from tests.mailbox.oracle import LEASE_MS, TIERS, Fetch, Message, Oracle, OracleGroup
 
 GROUPS = st.sampled_from(("g", "h"))
@@ -228,5 +228,4 @@ class MailboxMachine(RuleBasedStateMachine):
         assert info["last_msg_id"] == self.oracle.last_id
 
 
-TestMailbox = MailboxMachine.TestCase
-TestMailbox.settings = settings(stateful_step_count=40)
+test_mailbox_behaves_like_the_oracle = machine_test(MailboxMachine, steps=40)

@@ -139,9 +139,8 @@ def fill(broker: InProcessBroker) -> None:
     """Create a mailbox with many messages that do not have the tag `rare`."""
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
-    for _ in range(MESSAGES):
-        client.publish("MSG.SEND.box", b"x")
-    broker.loop.run()
+    for _ in range(MESSAGES // 100):
+        client.send_run("box", [(b"", b"x")] * 100)
 
 
 @pytest.mark.parametrize("body", [{"deliver": "earliest"}, {"deliver": "earliest", "group_name": "g"}])

@@ -18,14 +18,16 @@ from mq9.errors import Mq9Error
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.rpc import CHANNEL_OPTIONS
 from mq9.v1 import meta_pb2 as meta
+from tests.broker.failed_start import failed_start
 from tests.meta.cluster import STORE, MetaCluster, bootstrapped, command, until
 from tests.support.certificates import Authority
 from tests.support.ports import free_ports
+from tests.support.process import StartError
 
 pytestmark = pytest.mark.anyio
 
 # Short sessions, so that a test can wait for their end.
-BRIEF: dict[str, Any] = {"slots": 4, "heartbeat_s": 0.1, "lease_s": 0.5, "session_s": 1.0, "barrier_s": 0.05}
+BRIEF: dict[str, Any] = {"slots": 4, "heartbeat_s": 0.1, "lease_s": 1.0, "session_s": 2.5, "barrier_s": 0.05}
 
 
 def register(name: str, **more: Any) -> meta.RegisterRequest:
@@ -35,8 +37,8 @@ def register(name: str, **more: Any) -> meta.RegisterRequest:
 
 @pytest.fixture
 async def single(tmp_path: Path) -> AsyncIterator[MetaCluster]:
-    """One node with short sessions."""
-    async with MetaCluster(tmp_path, size=1, **BRIEF) as cluster:
+    """One node whose sessions do not end, however busy the machine is."""
+    async with MetaCluster(tmp_path, size=1, **{**BRIEF, "lease_s": 30, "session_s": 60}) as cluster:
         yield cluster
 
 
@@ -96,8 +98,9 @@ async def broker(client: MetaClient, name: str) -> meta.Broker:
     return next(each for each in (await client.view()).brokers if each.id == name)
 
 
-async def test_a_broker_without_heartbeats_is_fenced(single: MetaCluster) -> None:
-    async with single.client() as client, HeartbeatSender(single, "alive") as alive:
+async def test_a_broker_without_heartbeats_is_fenced(tmp_path: Path) -> None:
+    single = MetaCluster(tmp_path, size=1, **BRIEF)
+    async with single, single.client() as client, HeartbeatSender(single, "alive") as alive:
         await client.register(register("silent"))
 
         async def fenced() -> bool:
@@ -294,8 +297,9 @@ async def test_a_watch_continues_with_another_node(tmp_path: Path) -> None:
 
 async def test_a_watch_gets_the_full_state_if_changes_are_missing(single: MetaCluster) -> None:
     async with single.client() as client:
-        await client.register(register("gone"))
+        gone = await client.register(register("gone"))
         view = await client.view()
+        await client.leave(meta.LeaveRequest(node="gone", incarnation=gone.incarnation))
 
         async def forget() -> bool:
             reply = await client.admin(meta.AdminRequest(forget=meta.ForgetBroker(node="gone")))
@@ -373,7 +377,7 @@ async def test_invalid_requests_are_rejected(single: MetaCluster) -> None:
 async def rejections(cluster: MetaCluster, access: Access) -> list[str]:
     """The error codes of a call, of a stream of replies, and of a heartbeat stream."""
     codes = []
-    async with MetaClient(cluster.addresses, access, deadline_s=2) as client:
+    async with MetaClient(cluster.addresses, access, deadline_s=20) as client:
         for call in (client.view(), client.offsets(0)):
             with pytest.raises(Mq9Error) as caught:
                 await call
@@ -405,29 +409,28 @@ async def test_with_tls_clients_need_a_certificate(tmp_path: Path) -> None:
 
             await until("a founded cluster", founded)
         stranger = Authority(tmp_path / "other").issue("tool", hosts=["tool"])
-        for wrong in (
-            Access(),
-            Access(tls_ca=tool.ca.read_bytes()),
-            Access(tls_ca=tool.ca.read_bytes(), tls_key=stranger.key.read_bytes(), tls_cert=stranger.cert.read_bytes()),
-        ):
+        foreign = Access(tls_ca=tool.ca.read_bytes(), tls_key=stranger.key.read_bytes(), tls_cert=stranger.cert.read_bytes())
+
+        async def check_refusal(wrong: Access) -> None:
             async with MetaClient(cluster.addresses, wrong, deadline_s=1) as client:
                 with pytest.raises(Mq9Error) as caught:
                     await client.view()
                 assert caught.value.code == "UNAVAILABLE"
 
+        await asyncio.gather(*map(check_refusal, (Access(), Access(tls_ca=tool.ca.read_bytes()), foreign)))
+
 
 # --- The process ------------------------------------------------------------------------------------------------------------
 
 
-def run(*arguments: object) -> subprocess.CompletedProcess[str]:
-    whole = command("--monitor-port", "-1", *map(str, arguments))
-    return subprocess.run(whole, capture_output=True, text=True, check=False, timeout=60)
+def run(directory: Path, *arguments: object) -> StartError:
+    return failed_start(directory, "meta_service", "--monitor-port", -1, *arguments)
 
 
 async def test_a_second_process_on_the_directory_fails(single: MetaCluster) -> None:
-    result = await asyncio.to_thread(run, "--node", "n0", "--port", 0, "--raft-port", 0, "--data-dir", single.data("n0"))
-    assert (result.returncode, result.stdout) == (1, "")
-    assert f"is in use by process {single.processes['n0'].pid}" in result.stderr
+    result = run(single.directory, "--node", "n0", "--port", 0, "--raft-port", 0, "--data-dir", single.data("n0"))
+    assert result.code == 1
+    assert f"is in use by process {single.processes['n0'].pid}" in result.log
 
 
 @pytest.mark.parametrize(
@@ -440,10 +443,10 @@ async def test_a_second_process_on_the_directory_fails(single: MetaCluster) -> N
     ],
 )
 async def test_a_failed_start_names_the_reason(tmp_path: Path, arguments: tuple[str, ...], text: str) -> None:
-    result = await asyncio.to_thread(run, "--data-dir", tmp_path / "data", "--port", 0, "--raft-port", 0, *arguments)
-    assert result.returncode in {1, 2}
-    assert text in result.stderr
-    assert "Traceback" not in result.stderr
+    result = run(tmp_path, "--data-dir", tmp_path / "data", "--port", 0, "--raft-port", 0, *arguments)
+    assert result.code in {1, 2}
+    assert text in result.log
+    assert "Traceback" not in result.log
 
 
 async def test_the_error_names_a_port_that_is_in_use(tmp_path: Path) -> None:
@@ -452,10 +455,10 @@ async def test_the_error_names_a_port_that_is_in_use(tmp_path: Path) -> None:
         other.listen()
         port = other.getsockname()[1]
         for flags in (("--port", port, "--raft-port", 0), ("--raft-port", port, "--port", 0)):
-            result = await asyncio.to_thread(run, "--data-dir", tmp_path / "data", *flags)
-            assert result.returncode == 1
-            assert str(port) in result.stderr
-            assert "Traceback" not in result.stderr
+            result = run(tmp_path, "--data-dir", tmp_path / "data", *flags)
+            assert result.code == 1
+            assert str(port) in result.log
+            assert "Traceback" not in result.log
 
 
 async def test_a_node_without_settings_is_a_cluster(tmp_path: Path) -> None:

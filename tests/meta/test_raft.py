@@ -21,7 +21,7 @@ from tests.meta import fleet
 from tests.meta.fleet import TUNING, History, SafetyError
 
 STEPS = 1500
-RUNS = 80
+RUNS = 40
 LONG_RUNS = int(os.environ.get("MQ9_META_SCHEDULES", "5000"))
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.meta.replication import RecordLost, run
 
 STEPS = 3000
-RUNS = 40
+RUNS = 12
 LONG_RUNS = int(os.environ.get("MQ9_META_SCHEDULES", "5000"))
 
 

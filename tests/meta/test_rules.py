@@ -18,6 +18,7 @@ from mq9.features import FEATURE_LEVEL
 from mq9.meta.placement import places_of, target
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
+from tests.fuzz.seeds import seeds
 from tests.meta.test_state import BROKERS, random_command, register
 
 T = TypeVar("T")
@@ -310,7 +311,7 @@ def test_the_check_finds_each_broken_invariant(world: World) -> None:
     break_it(lost_disk=b"x")
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(3, slow=8, long=20))
 def test_no_sequence_of_commands_breaks_an_invariant(seed: int) -> None:
     """`check` runs after each command. Over the whole history, each epoch has one leader."""
     rng = random.Random(seed)

@@ -19,6 +19,7 @@ from mq9.errors import Mq9Error
 from mq9.features import FEATURE_LEVEL
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
+from tests.fuzz.seeds import seeds
 
 BROKERS = ("a", "b", "c", "d")
 
@@ -127,7 +128,7 @@ def random_command(rng: random.Random, view: View) -> pb.MetaCommand:
     return command
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(2, long=12))
 def test_the_same_commands_give_the_same_bytes(tmp_path: Path, seed: int) -> None:
     """Also after restarts that repeat uncommitted commands, and after a snapshot."""
     rng = random.Random(seed)

@@ -47,7 +47,7 @@ def run_many(directory: Path, runs: int, size: int, kind: type[RaftNode] = RaftN
     assert min(totals["acknowledged"], totals["old directory"], 4 * totals["repairs"]) > runs // 2, totals
 
 
-@pytest.mark.parametrize(("size", "runs"), [(3, 20), (5, 4)])
+@pytest.mark.parametrize(("size", "runs"), [(3, 6), pytest.param(5, 4, marks=pytest.mark.slow)])
 def test_no_committed_command_is_lost(ram: Path, size: int, runs: int) -> None:
     run_many(ram, runs, size)
 

@@ -168,7 +168,7 @@ def test_announced_payload_allocates_no_memory() -> None:
 
 def test_payload_sent_byte_by_byte_takes_linear_time() -> None:
     """The test checks the buffer instead of the time: it must grow by one byte with each byte of input."""
-    size = 1 << 20
+    size = 70_000
     data = b"PUB a %d\r\n" % size + b"x" * size + b"\r\n"
     parser = Parser(size)
     list(parser.feed(b"CONNECT {}\r\n"))

@@ -11,6 +11,7 @@ import pytest
 
 from mq9.protocol.agent_names import address_of
 from mq9.testing.broker import InProcessBroker, InProcessClient
+from tests.mailbox.leaps import leap
 
 EARLIEST = {"group_name": "g", "deliver": "earliest"}
 
@@ -233,12 +234,12 @@ def test_status_of_an_agent_that_has_disconnected_is_unknown(broker: InProcessBr
     def statuses() -> dict[str, str]:
         return {each["name"]: each["status"] for each in other.command("AGENT.DISCOVER")["agents"]}
 
-    broker.advance(3600)
+    leap(broker.loop, 3600)
     assert statuses() == {"quiet": "online", "beating": "online"}
     agent.close()
     assert statuses() == {"quiet": "unknown", "beating": "online"}
     assert [each["name"] for each in other.command("AGENT.DISCOVER", {"status": "unknown"})["agents"]] == ["quiet"]
     again = broker.client()
     again.command("AGENT.REPORT", {"name": "quiet"})
-    broker.advance(3600)
+    leap(broker.loop, 3600)
     assert statuses()["quiet"] == "online"

@@ -154,7 +154,7 @@ def test_query_may_be_any_text(fruit: RegistryBroker, field: str, query: str) ->
 
 
 @pytest.mark.fuzz
-@given(st.binary(max_size=200) | st.recursive(st.none() | st.integers() | st.text(), st.lists).map(
+@given(st.binary(max_size=200) | st.recursive(st.none() | st.integers() | st.text(), st.lists, max_leaves=5).map(
     lambda value: json.dumps({"text": value, "limit": value, "tags": value}).encode()
 ))  # fmt: skip
 def test_parse_discover_raises_only_request_errors(body: bytes) -> None:

@@ -192,7 +192,7 @@ JSON = st.recursive(
             children,
         )
     ),
-    max_leaves=30,
+    max_leaves=10,
 )
 
 

@@ -79,6 +79,7 @@ def mode_of_search(server: ServerProcess) -> str:
 
 
 @pytest.mark.anyio
+@pytest.mark.slow
 async def test_first_text_downloads_the_model(model_hub: Hub, make_server: Callable[..., ServerProcess]) -> None:
     server = await asyncio.to_thread(make_server().start)
 
@@ -97,6 +98,7 @@ def test_model_library_keeps_no_telemetry(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_refused_download_leaves_keyword_search(model_hub: Hub, start_server: Callable[..., ServerProcess]) -> None:
     model_hub.refuses = True
     server = start_server()

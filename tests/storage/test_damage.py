@@ -258,6 +258,7 @@ def test_missing_data_file_is_reported(data: Path, pages: Path, open_lmdb: OpenL
         open_lmdb(data)
 
 
+@pytest.mark.slow
 def test_start_after_crash_by_damage_is_rejected(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
     """LMDB trusts the size of a large value. A supervisor must not restart the server for ever."""
     store = open_lmdb(data)
@@ -324,6 +325,7 @@ def test_verify_accepts_copy_of_data_file(data: Path, pages: Path, tmp_path: Pat
     assert [path.name for path in copy.iterdir()] == [DATA_FILE]
 
 
+@pytest.mark.slow
 def test_verify_reports_pages_of_any_content(data: Path, pages: Path) -> None:
     """Pages of random bytes, of zeros, and copies of other pages: the verification fails on none of them."""
     rng = random.Random(7)

@@ -20,11 +20,12 @@ from msgspec.msgpack import encode
 
 from broker_node.mailbox.writing.idempotency import ENTRY
 from broker_node.storage import layout, object_rows, records
+from broker_node.storage.findings import Finding
 from broker_node.storage.format import COMMIT_KEY, FORMAT_ROW, FORMAT_VERSION
 from broker_node.storage.interface import TABLE_COUNT, Batch, Store, Table
 from broker_node.storage.layout import FORMAT_KEY
 from broker_node.storage.lmdb_store import LmdbStore
-from broker_node.storage.verify import verify_directory
+from broker_node.storage.verify_child import check_directory
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.protocol.message import StoredMessage
 
@@ -118,7 +119,9 @@ needs_this_machine = pytest.mark.skipif(
 @pytest.mark.parametrize("name", FORMATS)
 def test_directory_of_every_format_opens_with_all_rows(name: str, tmp_path: Path) -> None:
     unpack_fixture(name, tmp_path / "data")
-    assert verify_directory(tmp_path / "data").ok
+    findings: list[Finding] = []
+    check_directory(tmp_path / "data", findings.append)
+    assert not findings
     store = LmdbStore(tmp_path / "data", ballast_bytes=0)
     assert contents(store) == expected_contents(name)
     key = layout.message_key(MAILBOX, 0, 7)

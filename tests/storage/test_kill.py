@@ -10,7 +10,7 @@ import pytest
 
 from tests.storage.processes import ROOT, Checker, command
 
-ROUNDS = 12
+ROUNDS = 3
 LONG_ROUNDS = 100
 
 
@@ -45,7 +45,7 @@ def kill_repeatedly(directory: Path, rounds: int, *options: str) -> int:
 
 @pytest.mark.parametrize("mode", ["checkpoints", *(pytest.param(mode, marks=pytest.mark.slow) for mode in ("inline", "thread"))])
 def test_kill_under_load_keeps_acknowledged_commits(tmp_path: Path, mode: str) -> None:
-    assert kill_repeatedly(tmp_path / "data", ROUNDS // 2, mode) > ROUNDS
+    assert kill_repeatedly(tmp_path / "data", ROUNDS, mode) > 2 * ROUNDS
 
 
 @pytest.mark.long

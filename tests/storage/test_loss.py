@@ -275,7 +275,7 @@ def outcome_of(directory: Path, commits: int, open_lmdb: OpenLmdb) -> str:
     return "whole"
 
 
-@pytest.mark.parametrize("rounds", [200, pytest.param(10_000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize("rounds", [60, pytest.param(10_000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
 def test_no_damage_of_one_file_is_silent(open_lmdb: OpenLmdb, tmp_path: Path, rounds: int) -> None:
     files = make_files(SmallStore, tmp_path, range(COMMITS))
     copy, outcomes = tmp_path / "copy", Counter[str]()

@@ -34,8 +34,9 @@ pytestmark = needs_this_machine
 def newer_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source tree of a release with one more table."""
     root = tmp_path_factory.mktemp("newer")
-    shutil.copytree(ROOT / "mq9", root / "mq9", ignore=shutil.ignore_patterns("__pycache__"))
-    (root / "tests").symlink_to(ROOT / "tests")
+    shutil.copytree(ROOT / "broker_node", root / "broker_node", ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("mq9", "tests"):
+        (root / name).symlink_to(ROOT / name)
     source = root / "broker_node/storage/interface.py"
     head, end, tail = source.read_text().partition("\n\n\nTABLE_COUNT")
     source.write_text(f"{head}\n    ADDED = {TABLE_COUNT}{end}{tail}")

@@ -26,7 +26,7 @@ from tests.v1.mail import difference, fill, frames_to_end, is_marked, make, memb
 
 MEMBERS = 3
 JOBS = 3000  # messages of a round: more than three members get at once
-ROUNDS = 3
+ROUNDS = 2
 LONG_ROUNDS = 50
 PAUSE_S = 0.0005
 

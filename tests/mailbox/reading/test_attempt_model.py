@@ -12,6 +12,7 @@ import pytest
 
 from broker_node.storage.interface import Table
 from mq9.testing.broker import InProcessClient
+from tests.fuzz.seeds import seeds
 from tests.mailbox.unreliable import Cluster, OneBroker, World, rows
 from tests.mailbox.writing.test_large_objects import File
 
@@ -204,7 +205,7 @@ class Model:
 
 
 @pytest.mark.parametrize("kind", [OneBroker, Cluster])
-@pytest.mark.parametrize("seed", [*range(3), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 200)]])
+@pytest.mark.parametrize("seed", seeds(2, long=200))
 def test_attempts_end_only_by_their_rules(kind: type[World], seed: int) -> None:
     world = kind()
     model = Model(world, seed)

@@ -17,6 +17,7 @@ from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.test_hand_over import hand_over
 from tests.cluster.test_task_model import SeveralBrokers
+from tests.fuzz.seeds import seeds
 from tests.mailbox.reading.test_windows import Worker
 from tests.mailbox.tasks.test_tasks import fetch, get, send, update
 from tests.support.server import ServerProcess
@@ -262,7 +263,7 @@ def _report(rng: random.Random, client: InProcessClient, job: Job, now_s: int) -
         job.ends_s, job.count, job.state = 0, job.count - 1, "done" if outcome == "done" else "open"
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(2, long=5))
 def test_limits_hold_while_leaders_change(seed: int) -> None:
     """The messages of one FETCH have different limits, and their workers renew the lease each second."""
     rng, jobs = random.Random(seed), list[Job]()

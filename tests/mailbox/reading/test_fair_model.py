@@ -16,7 +16,8 @@ from mq9.testing.broker import InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.crashing_broker import CrashingBroker
 
-SEEDS = (0, 1, 3, 46)  # odd ones run in a cluster; with 46, a message is deleted before its group is loaded
+# Odd ones run in a cluster. With 46, a message is deleted before its group is loaded.
+SEEDS = (46, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (0, 3)))
 
 
 @dataclass
@@ -211,7 +212,7 @@ def test_changes_of_the_key_limit_lose_no_message(seed: int) -> None:
 
 
 @pytest.mark.parametrize("rate", [0.2, 3, 40])
-@pytest.mark.parametrize("seed", SEEDS[:2])
+@pytest.mark.parametrize("seed", range(2))
 def test_the_rate_limit_holds_while_leaders_change(seed: int, rate: float) -> None:
     world = World(seed, rate_limit=rate)
     times: list[float] = []
@@ -233,7 +234,7 @@ def test_the_rate_limit_holds_while_leaders_change(seed: int, rate: float) -> No
     world.finish()
 
 
-@pytest.mark.parametrize("seed", SEEDS[:2])
+@pytest.mark.parametrize("seed", range(2))
 def test_a_waiting_priority_is_overtaken_only_so_often(seed: int) -> None:
     priorities = ("critical", "urgent", "normal", "low")
     world, passed = World(seed, overtake_limit=4), Counter[str]()

@@ -14,6 +14,7 @@ from mq9.testing.broker import header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.mailbox.crashing_broker import CrashingBroker
+from tests.mailbox.leaps import leap
 from tests.mailbox.reading.test_windows import Worker
 
 
@@ -276,6 +277,6 @@ def test_only_acknowledged_messages_make_room() -> None:
     assert box.broker.rows(Table.FAIR_KEY) == 2 * box.broker.rows(Table.MESSAGE)
     box.crash()
     box.update(key_limit=0)
-    box.broker.advance(3600)  # until the lease of the first message expires
+    leap(box.broker.loop, 3601)  # until the lease of the first message expires
     assert box.fetch() == [1, 2, 3]
     box.broker.close()

@@ -44,8 +44,8 @@ def test_example_in_the_module_docstring() -> None:
 @pytest.mark.parametrize("end", ["ack", "untrack", "removal"])
 def test_leases_are_freed_without_the_garbage_collector(end: str) -> None:
     """In a broker, it examines old objects once an hour."""
-    gc.collect()
     gc.disable()
+    gc.collect(0)  # now the youngest generation gets only the objects of this test
     try:
         group = Group("g", 1, (0, 0, 0, 0))
         fetch(group, 1, 3)
@@ -57,6 +57,6 @@ def test_leases_are_freed_without_the_garbage_collector(end: str) -> None:
         else:
             group.end_all_leases()
             del group
-        assert not [each for each in gc.get_objects() if isinstance(each, Lease)]
+        assert not [each for each in gc.get_objects(0) if isinstance(each, Lease)]
     finally:
         gc.enable()

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 import pytest
 
 from mq9.testing.broker import InProcessBroker, InProcessClient
+from tests.fuzz.seeds import seeds
 
 _IDS = re.compile(rb"mq9-msg-id: (\d+)\r\n.*mq9-deliveries: (\d+)\r\n.*mq9-fence: ([0-9a-f]+)", re.DOTALL)
 
@@ -369,7 +370,7 @@ class RandomSteps:
         self.sender, self.workers, self.held = self.broker.client(), [Worker(self.broker, 3)], {}
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(3, long=12))
 def test_random_steps(broker: InProcessBroker, seed: int) -> None:
     steps = RandomSteps(broker, seed)
     steps.run(120)

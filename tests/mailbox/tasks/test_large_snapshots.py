@@ -8,6 +8,7 @@ from broker_node.storage.interface import Table
 from mq9.limits import OBJECT_PART_BYTES_MAX, PAYLOAD_BYTES_HARD_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
+from tests.mailbox.leaps import leap
 from tests.mailbox.tasks.test_tasks import fetch, get, send, update
 from tests.mailbox.unreliable import OneBroker, World, rows
 from tests.mailbox.writing.test_large_objects import File, world  # noqa: F401  # a fixture
@@ -30,7 +31,7 @@ def test_next_worker_gets_the_reference_or_the_content(world: World) -> None:
     for _ in range(2):  # the reply is lost
         assert save(client, message, file, "one", state="input-required")["state"] == "input-required"
     world.restart()
-    world.advance(4000)  # longer than an upload stays
+    leap(world.loop, 4000)  # longer than an upload stays
     client = world.client()
     send(client, b"yes", task=task)
     (answer,) = fetch(client)

@@ -19,6 +19,7 @@ from mq9.access.principal import Principal
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.access.test_ways import Site
 from tests.cluster.test_task_model import SeveralBrokers
+from tests.fuzz.seeds import seeds
 from tests.mailbox.tasks.test_tasks import fetch, send, update
 from tests.mailbox.test_audit_log import RecordingStore, audited, events
 from tests.policy.samples import CARD
@@ -239,7 +240,7 @@ class Reader:
         return bool(reply["ended"])
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(2, long=6))
 def test_readers_get_each_part_once_while_leaders_change(seed: int) -> None:
     rng = random.Random(seed)
     with closing(SeveralBrokers()) as brokers:

@@ -16,6 +16,7 @@ from mq9.access.principal import Identity, Principal
 from mq9.limits import TASK_DEDUP_WINDOW_S
 from mq9.testing.broker import InProcessClient, header_block
 from tests.conftest import MakeServer
+from tests.fuzz.seeds import seeds
 from tests.mailbox.tasks.test_tasks import fetch, get, send, update
 from tests.mailbox.unreliable import Cluster, OneBroker, World, rows
 
@@ -126,7 +127,7 @@ class Model:
         assert reply["ended"] == (len(ended) == (len(self.tasks) if self.is_canceled else self.COUNT))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(2, long=3))
 @pytest.mark.parametrize("make", [OneBroker, Cluster])
 def test_model(make: type[World], seed: int) -> None:
     model = Model(make(), seed)

@@ -7,11 +7,11 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from mq9.testing.broker import InProcessBroker, InProcessClient
+from tests.fuzz.seeds import machine_test
 from tests.mailbox.task_oracle import LeaseModel, TaskModel, TaskOracle
 
 LEASE_MS: Final = 30_000
@@ -186,5 +186,4 @@ class TaskMachine(RuleBasedStateMachine):
         return [message["payload"] for message in reply["messages"]]
 
 
-TestTasks = TaskMachine.TestCase
-TestTasks.settings = settings(stateful_step_count=40)
+test_tasks_behave_like_the_oracle = machine_test(TaskMachine, steps=40)

@@ -10,6 +10,7 @@ import pytest
 
 from mq9.limits import TAGS_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient
+from tests.mailbox.leaps import leap
 from tests.mailbox.tasks.test_tasks import fetch, get, send, update
 from tests.mailbox.unreliable import Cluster
 
@@ -156,7 +157,7 @@ def test_dead_letter_after_an_answer_is_the_input(broker: InProcessBroker) -> No
     client = broker.client()
     task = send(client, b"the input", max_deliver=1, priority="low")["task"]
     first = ask(client)
-    broker.advance(600)  # `until_acked` would remove another message in this time
+    leap(broker.loop, 600)  # `until_acked` would remove another message in this time
     send(client, b"yes", task=task)
     (answer,) = fetch(client)
     client.command("MSG.ACK.box", {"group_name": "g", "msg_id": answer["msg_id"], "outcome": "dead", "reason": "no rooms"})
@@ -164,7 +165,7 @@ def test_dead_letter_after_an_answer_is_the_input(broker: InProcessBroker) -> No
     assert (letter["payload"], letter["priority"], letter["headers"]["mq9-max-deliver"]) == ("the input", "low", "1")
     assert letter["headers"]["mq9-dead-letter-original-id"] == str(first["msg_id"])
     assert (letter["headers"]["mq9-dead-letter-error"], get(client, task)["state"]) == ("no rooms", "failed")
-    broker.advance(600)
+    leap(broker.loop, 600)
     assert stored(client, "box") == []
 
 
@@ -172,8 +173,8 @@ def test_input_is_removed_after_the_end_of_its_task(broker: InProcessBroker) -> 
     client = broker.client()
     task = send(client)["task"]
     ask(client)
-    broker.advance(600)
+    leap(broker.loop, 600)
     assert len(stored(client, "box")) == 1
     client.command(f"TASK.CANCEL.box.{task}")
-    broker.advance(600)
+    leap(broker.loop, 600)
     assert stored(client, "box") == []

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from mq9.testing.broker import InProcessBroker, InProcessClient
+from tests.mailbox.leaps import leap
 
 
 @pytest.fixture
@@ -215,7 +216,7 @@ def test_repeated_send_finds_its_task(broker: InProcessBroker) -> None:
     client = broker.client()
     opened = send(client, msg_id="a")
     client.command(f"TASK.CANCEL.box.{opened['task']}")
-    broker.advance(3600)
+    leap(broker.loop, 3600)
     again = send(client, msg_id="a")
     assert (again["task"], again["generation"], again["duplicate"]) == (opened["task"], 2, True)
 

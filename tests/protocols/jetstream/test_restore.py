@@ -17,6 +17,7 @@ from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_tables import existing_tables, read_commit_row, write_rows
 from mq9.limits import RESUMPTION_S
 from mq9.testing.broker import InProcessBroker
+from tests.mailbox.leaps import leap
 from tests.protocols.jetstream.clients import JsClient, Message
 
 ORDERED = {"ack_policy": "none", "deliver_policy": "by_start_sequence"}
@@ -27,7 +28,7 @@ class Site:
 
     def __init__(self, folder: Path) -> None:
         self._data, self._backup = folder / "data", folder / "backup"
-        self.broker = InProcessBroker(self._data)
+        self.broker = InProcessBroker(self._data, sync=False)
         self.js = JsClient(self.broker)
 
     def back_up(self) -> None:
@@ -126,7 +127,7 @@ def test_watch_of_a_bucket_starts_again(site: Site) -> None:
     assert site.js.api("STREAM.INFO.KV_state")["state"]["last_seq"] == 1
     first = site.js.put("s.a", b"a", {"Nats-Expected-Last-Sequence": 1})["seq"]
     site.put("s.b", "replaced", "b")
-    site.broker.advance(2 * RESUMPTION_S)
+    leap(site.broker.loop, 2 * RESUMPTION_S)
     assert site.resume("KV_state", lost) == ["saved", "a", "b"]
     assert site.resume("KV_state", first) == ["b"]
     assert site.resume("KV_state", 1) == site.resume("KV_copy", lost)[-3::2] == ["a", "b"]
@@ -145,11 +146,11 @@ def test_watch_from_after_the_restore_continues_at_a_new_leader(site: Site) -> N
 @pytest.mark.parametrize("new", [["a"], ["a", "b", "c"]])
 def test_ordered_consumer_continues_at_the_end_of_the_backup(site: Site, new: list[str]) -> None:
     lost = _lose_changes(site, "S")
-    site.broker.advance(2 * RESUMPTION_S)  # the time begins with the first new message
+    leap(site.broker.loop, 2 * RESUMPTION_S)  # the time begins with the first new message
     assert site.put("s.plan", *new) == [2, 3, 4][: len(new)]
     site.broker.advance(1)
     assert site.resume("S", lost) == site.resume("KV_copy", lost) == new
-    site.broker.advance(RESUMPTION_S)
+    leap(site.broker.loop, RESUMPTION_S)
     assert site.resume("S", 2) == new[1:]
 
 

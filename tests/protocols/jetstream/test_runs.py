@@ -17,6 +17,7 @@ from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.storage.interface import Table
 from mq9.nats.frames import Publish
 from tests.broker.rig import Rig
+from tests.fuzz.seeds import seeds
 from tests.protocols.jetstream.clients import Message
 from tests.protocols.jetstream.test_streams_model import SUBJECTS as MODEL_SUBJECTS
 from tests.protocols.jetstream.test_streams_model import Run
@@ -132,7 +133,7 @@ class Script:
         return [self.request(each, self.random.choice(bodies)) for each in subjects if self.random.random() < 0.9]
 
 
-@pytest.mark.parametrize("seed", [*range(14), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(14, 140))])
+@pytest.mark.parametrize("seed", seeds(len(STREAMS), slow=14, long=140))
 def test_runs_equal_single_requests(seed: int, tmp_path: Path) -> None:
     (tmp_path / "grants").write_text(GRANTS)
     settings = {"access_file": str(tmp_path / "grants"), "audit_retention_s": 3600} if seed % 2 else {}

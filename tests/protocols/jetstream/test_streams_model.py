@@ -196,7 +196,7 @@ def check(seed: int, steps: int) -> None:
     run.broker.close()
 
 
-@pytest.mark.parametrize("seed", range(9))
+@pytest.mark.parametrize("seed", [0, 4, 8, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3, 5, 6, 7))])
 def test_a_stream_behaves_like_its_model(seed: int) -> None:
     check(seed, 25)
 
