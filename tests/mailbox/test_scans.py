@@ -131,7 +131,7 @@ def test_many_lists_at_once_take_turns(broker: InProcessBroker, store: CountingS
     assert all(len(attacker.replies(reply)) == 1 for reply in replies)
 
 
-MESSAGES = 12_000
+MESSAGES = 4 * SCAN_ROWS
 FILTERED = {"tags": ["rare"], "config": {"max_wait_ms": 60_000}}
 
 
