@@ -77,15 +77,18 @@ class Site:
         """Size and priority of the messages that have reached the mailbox, without the events of tasks."""
         self.brokers[0].advance(2)  # for retries
         if self.streams is not None:
-            return list(self._published(self.streams))
+            return [(len(payload), "normal") for _, payload in self.published()]
         found = self.boss.command("MSG.QUERY.target", {"from_id": self._next_id, "encoding": "text"})["messages"]
         self._next_id = max([self._next_id, *(each["msg_id"] + 1 for each in found)])
         return [(len(each["payload"]), each["priority"]) for each in found if each.get("tags") != ["task"]]
 
-    def _published(self, streams: JsClient) -> Iterator[tuple[int, str]]:
+    def published(self) -> Iterator[tuple[bytes, bytes]]:
+        """The headers and the payloads that have reached the stream."""
+        streams = self.streams
+        assert streams is not None
         while found := streams.api("STREAM.MSG.GET.S", {"seq": self._next_id, "next_by_subj": "target"}).get("message"):
             self._next_id = found["seq"] + 1
-            yield len(base64.b64decode(found["data"])), "normal"
+            yield base64.b64decode(found.get("hdrs", "")), base64.b64decode(found["data"])
 
     def start_tls(self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
         """No connection uses TLS."""
@@ -97,7 +100,7 @@ class Site:
 Way = Callable[[Site, bytes, str], None]
 
 
-def _settings(way: Way | None) -> dict[str, Any]:
+def settings_for(way: Way | None) -> dict[str, Any]:
     return {"cluster_name": "home", "peers": "eve"} if way in (_peer, _task_of_peer) else {}
 
 
@@ -109,7 +112,7 @@ def way() -> Way | None:
 @pytest.fixture
 def site(tmp_path: Path, way: Way | None) -> Iterator[Site]:
     (tmp_path / "access").write_text("")
-    broker = InProcessBroker(access_file=str(tmp_path / "access"), embedding="none", **_settings(way))
+    broker = InProcessBroker(access_file=str(tmp_path / "access"), embedding="none", **settings_for(way))
     yield Site(broker)
     broker.close()
 
@@ -341,7 +344,7 @@ def test_groups_of_who_has_created_the_mailbox(site: Site) -> None:
 @pytest.mark.parametrize("way", [way for way in WAYS.values() if way is not _agent], ids=lambda way: way.__name__[1:])
 def test_same_result_in_a_cluster(way: Way) -> None:
     """Some of the mailboxes are on the other broker, and then move."""
-    cluster = InProcessCluster(**_settings(way))
+    cluster = InProcessCluster(**settings_for(way))
     names = ("b", "a") if cluster.leaders[cluster.slot("target")][0] == "a" else ("a", "b")
     site = Site(*(cluster[name] for name in names))
     site.prepare(way)

@@ -12,9 +12,10 @@ from typing import Any, Final
 import pytest
 
 from mq9.access.policy import OPERATOR
+from mq9.protocol.headers import header_dict
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.access import test_ways
-from tests.access.test_ways import Site
+from tests.access.test_ways import Site, settings_for
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.policy.samples import AWS_KEY, CARD, IBAN
 
@@ -51,20 +52,21 @@ def _acknowledge(site: Site, sends: list[dict[str, Any]]) -> dict[str, Any]:
 
 WAYS: Final = {**test_ways.WAYS, "delayed": _delayed, "task": _task, "middle of a run": _long_run, "base64": _base64}
 LATER: Final = ("dead letter", "alternative")  # the broker passes these messages on: `unless=` does not apply
-NO_QUARANTINE: Final = (*LATER, "task")
+NO_QUARANTINE: Final = (*LATER, "task", "task of a peer", "schedule")
 
 
 @pytest.fixture(params=["one broker", "cluster"])
 def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
     """In the cluster, the clients are connected to the broker that does not lead the mailbox `target`."""
+    settings = settings_for(WAYS.get(request.node.callspec.params.get("name")))
     if request.param == "cluster":
-        cluster = InProcessCluster()
+        cluster = InProcessCluster(**settings)
         names = ("b", "a") if cluster.leaders[cluster.slot("target")][0] == "a" else ("a", "b")
         yield Site(*(cluster[name] for name in names))
         cluster.close()
     else:
         (tmp_path / "access").write_text("")
-        broker = InProcessBroker(access_file=str(tmp_path / "access"), embedding="none")
+        broker = InProcessBroker(access_file=str(tmp_path / "access"), embedding="none", **settings)
         yield Site(broker)
         broker.close()
 
@@ -72,6 +74,9 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
 def _take(site: Site, address: str) -> list[dict[str, Any]]:
     """The new messages of a mailbox, without the events of tasks."""
     site.brokers[0].advance(2)
+    if site.streams is not None and address == "target":
+        stored = [(header_dict(header).get("mq9-tags", ""), payload) for header, payload in site.published()]
+        return [{"payload": payload.decode(), "tags": tags.replace(",", " ").split()} for tags, payload in stored]
     found = site.boss.command(f"MSG.FETCH.{address}", {"group_name": "test", "encoding": "text", "config": {"max_wait_ms": 0}})
     messages = found.get("messages", [])
     for each in messages:
@@ -84,12 +89,14 @@ def test_same_result_as_the_model(site: Site, name: str) -> None:
     way: Callable[[Site, bytes, str], None] = WAYS[name]
     if name == "AGENT.SEND" and len(site.brokers) > 1:
         way = WAYS["SEND"]  # these brokers share no registry
-    generator = random.Random(name)
+    site.prepare(way)
+    generator, target = random.Random(name), "$js.S" if site.streams else "target"
     for number, single in enumerate(ACTIONS * 4):
         actions = dict(zip(VALUES, generator.sample(ACTIONS, 3), strict=True))
         is_exempt = number >= 9
         words = " ".join(f"{kind}={action}" for kind, action in actions.items())
-        site.grant(SEND, "check other any=reject", f"check target {words} into=review unless={'eve' if is_exempt else 'anna'}")
+        exempt = site.user.replace("anyone", "anonymous") if is_exempt else "anna"
+        site.grant(SEND, "check other any=reject", f"check {target} {words} into=review unless={exempt}")
         kinds = generator.sample(list(VALUES), generator.randrange(4))
         kinds = kinds if 3 <= number < 9 else [kind for kind in VALUES if actions[kind] == single]
         text = " ".join([f"message {number}", *(VALUES[kind] for kind in kinds)])
@@ -97,7 +104,7 @@ def test_same_result_as_the_model(site: Site, name: str) -> None:
 
         kinds = [] if is_exempt and name not in LATER else kinds
         action = max((actions[kind] for kind in kinds), key=ACTIONS.index, default="accept")
-        action = "reject" if action == "quarantine" and name in NO_QUARANTINE else action
+        action = "reject" if action == "quarantine" and (name in NO_QUARANTINE or site.streams) else action
         expected = [(text, {f"policy:{kind}" for kind in kinds})]
         for address, is_there in (("target", action in ("accept", "tag")), ("review", action == "quarantine")):
             found = [(each["payload"], set(each.get("tags", ()))) for each in _take(site, address)]
