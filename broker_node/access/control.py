@@ -98,6 +98,21 @@ class ClientAccess:
             return decision.is_permitted
         return decision.is_message_permitted(size_bytes, self._clock.wall_ms(), priority)
 
+    def check(self, operation: str, where: bytes, *, is_owner: bool = False) -> None:
+        """Raise FORBIDDEN unless the client may do this."""
+        if not self.decide(operation, where, is_owner=is_owner).is_permitted:
+            raise self.forbidden(operation, where)
+
+    def check_message(self, address: bytes, size_bytes: int, priority: str) -> None:
+        """Raise FORBIDDEN unless the client may send this message. It counts for the rate limits."""
+        if not self.is_message_permitted(self.decide("send", address), size_bytes, priority):
+            raise self.forbidden("send", address)
+
+    def forbidden(self, operation: str, where: bytes) -> Mq9Error:
+        """The error for a missing grant."""
+        where = self.names.in_grants(where) if self.names is not None else where
+        return error("FORBIDDEN", reason=f"{self.author.name} may not {operation} {where.decode('utf-8', 'replace')}")
+
 
 class AccessControl:
     """The access document that is in force, and the clients that it admits."""

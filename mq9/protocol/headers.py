@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Final
+
+import msgspec
 
 from mq9.errors import Mq9Error, error
 from mq9.limits import (
@@ -68,7 +72,7 @@ NEW_TASK: Final = b"new"
 is_task_id: Final = re.compile(rb"(?!new$)[A-Za-z0-9_-]{1,64}").fullmatch
 
 
-class SendOptions(NamedTuple):
+class SendOptions(msgspec.Struct, frozen=True, gc=False):
     """The options in the headers of a SEND. Empty bytes and 0 mean that the header is missing."""
 
     tier: int = NORMAL
@@ -94,12 +98,25 @@ class SendOptions(NamedTuple):
     reference: bytes = b""  # see `object_in`
     is_imported: bool = False  # its session has a copy already
 
+    def _replace(self, **changes: object) -> SendOptions:
+        return msgspec.structs.replace(self, **changes)
+
 
 NO_OPTIONS: Final = SendOptions()
 IN_MEMORY: Final = b"memory"
 IN_ARCHIVE: Final = b"archive"
 _STORAGES: Final = {b"": b"", b"disk": b"", IN_MEMORY: IN_MEMORY, IN_ARCHIVE: IN_ARCHIVE}
 _is_for_archive: Final = re.compile(rb"(?i)\r\nmq9-storage[ \t]*:[ \t]*archive[ \t]*\r").search
+
+
+def has_only(*names: str) -> Callable[[SendOptions], bool]:
+    """The condition of a fast path that can handle these options. It leaves all others, also new ones, to the general path."""
+    others = attrgetter(*[name for name in SendOptions.__struct_fields__ if name not in names])
+    absent: object = others(NO_OPTIONS)
+    return lambda options: absent == others(options)
+
+
+_has_only_id: Final = has_only("idempotency_id")
 
 
 def plain_idempotency_id(block: bytes) -> bytes | None:
@@ -111,7 +128,7 @@ def plain_idempotency_id(block: bytes) -> bytes | None:
         options = parse_send_headers(block)
     except Mq9Error:
         return None
-    return options.idempotency_id if options._replace(idempotency_id=b"") == NO_OPTIONS else None
+    return options.idempotency_id if _has_only_id(options) else None
 
 
 def parse_send_headers(block: bytes) -> SendOptions:

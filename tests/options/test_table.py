@@ -152,7 +152,7 @@ def test_each_option_and_event_of_the_product_is_known() -> None:
     header_names = re.search(r"mq9-\((.*?)\)", headers._SEND_HEADERS.pattern.decode())
     assert header_names is not None
     product = {
-        *wire.SendOptions.__annotations__, *header_names[1].split("|"), *headers.SendOptions._fields, *Attempts._fields,
+        *wire.SendOptions.__annotations__, *header_names[1].split("|"), *headers.SendOptions.__struct_fields__, *Attempts._fields,
         *[command.name for command in COMMANDS.values()], *Outcome, *TaskState,
     }  # fmt: skip
     known = set(OTHERS.split()) | {cause for event in EVENTS.values() for cause in event.causes.split()}

@@ -1,0 +1,69 @@
+"""`admit` for requests whose messages can go to a quarantine: creates this mailbox, and recognises repeated requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from broker_node.commands.request import Request
+from broker_node.mailbox.model import Definition, Mailbox
+from broker_node.mailbox.writing.admission import NewMessage, Offer, admit, admit_all
+from broker_node.mailbox.writing.screening import lines_for
+from mq9.errors import Mq9Error
+from mq9.protocol.replies import success
+
+_QUARANTINED: Final = success(msg_id=-1, quarantined=True)
+_QUARANTINED_V1: Final = b'{"msg_id":-1,"quarantined":true}'
+
+
+def admit_or_hold(request: Request, offer: Offer) -> NewMessage | None:
+    """`admit` for a prepared SEND. None: the message goes to the quarantine, and then the client gets its reply."""
+    partition, mailbox, options = request.partition, offer.source, offer.options
+    writer, mailboxes = partition.writer, partition.mailboxes
+    if mailboxes.access.checks is None or offer.is_exempt:
+        return admit(mailboxes, offer)
+    if not lines_for(request, offer.address, options.session) or (
+        options.idempotency_id and writer.ids.find(mailbox, options.idempotency_id) is not None
+    ):
+        offer.is_exempt = True
+        return admit(mailboxes, offer)
+    request_id, done = request.request_id(), partial(request.finish, reply=_QUARANTINED_V1 if request.is_v1 else _QUARANTINED)
+    if request_id and writer.reply_if_duplicate(mailbox, request_id, lambda failure, *_: done(failure)):
+        return None
+    message = admit(mailboxes, offer)
+    if not message.is_held:
+        return message
+    commit = partial(partition.sends.commit_with, mailbox, (message.transfer(),), request_id, mailbox.backend.commit.then, done)
+    _create_quarantines(request, mailbox, [message], commit)
+    return None
+
+
+def admit_then(request: Request, offers: Sequence[Offer], then: Callable[[list[NewMessage]], None]) -> None:
+    """Call `then` with the result of `admit_all`, at once or when the quarantine exists."""
+    mailboxes, mailbox = request.partition.mailboxes, offers[0].source
+    if mailboxes.access.checks is None:
+        then(admit_all(mailboxes, offers))
+        return
+    if (request_id := request.request_id()) and mailboxes.ids.find(mailbox, request_id) is not None:
+        for offer in offers:
+            offer.is_exempt = True
+    messages = admit_all(mailboxes, offers)
+    _create_quarantines(request, mailbox, messages, partial(then, messages))
+
+
+def _create_quarantines(request: Request, mailbox: Mailbox, messages: Sequence[NewMessage], then: Callable[[], None]) -> None:
+    """Like the mailbox for dead letters, a quarantine exists from its first message on, and a CREATE can define it later."""
+    addresses = dict.fromkeys(each.address for each in messages if each.is_held)
+    if not addresses:
+        then()
+        return
+    definition = Definition(0, request.broker.clock.wall_ms(), desc="quarantine", is_provisional=True)
+
+    def on_created(failure: Mq9Error | None) -> None:
+        if failure is None:
+            then()
+        else:
+            request.fail(failure)
+
+    request.partition.transfers.check(mailbox, addresses, on_created, missing=definition, account=messages[0].account)

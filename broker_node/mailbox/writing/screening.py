@@ -1,0 +1,146 @@
+"""The step of `admit` that searches messages with the `check` lines of the access document. Decision 0038 has the reasons.
+
+request     a client waits: the lines for the mailbox and for the session apply, with the model and with a quarantine
+again       the message has passed them earlier, but the document may have changed. The model does not read it again
+passed on   it comes from another mailbox: the line of the new one applies, if that is another line
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final, Protocol
+
+from broker_node.base.subjects import STREAM_PREFIX
+from mq9.access.policy import OPERATOR
+from mq9.access.principal import Author, Principal
+from mq9.errors import Mq9Error
+from mq9.policy.checks import INJECTION, UNCHECKED, Action, Check, Finding, describe, searched_content, violation
+from mq9.policy.texts import prose
+
+if TYPE_CHECKING:
+    from broker_node.access.control import AccessControl
+    from broker_node.access.injection_scores import InjectionScores
+    from broker_node.mailbox.audit_log import AuditEvent
+    from broker_node.mailbox.mailboxes import Mailboxes
+    from broker_node.mailbox.writing.admission import Offer
+
+_NO_REVIEW: Final = "; a message {} cannot wait for a review"
+_NO_REVIEWER: Final = "; only the operator and the users in unless= can release it"
+
+
+class _Broker(Protocol):
+    access: AccessControl
+    injection_scores: InjectionScores
+
+
+class Request(Protocol):
+    """What the content policy needs of a request."""
+
+    author: Author | None
+    event: AuditEvent | None
+
+    @property
+    def broker(self) -> _Broker: ...
+
+
+def grantees_of(author: Author | None) -> set[str]:
+    """The names with which `unless=` can mean this user."""
+    return Principal(author.name, author.groups).grantees if author is not None else set()
+
+
+def lines_for(request: Request, *addresses: bytes) -> list[Check]:
+    """The lines for what the request stores in these mailboxes."""
+    checks = request.broker.access.checks
+    return list(checks.lines_for(addresses, grantees_of(request.author))) if checks else []
+
+
+def record(request: Request, findings: list[Finding]) -> None:
+    """Count what happens because of these findings, and add it to the event of the request."""
+    request.broker.access.count_findings(findings)
+    if findings and request.event is not None:
+        text = f"policy {max(each.action for each in findings)}: {describe(findings)}"
+        request.event.detail = "; ".join(filter(None, (request.event.detail, text)))
+
+
+def rejection(request: Request, findings: list[Finding], remark: str = "") -> Mq9Error:
+    """Record that these findings reject the request, and return its error."""
+    findings = [each._replace(action=Action.REJECT) for each in findings]
+    record(request, findings)
+    return violation(findings, remark)
+
+
+def find(mailboxes: Mailboxes, offers: Sequence[Offer]) -> list[list[Finding]]:
+    """For each message of one origin, what needs a tag or a quarantine. Raises POLICY_VIOLATION or NotLoaded."""
+    if offers[0].origin.policy != "request":
+        return [_find_later(mailboxes, each) for each in offers]
+    request = offers[0].request
+    assert request is not None, "this policy needs the request"
+    lines = [_lines(request, each) for each in offers]
+    if not any(lines):
+        return [[]] * len(offers)
+    found = [
+        [finding for check in checks for finding in check.find(each.header, _content(each))]
+        for each, checks in zip(offers, lines, strict=True)
+    ]
+    for each, findings in zip(offers, found, strict=True):
+        if rejected := [finding for finding in findings if finding.action is Action.REJECT]:
+            raise rejection(request, rejected)
+        held = [finding for finding in findings if finding.action is Action.QUARANTINE]
+        if held and (remark := _obstacle(each, held[0].check)):
+            raise rejection(request, held, remark)
+    _add_scores(request, offers, lines, found)
+    return found
+
+
+def _find_later(mailboxes: Mailboxes, offer: Offer) -> list[Finding]:
+    access, content, came_from = mailboxes.access, offer.payload, offer.came_from or offer.source.address
+    if offer.origin.policy == "again":
+        return access.screen_again(offer.author, offer.address, offer.header, content)
+    if offer.origin.policy is None:
+        return []
+    if offer.link is not None and access.other_line(came_from, offer.address) is not None:
+        content = searched_content(offer.header, content, mailboxes.large_objects.beginning(offer.source.backend, offer.link))
+    return access.screen_later(came_from, offer.address, offer.header, content)
+
+
+def _lines(request: Request, offer: Offer) -> list[Check]:
+    lines = [] if offer.is_exempt else lines_for(request, offer.address, offer.options.session)
+    is_reviewer = offer.origin.can_release and offer.author is not None and offer.author.name == OPERATOR.principal.name
+    return [] if is_reviewer and any(check.into == offer.source.address for check in lines) else lines
+
+
+def _content(offer: Offer) -> bytes:
+    """What the lines read."""
+    return searched_content(offer.header, offer.payload, offer.beginning) if offer.options.reference else offer.payload
+
+
+def _obstacle(offer: Offer, check: Check) -> str:
+    """Why the message cannot go to the quarantine; empty if it can."""
+    if not offer.origin.can_review:
+        return _NO_REVIEW.format(f"of {offer.origin.name}")
+    if offer.address.startswith(STREAM_PREFIX):
+        return _NO_REVIEW.format("of a stream")
+    if offer.options.task:
+        return _NO_REVIEW.format("of a task")
+    if offer.options.reference:
+        return _NO_REVIEW.format("with a file")
+    if check.into == offer.source.address != offer.address:  # it would return to where it comes from
+        return _NO_REVIEWER
+    return _NO_REVIEW.format("of a mailbox in memory") if offer.source.backend.is_memory else ""
+
+
+def _add_scores(request: Request, offers: Sequence[Offer], lines: list[list[Check]], found: list[list[Finding]]) -> None:
+    """Add the findings of the model to `found`."""
+    scored = [[check for check in checks if INJECTION in check.actions] for checks in lines]
+    if not any(scored):
+        return
+    texts = [prose(_content(each)) if checks else "" for each, checks in zip(offers, scored, strict=True)]
+    verdicts = request.broker.injection_scores.verdicts(request.author.name if request.author is not None else "", texts)
+    for each, checks, text, findings in zip(offers, scored, texts, found, strict=True):
+        is_injection = verdicts.get(text) if text else False
+        for check in checks if is_injection is not False else ():
+            [finding] = check.found(INJECTION if is_injection else UNCHECKED)
+            obstacle = _obstacle(each, check) if finding.action is Action.QUARANTINE else ""
+            if obstacle == _NO_REVIEWER:
+                raise rejection(request, [finding], obstacle)
+            findings.append(finding._replace(action=Action.TAG) if obstacle else finding)
