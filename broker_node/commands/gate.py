@@ -3,10 +3,9 @@
     admit           the mailbox in the subject, and every other one that gets a message because of the request: as a session, as
                     an alternative, or in `sends`
     admit_message   a mailbox that the handler has found only now
-    check_later     (access/control.py) messages that follow when the client may have disconnected: dead letters, and events
-                    of tasks. The request that causes them stores its author
 
-content.py then decides about the content of the message, on the broker that leads its mailbox.
+mailbox/writing/admission.py knows which grants the options of a message need. On the broker that leads the mailbox, it then
+decides about the content, and about messages that follow when the client may have disconnected.
 
 Each of them knows the user, the address, the permission, and what the conditions of a grant need. `Broker.process` runs no
 request that has not passed `admit`, so a new command, or a new way to send one, cannot leave it out.
@@ -14,27 +13,22 @@ request that has not passed `admit`, so a new command, or a new way to send one,
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable
 from functools import partial
 from math import inf
-from typing import Final
 
 from broker_node.access.control import ClientAccess
 from broker_node.client import Client
 from broker_node.commands.request import Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
 from broker_node.mailbox.model import QUEUE_PREFIX
+from broker_node.mailbox.writing.admission import check_item, check_send, needs_grants, priority_in
 from broker_node.registry.requests import parse_agent
 from mq9.access.grants import Decision
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error
 from mq9.protocol.address import public_address, split_token
 from mq9.protocol.agent_names import hashed_address
-from mq9.protocol.headers import IN_ARCHIVE, SendOptions, is_for_archive, parse_send_headers
 from mq9.protocol.priority import NAMES, WORDS, tier_of
 from mq9.protocol.requests import DeliveryOptions, create_decoder, decode, sends_decoder, update_decoder
-
-_OTHERS: Final = re.compile(rb"(?i)mq9-(?:session|alternatives)")
 
 
 def admit(request: Request, *, is_known: bool = False) -> None:
@@ -49,41 +43,20 @@ def admit(request: Request, *, is_known: bool = False) -> None:
             _admit_command(request, access)
         if request.command.name == "MAILBOX.UPDATE":
             _check_dead_letter(access, decode(update_decoder, request.payload))
-        if request.header or request.command.has_sends:
-            for address, size_bytes, options in _other_messages(request):
-                _check_message(access, address, size_bytes, NAMES[options.tier])
-                if options.storage == IN_ARCHIVE:
-                    _check_archived(access, address)
-            if request.command.permission is Permission.SEND and is_for_archive(request.header):
-                is_owner = bool(request.broker.route(request.subject).owner_hash)
-                _check_archived(access, address_in(request.command.scope, request.argument), is_owner=is_owner)
-            if request.command.permission is Permission.SEND and _OTHERS.search(request.header):
-                _check_context(access, parse_send_headers(request.header))
+        if request.header and request.command.permission is Permission.SEND and needs_grants(request.header):
+            address, route = address_in(request.command.scope, request.argument), request.broker.route(request.subject)
+            check_send(access, address, request.header, len(request.payload), is_owner=bool(route.owner_hash))
+        # JSON can contain the name of the field with escapes.
+        if request.command.has_sends and (b'"sends"' in request.payload or b"\\" in request.payload):
+            for item in decode(sends_decoder, request.payload).sends or ():
+                check_item(access, split_token(item.to.encode())[0], headers_block(item.headers), payload_bytes(item))
     request.is_admitted = True
-
-
-def _check_context(access: ClientAccess, options: SendOptions) -> None:
-    """A sender could read a session through the context of a message to itself. The leader of the session verifies the token."""
-    is_owner = bool(options.session_hash)
-    if options.context_bytes and not access.decide(Permission.RECEIVE, options.session, is_owner=is_owner).is_permitted:
-        raise _forbidden(access, Permission.RECEIVE, options.session)
-
-
-def _check_archived(access: ClientAccess, address: bytes, *, is_owner: bool = False) -> None:
-    """A message that a mailbox keeps for years (`mq9-storage: archive`) needs the grant to manage it, or its owner token."""
-    if not access.decide(Permission.MANAGE, address, is_owner=is_owner).is_permitted:
-        raise _forbidden(access, Permission.MANAGE, address)
 
 
 def admit_message(request: Request, address: bytes) -> None:
     """Raise FORBIDDEN if the client may not send the message of the request to this mailbox."""
     if request.client.access is not None:
-        _check_message(request.client.access, address, len(request.payload), _priority_in(request.header))
-
-
-def _check_message(access: ClientAccess, address: bytes, size_bytes: int, priority: str) -> None:
-    if not access.is_message_permitted(access.decide(Permission.SEND, address), size_bytes, priority):
-        raise _forbidden(access, Permission.SEND, address)
+        request.client.access.check_message(address, len(request.payload), priority_in(request.header))
 
 
 def _admit_command(request: Request, access: ClientAccess) -> None:
@@ -97,7 +70,7 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
     decision = access.decide(command.permission, where, is_owner=bool(request.owner_hash))
     is_permitted = decision.is_permitted
     if where.startswith(QUEUE_PREFIX):  # no grant opens the session of an MQTT client
-        raise _forbidden(access, command.permission, where)
+        raise access.forbidden(command.permission, where)
     if decision.is_conditional and command.name != "OBJECT.PUT":  # only its handler knows the size of the whole file
         is_permitted = access.is_message_permitted(decision, len(request.payload), _priority(request))
     permission = command.permission
@@ -105,7 +78,7 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
         permission = Permission.RECEIVE
         is_permitted = access.decide(permission, where, is_owner=bool(request.owner_hash)).is_permitted
     if not is_permitted:
-        raise _forbidden(access, command.permission, where)
+        raise access.forbidden(command.permission, where)
     if command.is_long_poll:
         request.may_reply = partial(_is_still_permitted, request.client, permission, where, is_owner=bool(request.owner_hash))
     request.owner_hash = request.owner_hash or None  # a grant replaces the owner token
@@ -131,29 +104,7 @@ def _is_final(decision: Decision) -> bool:
 def _priority(request: Request) -> str:
     """The priority of the message that the request sends. That of a v1 subject counts more than the header."""
     word = request.argument.rpartition(b".")[2] if request.command.scope is Scope.ADDRESS_AND_PRIORITY else b""
-    return NAMES[tier_of(word)] if word in WORDS else _priority_in(request.header)
-
-
-def _priority_in(header: bytes) -> str:
-    return NAMES[parse_send_headers(header).tier] if header else "normal"
-
-
-def _other_messages(request: Request) -> Iterable[tuple[bytes, int, SendOptions]]:
-    """The messages that other mailboxes get because of the request: address, size and options."""
-    if request.command.permission is Permission.SEND and request.header and _OTHERS.search(request.header):
-        yield from _copies(parse_send_headers(request.header), len(request.payload))
-    # JSON can contain the name of the field with escapes.
-    if request.command.has_sends and (b'"sends"' in request.payload or b"\\" in request.payload):
-        for item in decode(sends_decoder, request.payload).sends or ():
-            options, size_bytes = parse_send_headers(headers_block(item.headers)), payload_bytes(item)
-            yield split_token(item.to.encode())[0], size_bytes, options
-            yield from _copies(options, size_bytes)
-
-
-def _copies(options: SendOptions, size_bytes: int) -> Iterable[tuple[bytes, int, SendOptions]]:
-    """The copy for the session, and the messages for the agents that can get the task instead."""
-    for address in filter(None, (options.session, *options.alternatives)):
-        yield address, size_bytes, options
+    return NAMES[tier_of(word)] if word in WORDS else priority_in(request.header)
 
 
 def _is_still_permitted(client: Client, permission: Permission, where: bytes, *, is_owner: bool) -> bool:
@@ -176,14 +127,14 @@ def _admit_create(request: Request, access: ClientAccess) -> None:
     if access.decide(Permission.MANAGE, where).is_permitted:
         request.owner_hash = None  # a grant replaces the owner token
     elif not (body.name and body.agent and _is_own_address(access, where.decode(), body.agent)):
-        raise _forbidden(access, Permission.MANAGE, where)
+        raise access.forbidden(Permission.MANAGE, where)
     _check_dead_letter(access, body)
 
 
 def _check_dead_letter(access: ClientAccess, body: DeliveryOptions) -> None:
     dead_letter = public_address(body.dead_letter or "").encode()
     if dead_letter and not access.decide(Permission.SEND, dead_letter).is_permitted:  # the broker does not verify its owner token
-        raise _forbidden(access, Permission.SEND, dead_letter)
+        raise access.forbidden(Permission.SEND, dead_letter)
 
 
 def _manages_mailbox(request: Request, access: ClientAccess) -> bool:
@@ -201,9 +152,3 @@ def _is_own_address(access: ClientAccess, address: str, agent: str) -> bool:
     Nobody else would choose such an address. Other addresses can be names that other users have chosen.
     """
     return address == hashed_address(agent) and access.decide(Permission.MANAGE, b"$agents." + agent.encode()).is_permitted
-
-
-def _forbidden(access: ClientAccess, permission: Permission, where: bytes) -> Mq9Error:
-    name = access.identity.principal.name
-    where = access.names.in_grants(where) if access.names is not None else where
-    return error("FORBIDDEN", reason=f"{name} may not {permission} {where.decode('utf-8', 'replace')}")

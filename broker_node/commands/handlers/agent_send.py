@@ -9,9 +9,10 @@ import msgspec
 
 from broker_node.commands.gate import admit
 from broker_node.commands.request import Permission, Request
+from broker_node.mailbox.writing.admission import TO_AGENT
 from mq9.errors import Mq9Error, error
 from mq9.limits import ALTERNATIVES_MAX, CAPABILITY_BYTES_MAX
-from mq9.protocol.headers import NEW_TASK, parse_send_headers, with_lines
+from mq9.protocol.headers import NEW_TASK, with_lines
 from mq9.protocol.replies import success
 
 _SUBJECT: Final = b"$mq9.AI.MSG.SEND."
@@ -35,10 +36,7 @@ _candidates: Final = msgspec.json.Decoder(Candidates)
 
 def handle(request: Request) -> None:
     """The header mq9-capability describes the agent. Reply: that of SEND, with `agent` and `mail_address`."""
-    options = parse_send_headers(request.header)
-    capability = options.capability
-    if options.reference:
-        raise error("INVALID_REQUEST", reason="a file needs a known mailbox: find the agent with DISCOVER, and send to it")
+    capability = TO_AGENT.parse(request.header).capability
     if not 0 < len(capability) <= CAPABILITY_BYTES_MAX:
         raise error("INVALID_HEADER", name="mq9-capability", reason=f"needs a text of up to {CAPABILITY_BYTES_MAX} bytes")
     query = {"semantic": capability.decode("utf-8", "replace"), "limit": ALTERNATIVES_MAX + 1}
@@ -68,7 +66,7 @@ class AgentRequest(Request):
 
     def __init__(self, original: Request, agents: list[Candidate]) -> None:
         header = original.header
-        if agents[1:] and parse_send_headers(header).task == NEW_TASK:
+        if agents[1:] and TO_AGENT.parse(header).task == NEW_TASK:
             alternatives = ",".join(agent.mailbox for agent in agents[1:])
             header = with_lines(header, b"mq9-alternatives: %b\r\n" % alternatives.encode())
         route = original.broker.route(_SUBJECT + agents[0].mailbox.encode())

@@ -10,13 +10,13 @@ import msgspec
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.admission import stored_options
 from broker_node.mailbox.writing.writer import DELAYED_ID
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, unpack_delayed_key
 from broker_node.storage.records import unpack_message
 from mq9.errors import error
 from mq9.limits import FETCH_BYTES_MAX, QUERY_MESSAGES_DEFAULT, SCAN_ROW_BYTES
-from mq9.protocol.headers import cleaned, parse_send_headers
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import BASE64, message_reply, success
 from mq9.protocol.requests import decode
@@ -56,6 +56,6 @@ def _list(request: Request, mailbox: Mailbox, after: bytes) -> Scan:
 def _when_due(key: bytes, record: bytes) -> Fetched:
     """The message with the times that it will have. The record has the secret delay id in place of its end."""
     message, due_ms = unpack_message(key, record), unpack_delayed_key(key)[1]
-    options = parse_send_headers(cleaned(message.header))
+    options = stored_options(message.header)
     expires_ms = due_ms + options.ttl_ms if options.ttl_ms else 0
     return Fetched(options.tier, DELAYED_ID, message._replace(create_ms=due_ms, expires_ms=expires_ms), 0)
