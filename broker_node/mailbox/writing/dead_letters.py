@@ -21,6 +21,7 @@ from broker_node.mailbox.reading.delivery import DELAYED, Delivery
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.mailbox.writing.admission import DEAD_LETTER, Offer, admit
 from broker_node.mailbox.writing.deleter import MessageDeleter
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
@@ -28,7 +29,7 @@ from broker_node.storage.layout import message_key, tier_range
 from broker_node.storage.records import message_size
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error
-from mq9.protocol.headers import dead_letter_header, task_in
+from mq9.protocol.headers import SendOptions, dead_letter_header, task_in
 from mq9.protocol.message import Fetched
 
 log = logging.getLogger("mq9.dead_letters")
@@ -46,7 +47,8 @@ _FINAL: Final = {
 class _Letter(NamedTuple):
     """A dead letter on its way to its mailbox."""
 
-    transfer: Transfer
+    transfer: Transfer | None  # None: it is not admitted
+    has_file: bool
     original: Fetched  # the message that has failed, or the first one of its task
 
 
@@ -70,8 +72,9 @@ class DeadLetters:
         header = dead_letter_header(
             message.header, mailbox.address, reason, item.deliveries, msg_id, _history(group, item, self.mailboxes.clock)
         )
-        letter = Transfer(
-            source.dead_letter.encode(), header, message.reply, message.payload, tier, tags=message.tags,
+        letter = Offer(
+            DEAD_LETTER, mailbox, source.dead_letter.encode(), header, message.reply, message.payload, source.author,
+            options=SendOptions(tier, tags=message.tags), account="",
             link=self.mailboxes.large_objects.of_message(mailbox, msg_id),
         )  # fmt: skip
         # With access control, the owner of the old mailbox may send to the new one, and perhaps not read it.
@@ -84,11 +87,11 @@ class DeadLetters:
         delivery.lease = None  # its last worker is too late
         done = partial(self._on_checked, mailbox, group, delivery, item)
         try:
-            letter = self.transfers.admit(mailbox, letter, source.author)
+            admitted = _Letter(admit(self.mailboxes, letter).transfer(), letter.link is not None, original)
         except Mq9Error as refusal:
-            done(_Letter(letter, original), refusal)
+            done(_Letter(None, letter.link is not None, original), refusal)
         else:
-            self.transfers.check(mailbox, (letter.address,), partial(done, _Letter(letter, original)), missing=definition)
+            self.transfers.check(mailbox, (letter.address,), partial(done, admitted), missing=definition)
 
     def _on_checked(
         self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, letter: _Letter, failure: Mq9Error | None
@@ -97,8 +100,8 @@ class DeadLetters:
         is_current = mailbox.has_group(group) and group.by_id.get(item.msg_id) is delivery and delivery.state == DELAYED
         if self.transfers.is_closed or not is_current or self._is_deleted(mailbox, item):
             return
-        transfer, original = letter
-        if transfer.link is not None and self.mailboxes.large_objects.of_message(mailbox, original.msg_id) is None:
+        transfer, has_file, original = letter
+        if has_file and self.mailboxes.large_objects.of_message(mailbox, original.msg_id) is None:
             return  # the commit that deletes the message is running
         if failure is not None and failure.code not in _FINAL:
             # Not the text of the failure: it contains the address of the dead-letter mailbox.
@@ -107,6 +110,7 @@ class DeadLetters:
             return
         with mailbox.backend.commit.atomic():
             if failure is None:
+                assert transfer is not None
                 self.transfers.stage(mailbox, self.transfers.hold(mailbox, transfer))
             else:
                 log.warning("a dead letter of mailbox id %d stays there: %s", mailbox.id, _FINAL[failure.code])
