@@ -13,11 +13,13 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.commands.sends import headers_block
+from broker_node.features.federation.origins import SENDS_TO_PEER, TO_PEER
+from broker_node.mailbox.writing.admission import CLIENT, foreign_header
 from mq9.errors import error
 from mq9.limits import HEADERS_BYTES_MAX
 from mq9.peers import ClusterNames
 from mq9.protocol.address import check_public_address
-from mq9.protocol.headers import IN_ARCHIVE, SendOptions, cleaned, header_dict, parse_send_headers, with_lines, without_object
+from mq9.protocol.headers import SendOptions, header_dict, with_lines
 from mq9.protocol.requests import SendItem, decode, sends_decoder
 
 _WITH_CLUSTER: Final = re.compile(rb"([^~]*)(~[^~@]*)?@([a-z0-9-]+)(~[^~@]*)?").fullmatch
@@ -64,10 +66,7 @@ def _normalized_item(names: ClusterNames, item: SendItem) -> SendItem:
     header, peer = headers_block(item.headers), names.peer_of(to)
     new = _normalized_header(names, header, peer) if b"@" in header else header
     if peer and new:
-        options = parse_send_headers(new)
-        check_options(options)
-        if options.task:
-            raise error("INVALID_HEADER", name="mq9-task", reason="`sends` cannot open a task in another cluster: use a SEND")
+        SENDS_TO_PEER.parse(new)
     return msgspec.structs.replace(item, to=to.decode(), headers=item.headers if new == header else header_dict(new))
 
 
@@ -80,7 +79,7 @@ def _normalized_header(names: ClusterNames, header: bytes, peer: bytes) -> bytes
         return line[1] + b",".join([normalized(names, each.strip()) for each in line[3].split(b",")])
 
     header = _ADDRESS_LINES.sub(normalize, header)
-    options = parse_send_headers(header)
+    options = CLIENT.parse(header)
     check_alternatives(names, options, peer)
     if names.peer_of(options.session):
         check_options(options)
@@ -95,12 +94,7 @@ def check_alternatives(names: ClusterNames, options: SendOptions, peer: bytes) -
 
 def check_options(options: SendOptions) -> None:
     """Raise INVALID_HEADER for options that no message between clusters can have."""
-    if options.context_bytes:
-        raise error("INVALID_HEADER", name="mq9-context", reason="not possible for a mailbox in another cluster")
-    if options.reference:
-        raise error("INVALID_REQUEST", reason="a file (mq9-object) cannot go to a mailbox or a session in another cluster")
-    if options.storage == IN_ARCHIVE:
-        raise error("INVALID_HEADER", name="mq9-storage", reason="`archive` is not possible for a mailbox in another cluster")
+    TO_PEER.check(options)
 
 
 def leaving_header(names: ClusterNames, header: bytes) -> bytes:
@@ -127,6 +121,6 @@ def arriving_header(names: ClusterNames, header: bytes, sender: str, peer: str) 
         if not is_block or len(header) > HEADERS_BYTES_MAX + _BROKER_LINES_BYTES:
             raise error("INVALID_REQUEST", reason="the header block is not valid, or too large")
         copy_lines = b"".join([line + b"\r\n" for line in _COPY_LINES.findall(header)])
-        header = without_object(cleaned(header))
+        header = foreign_header(header)
         header = _normalized_header(names, header, b"") if b"@" in header else header
     return with_lines(header, copy_lines + f"mq9-from: {sender}@{peer}\r\n".encode()), bool(copy_lines)

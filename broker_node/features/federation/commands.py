@@ -16,19 +16,19 @@ import msgspec
 
 from broker_node.base.dialect import Dialect
 from broker_node.commands import table
-from broker_node.commands.content import screen_send
+from broker_node.commands.quarantine import admit_or_hold
 from broker_node.commands.request import Command, Request, Route, Scope
-from broker_node.features.federation.addresses import check_alternatives, check_options, leaving_header, normalized
+from broker_node.features.federation.addresses import check_alternatives, leaving_header, normalized
+from broker_node.features.federation.origins import TO_PEER
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.rows import stand_in
 from broker_node.features.federation.wire import Call, error_of_peer, read
-from broker_node.mailbox.model import Mailbox, Transfer
-from broker_node.mailbox.writing.sends import copy_for_session
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.admission import SESSION_COPY, NewMessage, Offer, admit, copy_for_session, prepare
 from broker_node.mailbox.writing.writer import DELAYED_ID
 from mq9.access.policy import ANONYMOUS
 from mq9.errors import Mq9Error, error
 from mq9.peers import ClusterNames
-from mq9.protocol.headers import SendOptions, cleaned
 from mq9.protocol.replies import success
 
 SEND: Final = "MSG.SEND"
@@ -76,19 +76,17 @@ class RemoteCommands:
 
     def _send(self, request: Request) -> None:
         """Reply: `{error, msg_id: -1, duplicate?}`, when the outbox has the message; for a task, that of the peer."""
-        source, options = stand_in(request.partition.durable, request.argument), request.options()
-        header = cleaned(request.header) if options.needs_cleaning else request.header
-        check_options(options)
+        source = stand_in(request.partition.durable, request.argument)
+        offer = Offer(TO_PEER, source, source.address, request.header, b"", request.payload, request.author, request)
+        options = prepare(request.partition.mailboxes, offer)
         check_alternatives(self._names, options, self._names.peer_of(request.argument))
-        if request.broker.access.checks is not None:
-            screened = screen_send(request, source, options, header, b"")
-            if screened is None:
-                return
-            options, header = screened
+        message = admit_or_hold(request, offer)
+        if message is None:
+            return
         if options.task:
-            self._call(request, leaving_header(self._names, header))
+            self._call(request, leaving_header(self._names, message.header))
         else:
-            _store(request, source, options, header)
+            _store(request, source, message)
 
     def _call(self, request: Request, header: bytes = b"") -> None:
         name, _, rest = request.argument.partition(b"@")
@@ -136,19 +134,16 @@ def read_reply(peer: Peer, body: bytes) -> dict[str, msgspec.Raw]:
     return fields
 
 
-def _store(request: Request, source: Mailbox, options: SendOptions, header: bytes) -> None:
+def _store(request: Request, source: Mailbox, message: NewMessage) -> None:
     """One commit contains the message, its idempotency id, and the copy for its session."""
-    partition, msg_id = request.partition, options.idempotency_id
-    account = request.author.name if request.author is not None else request.account.name
-    message = Transfer(
-        source.address, header, b"", request.payload, options.tier, options.key, options.delay_ms, options.ttl_ms, options.tags,
-        account=account,
-    )  # fmt: skip
+    partition, msg_id, session = request.partition, message.options.idempotency_id, message.options.session
     if msg_id and partition.writer.reply_if_duplicate(source, msg_id, partial(_on_duplicate, request)):
         return
-    copies = (copy_for_session(options.session, source.address, message, options),) if options.session else ()
+    copies = [admit(partition.mailboxes, copy_for_session(SESSION_COPY, source, message, session))] if session else []
+    account = message.account or request.account.name
+    transfers = tuple([msgspec.structs.replace(each.transfer(), account=account) for each in (message, *copies)])
     done = partial(request.finish, reply=_IN_OUTBOX)
-    partition.sends.commit_with(source, (message, *copies), msg_id, source.backend.commit.then, done)
+    partition.sends.commit_with(source, transfers, msg_id, source.backend.commit.then, done)
 
 
 def _on_duplicate(request: Request, failure: Mq9Error | None, *_: object) -> None:

@@ -27,11 +27,13 @@ import msgspec
 
 from broker_node.base.timers import Timer
 from broker_node.features.federation.addresses import check_name, leaving_header
+from broker_node.features.federation.origins import REFUSED
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.rows import Kind, QueueRow, Waiting, queue_key, ranges, stage_row, stand_in, waiting_prefix
 from broker_node.features.federation.wire import STORE, Call, Letter, Parcel, Receipt, describe, one_line, read
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
+from broker_node.mailbox.writing.admission import Offer, admit, stored_options
 from broker_node.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, unpack_u64
@@ -41,7 +43,7 @@ from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import FEDERATION
 from mq9.limits import PARCEL_BYTES, PARCEL_MESSAGES_MAX, PEER_QUEUE_BYTES, PEER_RETRY_S_MAX
 from mq9.peers import ClusterNames
-from mq9.protocol.headers import dead_letter_header, parse_send_headers, with_lines
+from mq9.protocol.headers import SendOptions, dead_letter_header, with_lines
 
 log = logging.getLogger("mq9.peers")
 
@@ -389,7 +391,8 @@ class _Queue:
             with self._backend.commit.atomic():
                 for number, size, message in rows:
                     if message is not None and number in reasons:
-                        transfers.stage(source, _dead_letter(refused[0], message, reasons[number]))
+                        letter = _dead_letter(source, refused[0], message, reasons[number])
+                        transfers.stage(source, admit(self._partition.mailboxes, letter).transfer())
                     self._backend.commit.batch.delete(Table.PEER, self._prefix + pack_u64(number))
                     self._count(message.account if message else "", size if message else 0, -1)
                 stage_row(self._backend, self._key, self._row)
@@ -425,9 +428,10 @@ class _Queue:
             self.wake()
 
 
-def _dead_letter(address: bytes, message: Waiting, reason: str) -> Transfer:
+def _dead_letter(source: Mailbox, address: bytes, message: Waiting, reason: str) -> Offer:
     """`mq9 dlq redrive` sends it again."""
-    options = parse_send_headers(message.header)
+    sent = stored_options(message.header)
     lines = f"mq9-dead-letter-error: {reason}\r\nmq9-dead-letter-sender: {message.sender}\r\n".encode()
     header = dead_letter_header(message.header, message.address, "refused", 0, 0, lines)
-    return Transfer(address, header, b"", message.payload, options.tier, tags=options.tags, account=message.account)
+    options = SendOptions(sent.tier, tags=sent.tags)
+    return Offer(REFUSED, source, address, header, b"", message.payload, options=options, account=message.account)
