@@ -15,26 +15,24 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.content import Outgoing, screen_sends
 from broker_node.commands.forwardable import NullClient
+from broker_node.commands.quarantine import admit_then
 from broker_node.commands.request import Broker, Command, Request, Route, Scope
-from broker_node.features.federation.addresses import arriving_header, check_options
+from broker_node.features.federation.addresses import arriving_header
+from broker_node.features.federation.origins import COPY_IN_PARCEL, PARCEL
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.rows import Kind, Mark, digest, mark_key, peer_in, ranges, stage_row, stand_in
 from broker_node.features.federation.wire import Answered, Letter, Parcel, Receipt, describe, read
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.mailboxes import Done, ignore_result
-from broker_node.mailbox.model import Transfer
+from broker_node.mailbox.writing.admission import NewMessage, Offer, admit, prepare
 from broker_node.partition import Partition
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import owner_of_ids
 from broker_node.storage.records import unseal
 from mq9.access.principal import Actor, Author
 from mq9.errors import Mq9Error, NotLoaded, RequestError, StorageError, error
 from mq9.limits import PEER_MARK_KEEP_S, PEER_MARKS_BYTES_MAX
 from mq9.peers import ClusterNames
-from mq9.protocol.headers import SendOptions, parse_send_headers
-from mq9.protocol.priority import NAMES
 
 log = logging.getLogger("mq9.peers")
 
@@ -260,20 +258,17 @@ class _Arrival(Request):
             audit.add(event, self.partition)
 
     def _store(self, letter: Letter) -> _Steps:
-        access, transfers = self.broker.access, self.partition.transfers
-        outgoing = self._read(letter)
-        size, priority, session = len(letter.payload), NAMES[outgoing.options.tier], outgoing.options.session
-        access.check_later(self.author, self.argument, size, priority)
-        if session:  # the sender has made the copy, but the receiver will send its answers there
-            access.check_later(self.author, session, size, priority, is_counted=True)
+        offer = self._read(letter)
         yield from self._check_mailbox()
-        if access.checks is not None:
-            screened: list[Outgoing] = []
-            yield from self._screen(outgoing, screened)
-            [outgoing] = screened
-            if not outgoing.is_held:
+        if self.broker.access.checks is None:
+            message = admit(self.partition.mailboxes, offer)
+        else:
+            screened: list[NewMessage] = []
+            yield from self._screen(offer, screened)
+            [message] = screened
+            if not message.is_held:
                 yield from self._check_mailbox()  # again, because the model can take a while
-        transfers.stage(self._source, msgspec.structs.replace(outgoing.message, actor=self._actor))
+        self.partition.transfers.stage(self._source, msgspec.structs.replace(message.transfer(), actor=self._actor))
 
     def _check_mailbox(self) -> _Steps:
         if self._missing is not None:
@@ -284,13 +279,13 @@ class _Arrival(Request):
             self._missing = failure if failure.code == "MAILBOX_NOT_FOUND" else None
             raise
 
-    def _screen(self, outgoing: Outgoing, screened: list[Outgoing]) -> _Steps:
+    def _screen(self, offer: Offer, screened: list[NewMessage]) -> _Steps:
         def screen(done: Done) -> None:
-            def then(results: list[Outgoing]) -> None:
+            def then(results: list[NewMessage]) -> None:
                 screened.extend(results)
                 done(None)
 
-            screen_sends(self, self._source, [outgoing], then)
+            admit_then(self, [offer], then)
 
         while not screened:
             try:
@@ -298,23 +293,16 @@ class _Arrival(Request):
             except NotLoaded as waiting:
                 yield partial(waiting.load, account=self._peer.name)
 
-    def _read(self, letter: Letter) -> Outgoing:
-        """The message with its options. Its delay and its time to live have begun at the sender."""
+    def _read(self, letter: Letter) -> Offer:
+        """The prepared message. Its delay and its time to live have begun at the sender."""
         size, limit, name = len(letter.header) + len(letter.payload), self.broker.settings.max_payload, self._peer.name
         if size > limit:
             raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
         header, is_copy = arriving_header(self._inbox.names, letter.header, letter.sender, name)
-        options = parse_send_headers(header)
-        if is_copy:
-            options = SendOptions(options.tier, tags=options.tags, storage=options.storage, task=options.task)
-        check_options(options)
-        if options.task:
-            raise error("INVALID_HEADER", name="mq9-task", reason="not possible in a parcel")
+        offer = Offer(COPY_IN_PARCEL if is_copy else PARCEL, self._source, self.argument, header, b"", letter.payload)
+        offer.author, offer.request, offer.id_scope = self.author, self, letter.sender.encode() + b" "
+        options = prepare(self.partition.mailboxes, offer)
         delay_ms = max(options.delay_ms - letter.waited_ms, 0)
         ttl_ms = options.ttl_ms and max(options.ttl_ms - max(letter.waited_ms - options.delay_ms, 0), 1)
-        msg_id = options.idempotency_id and b"%b%b %b" % (owner_of_ids(name), letter.sender.encode(), options.idempotency_id)
-        message = Transfer(
-            self.argument, header, b"", letter.payload, options.tier, options.key, delay_ms, ttl_ms, options.tags, msg_id,
-            account=name,
-        )  # fmt: skip
-        return Outgoing(message, options)
+        offer.options = msgspec.structs.replace(options, delay_ms=delay_ms, ttl_ms=ttl_ms)
+        return offer
