@@ -11,20 +11,18 @@ import msgspec
 
 from broker_node.base.cron import parse_cron, parse_zone
 from broker_node.base.cron_calendar import is_extended
-from broker_node.commands.content import Outgoing, screen_schedule
 from broker_node.commands.request import Request
 from broker_node.commands.sends import headers_block, item_payload
 from broker_node.features.schedules.requests import describe, find_mailbox, next_ms, parse_name
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.features.schedules.store import Missed, Schedule, ScheduledMessage, Times
-from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.admission import Offer, Origin, admit, invalid_header
 from mq9.clock import Clock
 from mq9.errors import error
 from mq9.features import QUARTZ_DAYS
 from mq9.limits import HEADERS_BYTES_MAX, SCHEDULE_AHEAD_S_MAX, SCHEDULE_EVERY_S_MIN, SCHEDULE_NAME_BYTES_MAX
 from mq9.protocol.duration import milliseconds
-from mq9.protocol.headers import IN_MEMORY, NEW_TASK, cleaned, parse_send_headers
-from mq9.protocol.priority import NAMES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import SendItem, decode, milliseconds_since
 
@@ -33,6 +31,21 @@ _EARLIEST_AT_S: Final = 1e9  # in the year 2001; a smaller number is a duration 
 _OWN_HEADER_BYTES: Final = SCHEDULE_NAME_BYTES_MAX + 64  # mq9-schedule and mq9-due
 _REJECTED_HEADERS: Final = frozenset(
     ("mq9-delay", "mq9-session", "mq9-context", "mq9-alternatives", "mq9-task-group", "mq9-schedule", "mq9-due")
+)
+_NO_FILE: Final = "a schedule cannot send a file (mq9-object): an object belongs to one message"
+SCHEDULE: Final = Origin(
+    name="a schedule",
+    permits=("new task", "archive"),
+    grant="send",
+    policy="request",
+    is_counted=True,
+    is_for_source=True,
+    can_review=False,
+    refusals={
+        "open task": invalid_header("mq9-task", "a schedule can open new tasks, and nothing else"),
+        "file": partial(error, "INVALID_REQUEST", reason=_NO_FILE),
+        "memory": invalid_header("mq9-storage", "`memory` is not possible in a schedule"),
+    },
 )
 
 
@@ -98,20 +111,10 @@ def _parse_times(body: SetRequest, clock: Clock) -> Times:
 
 def _admit_message(request: Request, mailbox: Mailbox, item: MessageItem) -> ScheduledMessage:
     """The message, if the client could send it now. Each run checks the grants and the content again."""
-    header = _parse_headers(item.headers or {})
-    payload, options = item_payload(SendItem("", item.payload, item.encoding)), parse_send_headers(header)
-    if options.task not in (b"", NEW_TASK):
-        raise error("INVALID_HEADER", name="mq9-task", reason="a schedule can open new tasks, and nothing else")
-    if options.reference:
-        raise error("INVALID_REQUEST", reason="a schedule cannot send a file (mq9-object): an object belongs to one message")
-    if options.storage == IN_MEMORY:
-        raise error("INVALID_HEADER", name="mq9-storage", reason="`memory` is not possible in a schedule")
-    request.partition.check_storage(mailbox, options)
-    access, is_owner = request.broker.access, bool(request.owner_hash)
-    access.check_later(request.author, mailbox.address, len(payload), NAMES[options.tier], is_counted=True, is_owner=is_owner)
-    if access.checks is not None:
-        header = screen_schedule(request, mailbox, Outgoing(Transfer(mailbox.address, header, b"", payload), options))
-    return ScheduledMessage(header, payload, request.author, is_owner)
+    header, payload = _parse_headers(item.headers or {}), item_payload(SendItem("", item.payload, item.encoding))
+    author, is_owner = request.author, bool(request.owner_hash)
+    offer = Offer(SCHEDULE, mailbox, mailbox.address, header, b"", payload, author, request, is_owner=is_owner)
+    return ScheduledMessage(admit(request.partition.mailboxes, offer).header, payload, author, is_owner)
 
 
 def _parse_headers(headers: dict[str, str]) -> bytes:
@@ -122,7 +125,7 @@ def _parse_headers(headers: dict[str, str]) -> bytes:
     header = headers_block({name: value for name, value in headers.items() if name.lower() != "mq9-msg-id"})
     if len(header) > HEADERS_BYTES_MAX - _OWN_HEADER_BYTES:
         raise error("INVALID_REQUEST", reason=f"the headers are longer than {HEADERS_BYTES_MAX - _OWN_HEADER_BYTES} bytes")
-    return cleaned(header) if parse_send_headers(header).needs_cleaning else header
+    return header
 
 
 def _upcoming(schedule: Schedule, clock: Clock) -> list[str]:
