@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from broker_node.mailbox.mailboxes import Done
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
@@ -39,7 +40,7 @@ def add(request: Request, stream: Stream, publication: Publication) -> None:
     try:
         if end not in (None, b"1", b"eob"):
             raise JetStreamError(400, 10200, "atomic publish batch commit is invalid")
-        check_required_level(publication.header)
+        check_required_level(publication.message.header)
         if number != len(batch.publications) + 1 or (end == b"eob" and number == 1):
             raise _incomplete()
         if end != b"eob":
@@ -53,7 +54,8 @@ def add(request: Request, stream: Stream, publication: Publication) -> None:
     stream.batches.end(batch)
     if end == b"eob":
         last = batch.publications[-1]
-        batch.publications[-1] = last._replace(header=with_lines(last.header, b"Nats-Batch-Commit: 1\r\n"))
+        header = with_lines(last.message.header, b"Nats-Batch-Commit: 1\r\n")
+        batch.publications[-1] = replace(last, message=replace(last.message, header=header))
     drafts = _check(stream, batch.publications)
     body = {"stream": stream.name, "seq": stream.mailbox.last_id + len(drafts), "batch": batch.name, "count": len(drafts)}
     reply = msgspec.json.encode(body if drafts[-1].total is None else body | {"val": str(drafts[-1].total)})
@@ -82,8 +84,8 @@ def _batch_of(request: Request, stream: Stream, batch_id: bytes, number: int) ->
 
 
 def _append(stream: Stream, batch: Batch, publication: Publication) -> None:
-    subject, header, payload, options, _ = publication
-    size = _MESSAGE_BYTES + len(subject) + 2 * len(header) + len(payload) + _OPTION_BYTES * len(options)
+    subject, message, options = publication.subject, publication.message, publication.options
+    size = _MESSAGE_BYTES + len(subject) + 2 * len(message.header) + len(message.payload) + _OPTION_BYTES * len(options)
     if len(batch.publications) >= STREAM_BATCH_MESSAGES_MAX:
         raise _too_large(STREAM_BATCH_MESSAGES_MAX)
     if batch.size_bytes + size > STREAM_BATCH_BYTES_MAX:

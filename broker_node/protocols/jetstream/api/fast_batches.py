@@ -57,7 +57,7 @@ def add(request: Request, stream: Stream, publication: Publication, reply: bytes
     batch = _batch_of(request, stream, order)
     replies: Replies = []
     try:
-        check_required_level(publication.header)
+        check_required_level(publication.message.header)
         draft = _advance(stream, batch, order, publication, replies)
     except Mq9Error:
         stream.batches.end(batch)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.protocols.jetstream.api import atomic_batches, fast_batches
 from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, Call
 from broker_node.protocols.jetstream.streams.drafts import Publication, check_draft, store_draft
@@ -15,7 +16,6 @@ from broker_node.protocols.jetstream.streams.storing import ID_START, Options, c
 from broker_node.protocols.jetstream.streams.stream_headers import options_in
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
-from mq9.protocol.headers import cleaned, without_object
 
 if TYPE_CHECKING:
     from broker_node.commands.request import Request
@@ -23,15 +23,16 @@ if TYPE_CHECKING:
 
 _NO_OPTIONS: Final[Options] = {}
 
+# The connection has checked the grant `publish`.
+PUBLICATION: Final = Origin(name="a stream", permits=None, grant=None, policy="request", can_review=False)
+
 
 def publish(request: Request, call: Call) -> None:
     """Store the message of a request under the subject `call.rest`."""
-    stream, subject, header, reply = (
-        request.partition.parts[Streams].find(call.stream),
-        call.rest,
-        request.header,
-        request.reply_to,
-    )
+    stream, subject, reply = request.partition.parts[Streams].find(call.stream), call.rest, request.reply_to
+    offer = Offer(PUBLICATION, stream.mailbox, request.argument, request.header, b"", request.payload, request.author, request)
+    message = admit(request.partition.mailboxes, offer)
+    header = message.header
     if not stream.accepted.matches(subject):
         raise stream_not_found()
     if stream.transform is not None:
@@ -39,9 +40,7 @@ def publish(request: Request, call: Call) -> None:
     if stream.config.no_ack and reply != ALWAYS_ANSWERED:
         request.reply_to = b""  # the empty reply still ends a forwarded request
     options = options_in(header) if header else _NO_OPTIONS
-    if header and b"mq9-" in header.lower():
-        header = without_object(cleaned(header))
-    publication = Publication(subject, header, request.payload, options, request.author)
+    publication = Publication(subject, message, options)
     try:
         check_message(stream, subject, header, request.payload, options)
         if reply.endswith(fast_batches.REPLY_END):

@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 
 from broker_node.base.subjects import JS_API_PREFIX, JS_PUBLISH_PREFIX, STREAM_PREFIX
-from broker_node.commands.content import screen_publication
 from broker_node.commands.request import Command, Repeat, Request, Route, Scope
 from broker_node.protocols.jetstream.api import account_api, consumer_api, retained, stream_api
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
@@ -61,10 +60,7 @@ def _run(name: str, request: Request) -> None:
         raise bad_request(f"mq9 does not support {request.subject.decode(errors='replace')}{hint}")
     if request.header and name != "PUBLISH":
         check_required_level(request.header)
-    if name == "PUBLISH":
-        if request.broker.access.checks is not None and (mailbox := request.partition.mailboxes.lookup(request.argument)):
-            request.header = screen_publication(request, mailbox)
-    elif name == "STREAM.CREATE":
+    if name == "STREAM.CREATE":
         request.partition.check_level(JETSTREAM, "streams")
     handler(request, parse(request.subject))
     if name in {"CONSUMER.MSG.NEXT", "FC"} or (name == "ACK" and not request.reply_to):

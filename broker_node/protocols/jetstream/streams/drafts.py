@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
 
 from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.mailbox.writing.admission import NewMessage
 from broker_node.protocols.jetstream.streams.counters import next_total, payload_of
 from broker_node.protocols.jetstream.streams.storing import (
     ID_START,
@@ -23,17 +27,15 @@ if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
 
 
-class Publication(NamedTuple):
+class Publication(msgspec.Struct, frozen=True):
     """A message of a client, with the subject under which the stream would store it."""
 
     subject: bytes
-    header: bytes
-    payload: bytes
+    message: NewMessage
     options: Options
-    author: Author | None
 
 
-class Draft(NamedTuple):
+class Draft(msgspec.Struct, frozen=True):
     """A message that has passed all checks."""
 
     message: StoredMessage
@@ -51,21 +53,22 @@ def is_duplicate(stream: Stream, options: Options) -> bool:
 
 def check_draft(stream: Stream, publication: Publication, earlier_total: int | None = None) -> Draft:
     """Raise an error if the stream cannot store the message now. `earlier_total`: its counter so far in a batch."""
-    subject, header, payload, options, author = publication
+    subject, new, options = publication.subject, publication.message, publication.options
     total, due_ms, ttl_s = None, 0, 0
     if stream.config.allow_msg_counter or b"Nats-Incr" in options:
-        total = next_total(stream, subject, payload, options, earlier_total)
-        payload = payload_of(total)
-        check_message(stream, subject, header, payload, options)
+        total = next_total(stream, subject, new.payload, options, earlier_total)
+        new = replace(new, payload=payload_of(total))
+        check_message(stream, subject, new.header, new.payload, options)
     if options:
-        if b"Nats-Schedule" in header:
-            due_ms = stream.scheduler.check(subject, len(payload), options, author)
+        if b"Nats-Schedule" in new.header:
+            due_ms = stream.scheduler.check(subject, len(new.payload), options, new.author)
         if due_ms and b"Nats-Rollup" not in options:  # a schedule replaces the previous one of its subject
-            header, options = with_lines(header, b"Nats-Rollup: sub\r\n"), options | {b"Nats-Rollup": b"sub"}
+            new = replace(new, header=with_lines(new.header, b"Nats-Rollup: sub\r\n"))
+            options = options | {b"Nats-Rollup": b"sub"}
         ttl_s = check_options(stream, subject, options)
-    message = stream.new_message(subject, header, payload, ttl_s)
+    message = stream.record_of(subject, new, ttl_s)
     check_room(stream, message, options.get(b"Nats-Rollup", b""))
-    return Draft(message, options, author, total, due_ms)
+    return Draft(message, options, new.author, total, due_ms)
 
 
 def store_draft(stream: Stream, draft: Draft, done: Stored) -> None:

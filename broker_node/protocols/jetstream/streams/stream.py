@@ -10,6 +10,7 @@ import msgspec
 
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import STREAM_PREFIX, Mailbox, MessageRef
+from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, admit
 from broker_node.protocols.jetstream.consumers.consumers import Consumers
 from broker_node.protocols.jetstream.streams.api_levels import with_levels
 from broker_node.protocols.jetstream.streams.config import StreamConfig, stored_config, timestamp
@@ -112,10 +113,15 @@ class Stream(StreamReader):
     # --- Changes --------------------------------------------------------------------------------------------------
 
     def new_message(self, subject: bytes, header: bytes, payload: bytes, ttl_s: int = 0) -> StoredMessage:
+        """`record_of` for a message that the broker writes itself."""
+        offer = Offer(BROKER, self.mailbox, self.mailbox.address, header, b"", payload)
+        return self.record_of(subject, admit(self.partition.mailboxes, offer), ttl_s)
+
+    def record_of(self, subject: bytes, message: NewMessage, ttl_s: int) -> StoredMessage:
         """The next message, for `StreamWriter.add`."""
         now_ms = self.partition.clock.wall_ms()
         expires_ms = now_ms + 1000 * ttl_s if ttl_s > 0 else 0
-        return StoredMessage(max(now_ms, self.mailbox.last_ms), expires_ms, header, b"", b"", subject, payload)
+        return StoredMessage(max(now_ms, self.mailbox.last_ms), expires_ms, message.header, b"", b"", subject, message.payload)
 
     def remove(self, seqs: Iterable[int], done: Done = ignore_result) -> None:
         """Remove those of these messages that exist. Listeners get their events after the commit."""
