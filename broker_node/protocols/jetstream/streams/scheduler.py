@@ -14,6 +14,7 @@ from sortedcontainers import SortedList
 from broker_node.base.timers import Timer
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.protocols.jetstream.streams.config import timestamp
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.host import StreamHost
@@ -28,7 +29,6 @@ from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.errors import Mq9Error, error
 from mq9.limits import SCHEDULE_RETRY_S_MAX, STREAM_STEP_BYTES, STREAM_SUBJECT_BYTES_MAX
-from mq9.policy.marks import tagged
 from mq9.protocol.headers import with_lines, without_lines
 from mq9.protocol.message import StoredMessage
 
@@ -40,6 +40,8 @@ _WAIT_S_MAX: Final = 10.0  # the real time can jump meanwhile
 _STEP_RUNS: Final = 50  # then other clients have their turn
 _RUN_WORK: Final = 40  # of a run, for the timers
 _LAST_SEQ: Final = (1 << 64) - 1
+
+RUN: Final = Origin(name="a schedule of a stream", permits=None, grant="publish", policy="again", is_clean=True)
 
 
 class _Schedule(NamedTuple):
@@ -230,21 +232,20 @@ class Scheduler:
 
     def _message_of(self, entry: Entry, options: Options, author: Author | None, due_ms: int) -> tuple[StoredMessage, Options]:
         """The message of a run, checked as if its author published it now. `due_ms` is the next run, or 0."""
-        stream, access, target = self._stream, self._partition.mailboxes.access, options[b"Nats-Schedule-Target"]
+        stream, target = self._stream, options[b"Nats-Schedule-Target"]
         source = options.get(b"Nats-Schedule-Source")
         content = ((source and stream.writer.find(stream.writer.head(source)[0])) or entry).message
         header, payload = without_lines(content.header, _ORDER_LINES), content.payload
-        access.check_publication(author, target, len(payload), is_counted=False)
-        if findings := access.screen_again(author, stream.mailbox.address, header, payload):
-            header = tagged(header, b"", findings)[0]
+        offer = Offer(RUN, stream.mailbox, stream.mailbox.address, header, b"", payload, author, subject=target)
+        new = admit(self._partition.mailboxes, offer)
         following = timestamp(due_ms).encode() if due_ms else b"purge"
         orders = {b"Nats-Scheduler": entry.message.reply, b"Nats-Schedule-Next": following}
         orders |= {b"Nats-" + name: value for name in (b"TTL", b"Rollup") if (value := options.get(b"Nats-Schedule-" + name))}
-        header = with_lines(header, b"".join(b"%b: %b\r\n" % each for each in orders.items()))
+        header = with_lines(new.header, b"".join(b"%b: %b\r\n" % each for each in orders.items()))
         if stream.transform is not None:
             target = stream.transform.apply(target) or target
         check_message(stream, target, header, payload, orders)
-        message = stream.new_message(target, header, payload, check_options(stream, target, orders))
+        message = stream.record_of(target, msgspec.structs.replace(new, header=header), check_options(stream, target, orders))
         check_room(stream, message, orders.get(b"Nats-Rollup", b""))
         return message, orders
 
