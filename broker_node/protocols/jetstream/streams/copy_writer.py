@@ -8,7 +8,10 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from broker_node.mailbox.model import STREAM_PREFIX
+from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin, admit
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, Source
 from broker_node.protocols.jetstream.streams.copy_reads import Original
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
@@ -19,8 +22,7 @@ from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.subjects import matches
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_COPY_HOPS_MAX, STREAM_SUBJECT_BYTES_MAX
-from mq9.policy.marks import tagged
-from mq9.protocol.headers import with_lines, without_lines
+from mq9.protocol.headers import SendOptions, with_lines, without_lines
 from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:
@@ -29,6 +31,9 @@ if TYPE_CHECKING:
 _PASSED: Final = re.compile(rb"\r\nmq9-copied-from:([^\r\n]*)")
 _TAGS: Final = re.compile(rb"\r\nmq9-tags:([^\r\n]*)")
 _OF_ORIGIN: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|Nats-Stream-Source:|mq9-copied-from:)[^\r\n]*")
+
+# copies.py checks that the author of the stream may read the origin.
+COPY: Final = Origin(name="a copy of a stream", permits=None, grant=None, policy="passed on", is_clean=True)
 
 
 class CopyWriter:
@@ -47,16 +52,16 @@ class CopyWriter:
         """Stage the message, unless it is left out. The result removes what it replaces. Raises if the stream has no room."""
         stream, config = self._stream, self._stream.config
         mailbox, writer, is_mirror = stream.mailbox, stream.writer, config.mirror is not None
-        subject, header = self._subject(original.subject), self._header(original)
+        subject, new = self._subject(original.subject), self._admit(original)
         options = options_in(original.header) if original.header else {}
         msg_id = options.get(b"Nats-Msg-Id", b"")
         key, ids = ID_START + msg_id if msg_id and config.duplicate_window else b"", stream.partition.writer.ids
         is_known = original.seq <= mailbox.last_id if is_mirror else key and ids.find(mailbox, key) is not None
-        if is_known or header is None or len(subject) > STREAM_SUBJECT_BYTES_MAX:
+        if is_known or new is None or len(subject) > STREAM_SUBJECT_BYTES_MAX:
             return _nothing()
         if 0 < config.max_msg_size < len(original.header) + len(original.payload):
             raise JetStreamError(400, 10054, f"message size exceeds maximum allowed: sequence {original.seq} of the origin")
-        message = self._message(original, subject, header, options.get(b"Nats-TTL", b""))
+        message = self._message(original, subject, new, options.get(b"Nats-TTL", b""))
         rollup = options.get(b"Nats-Rollup", b"").lower() if config.allow_rollup_hdrs else b""
         rollup = rollup if rollup in (b"sub", b"all") else b""
         check_room(stream, message, rollup)
@@ -79,31 +84,32 @@ class CopyWriter:
         subject, own = next(changed, b"") or subject, self._stream.transform
         return (own.apply(subject) or subject) if own is not None else subject
 
-    def _header(self, original: Original) -> bytes | None:
+    def _admit(self, original: Original) -> NewMessage | None:
         """None: the message has passed this stream before, or the content policy rejects it."""
         stream, header = self._stream, original.header
+        offer = Offer(COPY, stream.mailbox, stream.mailbox.address, header, b"", original.payload)
+        offer.came_from = STREAM_PREFIX + self._origin
+        if header and (tags := _TAGS.findall(header)):
+            offer.options = SendOptions(tags=b",".join(map(bytes.strip, tags)))
         try:
-            access = stream.partition.mailboxes.access
-            if findings := access.screen_later(STREAM_PREFIX + self._origin, stream.mailbox.address, header, original.payload):
-                header = tagged(header, b",".join(each.strip() for each in _TAGS.findall(header)), findings)[0]
+            new = admit(stream.partition.mailboxes, offer)
         except Mq9Error:  # the metrics count it; to wait would stop all later messages
             return None
         if stream.config.mirror is not None:
-            return header
-        passed = b" ".join(_PASSED.findall(header)).split()
+            return new
+        passed = b" ".join(_PASSED.findall(new.header)).split()
         if stream.name.encode() in passed or self._origin in passed or len(passed) >= STREAM_COPY_HOPS_MAX:
             return None
         lines = self._source_line % (original.seq, original.subject)
-        return with_lines(
-            without_lines(header, _OF_ORIGIN), b"%bmq9-copied-from: %b\r\n" % (lines, b" ".join([*passed, self._origin]))
-        )
+        lines += b"mq9-copied-from: %b\r\n" % b" ".join([*passed, self._origin])
+        return replace(new, header=with_lines(without_lines(new.header, _OF_ORIGIN), lines))
 
-    def _message(self, original: Original, subject: bytes, header: bytes, ttl: bytes) -> StoredMessage:
+    def _message(self, original: Original, subject: bytes, new: NewMessage, ttl: bytes) -> StoredMessage:
         stream, ttl_s = self._stream, 0
         if ttl and stream.config.allow_msg_ttl:
             with suppress(JetStreamError):  # the origin has decided about the message
                 ttl_s = ttl_in(ttl)
-        message = stream.new_message(subject, header, original.payload, ttl_s)
+        message = stream.record_of(subject, new, ttl_s)
         if stream.config.mirror is None:
             return message
         create_ms = max(original.create_ms, stream.mailbox.last_ms)
