@@ -49,9 +49,8 @@ from broker_node.storage.memory_store import MemoryStore
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
 from broker_node.v1.wire import new_push_subscription
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
-from mq9.features import ACCOUNTS, ARCHIVE, ARCHIVED_MESSAGES, FORWARDED_RUNS, OWNER_TOKENS, TASKS
+from mq9.features import ACCOUNTS, ARCHIVE, FORWARDED_RUNS, OWNER_TOKENS, TASKS
 from mq9.limits import PUSH_RETRY_S, SLOTS
-from mq9.protocol.headers import IN_ARCHIVE, SendOptions
 from mq9.protocol.message import Fetched, StoredMessage
 
 
@@ -252,15 +251,6 @@ class Partition:
         """Raise UNAVAILABLE if a broker does not have this feature level yet. `what` names the feature, in the plural."""
         if self._owner.feature_level < level:
             raise error("UNAVAILABLE", reason=f"{what} need the newest release on all brokers")
-
-    def check_storage(self, mailbox: Mailbox, options: SendOptions) -> None:
-        """Raise INVALID_HEADER or UNAVAILABLE if the mailbox cannot store the message as its sender wants it."""
-        if options.storage != IN_ARCHIVE:
-            return
-        if mailbox.definition.memory:
-            raise error("INVALID_HEADER", name="mq9-storage", reason="this mailbox has no archive, because it is in memory")
-        if self._owner.feature_level < ARCHIVED_MESSAGES:
-            raise error("UNAVAILABLE", reason="mq9-storage: archive needs the newest release on all brokers")
 
     @property
     def feature_level(self) -> int:

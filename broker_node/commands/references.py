@@ -12,15 +12,15 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from broker_node.commands.request import Request
-from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.admission import Offer, attach
 from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.storage.object_rows import Link, object_digest
 from mq9.errors import Mq9Error, error
 from mq9.features import OBJECTS, SNAPSHOT_OBJECTS
 from mq9.limits import OBJECT_PARTS_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.policy.checks import is_sealed_message, is_sealed_value
-from mq9.protocol.headers import SendOptions, object_in
-from mq9.protocol.priority import NAMES
+from mq9.protocol.headers import object_in
 
 is_object_id: Final = re.compile(rb"[0-9a-f]{32}").fullmatch
 _ID_AND_COUNT: Final = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,9})")
@@ -83,30 +83,24 @@ def _check_reference(request: Request, named: Named, link: Link, value: bytes) -
             raise error("INVALID_REQUEST", reason=f"in the reference, {text}")
 
 
-def _admit(request: Request, named: Named, found: ObjectReply, message: Transfer, options: SendOptions) -> Transfer:
-    """The message with its object. The conditions of grants apply to the size of the object."""
-    link, is_sealed = found.link, is_sealed_message(message.header, message.payload)
-    if link is None:
-        return message  # it is a duplicate
-    if not is_sealed:
-        _check_reference(request, named, link, message.payload)
-    is_owner = bool(request.owner_hash) and message.address == request.argument
-    for index, address in enumerate(filter(None, (message.address, options.session, *options.alternatives))):
-        request.broker.access.check_later(
-            request.author, address, link.size, NAMES[options.tier], is_counted=True, is_owner=is_owner and not index
-        )
-    return msgspec.structs.replace(message, link=link)
+def _attach(request: Request, named: Named, found: ObjectReply, offer: Offer) -> None:
+    if found.link is not None and not is_sealed_message(offer.header, offer.payload):
+        _check_reference(request, named, found.link, offer.payload)
+    offer.is_owner = bool(request.owner_hash) and offer.address == request.argument
+    attach(request.partition.mailboxes, offer, found.link, found.beginning)
 
 
-def link_of_send(request: Request, mailbox: Mailbox, options: SendOptions, header: bytes) -> tuple[Link | None, bytes]:
-    """The object of a SEND, and its beginning for the content policy. None: the SEND is a repetition. Raises an Mq9Error."""
+def attach_upload(request: Request, offer: Offer) -> bool:
+    """Give a prepared SEND its object. False: the SEND is a repetition. Raises an Mq9Error."""
+    mailbox, options = offer.source, offer.options
     named, partition = parse_named(request, options.reference), request.partition
     if options.task_group and partition.tasks.groups.find_member(mailbox, options.task_group, options.task_index) is not None:
-        return None, b""
+        return False
     inquiry = _inquiry(request, mailbox.address, named, options.idempotency_id)
     found = partition.transfers.find_object_here(mailbox.backend, inquiry)
-    message = Transfer(mailbox.address, header, b"", request.payload)
-    return _admit(request, named, found, message, options).link, found.beginning
+    if found.link is not None:
+        _attach(request, named, found, offer)
+    return found.link is not None
 
 
 def _inquiry(request: Request, address: bytes, named: Named, idempotency_id: bytes) -> ObjectInquiry:
@@ -115,7 +109,7 @@ def _inquiry(request: Request, address: bytes, named: Named, idempotency_id: byt
 
 
 def link_of_result(request: Request, mailbox: Mailbox, task: bytes, result: bytes) -> tuple[Link | None, bytes]:
-    """`link_of_send` for a result. None: it has no object, or the request will change nothing."""
+    """The object of a result, and its beginning for the content policy. None: it has none, or the request will change nothing."""
     named, partition = _named_for_task(request, mailbox, task), request.partition
     if named is None:
         return None, b""
@@ -155,20 +149,13 @@ def _named_for_task(request: Request, mailbox: Mailbox, task: bytes) -> Named | 
     return None if is_over else named
 
 
-def find_object(
-    request: Request,
-    mailbox: Mailbox,
-    message: Transfer,
-    options: SendOptions,
-    acknowledged: int,
-    then: Callable[[Transfer, bytes], None],
-) -> None:
-    """Call `then` with an element of `sends` that has its object, and with the beginning of the object; or reject the request.
+def find_object(request: Request, offer: Offer, acknowledged: int, then: Callable[[], None]) -> None:
+    """Give a prepared element of `sends` its object, and call `then`; or reject the request.
 
-    The object is an upload in the mailbox that gets the message, or that of the `acknowledged` message of `mailbox`.
+    The object is an upload in the mailbox that gets the message, or that of the `acknowledged` message.
     """
-    named = parse_named(request, options.reference)
-    inquiry = _inquiry(request, message.address, named, message.idempotency_id)
+    named, mailbox = parse_named(request, offer.options.reference), offer.source
+    inquiry = _inquiry(request, offer.address, named, offer.options.idempotency_id)
     link = request.partition.mailboxes.large_objects.of_message(mailbox, acknowledged)
     if link is not None and link.digest == object_digest(link.address, named.id):
         inquiry = msgspec.structs.replace(inquiry, address=link.address, link=link)
@@ -177,7 +164,8 @@ def find_object(
         try:
             if failure is not None:
                 raise failure
-            then(_admit(request, named, found, message, options), found.beginning)
+            _attach(request, named, found, offer)
+            then()
         except Mq9Error as refusal:
             request.fail(refusal)
 

@@ -9,20 +9,17 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from msgspec.structs import replace
-
-from broker_node.commands.content import Outgoing, screen_sends
+from broker_node.commands.quarantine import admit_then
 from broker_node.commands.references import find_object
-from broker_node.commands.request import Request, id_owner
+from broker_node.commands.request import Request
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
-from broker_node.mailbox.writing.sends import copy_for_session, without_delay
-from mq9.access.principal import Author
+from broker_node.mailbox.writing.admission import SENDS, SESSION_COPY, NewMessage, Offer, admit, copy_for_session, prepare
+from broker_node.mailbox.writing.sends import without_delay
 from mq9.errors import Mq9Error, error
-from mq9.features import ATTEMPT_LIMITS, DELAY_IDS
 from mq9.limits import HEADERS_BYTES_MAX, SENDS_MAX
 from mq9.protocol.address import new_secret, split_token
-from mq9.protocol.headers import NEW_TASK, NO_OPTIONS, cleaned, parse_send_headers, with_task, without_object
+from mq9.protocol.headers import with_task
 from mq9.protocol.replies import BASE64, TEXT
 from mq9.protocol.requests import SendItem
 
@@ -51,8 +48,8 @@ def commit_with_sends(
     if len(items) > SENDS_MAX:
         raise error("INVALID_REQUEST", reason=f"more than {SENDS_MAX} sends")
 
-    def commit(sends: list[Outgoing]) -> None:
-        transfers = tuple([transfer for each in sends for transfer in _with_copy(each)])
+    def commit(sends: list[NewMessage]) -> None:
+        transfers = tuple([transfer for each in sends for transfer in _with_copy(request, mailbox, each)])
         if acknowledged and b"mq9-context" in request.payload:
             transfers = request.partition.sends.keep_context(mailbox, acknowledged, transfers)
         tasks: list[str] = []
@@ -64,72 +61,38 @@ def commit_with_sends(
 
         request.partition.sends.commit_with(mailbox, transfers, request_id, apply, partial(done, tasks))
 
-    sends = [_parse(item, request.author) for item in items]
-    if any(each.options.task and each.options.delay_ms for each in sends):
-        request.partition.check_level(DELAY_IDS, "delayed tasks")
-    if any(any(each.options.attempts) for each in sends):
-        request.partition.check_level(ATTEMPT_LIMITS, "limits of attempts")
-    screen = partial(screen_sends, request, mailbox, then=commit) if request.broker.access.checks is not None else commit
-    _with_objects(request, mailbox, sends, acknowledged, screen)
-
-
-def _with_objects(
-    request: Request, mailbox: Mailbox, sends: list[Outgoing], acknowledged: int, then: Callable[[list[Outgoing]], None]
-) -> None:
-    """Call `then` when each message by reference has its object."""
-    waiting = [index for index, each in enumerate(sends) if each.options.reference]
-    if len({sends[index].options.reference for index in waiting}) < len(waiting):
+    offers = [_offer(request, mailbox, item) for item in items]
+    waiting = [each for each in offers if each.options.reference]
+    if waiting and len({each.options.reference for each in waiting}) < len(waiting):
         raise error("OBJECT_NOT_FOUND", reason="two messages in sends name it, and it can belong to only one")
-
-    def find_next() -> None:
-        if waiting:
-            find_object(request, mailbox, sends[waiting[-1]].message, sends[waiting[-1]].options, acknowledged, on_found)
-        else:
-            then([_without_object(each) if each.options.reference and each.message.link is None else each for each in sends])
-
-    def on_found(message: Transfer, beginning: bytes) -> None:
-        index = waiting.pop()
-        sends[index] = sends[index]._replace(message=message, beginning=beginning)
-        find_next()
-
-    find_next()
+    _with_objects(request, waiting, acknowledged, partial(admit_then, request, offers, commit))
 
 
-def _without_object(repeated: Outgoing) -> Outgoing:
-    """The broker does not check the reference of a duplicate, and its session still gets a copy."""
-    message = replace(repeated.message, header=without_object(repeated.message.header))
-    return Outgoing(message, repeated.options._replace(reference=b""))
+def _with_objects(request: Request, waiting: list[Offer], acknowledged: int, then: Callable[[], None]) -> None:
+    """Call `then` when each of these messages has its object."""
+    if waiting:
+        find_object(request, waiting.pop(), acknowledged, partial(_with_objects, request, waiting, acknowledged, then))
+    else:
+        then()
 
 
-def _with_copy(outgoing: Outgoing) -> list[Transfer]:
+def _with_copy(request: Request, mailbox: Mailbox, message: NewMessage) -> list[Transfer]:
     """One message, and its copy if it belongs to a session."""
-    message, options = outgoing.message, outgoing.options
-    return [message, copy_for_session(options.session, message.address, message, options)] if options.session else [message]
+    if not message.options.session:
+        return [message.transfer()]
+    copy = copy_for_session(SESSION_COPY, mailbox, message, message.options.session)
+    return [message.transfer(), admit(request.partition.mailboxes, copy).transfer()]
 
 
-def _parse(item: SendItem, author: Author | None) -> Outgoing:
-    address, _ = split_token(item.to.encode())
-    header = headers_block(item.headers)
-    options = parse_send_headers(header) if header else NO_OPTIONS
-    if options.needs_cleaning:
-        header = cleaned(header)
-    if options.context_bytes:
-        raise error("INVALID_HEADER", name="mq9-context", reason="not possible in `sends`; use a SEND")
-    if options.task_group:
-        raise error("INVALID_HEADER", name="mq9-task-group", reason="not possible in `sends`; use a SEND")
-    opening = None
-    if options.task == NEW_TASK:
+def _offer(request: Request, mailbox: Mailbox, item: SendItem) -> Offer:
+    address, author = split_token(item.to.encode())[0], request.author
+    offer = Offer(SENDS, mailbox, address, headers_block(item.headers), b"", item_payload(item), author, request)
+    options = prepare(request.partition.mailboxes, offer)
+    if options.task:
         task = new_secret()
-        opening = TaskOpening(task, options.session, options.alternatives, options.start_within_ms, author=author)
-        header = with_task(without_delay(header) if options.delay_ms else header, task)
-    elif options.task:
-        raise error("INVALID_HEADER", name="mq9-task", reason="`sends` can open new tasks, and nothing else")
-    message = Transfer(
-        address, header, b"", item_payload(item), options.tier, options.key, options.delay_ms, options.ttl_ms, options.tags,
-        id_owner(author) + options.idempotency_id if options.idempotency_id else b"", opening,
-        account=author.name if author is not None else "",
-    )  # fmt: skip
-    return Outgoing(message, options)
+        offer.opening = TaskOpening(task, options.session, options.alternatives, options.start_within_ms, author=author)
+        offer.header = with_task(without_delay(offer.header) if options.delay_ms else offer.header, task)
+    return offer
 
 
 def item_payload(item: SendItem) -> bytes:

@@ -9,7 +9,7 @@ from typing import Final
 from mq9.errors import error
 from mq9.limits import TAGS_MAX
 from mq9.policy.checks import Finding, describe
-from mq9.protocol.headers import cleaned, dead_letter_header, with_lines, without_lines
+from mq9.protocol.headers import dead_letter_header, with_lines, without_lines
 
 _TAG_LINES: Final = re.compile(rb"(?i)\r\nmq9-tags[ \t]*:[^\r\n]*")
 
@@ -24,6 +24,6 @@ def tagged(header: bytes, tags: bytes, findings: Iterable[Finding]) -> tuple[byt
 
 
 def quarantine_header(header: bytes, address: bytes, sender: str, findings: Iterable[Finding]) -> bytes:
-    """The header block of a dead letter. It asks for no context, because the reviewer may not be able to read the session."""
+    """The header block of a dead letter, for a `cleaned` block."""
     lines = f"mq9-dead-letter-error: {describe(findings)}\r\nmq9-dead-letter-sender: {sender}\r\n"
-    return dead_letter_header(cleaned(header), address, "policy", 0, 0, lines.encode())
+    return dead_letter_header(header, address, "policy", 0, 0, lines.encode())

@@ -109,7 +109,7 @@ HTTP: Final = {
 # Code that opens a mailbox without `Request.mailbox`, or stores a message there, and why it may do this.
 PLACES: Final = {
     "broker_node/commands/agent_mailboxes.py": "creates the mailbox that the request names, for its owner",
-    "broker_node/commands/content.py": "creates the quarantine that the access document names",
+    "broker_node/commands/quarantine.py": "creates the quarantine that the access document names",
     "broker_node/commands/handlers/mailbox_create.py": "the gate decides about the name, and then the handler about the owner",
     "broker_node/commands/handlers/mailbox_remove.py": "the id of a mailbox, with a grant for $mailboxes.ID",
     "broker_node/commands/handlers/msg_send.py": "`Request.mailbox`",
@@ -119,23 +119,22 @@ PLACES: Final = {
     "broker_node/commands/rejections.py": "the request before it has passed the gate, or this one is rejected by it too",
     "broker_node/commands/request.py": "`Request.mailbox`",
     "broker_node/commands/windows.py": "decides like the gate, and the connection has the message",
-    "broker_node/features/federation/inbox.py": "`AccessControl.check_later` for the user of the peer, and the content policy",
+    "broker_node/features/federation/inbox.py": "`admit` for the user of the peer",
     "broker_node/features/federation/outbox.py": "refused.PEER gets messages that have passed the gate for $peers.PEER.ADDRESS",
-    "broker_node/protocols/jetstream/api/routes.py": "applies the content policy to the stream that the request names",
     "broker_node/protocols/jetstream/api/stream_api.py": "grants.py decides about the stream",
     "broker_node/protocols/jetstream/streams/streams.py": "loads the streams; grants.py decides about a new one",
     "broker_node/protocols/kafka/topics.py": "`KafkaClient.query` has passed the gate",
     "broker_node/mailbox/archive/archiver.py": "moves messages within the mailbox",
     "broker_node/mailbox/context/context.py": "the gate decides about the grant for the session, and this about its owner token",
-    "broker_node/mailbox/writing/dead_letters.py": "`AccessControl.check_later`",
+    "broker_node/mailbox/writing/dead_letters.py": "`admit`",
     "broker_node/mailbox/mailboxes.py": "finds the mailbox for all others",
     "broker_node/mailbox/writing/mixed_sends.py": "the gate has decided about these subjects, see `ClientAccess.routes`",
     "broker_node/mailbox/writing/reclaimer.py": "deletes what has expired",
     "broker_node/mailbox/writing/retention.py": "deletes what no group needs",
-    "broker_node/features/schedules/schedules.py": "`AccessControl.check_later` and `screen_again` at each run",
+    "broker_node/features/schedules/schedules.py": "`admit` at each run",
     "broker_node/mailbox/reports/search.py": "MAILBOX.LS checks the grant for each mailbox",
-    "broker_node/mailbox/writing/sends.py": "the gate decides about `sends` and sessions; `check_later` for those of tasks",
-    "broker_node/mailbox/tasks/tasks.py": "`AccessControl.check_later`",
+    "broker_node/mailbox/writing/sends.py": "the gate decides about `sends` and sessions; `admit` for those of tasks",
+    "broker_node/mailbox/tasks/tasks.py": "`admit`",
     "broker_node/mailbox/writing/transfers.py": "the source has decided",
     "broker_node/mailbox/archive/uploader.py": "moves messages within the mailbox",
     "broker_node/features/webhooks/webhooks.py": "reads no message; `AccessControl.may_manage_later` before each call",
@@ -162,7 +161,7 @@ def _grant(command: Command) -> str:
 
 def test_every_way_has_a_decision() -> None:
     assert {row.name: _grant(row) for row in COMMANDS.values()} == GRANTS
-    assert set(SendOptions._fields) == OPTIONS.keys()
+    assert set(SendOptions.__struct_fields__) == OPTIONS.keys()
     assert APIS.keys() == KAFKA.keys()
     sources = {path.relative_to(ROOT).as_posix(): path.read_text() for path in (ROOT / "broker_node").rglob("*.py")}
     routes = {path for text in sources.values() for path in re.findall(r'web\.\w+\("(/[^"]*)"', text)}

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from broker_node.commands.content import screen_send
+from msgspec.structs import replace
+
 from broker_node.commands.gate import admit_message
 from broker_node.commands.handlers.msg_send import store
+from broker_node.commands.quarantine import admit_or_hold
 from broker_node.commands.request import Request, address_in
+from broker_node.mailbox.writing.admission import V1, Offer, prepare
+from broker_node.mailbox.writing.writer import DELAYED_ID
 from broker_node.v1.wire import split_address
-from mq9.errors import Mq9Error, error
-from mq9.protocol.headers import cleaned
+from mq9.errors import Mq9Error
 from mq9.protocol.priority import tier_of
 
 
@@ -19,21 +22,17 @@ def handle(request: Request) -> None:
     mailbox = partition.mailboxes.find(address, request.owner_hash)
     if address != address_in(request.command.scope, request.argument):  # the gate did not know that this mailbox exists
         admit_message(request, address)
-    header = request.header
-    options = request.options()
-    if options.needs_cleaning:
-        header = cleaned(header)
+    offer = Offer(V1, mailbox, mailbox.address, request.header, b"", request.payload, request.author, request)
+    options = prepare(partition.mailboxes, offer)
     if priority:
-        options = options._replace(tier=tier_of(priority))
-    if options.task or options.session:
-        raise error("INVALID_HEADER", name="mq9-task or mq9-session", reason="use the SEND of the current protocol")
-    if request.broker.access.checks is not None:
-        screened = screen_send(request, mailbox, options, header, b"")
-        if screened is None:
-            return
-        options, header = screened
+        offer.options = replace(options, tier=tier_of(priority))
+    message = admit_or_hold(request, offer)
+    if message is None:
+        return
 
     def on_stored(failure: Mq9Error | None, msg_id: int, duplicate: bool) -> None:
+        if options.delay_ms:  # this dialect has no delay ids
+            msg_id = max(msg_id, DELAYED_ID)
         if duplicate and request.event is not None:
             request.event.set_duplicate(msg_id)
         if failure is not None:
@@ -41,4 +40,4 @@ def handle(request: Request) -> None:
         else:
             request.respond(b'{"msg_id":%d}' % msg_id)
 
-    store(request, mailbox, options, header, b"", on_stored)
+    store(partition, mailbox, message, on_stored)

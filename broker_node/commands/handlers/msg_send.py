@@ -5,20 +5,22 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from broker_node.base.loops import SEND_REPLY
 from broker_node.base.subjects import FROM_PEER
-from broker_node.commands.content import screen_send
-from broker_node.commands.references import link_of_send
+from broker_node.commands.quarantine import admit_or_hold
+from broker_node.commands.references import attach_upload
 from broker_node.commands.request import Request, RequestRun, Route
-from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.admission import CLIENT, RELAYED, NewMessage, Offer, admit, admit_usual, prepare
 from broker_node.mailbox.writing.delay_queue import delay_fields
 from broker_node.mailbox.writing.mixed_sends import Sender
 from broker_node.mailbox.writing.writer import DELAYED_ID, SendDone
 from broker_node.partition import Partition
 from mq9.errors import Mq9Error, error
-from mq9.features import DELAY_IDS, TASK_GROUPS
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import IN_MEMORY, NO_OPTIONS, SendOptions, cleaned
+from mq9.protocol.headers import IN_MEMORY
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
 
@@ -26,84 +28,58 @@ from mq9.protocol.replies import success
 def handle(request: Request) -> None:
     """The mq9-* headers are options. Reply: `{error, msg_id, duplicate?}`, and for tasks `{task, generation}`; a delayed
     message has the msg_id -1 and `delay_id`; one in quarantine has -1 and `quarantined`."""
-    partition = request.partition
-    mailbox = request.mailbox()
-    header, options = request.header, NO_OPTIONS
-    if header:
-        options = request.options()
-        if options.needs_cleaning and not request.subject.startswith(FROM_PEER):
-            header = cleaned(header)
-        if options.task_group:
-            options = _member_options(partition, options)
-        elif options.is_imported and not options.context_bytes:
-            options = options._replace(session=b"")
-    link, beginning = link_of_send(request, mailbox, options, header) if options.reference else (None, b"")
-    if request.broker.access.checks is not None and (link is not None or not options.reference):
-        screened = _screen(request, mailbox, options, header, beginning)
-        if screened is None:
-            return
-        options, header = screened
-    if header and (options.task or options.session):
-        partition.check_tasks()
-        if options.delay_ms:
-            partition.check_level(DELAY_IDS, "delayed tasks")
-        partition.check_storage(mailbox, options)
-        account = request.author.name if request.author is not None else ""
-        message = Transfer(mailbox.address, header, request.reply_to, request.payload, account=account, link=link)
-        if not partition.sends.open_task(mailbox, options, message, request.author, request.finish):
-            partition.sends.send(mailbox, options, message, request.author, partial(_on_sent, request))
+    partition, mailbox, header = request.partition, request.mailbox(), request.header
+    mailboxes = partition.mailboxes
+    has_policy = mailboxes.access.checks is not None
+    if not has_policy and (usual := admit_usual(mailbox.address, header, request.reply_to, request.payload, request.author)):
+        partition.writer.send(mailbox, usual, partial(_on_stored, request))
+        return
+    origin = RELAYED if request.subject.startswith(FROM_PEER) else CLIENT
+    offer = Offer(origin, mailbox, mailbox.address, header, request.reply_to, request.payload, request.author, request)
+    options = prepare(mailboxes, offer)
+    if options.task_group:
+        if options.alternatives:
+            raise error("INVALID_HEADER", name="mq9-alternatives", reason="the tasks of a group stay in one mailbox")
+        offer.options = options = replace(options, idempotency_id=b"")  # its index is its idempotency id
+    elif options.is_imported and not options.context_bytes:
+        offer.options = options = replace(options, session=b"")
+    if options.reference:
+        offer.is_exempt = not attach_upload(request, offer)
+    message = _admit_or_hold(request, offer) if has_policy else admit(mailboxes, offer)
+    if message is None:
+        return
+    if options.task or options.session:
+        if not partition.sends.open_task(mailbox, message, request.finish):
+            partition.sends.send(mailbox, message, partial(_on_sent, request))
     elif options.reference:
-        partition.check_storage(mailbox, options)
-        message = Transfer(mailbox.address, header, request.reply_to, request.payload, link=link)
         with mailbox.backend.commit.atomic():
-            partition.sends.stage(mailbox, options, message, partial(_on_stored, request))
+            partition.sends.stage(mailbox, message, partial(_on_stored, request))
     else:
-        _store(request, mailbox, options, header, request.reply_to, partial(_on_stored, request))
+        store(partition, mailbox, message, partial(_on_stored, request))
 
 
-def _member_options(partition: Partition, options: SendOptions) -> SendOptions:
-    """The options for a task of a task group. Its index is its idempotency id."""
-    partition.check_level(TASK_GROUPS, "task groups")
-    if options.alternatives:
-        raise error("INVALID_HEADER", name="mq9-alternatives", reason="the tasks of a group stay in one mailbox")
-    return options._replace(idempotency_id=b"")
-
-
-def _screen(
-    request: Request, mailbox: Mailbox, options: SendOptions, header: bytes, beginning: bytes
-) -> tuple[SendOptions, bytes] | None:
-    """`screen_send`. A message for a task group that violates the content policy becomes a rejected task."""
+def _admit_or_hold(request: Request, offer: Offer) -> NewMessage | None:
+    """A message for a task group that violates the content policy becomes a rejected task."""
     try:
-        return screen_send(request, mailbox, options, header, request.reply_to, beginning)
+        return admit_or_hold(request, offer)
     except Mq9Error as failure:
-        if not options.task_group or failure.code != "POLICY_VIOLATION":
+        if not offer.options.task_group or failure.code != "POLICY_VIOLATION":
             raise
-        request.partition.sends.reject_member(mailbox, options, short_reason(failure.text), partial(_on_sent, request))
+        request.partition.sends.reject_member(offer.source, offer.options, short_reason(failure.text), partial(_on_sent, request))
         return None
 
 
-def store(request: Request, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, done: SendDone) -> None:
-    """Store a message that belongs to no task and no session. Raises an Mq9Error before any change."""
-    if options.reference:
-        raise error("INVALID_HEADER", name="mq9-object", reason="use the SEND of the current protocol")
-    _store(request, mailbox, options, header, reply, partial(_without_delay_id, done) if options.delay_ms else done)
+def store(partition: Partition, mailbox: Mailbox, message: NewMessage, done: SendDone) -> None:
+    """Store a message without a task, a session or a file. Raises an Mq9Error before any change.
 
-
-def _without_delay_id(done: SendDone, failure: Mq9Error | None, msg_id: int, duplicate: bool) -> None:
-    done(failure, max(msg_id, DELAYED_ID), duplicate)
-
-
-def _store(request: Request, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, done: SendDone) -> None:
-    """`store`, but `done` gets the negative delay id of a delayed message."""
-    partition, payload = request.partition, request.payload
-    if options.storage:
-        partition.check_storage(mailbox, options)
-    send = partition.delay_queue.send if options.delay_ms else partition.writer.send
-    if options.storage != IN_MEMORY:
-        send(mailbox, options, header, reply, payload, done)
+    `done` gets the negative delay id of a delayed message.
+    """
+    writer = partition.delay_queue if message.options.delay_ms else partition.writer
+    if message.options.storage != IN_MEMORY:
+        writer.send(mailbox, message, done)
         return
     early, last_id = _EarlyReply(done), mailbox.last_id
-    delayed = send(mailbox, options, header, reply, payload, early)
+    delayed = writer.send(mailbox, message, early)
     if delayed or mailbox.last_id > last_id:  # otherwise, the message is a duplicate
         early(None, delayed or mailbox.last_id, False)
 

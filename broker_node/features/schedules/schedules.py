@@ -28,7 +28,8 @@ from broker_node.features.schedules.store import (
 )
 from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.mailboxes import Mailboxes
-from broker_node.mailbox.model import NEVER_MS, Mailbox, StorageBackend, Transfer
+from broker_node.mailbox.model import NEVER_MS, Mailbox, StorageBackend
+from broker_node.mailbox.writing.admission import ALL_USES, Offer, Origin, admit
 from broker_node.mailbox.writing.sends import Sends
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
@@ -36,9 +37,7 @@ from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import SCAN_ROW_BYTES, SCHEDULE_CATCH_UP_MAX, SCHEDULE_LATE_S, SCHEDULE_RETRY_S_MAX, SCHEDULES_PER_MAILBOX_MAX
-from mq9.policy.marks import tagged
-from mq9.protocol.headers import parse_send_headers, with_lines
-from mq9.protocol.priority import NAMES
+from mq9.protocol.headers import with_lines
 
 log = logging.getLogger("mq9.schedules")
 
@@ -50,6 +49,9 @@ _ROUND_BYTES_MAX: Final = 4 * 1024 * 1024  # no further run is staged before the
 _RUN_BYTES: Final = 4096  # a run counts as so many bytes more than its message, so a round has at most 1,024 runs
 _ROWS_PER_RUN: Final = 25  # a scan reads this many rows in the time of one run
 _FIRST_OWNER: Final = -(1 << 20)  # of the scans; neither connections nor the reclaimer have these ids
+
+# SCHEDULE.SET has decided about the options.
+RUN: Final = Origin(name="a run of a schedule", permits=ALL_USES, grant="send", policy="again", is_clean=True)
 
 
 class Schedules(PartitionPart):
@@ -278,16 +280,12 @@ class Schedules(PartitionPart):
 
     def _store(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int) -> None:
         """Stage the message as if its author had sent it now. Raises an Mq9Error before any change."""
-        access, author, payload = self._mailboxes.access, message.author, message.payload
-        header, options = message.header, parse_send_headers(message.header)
-        access.check_later(author, mailbox.address, len(payload), NAMES[options.tier], is_owner=message.is_owner)
-        if findings := access.screen_again(author, mailbox.address, header, payload):
-            header, tags = tagged(header, options.tags, findings)
-            options = options._replace(tags=tags)
-        header = with_lines(header, b"mq9-schedule: %b\r\nmq9-due: %d\r\n" % (name, due_ms))
+        offer = Offer(RUN, mailbox, mailbox.address, message.header, b"", message.payload, message.author)
+        offer.is_owner = message.is_owner
+        new = admit(self._mailboxes, offer)
+        header = with_lines(new.header, b"mq9-schedule: %b\r\nmq9-due: %d\r\n" % (name, due_ms))
         results: list[Mq9Error | None] = []  # a rejection arrives at once
-        transfer = Transfer(mailbox.address, header, b"", payload, account=author.name if author is not None else "")
-        self._sends.send(mailbox, options, transfer, author, lambda failure, _: results.append(failure))
+        self._sends.send(mailbox, replace(new, header=header), lambda failure, _: results.append(failure))
         if results and results[0] is not None:
             raise results[0]
 

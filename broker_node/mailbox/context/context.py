@@ -34,19 +34,18 @@ from broker_node.mailbox.context.excerpts import (
 )
 from broker_node.mailbox.context.histories import Entry, History, HistoryKey
 from broker_node.mailbox.host import PartitionHost
-from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.admission import NewMessage
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.registry.background import limit_numpy_threads
 from broker_node.registry.jobs import TextVectors
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range
-from mq9.access.principal import NO_ACTOR, Actor, Author
+from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.features import CONTEXT
 from mq9.limits import CONTEXT_BYTES_MAX, CONTEXT_MESSAGES_MAX, SCAN_ROW_BYTES
-from mq9.protocol.headers import SendOptions
 from mq9.protocol.message import StoredMessage
 
 SELECT: Final = b"$mq9.IN.CONTEXT"  # the subject of a request to the leader of the session
@@ -111,11 +110,9 @@ class Contexts:
 
     # --- The partition of the recipient ---------------------------------------------------------------------------
 
-    def select(self, source: Mailbox, options: SendOptions, message: Transfer, author: Author | None, done: ReplyDone) -> None:
+    def select(self, source: Mailbox, message: NewMessage, done: ReplyDone) -> None:
         """Call `done` with the context for a message to `source`, or raise an Mq9Error."""
-        if self._owner.feature_level < CONTEXT:
-            raise error("UNAVAILABLE", reason="mq9-context needs the newest release on all brokers")
-        audit = self._mailboxes.audit
+        options, author, audit = message.options, message.author, self._mailboxes.audit
         request = ContextRequest(
             session=options.session,
             owner_hash=options.session_hash if author is None or options.session_hash else None,

@@ -26,7 +26,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.mailboxes import Done, ignore_result
-from broker_node.mailbox.model import ConnectionId, Mailbox, TaskOpening, Transfer
+from broker_node.mailbox.model import ConnectionId, Mailbox, TaskOpening
 from broker_node.mailbox.reading.delivery import ACKED, CLAIMED, DELAYED, Delivery, Lease, StoredDelivery
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
@@ -34,6 +34,7 @@ from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
 from broker_node.mailbox.tasks.task_options import TaskOptions, options_in
 from broker_node.mailbox.tasks.task_store import ENDED, Task, TaskEvent, TaskHead, TaskState, TaskStore, result_key
 from broker_node.mailbox.tasks.task_watches import TaskWatches
+from broker_node.mailbox.writing.admission import NEXT_AGENT, TASK_SESSION, Offer, admit
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import Link
@@ -124,8 +125,9 @@ class Tasks:
         fields = {"mail_address": mailbox.name, "task": task.id.decode()} | event_fields(task.head.generation, event, self._clock)
 
         def stage(**more: object) -> bool:
-            copy = Transfer(opening.session, header, b"", msgspec.json.encode(fields | more), tags=_EVENT_TAG)
-            return self._transfers.stage_later(mailbox, copy, opening.author)
+            payload, options = msgspec.json.encode(fields | more), SendOptions(tags=_EVENT_TAG)
+            copy = Offer(TASK_SESSION, mailbox, opening.session, header, b"", payload, opening.author, options=options)
+            return self._transfers.stage_later(copy)
 
         if not result:
             stage()
@@ -484,11 +486,11 @@ class Tasks:
         head = task.head
         address, *others = head.opening.alternatives
         opening = msgspec.structs.replace(head.opening, alternatives=tuple(others), generation=head.generation + 1)
-        transfers = self._messages_for(address, mailbox, task, opening) if failure is None else []
+        offers = self._messages_for(address, mailbox, task, opening) if failure is None else []
         try:  # The conditions that count messages have counted these when the task was opened.
-            transfers = [self._transfers.admit(mailbox, each, opening.author, is_counted=True) for each in transfers]
+            transfers = [admit(self._writer.mailboxes, each).transfer() for each in offers]
         except Mq9Error as refusal:
-            failure = refusal
+            failure, transfers = refusal, []
         if failure is None:
             with mailbox.backend.commit.atomic():
                 for transfer in transfers:
@@ -505,13 +507,14 @@ class Tasks:
             event = TaskEvent(TaskState.REJECTED, reason="no other agent can take the task") if head.is_rejected else None
             self.store.change(mailbox, task, event)
 
-    def _messages_for(self, address: bytes, mailbox: Mailbox, task: Task, opening: TaskOpening) -> list[Transfer]:
+    def _messages_for(self, address: bytes, mailbox: Mailbox, task: Task, opening: TaskOpening) -> list[Offer]:
         """The messages of the task for the next agent."""
         now_ms = self._clock.wall_ms()
         ttl_ms = max(task.head.deadline_ms - now_ms, 1) if task.head.deadline_ms else 0
         return [
-            Transfer(
-                address, each.header, each.reply, each.payload, tier, ttl_ms=ttl_ms, tags=each.tags, opening=opening,
+            Offer(
+                NEXT_AGENT, mailbox, address, each.header, each.reply, each.payload, opening.author,
+                options=SendOptions(tier, ttl_ms=ttl_ms, tags=each.tags), account="", opening=opening,
                 link=self._objects.of_message(mailbox, msg_id),
             )
             for tier, msg_id in task.head.messages

@@ -22,6 +22,7 @@ import msgspec
 
 from broker_node.mailbox.mailboxes import Done, Mailboxes, ignore_result
 from broker_node.mailbox.model import Mailbox, MessageRef
+from broker_node.mailbox.writing.admission import NewMessage, from_delayed
 from broker_node.mailbox.writing.staged_rows import Rows, is_staged, read_row, stage_rows
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDone
 from broker_node.storage.interface import Table
@@ -37,7 +38,7 @@ from broker_node.storage.layout import (
 from broker_node.storage.records import pack_message, seal, unpack_message, unseal
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import TASK_DEDUP_WINDOW_S
-from mq9.protocol.headers import SendOptions, cleaned, is_task_id, parse_send_headers, task_in
+from mq9.protocol.headers import is_task_id, task_in
 from mq9.protocol.message import StoredMessage
 
 _PROMOTE_MAX: Final = 256  # messages of one mailbox that are promoted in one step
@@ -75,21 +76,23 @@ class DelayQueue:
 
     # --- Storing --------------------------------------------------------------------------------------------------
 
-    def send(self, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, payload: bytes, done: SendDone) -> int:
+    def send(self, mailbox: Mailbox, new: NewMessage, done: SendDone) -> int:
         """Store one message. Raises the same errors as `MessageWriter.send`.
 
         `done` gets the negative delay id as msg_id, or DELAYED_ID if there is none. Returns the same; 0 for a duplicate.
         """
+        options = new.options
         if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, done):
             return 0
-        self.writer.check_room(mailbox, len(payload) + len(header))
-        return self._store(mailbox, options, header, reply, payload, done)
+        self.writer.check_room(mailbox, len(new.payload) + len(new.header))
+        return self._store(mailbox, new, done)
 
-    def accept(self, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, payload: bytes) -> int:
+    def accept(self, mailbox: Mailbox, new: NewMessage) -> int:
         """Store the message of a transfer, even if the mailbox has become full. The result is that of `send`."""
+        options = new.options
         if options.idempotency_id and self.writer.reply_if_duplicate(mailbox, options.idempotency_id, ignore_result):
             return 0
-        return self._store(mailbox, options, header, reply, payload, ignore_result)
+        return self._store(mailbox, new, ignore_result)
 
     def reply_if_duplicate(self, mailbox: Mailbox, idempotency_id: bytes, done: SendDone) -> bool:
         """`MessageWriter.reply_if_duplicate`, but `done` gets the negative delay id of a delayed message."""
@@ -98,12 +101,12 @@ class DelayQueue:
             return False
         return self.writer.reply_if_duplicate(mailbox, idempotency_id, lambda failure, *_: done(failure, found[0], True))
 
-    def _store(self, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, payload: bytes, done: SendDone) -> int:
-        now_ms, writer = self.mailboxes.clock.wall_ms(), self.writer
+    def _store(self, mailbox: Mailbox, new: NewMessage, done: SendDone) -> int:
+        now_ms, writer, options = self.mailboxes.clock.wall_ms(), self.writer, new.options
         due_ms = now_ms + options.delay_ms
         delay_id = _IDS[secrets.randbelow(len(_IDS))] if writer.ids.has_delay_ids else 0
         msg_id = -delay_id or DELAYED_ID
-        message = StoredMessage(now_ms, delay_id, header, options.key, options.tags, reply, payload)
+        message = StoredMessage(now_ms, delay_id, new.header, options.key, options.tags, new.reply, new.payload)
         with mailbox.backend.commit.atomic():
             self._put(mailbox, message, due_ms)
             if options.idempotency_id:
@@ -274,18 +277,16 @@ class DelayQueue:
 
     def _promote(self, mailbox: Mailbox, row_key: bytes, message: StoredMessage, now_ms: int) -> None:
         """Stage the visible message in place of the delayed one. The sender already has its reply."""
-        writer = self.writer
-        options = parse_send_headers(cleaned(message.header))  # earlier releases accepted any value in mq9-context
-        task, delay_id = _task_of(message), message.expires_ms
+        writer, new = self.writer, from_delayed(mailbox, message)
+        options, task, delay_id = new.options, _task_of(message), message.expires_ms
         begin_ms = unpack_delayed_key(row_key)[1] if task else now_ms  # the caller of a task knows its deadline
-        expires_ms = begin_ms + options.ttl_ms if options.ttl_ms else 0
-        message = message._replace(create_ms=max(now_ms, mailbox.last_ms), expires_ms=expires_ms)
         msg_id = 0
         replaced = None
         current = writer.current_for_key(mailbox, options.key) if options.key else None
-        if current is None or not writer.reply_if_unchanged(mailbox, current, options.tier, message, ignore_result):
+        if current is None or not writer.reply_if_unchanged(mailbox, current, new, ignore_result):
             replaced = writer.stage_replacement(mailbox, current)
-            msg_id = writer.stage(mailbox, options.tier, message)
+            writer.stage(mailbox, new, now_ms, now_ms - begin_ms)
+            msg_id = mailbox.last_id
         if options.reference and msg_id:
             self.mailboxes.large_objects.rename(mailbox, -delay_id, msg_id)
         elif options.reference:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.context.excerpts import only_permitted
@@ -25,12 +25,21 @@ from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.tasks.task_options import inherit
 from broker_node.mailbox.tasks.task_store import TaskState
 from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.mailbox.writing.admission import (
+    BROKER,
+    SESSION_COPY,
+    TASK_SESSION,
+    NewMessage,
+    Offer,
+    admit,
+    copy_for_session,
+    stored_options,
+)
 from broker_node.mailbox.writing.delay_queue import delay_fields
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDone
 from broker_node.storage.layout import TIERS
 from broker_node.storage.object_rows import Link, message_link_key
-from mq9.access.principal import Author
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
 from mq9.limits import TASK_DEDUP_WINDOW_S
 from mq9.protocol.address import new_secret
@@ -38,19 +47,20 @@ from mq9.protocol.headers import (
     NEW_TASK,
     SendOptions,
     context_in,
+    has_only,
     header_dict,
-    parse_send_headers,
     task_in,
     with_context,
-    with_lines,
     with_task,
     without_lines,
-    without_task,
 )
-from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 
 _DELAY_LINES: Final = re.compile(rb"(?i)\r\nmq9-delay[ \t]*:[^\r\n]*")
+# What `Sends.open_task` can handle.
+is_simple_task: Final = has_only(
+    "task", "start_within_ms", "tier", "tags", "idempotency_id", "needs_cleaning", "capability", "storage", "attempts"
+)
 
 # Called with an error, or with the fields of the reply.
 ReplyDone = Callable[[Mq9Error | None, dict[str, object]], None]
@@ -63,16 +73,14 @@ class _Send:
     """A SEND on its way to the commit."""
 
     mailbox: Mailbox
-    options: SendOptions
-    message: Transfer
-    author: Author | None
+    message: NewMessage
     done: ReplyDone
     context: bytes = b""  # JSON
     refusal: str = ""  # why the task of a task group gets no message
 
     @property
     def turn_key(self) -> TurnKey:
-        return self.options.session, self.message.account
+        return self.message.options.session, self.message.account
 
 
 class Sends:
@@ -93,11 +101,12 @@ class Sends:
 
     # --- SEND -----------------------------------------------------------------------------------------------------
 
-    def send(self, mailbox: Mailbox, options: SendOptions, message: Transfer, author: Author | None, done: ReplyDone) -> None:
+    def send(self, mailbox: Mailbox, message: NewMessage, done: ReplyDone) -> None:
         """Store a message that belongs to a task or a session. Raises LIMIT_EXCEEDED if too many wait for a context."""
+        options = message.options
         if options.delay_ms:
-            message = msgspec.structs.replace(message, header=without_delay(message.header))
-        send = _Send(mailbox, options, message, author, done)
+            message = replace(message, header=without_delay(message.header))
+        send = _Send(mailbox, message, done)
         if not options.session:
             self._store(send, None)
         elif options.context_bytes or send.turn_key in self._turns:
@@ -108,15 +117,13 @@ class Sends:
         else:
             self._transfers.check(mailbox, (options.session,), partial(self._store, send), account=message.account)
 
-    def open_task(self, mailbox: Mailbox, options: SendOptions, message: Transfer, author: Author | None, done: TaskDone) -> bool:
+    def open_task(self, mailbox: Mailbox, message: NewMessage, done: TaskDone) -> bool:
         """`send` in half of the time, for a message that only opens a task. False: it has other options, or is a duplicate.
 
         Raises an error before any change if the mailbox has no room.
         """
-        writer, idempotency_id = self._writer, options.idempotency_id
-        if options.task != NEW_TASK or options.session or options.task_group or options.alternatives or options.reference:
-            return False
-        if options.delay_ms or options.ttl_ms or options.fair_key:
+        writer, options, idempotency_id = self._writer, message.options, message.options.idempotency_id
+        if options.task != NEW_TASK or not is_simple_task(options):
             return False
         if idempotency_id and writer.ids.find(mailbox, idempotency_id) is not None:
             return False
@@ -124,16 +131,16 @@ class Sends:
         header = with_task(message.header, task)
         writer.check_room(mailbox, len(header) + len(message.payload))
         now_ms = self._mailboxes.clock.wall_ms()
-        stored = StoredMessage(max(mailbox.last_ms, now_ms), 0, header, b"", options.tags, message.reply, message.payload)
         with mailbox.backend.commit.atomic():
-            msg_id = writer.stage(mailbox, options.tier, stored)
+            stored = writer.stage(mailbox, replace(message, header=header), now_ms)
+            msg_id = mailbox.last_id
             if mailbox.windows and options.tier == NORMAL:
                 mailbox.staged_openings[msg_id] = stored
                 writer.fetcher.wake(mailbox)  # before `then`, so that the loop serves the windows before it commits
             if idempotency_id:
                 writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + self._task_dedup_ms)
             mailbox.after_commit(self._on_opened, mailbox, msg_id, task, done)
-            opening = TaskOpening(task, start_within_ms=options.start_within_ms, author=author)
+            opening = TaskOpening(task, start_within_ms=options.start_within_ms, author=message.author)
             self._tasks.open_new(mailbox, opening, options.tier, msg_id)
         return True
 
@@ -146,7 +153,8 @@ class Sends:
     def reject_member(self, mailbox: Mailbox, options: SendOptions, reason: str, done: ReplyDone) -> None:
         """A message for a task group may not be stored. A rejected task takes its place, so that the group can end."""
         place = SendOptions(task=NEW_TASK, task_group=options.task_group, task_index=options.task_index)
-        self._store(_Send(mailbox, place, Transfer(mailbox.address, b"", b"", b""), None, done, refusal=reason), None)
+        empty = admit(self._mailboxes, Offer(BROKER, mailbox, mailbox.address, b"", b"", b"", options=place))
+        self._store(_Send(mailbox, empty, done, refusal=reason), None)
 
     def _bound(self, step: Callable[..., None]) -> Callable[..., None]:
         """A later step of the request that is being processed, for the audit log."""
@@ -154,24 +162,24 @@ class Sends:
 
     def _on_turn(self, send: _Send) -> None:
         """The earlier messages of this user for the session are staged. Select the context, unless the message is a duplicate."""
-        options = send.options
+        options = send.message.options
         try:
             self._find_again(send)
             if self._reply_if_duplicate(send):
                 self._turns.end(send.turn_key)
             elif options.context_bytes:
                 on_context = self._bound(partial(self._on_context, send))
-                self._contexts.select(send.mailbox, options, send.message, send.author, on_context)
+                self._contexts.select(send.mailbox, send.message, on_context)
             else:
                 self._on_context(send, None, b"")
         except Mq9Error as failure:
             self._end_turn(send, failure)
 
     def _on_context(self, send: _Send, failure: Mq9Error | None, context: bytes) -> None:
-        check = self._mailboxes.access.other_line(send.options.session, send.mailbox.address) if context else None
+        check = self._mailboxes.access.other_line(send.message.options.session, send.mailbox.address) if context else None
         send.context = context if check is None else only_permitted(context, check.permits)
         if failure is None and not self._transfers.is_closed:
-            session, account = send.options.session, send.message.account
+            session, account = send.message.options.session, send.message.account
             self._transfers.check(send.mailbox, (session,), partial(self._end_turn, send), account=account)
         else:
             self._end_turn(send, failure)
@@ -199,7 +207,7 @@ class Sends:
         if failure is not None:
             send.done(failure, fields)
             return
-        options, on_stored = send.options, partial(self._on_stored, send, fields)
+        options, on_stored = send.message.options, partial(self._on_stored, send, fields)
         try:
             if options.session:
                 self._find_again(send)
@@ -211,7 +219,7 @@ class Sends:
 
     def _reply_if_duplicate(self, send: _Send) -> bool:
         """Raises an error if a task group does not accept the message."""
-        mailbox, options = send.mailbox, send.options
+        mailbox, options = send.mailbox, send.message.options
         if not options.task_group:
             if not options.idempotency_id:
                 return False
@@ -225,8 +233,8 @@ class Sends:
     def _on_stored(self, send: _Send, fields: dict[str, object], failure: Mq9Error | None, msg_id: int, duplicate: bool) -> None:
         fields.update(delay_fields(msg_id))
         if duplicate and failure is None:
-            named = str(fields.get("task", "")).encode() if send.options.task == NEW_TASK else send.options.task
-            task_id = named or self._task_of(send.mailbox, send.options.tier, msg_id)
+            named = str(fields.get("task", "")).encode() if send.message.options.task == NEW_TASK else send.message.options.task
+            task_id = named or self._task_of(send.mailbox, send.message.options.tier, msg_id)
             head = self._tasks.store.read_head(send.mailbox, task_id) if task_id else None
             fields["duplicate"] = True
             if head is not None or "task" in fields:  # a task group knows its tasks that were deleted
@@ -234,33 +242,33 @@ class Sends:
         send.done(failure, fields)
 
     def _stage(self, send: _Send, on_stored: SendDone, fields: dict[str, object]) -> None:
-        mailbox, options, message, author = send.mailbox, send.options, send.message, send.author
+        mailbox, options, message = send.mailbox, send.message.options, send.message
         is_new = options.task == NEW_TASK
         task_id = new_secret() if is_new else options.task
         task = self._tasks.check_message(mailbox, task_id, options.if_generation) if task_id and not is_new else None
         if task is not None:
             options, header = inherit(self._tasks.options_of(mailbox, task), options, message.header)
-            message = msgspec.structs.replace(message, header=header)
+            message = replace(message, header=header, options=options)
         header, session = message.header, options.session
         if send.context:  # the copy for the session has none
             header = with_context(header, send.context)
         if task_id:
             header = with_task(header, task_id)
-        msg_id = self._stage_message(send, options, header, on_stored)
+        msg_id = self._stage_message(send, replace(message, header=header), on_stored)
         if not msg_id:
             return  # the same message with the same key exists
         lines = b"mq9-original-id: %d\r\n" % msg_id if msg_id > 0 else b""
         if session:
-            copy = copy_for_session(session, mailbox.address, message, options, lines)
+            copy = admit(self._mailboxes, copy_for_session(SESSION_COPY, mailbox, message, session, lines)).transfer()
             self._transfers.stage(mailbox, self._transfers.hold(mailbox, copy))
         if task is not None and task.head.opening.session not in (b"", session):
             opening = task.head.opening
-            copy = copy_for_session(opening.session, mailbox.address, message, options, lines)
-            self._transfers.stage_later(mailbox, copy, opening.author)
+            offer = copy_for_session(TASK_SESSION, mailbox, message, opening.session, lines)
+            self._transfers.stage_later(replace(offer, author=opening.author))
         if task is not None:
             fields.update(task=task_id.decode(), generation=self._tasks.add_message(mailbox, task, options.tier, msg_id))
         elif is_new:
-            opening = TaskOpening(task_id, session, options.alternatives, options.start_within_ms, author=author)
+            opening = TaskOpening(task_id, session, options.alternatives, options.start_within_ms, author=message.author)
             if options.task_group:
                 generation = self._tasks.open_member(mailbox, opening, options, msg_id, send.refusal)
             else:
@@ -269,19 +277,20 @@ class Sends:
             if send.refusal:
                 fields.update(state=TaskState.REJECTED, reason=send.refusal)
 
-    def _stage_message(self, send: _Send, options: SendOptions, header: bytes, on_stored: SendDone) -> int:
+    def _stage_message(self, send: _Send, message: NewMessage, on_stored: SendDone) -> int:
         """Returns the msg_id for `Tasks.open`; 0 if nothing is stored."""
-        mailbox, message = send.mailbox, send.message
+        mailbox, options, header = send.mailbox, message.options, message.header
         if options.task_group:  # to make room, the broker can delete a group that has expired
             self._writer.check_room(mailbox, len(header) + len(message.payload))
             self._tasks.groups.get(mailbox, options.task_group)
         if send.refusal:
             mailbox.backend.commit.then(on_stored, DELAYED_ID, False)
             return DELAYED_ID
-        return self.stage(mailbox, options, msgspec.structs.replace(message, header=header), on_stored)
+        return self.stage(mailbox, message, on_stored)
 
-    def stage(self, mailbox: Mailbox, options: SendOptions, message: Transfer, done: SendDone) -> int:
+    def stage(self, mailbox: Mailbox, message: NewMessage, done: SendDone) -> int:
         """Stage a message with its object, in an atomic block. Returns its msg_id or negative delay id; 0: a duplicate."""
+        options = message.options
         if options.reference:
             if options.idempotency_id and self._tasks.delays.reply_if_duplicate(mailbox, options.idempotency_id, done):
                 return 0
@@ -289,10 +298,10 @@ class Sends:
             self._writer.check_room(mailbox, len(message.header) + len(message.payload), current)  # can delete an expired upload
             self._check_upload(mailbox, message.link)
         if options.delay_ms:
-            msg_id = self._tasks.delays.send(mailbox, options, message.header, message.reply, message.payload, done)
+            msg_id = self._tasks.delays.send(mailbox, message, done)
         else:
             last_id = mailbox.last_id
-            self._writer.send(mailbox, options, message.header, message.reply, message.payload, done)
+            self._writer.send(mailbox, message, done)
             msg_id = mailbox.last_id if mailbox.last_id != last_id else 0
         if msg_id and message.link is not None:
             self._mailboxes.large_objects.attach(mailbox, message_link_key(mailbox.id, msg_id), message.link)
@@ -326,10 +335,10 @@ class Sends:
         if letter is None or not context:
             return sends
         origin = header_dict(letter.header).get("mq9-dead-letter-from", "").encode()
-        same = origin, letter.payload, parse_send_headers(letter.header).session
+        same = origin, letter.payload, stored_options(letter.header).session
         for index, each in enumerate(sends):
-            if (each.address, each.payload, parse_send_headers(each.header).session) == same:
-                returned = msgspec.structs.replace(each, header=with_context(each.header, context))
+            if (each.address, each.payload, stored_options(each.header).session) == same:
+                returned = replace(each, header=with_context(each.header, context))
                 return (*sends[:index], returned, *sends[index + 1 :])
         return sends
 
@@ -375,18 +384,3 @@ class Sends:
 def without_delay(block: bytes) -> bytes:
     """The header block for a delayed task. A stored block with a task or a session and mq9-delay could not be sent again."""
     return without_lines(block, _DELAY_LINES)
-
-
-def copy_for_session(session: bytes, to: bytes, message: Transfer, options: SendOptions, lines: bytes = b"") -> Transfer:
-    """The copy of a message for a session. `lines` contains additional header lines."""
-    header = with_lines(without_task(message.header), b"mq9-to: %b\r\n" % to + lines)
-    return Transfer(
-        session,
-        header,
-        message.reply,
-        message.payload,
-        options.tier,
-        tags=options.tags,
-        account=message.account,
-        link=message.link,
-    )

@@ -2,7 +2,7 @@
 
     transfers.check(mailbox, addresses, done)      # do the other mailboxes exist, and can they take messages?
     with mailbox.backend.commit.atomic():          # in `done`, if there is no error
-        transfers.stage(mailbox, transfer)         # once for each message
+        transfers.stage(mailbox, transfer)         # once for each admitted message: `NewMessage.transfer`
         ...                                        # the change itself
 
 If the other mailbox is in this partition, its message is a part of the commit. In a cluster it can be in another slot.
@@ -39,6 +39,7 @@ import msgspec
 
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
+from broker_node.mailbox.writing.admission import Offer, admit, from_transfer
 from broker_node.mailbox.writing.delay_queue import DelayQueue
 from broker_node.mailbox.writing.restored_transfers import RestoredTransfers
 from broker_node.mailbox.writing.writer import MessageWriter
@@ -47,14 +48,11 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import Direction, pack_u64, slot_of, transfer_key, unpack_transfer_key, unpack_u64, without_owner
 from broker_node.storage.object_rows import Link, message_link_key
 from broker_node.storage.records import seal, unseal
-from mq9.access.principal import Author, Principal
+from mq9.access.principal import Principal
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import OWNED_IDS, TRANSFERS
 from mq9.limits import TRANSFER_BYTES_MAX, TRANSFER_MESSAGES_MAX, TRANSFERS_WAITING_MAX
-from mq9.policy.checks import searched_content
-from mq9.policy.marks import tagged
 from mq9.protocol.headers import without_object
-from mq9.protocol.priority import NAMES
 from mq9.shares import Shares
 
 log = logging.getLogger("mq9.transfers")
@@ -269,14 +267,14 @@ class Transfers:
         batch.put(Table.TRANSFER, row_key, seal(row_key, pack_u64(queue.last)))
         backend.commit.then(self._on_staged, queue, queue.last)
 
-    def stage_later(self, source: Mailbox, transfer: Transfer, author: Author | None) -> bool:
-        """`stage` a message that follows from an earlier request of `author`. False: it is not permitted, or has no room."""
+    def stage_later(self, offer: Offer) -> bool:
+        """Admit and `stage` a message that follows from an earlier request. False: it is not permitted, or has no room."""
         try:
-            transfer = self.admit(source, transfer, author)
-            self._check_remote(source, transfer.address, author.name if author is not None else "")
+            transfer = admit(self._mailboxes, offer).transfer()
+            self._check_remote(offer.source, transfer.address, transfer.account)
         except Mq9Error:
             return False
-        self.stage(source, self.hold(source, msgspec.structs.replace(transfer, account=author.name if author else "")))
+        self.stage(offer.source, self.hold(offer.source, transfer))
         return True
 
     def after_arrival(self, source: Mailbox, slot: int, done: Done) -> None:
@@ -296,21 +294,6 @@ class Transfers:
         """The slot of a mailbox; None if it is in this partition."""
         slot = self._slot_of(address)
         return None if slot == self._slot else slot
-
-    def admit(self, source: Mailbox, transfer: Transfer, author: Author | None, *, is_counted: bool = False) -> Transfer:
-        """The message with the tags of the content policy. Raises an error if this or the grants of `author` do not permit it:
-        see `AccessControl.check_later`."""
-        access, content, link = self._mailboxes.access, transfer.payload, transfer.link
-        access.check_later(
-            author, transfer.address, link.size if link else len(content), NAMES[transfer.tier], is_counted=is_counted
-        )
-        if link is not None and access.other_line(source.address, transfer.address) is not None:
-            content = searched_content(transfer.header, content, self._objects.beginning(source.backend, link))
-        findings = access.screen_later(source.address, transfer.address, transfer.header, content)
-        if not findings:
-            return transfer
-        header, tags = tagged(transfer.header, transfer.tags, findings)
-        return msgspec.structs.replace(transfer, header=header, tags=tags)
 
     def _check_remote(self, source: Mailbox, address: bytes, account: str, missing: Definition | None = None) -> bool:
         """Whether the mailbox is in another cluster. Raises an Mq9Error if the outbox cannot take a message for it."""
@@ -611,15 +594,14 @@ class Transfers:
         if mailbox is None or mailbox.backend is not backend or mailbox.definition.stream:
             self._mailboxes.counters.transfers_dropped += 1
             return False
-        options = transfer.options
-        accept = self.delay_queue.accept if options.delay_ms else self._writer.accept
+        message = from_transfer(transfer)
+        accept = self.delay_queue.accept if transfer.delay_ms else self._writer.accept
         last_id = mailbox.last_id
         try:
-            delayed = accept(mailbox, options, transfer.header, transfer.reply, transfer.payload)
+            delayed = accept(mailbox, message)
         except StorageError as failure:  # the row of its key or its idempotency id is damaged
             self._mailboxes.report_damage(mailbox, failure)
-            plain = options._replace(key=b"", idempotency_id=b"")
-            delayed = accept(mailbox, plain, transfer.header, transfer.reply, transfer.payload)
+            delayed = accept(mailbox, from_transfer(msgspec.structs.replace(transfer, key=b"", idempotency_id=b"")))
         if self._mailboxes.audit is not None and mailbox.last_id != last_id:
             self._mailboxes.audit.add_transfer(mailbox, transfer)
         if not delayed and mailbox.last_id == last_id:

@@ -1,4 +1,4 @@
-"""SEND: turns the headers and the payload of a message into rows, and replies when they are durable.
+"""SEND: turns an admitted message (admission.py) into rows, and replies when they are durable.
 
 All checks that can reject a message come before the first change. After that only the commit can fail.
 Readers see a message after its commit has returned.
@@ -6,6 +6,7 @@ Readers see a message after its commit has returned.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Final
 
@@ -16,6 +17,7 @@ from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
 from broker_node.mailbox.model import KeyedMessage, Mailbox, MessageRef
 from broker_node.mailbox.reading.fair_index import digest_in, stage_key, stage_key_removal
 from broker_node.mailbox.reading.fetcher import Fetcher
+from broker_node.mailbox.writing.admission import NewMessage
 from broker_node.mailbox.writing.deleter import MessageDeleter
 from broker_node.mailbox.writing.replaced import mark_replaced
 from broker_node.mailbox.writing.retention import Retention
@@ -33,7 +35,15 @@ from mq9.errors import Mq9Error, error
 from mq9.features import FAIR_KEYS
 from mq9.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import NEW_TASK, SendOptions, is_for_archive, plain_idempotency_id, without_idempotency_id
+from mq9.protocol.headers import (
+    NEW_TASK,
+    NO_OPTIONS,
+    SendOptions,
+    has_only,
+    is_for_archive,
+    plain_idempotency_id,
+    without_idempotency_id,
+)
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 
@@ -45,6 +55,12 @@ DELAYED_ID: Final = -1
 ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # messages in one commit
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 _NOTHING: Final = KeyedMessage(MessageRef(NORMAL, 0, 0), b"", b"", staged=False)
+_names_storage_or_key: Final = re.compile(rb"(?i)9-(?:storage|fair-key)").search  # one search in place of two
+# `send_plain` stores the idempotency id. The others are the work of its callers, or of the readers of the header.
+is_plain: Final = has_only(
+    "idempotency_id", "needs_cleaning", "capability", "attempts", "reference",
+    "session", "start_within_ms", "is_imported", "context_bytes", "session_hash",
+)  # fmt: skip
 
 
 def stage_plain(mailbox: Mailbox, create_ms: int, header: bytes, reply: bytes, payload: bytes) -> int:
@@ -78,59 +94,50 @@ class MessageWriter:
         self.max_bytes = mailboxes.settings.max_mailbox_bytes
         self.dedup_window_ms = mailboxes.settings.dedup_window_s * 1000
 
-    def send(self, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, payload: bytes, done: SendDone) -> None:
+    def send(self, mailbox: Mailbox, message: NewMessage, done: SendDone) -> None:
         """Store one message. Calls `done` when it is durable, is a duplicate, or could not be stored.
 
         `DelayQueue` handles `options.delay_ms`. Raises STORAGE_FULL, MAILBOX_FULL or UNAVAILABLE before any change.
         """
+        options = message.options
         if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, done):
             return
-        if options.fair_key and self.mailboxes.owner.feature_level < FAIR_KEYS:
-            raise error("UNAVAILABLE", reason="fair keys need the newest release on all brokers")
-        has_options = options.key or options.tags or options.ttl_ms or options.task or options.storage or options.fair_key
-        if not has_options and options.tier == NORMAL:
-            self.send_plain(mailbox, options.idempotency_id, header, reply, payload, done)
+        if options is NO_OPTIONS or is_plain(options):
+            self.send_plain(mailbox, message, done)
             return
         current = self.current_for_key(mailbox, options.key) if options.key else None
-        self.check_room(mailbox, len(payload) + len(header), current)
-        self._store(mailbox, options, self._new_message(mailbox, options, header, reply, payload), current, done)
+        self.check_room(mailbox, len(message.payload) + len(message.header), current)
+        self._store(mailbox, message, current, done)
 
-    def accept(self, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, payload: bytes) -> None:
+    def accept(self, mailbox: Mailbox, message: NewMessage) -> None:
         """Store the message of a transfer, even if the mailbox has become full."""
+        options = message.options
         if options.idempotency_id and self.reply_if_duplicate(mailbox, options.idempotency_id, ignore_result):
             return
-        current = self.current_for_key(mailbox, options.key) if options.key else None
-        self._store(mailbox, options, self._new_message(mailbox, options, header, reply, payload), current, ignore_result)
+        self._store(mailbox, message, self.current_for_key(mailbox, options.key) if options.key else None, ignore_result)
 
-    def _new_message(self, mailbox: Mailbox, options: SendOptions, header: bytes, reply: bytes, payload: bytes) -> StoredMessage:
-        now_ms = self.mailboxes.clock.wall_ms()
-        expires_ms = now_ms + options.ttl_ms if options.ttl_ms else 0
-        return StoredMessage(max(mailbox.last_ms, now_ms), expires_ms, header, options.key, options.tags, reply, payload)
-
-    def _store(
-        self, mailbox: Mailbox, options: SendOptions, message: StoredMessage, current: KeyedMessage | None, done: SendDone
-    ) -> None:
+    def _store(self, mailbox: Mailbox, message: NewMessage, current: KeyedMessage | None, done: SendDone) -> None:
         """`current` is the message that has the key now."""
-        replaced = None
+        options, replaced, now_ms = message.options, None, self.mailboxes.clock.wall_ms()
         if current is not None:
-            if self.reply_if_unchanged(mailbox, current, options.tier, message, done):
+            if self.reply_if_unchanged(mailbox, current, message, done):
                 return
             replaced = self.stage_replacement(mailbox, current)
-        msg_id = self.stage(mailbox, options.tier, message)
+        self.stage(mailbox, message, now_ms)
+        msg_id = mailbox.last_id
         if options.idempotency_id:
             window_ms = (
                 max(self.dedup_window_ms, TASK_DEDUP_WINDOW_S * 1000) if options.task == NEW_TASK else self.dedup_window_ms
             )
-            self.ids.stage(mailbox, options.idempotency_id, msg_id, self.mailboxes.clock.wall_ms() + window_ms)
+            self.ids.stage(mailbox, options.idempotency_id, msg_id, now_ms + window_ms)
         mailbox.after_commit(self._on_stored, mailbox, options, msg_id, replaced, done)
 
-    def send_plain(
-        self, mailbox: Mailbox, idempotency_id: bytes, header: bytes, reply: bytes, payload: bytes, done: SendDone
-    ) -> None:
+    def send_plain(self, mailbox: Mailbox, new: NewMessage, done: SendDone) -> None:
         """`_store` and `stage` in one function for messages without other options: it saves a sixth of the time.
 
         The idempotency id, if there is one, must be new.
         """
+        header, reply, payload, idempotency_id = new.header, new.reply, new.payload, new.options.idempotency_id
         self.check_room(mailbox, len(payload) + len(header))
         now_ms = self.mailboxes.clock.wall_ms()
         create_ms = max(mailbox.last_ms, now_ms)
@@ -223,12 +230,18 @@ class MessageWriter:
             self.counters.sends += len(run)
         done(failure, first_id, run)
 
-    def stage(self, mailbox: Mailbox, tier: int, message: StoredMessage) -> int:
-        """Put the rows of one message into the open batch. Returns its id.
+    def stage(self, mailbox: Mailbox, new: NewMessage, now_ms: int, age_ms: int = 0) -> StoredMessage:
+        """Put the rows of one message into the open batch. Its id is then `mailbox.last_id`.
 
-        The caller passes `on_committed` to `mailbox.after_commit`.
+        `age_ms` of its time to live are over. The caller passes `on_committed` to `mailbox.after_commit`.
         """
-        if message.header and is_for_archive(message.header):
+        options, header = new.options, new.header
+        tier, expires_ms = options.tier, options.ttl_ms and now_ms - age_ms + options.ttl_ms
+        message = StoredMessage(
+            max(mailbox.last_ms, now_ms), expires_ms, header, options.key, options.tags, new.reply, new.payload
+        )
+        has_lines = header and _names_storage_or_key(header)
+        if has_lines and is_for_archive(header):
             self._keep(mailbox)
         mailbox.last_id = msg_id = mailbox.last_id + 1
         mailbox.last_ms = message.create_ms
@@ -238,7 +251,7 @@ class MessageWriter:
         batch = mailbox.backend.commit.batch
         batch.tables[Table.MESSAGE][row_key] = record
         batch.bytes_staged += size
-        if message.header and (digest := digest_in(message.header)) and self.mailboxes.owner.feature_level >= FAIR_KEYS:
+        if has_lines and (digest := digest_in(header)) and self.mailboxes.owner.feature_level >= FAIR_KEYS:
             stage_key(mailbox, tier, msg_id, digest)
         if message.expires_ms:
             row = expiry_key(mailbox.backend.expiry_slot, message.expires_ms, ExpiryKind.MESSAGE, row_key)
@@ -253,7 +266,7 @@ class MessageWriter:
         mailbox.size_bytes += size
         if not mailbox.is_state_dirty:
             mailbox.backend.mark_dirty(mailbox)
-        return msg_id
+        return message
 
     def _keep(self, mailbox: Mailbox) -> None:
         """From now on, the mailbox keeps such messages. Those in memory cannot be kept, for example dead letters."""
@@ -348,13 +361,11 @@ class MessageWriter:
         staged = mailbox.staged_keys.get(key)
         return staged if staged is not None else self.stored_for_key(mailbox, key)
 
-    def reply_if_unchanged(
-        self, mailbox: Mailbox, current: KeyedMessage, tier: int, message: StoredMessage, done: SendDone
-    ) -> bool:
+    def reply_if_unchanged(self, mailbox: Mailbox, current: KeyedMessage, message: NewMessage, done: SendDone) -> bool:
         """If the current message of the key has the same content, reply with its id and return True."""
         row, header, payload, staged = current
         if (
-            row.tier != tier
+            row.tier != message.options.tier
             or payload != message.payload
             or without_idempotency_id(header) != without_idempotency_id(message.header)
         ):

@@ -10,17 +10,17 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.admission import CLIENT, Offer, Origin, admit
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
 from broker_node.protocols.mqtt.wire.messages import queue_options
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, message_key, tier_range
 from broker_node.storage.records import MessageHead, unpack_head
-from mq9.errors import Mq9Error, StorageError, error
+from mq9.errors import Forbidden, Mq9Error, StorageError, error
 from mq9.limits import DEDUP_WINDOW_S_MIN, MQTT_QUEUE_BYTES_MAX, MQTT_QUEUE_MESSAGES_MAX
 from mq9.nats.frames import Publish as Message
-from mq9.protocol.headers import NO_OPTIONS, parse_send_headers, without_lines
-from mq9.protocol.message import StoredMessage
+from mq9.protocol.headers import NO_OPTIONS, SendOptions, without_lines
 
 if TYPE_CHECKING:
     from broker_node.partition import Partition
@@ -30,6 +30,9 @@ _OPTION_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-(?!(?:priority|ttl|s
 _has_options: Final = re.compile(rb"(?i)mq9-|mqtt-expires-at").search
 _STEP: Final = 250  # messages that are read together
 _STEP_BYTES: Final = 1024 * 1024
+
+# The author is the user of the session, which is a subscriber. `copy_of` has cleaned the headers.
+QUEUE: Final = Origin(name="the queue of a session", permits=None, grant="subscribe", policy=None, is_clean=True)
 
 
 def subject_in(header: bytes) -> bytes:
@@ -46,7 +49,7 @@ def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
     """A copy for no queue yet. Of the options of a SEND, only the priority and the time to live apply."""
     header, options = message.header, NO_OPTIONS
     if _has_options(header):
-        options = parse_send_headers(b"NATS/1.0\r\n%b\r\n" % queue_options(header, now_ms))
+        options = CLIENT.parse(b"NATS/1.0\r\n%b\r\n" % queue_options(header, now_ms))
         header = without_lines(header, _OPTION_LINES)
     lines = header.partition(b"\r\n")[2] or b"\r\n"
     return Copy(message.subject, message.reply, lines, message.payload, options.tier, options.ttl_ms, once_id, [])
@@ -74,7 +77,7 @@ class Queues:
         with partition.durable.commit.atomic():
             for copy in request.copies:
                 for address, qos in copy.queues:
-                    if (queue := queues.get(address)) is not None and self._is_wanted(queue, copy):
+                    if (queue := queues.get(address)) is not None:
                         self._stage(queue, copy, qos, now_ms)
             for queue, bytes_max in limits.items():
                 if request.idempotency_id:
@@ -103,20 +106,21 @@ class Queues:
         is_full = account in self._partition.mailboxes.full_accounts or not queue.backend.has_room(account, 0)
         return min(queue.size_bytes, self._bytes_max) if is_full else self._bytes_max
 
-    def _is_wanted(self, queue: Mailbox, copy: Copy) -> bool:
-        mailboxes, head = self._partition.mailboxes, self._head_of(queue.address)
-        if head is None or (head.author is not None and not mailboxes.access.may_later(head.author, "subscribe", copy.subject)):
-            return False
-        return not (copy.once_id and mailboxes.ids.find(queue, copy.once_id) is not None)
-
     def _stage(self, queue: Mailbox, copy: Copy, qos: int, now_ms: int) -> None:
-        writer = self._partition.writer
+        """Stage the copy, unless the session has ended, has it already, or may not receive it."""
+        writer, head = self._partition.writer, self._head_of(queue.address)
+        if head is None or (copy.once_id and writer.ids.find(queue, copy.once_id) is not None):
+            return
         header = b"%b%d %b\r\n%b" % (_START, qos, copy.subject, copy.lines)
-        expires_ms = now_ms + copy.ttl_ms if copy.ttl_ms else 0
-        message = StoredMessage(max(now_ms, queue.last_ms), expires_ms, header, b"", b"", copy.reply, copy.payload)
-        msg_id = writer.stage(queue, copy.tier, message)
+        offer = Offer(QUEUE, queue, queue.address, header, copy.reply, copy.payload, head.author)
+        offer.subject, offer.options = copy.subject, SendOptions(copy.tier, ttl_ms=copy.ttl_ms)
+        try:
+            message = admit(writer.mailboxes, offer)
+        except Forbidden:
+            return
+        writer.stage(queue, message, now_ms)
         if copy.once_id:
-            writer.ids.stage(queue, copy.once_id, msg_id, now_ms + writer.dedup_window_ms)
+            writer.ids.stage(queue, copy.once_id, queue.last_id, now_ms + writer.dedup_window_ms)
         self._host.copies += 1
 
     def _on_stored(self, failure: Mq9Error | None, queue: Mailbox, last_id: int, bytes_max: int) -> None:

@@ -1,0 +1,133 @@
+"""`admit` stays the only entrance, and no origin or fast path ignores an option. The cases are generated from the options."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from msgspec.structs import replace
+
+from broker_node.mailbox.writing import admission
+from broker_node.mailbox.writing.admission import CLIENT, ORDINARY, USES, NewMessage, Offer, Origin, admit, admit_usual
+from broker_node.mailbox.writing.sends import is_simple_task
+from broker_node.mailbox.writing.writer import is_plain
+from mq9.access.principal import Author
+from mq9.errors import Mq9Error
+from mq9.protocol.headers import NO_OPTIONS, SendOptions, parse_send_headers, plain_idempotency_id
+from mq9.protocol.message import StoredMessage
+from mq9.testing.broker import InProcessBroker, header_block
+
+BROKER: Final = Path(__file__).parents[2] / "broker_node"
+ADMISSION: Final = "mailbox/writing/admission.py"
+FIELDS: Final = SendOptions.__struct_fields__
+
+# Headers that set each option.
+SAMPLES: Final[dict[str, dict[str, Any]]] = {
+    "tier": {"priority": "low"}, "key": {"key": "k"}, "delay_ms": {"delay": 1}, "ttl_ms": {"ttl": 1}, "tags": {"tags": "t"},
+    "idempotency_id": {"msg_id": "i"}, "needs_cleaning": {"to": "forged"}, "task": {"task": "new"},
+    "if_generation": {"task": "t", "if_generation": 1}, "alternatives": {"task": "new", "alternatives": "other"},
+    "start_within_ms": {"task": "new", "start_within": 1}, "session": {"session": "s"}, "capability": {"capability": "c"},
+    "storage": {"storage": "archive"}, "context_bytes": {"session": "s", "context": 4096}, "fair_key": {"fair_key": "f"},
+    "session_hash": {"session": "s~token", "context": 4096}, "attempts": {"max_deliver": 1}, "reference": {"object": "id 1"},
+    "task_group": {"task": "new", "task_group": "g.0"}, "task_index": {"task": "new", "task_group": "g.1"},
+    "is_imported": {"session": "s", "imported": 1},
+}  # fmt: skip
+
+# Calls that belong to `admit`, and the other files that may contain them.
+CALLS: Final[dict[str, dict[str, str]]] = {
+    "NewMessage|cleaned|tagged|quarantine_header": {},
+    "parse_send_headers": {
+        "commands/request.py": "the idempotency id of any request",
+        "features/federation/visitor.py": "checks a call of a peer, which then becomes a SEND",
+    },
+    "Transfer|without_object": {"mailbox/writing/transfers.py": "holds of files, which other clusters cannot read"},
+    "check_later": {"access/control.py": "the parts of a file"},
+    "screen_again|screen_later": {"mailbox/writing/screening.py": "a step of `admit`"},
+    "pack_message|pack_messages|pack_plain_message|stage_sends": {
+        "base/loops.py": "the loops of runs",
+        "mailbox/writing/writer.py": "a `NewMessage`, or a run without options",
+        "mailbox/writing/mixed_sends.py": "a run without options",
+        "mailbox/writing/delay_queue.py": "a `NewMessage`",
+        "protocols/jetstream/streams/stream_writer.py": "the result of `Stream.record_of`",
+    },
+    "new_message": {
+        "protocols/jetstream/streams/stream_trimmer.py": "a marker without content",
+        "protocols/jetstream/api/retained.py": "after `screen_publication`",
+    },
+}
+
+
+@cache
+def _called() -> dict[str, set[str]]:
+    """The names that each file calls."""
+    call = re.compile(r"(?<!def )(?<!class )\b(\w+)\(")
+    return {path.relative_to(BROKER).as_posix(): set(call.findall(path.read_text())) for path in BROKER.rglob("*.py")}
+
+
+@pytest.mark.parametrize("names", CALLS)
+def test_only_admission_does_its_steps(names: str) -> None:
+    files = {path for path, called in _called().items() if not called.isdisjoint(names.split("|"))}
+    assert files
+    assert files <= {ADMISSION, *CALLS[names]}
+
+
+@pytest.fixture(scope="module")
+def broker() -> Iterator[InProcessBroker]:
+    broker = InProcessBroker(embedding="none")
+    broker.client().command("MAILBOX.CREATE", {"name": "box"})
+    yield broker
+    broker.close()
+
+
+def _admit(broker: InProcessBroker, header: bytes, origin: Origin = CLIENT, author: Author | None = None) -> NewMessage:
+    mailboxes = broker.broker.partition.mailboxes
+    return admit(mailboxes, Offer(origin, mailboxes.find(b"box", None), b"box", header, b"reply", b"x", author))
+
+
+def _only(name: str) -> SendOptions:
+    """Options that differ from the default in this field alone."""
+    options = replace(NO_OPTIONS, **{name: getattr(parse_send_headers(header_block(**SAMPLES[name])), name)})
+    assert options != NO_OPTIONS
+    return options
+
+
+def test_each_option_is_ordinary_or_needs_a_permit() -> None:
+    special = {name for use in USES.values() for name in use.fields.split()}
+    assert sorted([*ORDINARY, *special]) == sorted(FIELDS)
+
+
+@pytest.mark.parametrize("name", [name for name in FIELDS if name not in ORDINARY])
+def test_origin_rejects_what_it_does_not_permit(broker: InProcessBroker, name: str) -> None:
+    with pytest.raises(Mq9Error, match="not possible in this test"):
+        _admit(broker, header_block(**SAMPLES[name]), Origin(name="this test", permits=(), grant=None, policy=None))
+
+
+@pytest.mark.parametrize("name", [name for name in ORDINARY if name != "needs_cleaning"])
+def test_ordinary_option_survives_transfer_and_delay(broker: InProcessBroker, name: str) -> None:
+    new = _admit(broker, header_block(**SAMPLES[name]), Origin(name="this test", permits=(), grant=None, policy=None))
+    assert new.options == _only(name)
+    assert admission.from_transfer(new.transfer()) == new
+    delayed = StoredMessage(0, 0, new.header, new.options.key, new.options.tags, new.reply, new.payload)
+    assert admission.from_delayed(broker.broker.partition.mailboxes.find(b"box", None), delayed) == new
+
+
+_OF_ALL: Final = {"idempotency_id", "needs_cleaning", "capability", "attempts", "start_within_ms"}
+
+
+@pytest.mark.parametrize("name", FIELDS)
+def test_fast_paths_leave_what_they_do_not_name(name: str) -> None:
+    assert is_plain(_only(name)) is (name in {*_OF_ALL, "reference", "session", "is_imported", "context_bytes", "session_hash"})
+    assert is_simple_task(_only(name)) is (name in {*_OF_ALL, "task", "tier", "tags", "storage"})
+    header = header_block(**{"msg_id": "i"} | SAMPLES[name])
+    assert (plain_idempotency_id(header) is not None) is (name == "idempotency_id")  # runs
+    assert (admit_usual(b"box", header, b"", b"x", None) is not None) is (name == "idempotency_id")
+
+
+@pytest.mark.parametrize("author", [None, Author("eve", frozenset(), "192.0.2.1")])
+@pytest.mark.parametrize("header", [b"", header_block(msg_id="i")])
+def test_usual_send_has_the_result_of_admit(broker: InProcessBroker, header: bytes, author: Author | None) -> None:
+    assert admit_usual(b"box", header, b"reply", b"x", author) == _admit(broker, header, author=author)
