@@ -177,6 +177,7 @@ async def test_tls_url_rejects_a_server_without_tls(shared_server: ServerProcess
 # --- Servers that are no mq9 broker -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_nats_server_without_broker_raises_unavailable(nats_server: NatsServer) -> None:
     async with mq9.connect(nats_server.url, timeout_s=2) as client:
         with pytest.raises(mq9.UnavailableError, match="no mq9 broker") as caught:

@@ -1,4 +1,4 @@
-"""Slow work runs once: workers keep their messages while they work, also across lost connections and restarts."""
+"""Slow work runs once: workers keep their messages across restarts. sdk/conformance tests renewals and lost connections."""
 
 from __future__ import annotations
 
@@ -9,37 +9,17 @@ from pathlib import Path
 import pytest
 
 import mq9
-from tests.client.proxy import Proxy
 from tests.support.process import Process
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio
 
 ROOT = str(Path(__file__).parents[2])
-LEASE_S = 1.5  # a renewal may be a second late on a busy machine
 DEADLINE_S = 30  # only a failing test reaches it
 
 
 async def _fill(client: mq9.Client, mailbox: str, count: int) -> None:
     await asyncio.gather(*(client.send(mailbox, str(number)) for number in range(1, count + 1)))
-
-
-async def test_lease_is_renewed_while_a_function_runs(shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox) -> None:
-    runs: list[int] = []
-
-    async def function(message: mq9.Message) -> None:
-        runs.append(message.deliveries)
-        async with mq9.connect(shared_server.url) as other:
-            # No other worker gets the message in twice the time of the lease.
-            assert await other.fetch(box, group_name="default", max_wait_s=2 * LEASE_S) == []
-
-    await client.send(box, "slow")
-    async with asyncio.timeout(DEADLINE_S), client.work(box, function, ack_wait_s=LEASE_S) as consumer:
-        while not runs:
-            await client.mailbox_info(box)
-        await consumer.drain()
-    assert runs == [1]
-    assert (await client.mailbox_info(box)).groups[0].lag == 0
 
 
 async def test_two_workers_share_slow_jobs(shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox) -> None:
@@ -55,24 +35,6 @@ async def test_two_workers_share_slow_jobs(shared_server: ServerProcess, client:
             while first.processed_count + second.processed_count < 2:
                 await client.mailbox_info(box)
         assert (first.processed_count, second.processed_count) == (1, 1)
-
-
-async def test_worker_that_blocks_the_loop_keeps_its_message(
-    shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox
-) -> None:
-    """The most frequent mistake: a function with `async` that does not use `await`."""
-    runs: list[int] = []
-
-    async def function(message: mq9.Message) -> str:
-        runs.append(message.deliveries)
-        with mq9.connect_sync(shared_server.url) as other:
-            # No other worker gets the message in twice the time of the lease.
-            assert other.fetch(box, group_name="default", max_wait_s=2 * LEASE_S) == []
-        return "done"
-
-    async with asyncio.timeout(DEADLINE_S), client.work(box, function, ack_wait_s=LEASE_S):
-        assert await (await client.submit(box, "job")).result() == "done"
-    assert runs == [1]
 
 
 @pytest.mark.parametrize("crash", [False, True], ids=["stop", "crash"])
@@ -102,6 +64,7 @@ async def test_worker_keeps_its_message_across_a_restart(server: ServerProcess, 
         assert (await client.mailbox_info(mailbox)).groups[0].lag == 0
 
 
+@pytest.mark.slow
 async def test_consumer_continues_after_a_restart(server: ServerProcess) -> None:
     """The consumer gets every message, and no acknowledged message a second time."""
     async with asyncio.timeout(DEADLINE_S), mq9.connect(server.url, timeout_s=30, reconnect_delay_s=0.02) as client:
@@ -125,26 +88,6 @@ async def test_consumer_continues_after_a_restart(server: ServerProcess) -> None
             await _fill(client, mailbox, 50)
             await whole.wait()
     assert sorted(seen) == list(range(1, 101))
-
-
-async def test_broken_connections_neither_lose_nor_repeat_messages(shared_server: ServerProcess) -> None:
-    async with (
-        asyncio.timeout(DEADLINE_S),
-        Proxy(shared_server.port) as proxy,
-        mq9.connect(shared_server.url) as sender,
-        mq9.connect(proxy.url, timeout_s=30, reconnect_delay_s=0.02) as client,
-    ):
-        mailbox = await sender.mailbox_create()
-        await _fill(sender, mailbox, 200)
-        seen: list[int] = []
-        async for message in client.consume(mailbox, ack_wait_s=1):
-            seen.append(message.msg_id)
-            if len(seen) % 40 == 0:
-                proxy.cut()
-            if len(set(seen)) == 200:
-                break
-        assert sorted(seen) == list(range(1, 201))
-        await sender.mailbox_remove(mailbox)
 
 
 async def test_message_of_a_killed_worker_goes_to_another(

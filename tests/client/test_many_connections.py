@@ -31,6 +31,7 @@ class CountingServer(ScriptedServer):
         await super()._accept(reader, writer)
 
 
+@pytest.mark.slow
 async def test_few_connections_begin_at_the_same_time() -> None:
     options: Any = {"reconnect_delay_s": 0.01, "connect_timeout_s": 30, "timeout_s": 60}
     async with CountingServer() as server, AsyncExitStack() as stack:

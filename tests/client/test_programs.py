@@ -93,6 +93,7 @@ def test_client_works_in_a_second_event_loop(shared_server: ServerProcess) -> No
 
 
 @pytest.mark.anyio
+@pytest.mark.slow
 async def test_blocked_worker_leaves_other_messages_to_the_group(
     shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox
 ) -> None:
@@ -122,6 +123,7 @@ async def test_blocked_worker_leaves_other_messages_to_the_group(
 
 
 @pytest.mark.anyio
+@pytest.mark.slow
 async def test_drain_does_not_wait_for_a_thread_that_hangs(client: mq9.Client, shared_server: ServerProcess) -> None:
     started, end = threading.Event(), threading.Event()
 
@@ -227,6 +229,7 @@ with mq9.connect_sync(sys.argv[1]) as client:
     ],
     ids=["async", "blocking", "break", "sync"],
 )  # fmt: skip
+@pytest.mark.slow
 def test_signal_lets_a_loop_finish_its_message(
     shared_server: ServerProcess, tmp_path: Path, program: str, number: signal.Signals
 ) -> None:
@@ -263,6 +266,7 @@ SYNC_RECEIVE_LOOP = SYNC_LOOP.replace(
     ],
     ids=["async", "ack", "break", "sync"],
 )  # fmt: skip
+@pytest.mark.slow
 def test_sigterm_lets_a_receive_loop_finish(shared_server: ServerProcess, tmp_path: Path, program: str) -> None:
     test_signal_lets_a_loop_finish_its_message(shared_server, tmp_path, program, signal.SIGTERM)
 
@@ -319,6 +323,7 @@ with mq9.connect_sync(sys.argv[1]) as client:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["sigterm", "ctrl-c"])
+@pytest.mark.slow
 def test_signal_ends_a_program_that_has_left_its_loop(
     shared_server: ServerProcess, tmp_path: Path, number: signal.Signals
 ) -> None:
@@ -338,6 +343,7 @@ def test_signal_ends_a_program_that_has_left_its_loop(
     [ASYNC_WORKER.format(wait="await asyncio.sleep(1)"), ASYNC_WORKER.format(wait="time.sleep(1)"), SYNC_WORKER, TWO_WORKERS],
     ids=["async", "blocking", "sync", "two"],
 )
+@pytest.mark.slow
 def test_signal_lets_a_worker_finish(shared_server: ServerProcess, tmp_path: Path, program: str, number: signal.Signals) -> None:
     """A container stops its program with SIGTERM, and a developer with Ctrl+C. The program contains no code for it."""
     with mq9.connect_sync(shared_server.url) as client:
@@ -354,6 +360,7 @@ def test_signal_lets_a_worker_finish(shared_server: ServerProcess, tmp_path: Pat
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["sigterm", "ctrl-c"])
 @pytest.mark.parametrize("wait", ["await asyncio.sleep(600)", "time.sleep(600)"], ids=["async", "blocking"])
+@pytest.mark.slow
 def test_second_signal_returns_the_message_at_once(
     shared_server: ServerProcess, tmp_path: Path, wait: str, number: signal.Signals
 ) -> None:

@@ -99,16 +99,6 @@ async def test_message_that_arrives_during_a_cancellation_returns(
             assert await message.ack()
 
 
-async def test_lease_of_the_mailbox_is_renewed(shared_server: ServerProcess, client: mq9.Client) -> None:
-    box = await client.mailbox_create(ack_wait_s=1.5)
-    await client.send(box, "a")
-    async with asyncio.timeout(DEADLINE_S), mq9.connect(shared_server.url) as other:
-        message = await client.receive(box)
-        with pytest.raises(mq9.RequestTimeout):
-            await other.receive(box, timeout_s=3)
-        assert await message.ack()
-
-
 async def test_short_timeout_after_a_cancelled_call(client: mq9.Client, box: mq9.Mailbox) -> None:
     """The FETCH of the first call still waits."""
     waiting = asyncio.create_task(client.receive(box))

@@ -87,21 +87,6 @@ async def test_client_closes_after_its_last_reconnect_attempt(server: ServerProc
         assert not client.is_connected
 
 
-async def test_client_replaces_a_silent_connection(shared_server: ServerProcess) -> None:
-    """No FIN and no data, as after a pulled cable. The client retries the calls on a new connection."""
-    async with (
-        Proxy(shared_server.port) as proxy,
-        mq9.connect(proxy.url, timeout_s=30, silence_s=0.2, reconnect_delay_s=0.02) as client,
-    ):
-        mailbox = await client.mailbox_create()
-        proxy.freeze()
-        # More data than the buffers can store, so that some of it cannot be written.
-        receipts = await asyncio.gather(*(client.send(mailbox, bytes(500_000)) for _ in range(30)))
-        assert sorted(receipts) == list(range(1, 31))
-        assert client.generation >= 2
-        await client.mailbox_remove(mailbox)
-
-
 @asynccontextmanager
 async def _through_proxy(port: int) -> AsyncIterator[tuple[Proxy, mq9.Client, mq9.Client]]:
     """A proxy, a client that uses it, and a client that does not."""

@@ -75,6 +75,7 @@ def test_command_line_connects_with_certificate(secure: ServerProcess, authority
 
 
 @pytest.mark.anyio
+@pytest.mark.slow
 async def test_client_reconnects_with_renewed_files_under_load(
     start_server: MakeServer, authority: Authority, tmp_path: Path
 ) -> None:
@@ -107,6 +108,7 @@ async def test_wrong_combinations_of_tls_options_are_errors(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("loop", [new_event_loop, asyncio.new_event_loop], ids=["uvloop", "asyncio"])
+@pytest.mark.slow
 def test_client_tries_again_after_a_reset(
     secure: ServerProcess, authority: Authority, loop: Callable[[], asyncio.AbstractEventLoop], caplog: pytest.LogCaptureFixture
 ) -> None:
