@@ -114,7 +114,7 @@ pythons: ## run the tests with every supported Python version that is installed
 	done
 
 transcripts: $(VENV)/.installed-dev ## update the golden transcripts; review the diff
-	$(PYTEST) tests/transcripts --rewrite-transcripts $(ARGS)
+	$(PYTEST) tests/transcripts -m "" --rewrite-transcripts $(ARGS)
 
 docs: $(VENV)/.installed-dev ## update the generated tables in docs/, and the list of public names
 	$(BIN)/python -m scripts.docs_tables

@@ -56,6 +56,7 @@ def test_change_keeps_what_an_editor_has_changed(operator: Cli, document: Path) 
     assert document.read_text() == edited + "anna may send by.command\n"
 
 
+@pytest.mark.slow
 def test_new_credentials_admit_the_user(operator: Cli, server: ServerProcess, document: Path) -> None:
     key = operator.ok("user", "add", "bert", "--key", "--group", "eu").out.strip()
     for password in ("first", "second"):
@@ -75,6 +76,7 @@ def test_new_credentials_admit_the_user(operator: Cli, server: ServerProcess, do
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.slow
 def test_passwords_from_windows(operator: Cli, server: ServerProcess, encoding: str) -> None:
     operator.ok("user", "add", "bert", "--new-password", stdin="gehe\u00efm\r\n".encode(encoding))
     bert = Cli(server.url)
@@ -98,6 +100,7 @@ def test_list_and_explain_use_the_groups_of_the_user(operator: Cli) -> None:
     )
 
 
+@pytest.mark.slow
 def test_errors_say_what_to_do(operator: Cli, document: Path) -> None:
     before = document.read_text()
     for arguments, code, advice in (

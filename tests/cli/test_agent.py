@@ -51,6 +51,7 @@ def test_register_with_a_card(cli: Cli, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("form", ["lines", "array"])
+@pytest.mark.slow
 def test_load_registers_all_agents_of_a_file(cli: Cli, tmp_path: Path, form: str) -> None:
     agents = [{"name": f"cli.load.{form}.{number}", "payload": f"loads cargo{form}"} for number in range(150)]
     file = tmp_path / "agents.json"

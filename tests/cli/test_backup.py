@@ -181,7 +181,8 @@ def awkward(offline: Cli, tmp_path: Path) -> Iterator[AwkwardStore]:
         yield store
 
 
-@pytest.mark.parametrize("may_list", [pytest.param(True, marks=pytest.mark.slow), False])
+@pytest.mark.parametrize("may_list", [True, False])
+@pytest.mark.slow
 def test_backup_in_a_store_that_saves_what_it_receives(
     server: ServerProcess, offline: Cli, awkward: AwkwardStore, tmp_path: Path, *, may_list: bool
 ) -> None:
@@ -205,6 +206,7 @@ def test_backup_in_a_store_that_saves_what_it_receives(
     assert (tmp_path / "old" / "data.mdb").read_bytes() == (tmp_path / "restored" / "data.mdb").read_bytes()
 
 
+@pytest.mark.slow
 def test_backup_fails_if_the_store_returns_other_content(server: ServerProcess, offline: Cli, awkward: AwkwardStore) -> None:
     awkward.changes_content = True
     done = offline("backup", str(server.data_dir), f"s3://{BUCKET}/daily")
@@ -212,6 +214,7 @@ def test_backup_fails_if_the_store_returns_other_content(server: ServerProcess, 
     assert f"{BUCKET}/daily/{MANIFEST}" not in awkward.objects
 
 
+@pytest.mark.slow
 def test_unreachable_s3_is_reported(server: ServerProcess, offline: Cli) -> None:
     offline.env.update(CREDENTIALS)
     done = offline(

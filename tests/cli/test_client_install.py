@@ -76,6 +76,7 @@ def test_help_of_every_command_needs_no_server_package() -> None:
     assert result.stdout.count("Usage: ") > 40
 
 
+@pytest.mark.slow
 def test_client_commands_need_no_server_package(shared_server: ServerProcess) -> None:
     options = ["--server", shared_server.url]
     address = _python(RUN_COMMAND, "mailbox", "create", "--ttl", "1h", *options).stdout.strip()
@@ -89,6 +90,7 @@ def test_encryption_names_the_missing_package(tmp_path: Path) -> None:
     assert (result.returncode, "pip install 'mq9[sealed]'" in result.stderr, "Traceback" in result.stderr) == (1, True, False)
 
 
+@pytest.mark.slow
 def test_access_commands_need_no_server_package(start_server: MakeServer, tmp_path: Path) -> None:
     options = ["--server", start_server(access_file=str(tmp_path / "access"), token="t").url, "--token", "t"]
     assert _python(RUN_COMMAND, "user", "add", "anna", "--key", *options).stdout.startswith("mq9_")
@@ -102,6 +104,7 @@ def test_access_commands_need_no_server_package(start_server: MakeServer, tmp_pa
     ["server", "broker --node-id a --meta b:1", "meta", "cluster up", "cluster up --detach", "cluster status", "check cluster",
      "verify ."],
 )  # fmt: skip
+@pytest.mark.slow
 def test_server_command_names_the_missing_packages(command: str, tmp_path: Path) -> None:
     (tmp_path / "data.mdb").touch()  # for `verify`
     result = _python(RUN_COMMAND, *command.split(), cwd=tmp_path)

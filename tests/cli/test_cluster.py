@@ -224,6 +224,7 @@ def test_detached_cluster_keeps_its_state_after_restart(offline: Cli, tmp_path: 
     offline.ok("cluster", "down", "--data-dir", str(directory))
 
 
+@pytest.mark.slow
 def test_failed_start_prints_the_log_and_stops_all_processes(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     done = Cli(None)(
@@ -391,6 +392,7 @@ def test_restored_cluster_continues_from_the_backup(tmp_path: Path) -> None:
 # --- Seeing -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_status_shows_meta_nodes_brokers_and_slots(three: Up) -> None:
     status = three.status()
     assert status["cluster"]["slots"] == SLOTS
@@ -444,6 +446,7 @@ def test_status_shows_the_groups_with_the_largest_lag(tmp_path: Path) -> None:
     end(up)
 
 
+@pytest.mark.slow
 def test_check_cluster(up: Up) -> None:
     done = up("check", "cluster")
     assert (done.code, done.out.split(":")[0]) == (2, "cluster CRITICAL")
@@ -521,6 +524,7 @@ def test_elect_requires_lose_data(three: Up) -> None:
 # --- One process each -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_meta_command_runs_a_meta_node(tmp_path: Path) -> None:
     ports = ["--port", "0", "--raft-port", "0", "--monitor-port", "-1"]
     command = [*COMMAND, "meta", *ports, "--data-dir", str(tmp_path / "m"), "--disk-reserve", "0"]

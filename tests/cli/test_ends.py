@@ -39,6 +39,7 @@ def test_unreachable_server_exits_with_3(offline: Cli) -> None:
     assert "secret" not in done.err
 
 
+@pytest.mark.slow
 def test_rejected_credentials_exit_with_4(offline: Cli, start_server: MakeServer) -> None:
     server = start_server(user="agent", password="right")
     for how in ({}, {"MQ9_USER": "agent", "MQ9_PASSWORD": "wrong"}):
@@ -48,6 +49,7 @@ def test_rejected_credentials_exit_with_4(offline: Cli, start_server: MakeServer
     assert offline("mailbox", "ls", NATS_URL=server.url.replace("://", "://agent:right@")).code == 0
 
 
+@pytest.mark.slow
 def test_timeout_exits_with_6(offline: Cli, nats_server: NatsServer) -> None:
     """The server receives the request and sends no reply."""
     with nats_server.raw() as mute:
@@ -58,6 +60,7 @@ def test_timeout_exits_with_6(offline: Cli, nats_server: NatsServer) -> None:
     assert done.err == "error: no reply within 1.5 s (TIMEOUT)\n"
 
 
+@pytest.mark.slow
 def test_server_without_broker_exits_with_3(offline: Cli, nats_server: NatsServer) -> None:
     done = offline("mailbox", "ls", "--server", nats_server.url, "--timeout", "3")
     assert done.code == 3
@@ -87,6 +90,7 @@ def test_unreadable_tls_files_are_a_usage_error(offline: Cli) -> None:
     assert "cannot use the TLS files" in done.err
 
 
+@pytest.mark.slow
 def test_server_option_overrides_its_variables(cli: Cli) -> None:
     assert cli("mailbox", "ls", "--server", "nats://127.0.0.1:1").code == 3
     assert cli("mailbox", "ls", NATS_URL="nats://127.0.0.1:1").code == 0

@@ -221,6 +221,7 @@ def test_cluster_up_passes_settings_to_its_brokers(tmp_path: Path) -> None:
 # --- Directories ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_wrong_setting_changes_no_directory(tmp_path: Path) -> None:
     data = serve(tmp_path / "data", b"a")
     for flags, reason in (("--max-payload=0", "--max-payload must be"), ("--nodes=0", "needs a broker")):

@@ -78,6 +78,7 @@ def test_an_error_names_the_line(cli: Cli, box: str, line: str) -> None:
     assert stored(cli, box) == []
 
 
+@pytest.mark.slow
 def test_wrong_lines_in_a_large_file(cli: Cli, box: str) -> None:
     """What the broker rejects is also reported with its line. After a correction, only the missing messages are stored."""
     messages: list[dict[str, object]] = [{"payload": f"{number} {'x' * 500}"} for number in range(1, 1001)]
@@ -116,6 +117,7 @@ def test_a_killed_import_continues(server: ServerProcess, tmp_path: Path) -> Non
     assert cli.ok(*info).json["messages"] == count
 
 
+@pytest.mark.slow
 def test_ctrl_c_names_the_next_line(cli: Cli, box: str) -> None:
     """The pipe stays open, so the import has not ended."""
     command = [*COMMAND, "mailbox", "import", box]
@@ -131,6 +133,7 @@ def test_ctrl_c_names_the_next_line(cli: Cli, box: str) -> None:
         assert b"--from-line " in process.stderr.read()
 
 
+@pytest.mark.slow
 def test_a_pipe_that_stays_open(cli: Cli, box: str) -> None:
     """Each line is sent when it arrives."""
     command = [*COMMAND, "send", box, "--lines"]
@@ -153,6 +156,7 @@ def test_an_error_does_not_wait_for_the_pipe(cli: Cli) -> None:
         assert process.wait(TIMEOUT_S) == 5
 
 
+@pytest.mark.slow
 def test_arguments_in_another_encoding(cli: Cli, box: str) -> None:
     """As in a terminal with Latin-1 on a machine with UTF-8."""
     for arguments in (["send", box, "gr\udcfcn"], ["mailbox", "create", "gr\udcfcn"], ["send", box, "x", "--key", "gr\udcfcn"]):
@@ -161,6 +165,7 @@ def test_arguments_in_another_encoding(cli: Cli, box: str) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "ascii"])
+@pytest.mark.slow
 def test_output_without_utf_8(cli: Cli, box: str, encoding: str) -> None:
     cli.ok("send", box, "Grüße, 翻译 😀")
     shown = cli("query", box, PYTHONIOENCODING=encoding)

@@ -8,6 +8,8 @@ import pty
 import select
 import subprocess
 
+import pytest
+
 from tests.cli.conftest import COMMAND, TIMEOUT_S, Cli
 
 
@@ -68,6 +70,7 @@ def _at_a_terminal(cli: Cli, arguments: list[str], typed: bytes, **env: str) -> 
         return child.wait(TIMEOUT_S), shown
 
 
+@pytest.mark.slow
 def test_rm_asks_for_confirmation_only_on_a_terminal(cli: Cli, box: str) -> None:
     code, shown = _at_a_terminal(cli, ["mailbox", "rm", box], b"n\n")
     assert b"Remove" in shown
@@ -78,6 +81,7 @@ def test_rm_asks_for_confirmation_only_on_a_terminal(cli: Cli, box: str) -> None
     assert cli("mailbox", "info", box).code == 5
 
 
+@pytest.mark.slow
 def test_texts_of_clients_do_not_control_the_terminal(cli: Cli) -> None:
     controls = "\033\a\x9b\x7f\u202e"
     text = f"a{controls}b"
@@ -93,6 +97,7 @@ def test_texts_of_clients_do_not_control_the_terminal(cli: Cli) -> None:
     assert cli.ok("fetch", "--raw", "cli.controls").out == f"{text}\n"
 
 
+@pytest.mark.slow
 def test_colours_appear_only_on_a_terminal_without_no_color(cli: Cli, box: str) -> None:
     cli.ok("send", box, "a \033[31mred\033[0m message")
     assert "\033[1m" not in cli.ok("fetch", box).out

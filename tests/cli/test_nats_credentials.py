@@ -82,6 +82,7 @@ async def test_python_clients_use_creds_files(anna: Cli, server: ServerProcess, 
 
 
 @pytest.mark.parametrize("is_signed", [True, False])
+@pytest.mark.slow
 def test_other_clients_send_only_the_jwt(anna: Cli, server: ServerProcess, creds: Path, *, is_signed: bool) -> None:
     """nats.go, nats.js and nats-py do so with a `.creds` file."""
     del anna
@@ -107,6 +108,7 @@ def test_a_file_without_a_seed_is_named(anna: Cli, creds: Path, text: str) -> No
     assert (done.code, f"{creds} contains no seed of a NATS user" in done.err) == (1, True)
 
 
+@pytest.mark.slow
 def test_contexts_of_the_nats_command_line(anna: Cli, server: ServerProcess, creds: Path, tmp_path: Path) -> None:
     folder = tmp_path / "nats" / "context"
     folder.mkdir(parents=True)

@@ -240,6 +240,7 @@ def test_missing_and_damaged_parts(original: Original, offline: Cli, tmp_path: P
         assert len(Cli(at.operator).ok("query", BOXES[0], "--limit", "100", "--json").lines) == len(original.content[BOXES[0]][0])
 
 
+@pytest.mark.slow
 def test_nothing_starts_after_an_unfinished_restore(start_server: MakeServer, offline: Cli, tmp_path: Path) -> None:
     server = start_server()
     Cli(server.url).ok("mailbox", "create", "box")

@@ -53,12 +53,14 @@ def test_server_does_not_start_on_a_disk_that_is_too_small(tmp_path: Path) -> No
     assert "use a larger volume, or a smaller --disk-reserve" in done.err
 
 
+@pytest.mark.slow
 def test_console_uses_the_port_of_the_running_server(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
     with _server(tmp_path, *FREE, "--monitor-port", "0", "--data-dir", data) as (_, ready):
         assert f"http://127.0.0.1:{ready.monitor_port}/console/#key=" in Cli(None).ok("console", "--data-dir", data).out
 
 
+@pytest.mark.slow
 def test_interrupted_server_does_not_wait_for_clients(tmp_path: Path) -> None:
     """The client stays connected. SIGTERM would give it an hour to move."""
     patient = ["--lame-duck-grace-s", "3600", "--lame-duck-close-s", "3600"]
@@ -71,6 +73,7 @@ def test_interrupted_server_does_not_wait_for_clients(tmp_path: Path) -> None:
         assert process.wait() == 0
 
 
+@pytest.mark.slow
 def test_settings_precedence_is_flag_variable_file_default(tmp_path: Path) -> None:
     file = tmp_path / "mq9.toml"
     file.write_text(
@@ -89,6 +92,7 @@ def _command_line(pid: int) -> bytes:
     return Path(f"/proc/{pid}/cmdline").read_bytes()
 
 
+@pytest.mark.slow
 def test_server_arguments_contain_no_secret(tmp_path: Path) -> None:
     flags = [*FREE, "--data-dir", str(tmp_path / "data"), "--user", "agent", "--password", "hush-hush"]
     with _server(tmp_path, *flags) as (process, ready):
@@ -179,6 +183,7 @@ def test_second_server_on_a_directory_fails(tmp_path: Path) -> None:
         assert str(process.pid) in refused.value.log
 
 
+@pytest.mark.slow
 def test_verify_finds_damage_in_a_data_directory(tmp_path: Path, offline: Cli) -> None:
     data = tmp_path / "data"
     with _server(tmp_path, *FREE, "--data-dir", str(data)) as (_, ready):
@@ -203,6 +208,7 @@ def test_verify_finds_damage_in_a_data_directory(tmp_path: Path, offline: Cli) -
     assert offline("verify", str(tmp_path / "nothing")).code == 1
 
 
+@pytest.mark.slow
 def test_server_removes_secrets_from_its_environment(tmp_path: Path) -> None:
     """Child processes and crash reports get no copy of the secret.
     (/proc shows its owner the initial environment.)"""

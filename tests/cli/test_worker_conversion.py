@@ -207,6 +207,7 @@ def test_killed_conversion(original: Original, tmp_path: Path) -> None:
         assert read(server.url) == original.content
 
 
+@pytest.mark.slow
 def test_directories_of_others_are_rejected(original: Original, tmp_path: Path) -> None:
     def reason(data: Path, *flags: str) -> str:
         done = Cli(None)("server", "--data-dir", str(data), *flags)

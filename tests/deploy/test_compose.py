@@ -201,6 +201,7 @@ def test_meta_nodes_are_healthy_after_their_election(composition: Composition) -
     assert not composition.is_healthy("meta2")
 
 
+@pytest.mark.slow
 def test_single_broker_is_healthy_and_stores_messages(composition: Composition) -> None:
     composition.use_mqtt()
     process = composition.spawn("single")

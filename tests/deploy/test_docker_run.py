@@ -96,6 +96,7 @@ def test_volume_at_the_default_path_keeps_its_data(run: Run, tmp_path: Path) -> 
     assert chosen.mq9("token") == (new / "broker" / "client.token").read_text().strip()
 
 
+@pytest.mark.slow
 def test_folder_of_the_host_needs_its_owner(run: Run, tmp_path: Path) -> None:
     """docker run -v /data/mq9:/data IMAGE. The engine creates a missing folder for root."""
     folder = tmp_path / "host"
@@ -113,6 +114,7 @@ def test_folder_of_the_host_needs_its_owner(run: Run, tmp_path: Path) -> None:
     assert "cannot connect" not in meta.execute(HEALTHCHECK).stderr  # it has found the role
 
 
+@pytest.mark.slow
 def test_container_without_a_volume_warns(run: Run) -> None:
     container = run({})
     container.ready_line()

@@ -45,6 +45,7 @@ def test_only_this_variable_is_missing_in_the_compose_file() -> None:
 
 
 @with_old_file
+@pytest.mark.slow
 def test_single_broker_of_the_compose_file_starts(composition: Composition) -> None:
     composition.services["single"]["environment"] |= ADDED
     process = composition.spawn("single")

@@ -93,6 +93,7 @@ def test_interrupt_ends_watch_with_exit_code_0(
     assert watching.log == ""
 
 
+@pytest.mark.slow
 def test_watch_with_a_group_acknowledges_printed_messages(shared_server: ServerProcess, box: str, watch: Watch) -> None:
     for text in ("one", "two", "three", "four"):
         send(shared_server, box, text)
@@ -177,6 +178,7 @@ def test_reply_of_the_person_decides(reply: str, outcome: str, shared_server: Se
         assert example.finish() == f"result: the reply is {reply}; {outcome}"
 
 
+@pytest.mark.slow
 def test_request_expires_without_a_reply(shared_server: ServerProcess, tmp_path: Path) -> None:
     with Example("human_approval", shared_server.url, tmp_path, "--person", "--deadline", "0.5") as example:
         command = re.search(r"mq9 watch (\S+)", example.read_to("you are the person"))

@@ -16,7 +16,7 @@ from tests.support.server import ServerProcess
 sdk = pytest.importorskip("robustmq.mq9", reason="robustmq is not installed (pip install robustmq==1.0.0)")
 langchain_mq9 = pytest.importorskip("langchain_mq9", reason="langchain-mq9 is not installed (pip install langchain-mq9==0.3.5)")
 
-pytestmark = [pytest.mark.interop, pytest.mark.anyio]
+pytestmark = [pytest.mark.interop, pytest.mark.anyio, pytest.mark.slow]
 
 Call = Callable[..., Awaitable[str]]
 

@@ -79,6 +79,7 @@ def test_missing_tool_skips_the_test() -> None:
         prepare(Program("a client", "folder", ("sh", "mq9-no-such-tool")))
 
 
+@pytest.mark.slow
 def test_damaged_lock_file_is_a_failure(tmp_path: Path) -> None:
     shutil.copytree(HERE / "js", tmp_path / "js", ignore=shutil.ignore_patterns("node_modules"))
     lock = tmp_path / "js" / "package-lock.json"

@@ -110,6 +110,7 @@ async def test_delete_of_an_unknown_message_succeeds(shared_server: ServerProces
         await agent.delete(mailbox.mail_id, "7")
 
 
+@pytest.mark.slow
 async def test_subscriber_receives_everything_again_after_a_restart(server: ServerProcess) -> None:
     """A plain subscription has no stored position. A reconnect is a new SUB, and each SUB starts with the
     stored messages."""
@@ -163,6 +164,7 @@ async def test_new_members_receive_the_remaining_messages(shared_server: ServerP
     assert [int(each.payload) for each in [*first, *second]] == list(range(20))
 
 
+@pytest.mark.slow
 async def test_directory_announces_a_public_mailbox_and_its_end(shared_server: ServerProcess) -> None:
     """The SDK creates the mailbox; subscribers of the public directory receive both events."""
     name = f"interop.public.{secrets.token_hex(4)}"

@@ -15,13 +15,16 @@ from tests.transcripts.runner import Run, Transcript, read
 
 FOLDER = Path(__file__).parent
 TRANSCRIPTS = [read(path) for path in sorted(FOLDER.glob("*/*.txt"))]
+SLOW = ("mq9/auth-user", "mq9/auth-token")  # a broker delays its replies after wrong credentials
 
 
 def _name(transcript: Transcript) -> str:
     return transcript.path.relative_to(FOLDER).with_suffix("").as_posix()
 
 
-every_transcript = pytest.mark.parametrize("transcript", TRANSCRIPTS, ids=_name)
+every_transcript = pytest.mark.parametrize(
+    "transcript", [pytest.param(each, marks=[pytest.mark.slow] if _name(each) in SLOW else []) for each in TRANSCRIPTS], ids=_name
+)
 core_transcript = pytest.mark.parametrize(
     "transcript",
     [transcript for transcript in TRANSCRIPTS if transcript.path.parent.name == "core" and not transcript.mq9_only],
