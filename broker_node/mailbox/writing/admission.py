@@ -95,7 +95,7 @@ class _Level(NamedTuple):
 
 _LEVELS: Final = (
     _Level(features.ATTEMPT_LIMITS, "limits of attempts need", lambda options: any(options.attempts)),
-    _Level(features.TASK_GROUPS, "task groups need", USES["task group"].is_in),
+    _Level(features.TASK_GROUPS, "task groups need", USES["task group"].is_in, True),
     _Level(features.TASKS, "tasks, sessions and fencing tokens need", lambda options: options.task or options.session, True),
     _Level(features.DELAY_IDS, "delayed tasks need", lambda options: options.task and options.delay_ms),
     _Level(features.ARCHIVED_MESSAGES, "mq9-storage: archive needs", USES["archive"].is_in, True),
