@@ -324,9 +324,9 @@ def shrink_before_meta_agrees(patch: pytest.MonkeyPatch) -> None:
     """The leader uses a new in-sync set before the meta service has accepted it."""
     request_isr = Leader._request_isr
 
-    def request(self: Leader, isr: Any) -> None:
+    def request(self: Leader, isr: Any, ineligible: Any = ()) -> bool:
         members = list(isr)
-        request_isr(self, members)
+        is_requested = request_isr(self, members, ineligible)
         view = meta.Slot()
         view.CopyFrom(self.view)
         view.isr[:] = members
@@ -334,6 +334,7 @@ def shrink_before_meta_agrees(patch: pytest.MonkeyPatch) -> None:
         if self.pending_isr_change is not None:
             self.pending_isr_change.isr[:] = members
         self._update_members()
+        return is_requested
 
     patch.setattr(Leader, "_request_isr", request)
 
@@ -406,6 +407,6 @@ def test_simulation_detects_a_removed_rule(mutant: Mutant, monkeypatch: pytest.M
     for seed in range(MUTANT_SCHEDULES):
         try:
             simulation.run(seed)
-        except Exception:  # noqa: BLE001  # any failure shows that the rule is necessary
+        except InvariantError:
             return
     pytest.fail(f"{MUTANT_SCHEDULES} schedules succeeded without the rule")
