@@ -176,6 +176,7 @@ def test_mailz_sorts_all_mailboxes(monitored: Hosted) -> None:
     assert _get(monitored, "/mailz?sort=name")[0] == 400
 
 
+@pytest.mark.slow
 def test_backlogz_names_what_is_stuck(start_server: MakeServer) -> None:
     server = start_server(monitor_port=0)
     client = server.raw()

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.broker.rig import Rig
+from tests.fuzz.seeds import FEW_EXAMPLES
 from tests.nats import strategies
 from tests.nats.reading import cut
 from tests.nats.strategies import Piece
@@ -41,6 +42,7 @@ STREAMS = st.lists(
 
 
 @pytest.mark.fuzz
+@FEW_EXAMPLES
 @given(stream=STREAMS, places=st.lists(st.integers(0, 1 << 20), max_size=6), is_full=st.booleans())
 def test_session_handles_any_input(stream: bytes, places: list[int], is_full: bool) -> None:
     """Fuzz target: the connection raises no exception, logs no error, and leaves no state behind."""

@@ -125,9 +125,9 @@ async def _exchange(opened: aiohttp.ClientWebSocketResponse, data: bytes, until:
         received += message.data
 
 
-async def test_wrong_credentials_are_rejected(host: Host) -> None:
-    hosted = host(ws_port=0, token="t")
-    async with aiohttp.ClientSession() as session, session.ws_connect(_url(hosted)) as opened:
+async def test_wrong_credentials_are_rejected(start_server: MakeServer) -> None:
+    server = start_server(ws_port=0, token="t")
+    async with aiohttp.ClientSession() as session, session.ws_connect(str(server.websocket_url)) as opened:
         await _exchange(opened, b'CONNECT {"auth_token":"wrong"}\r\n', b"-ERR 'Authorization Violation'")
 
 
@@ -170,9 +170,9 @@ async def test_thousands_of_empty_frames_take_several_turns(start_server: MakeSe
         b"GET / HTTP/1.1\r\nHost: localhost\r\nHost: a\r\nOrigin: http://a\r\n\r\n",
     ],
 )
-async def test_invalid_handshake_closes_the_connection(host: Host, data: bytes) -> None:
-    hosted = host(ws_port=0)
-    with socket.create_connection(("127.0.0.1", hosted.server.ws_port), TIMEOUT_S) as opened:
+async def test_invalid_handshake_closes_the_connection(start_server: MakeServer, data: bytes) -> None:
+    server = start_server(ws_port=0)
+    with socket.create_connection(("127.0.0.1", int(str(server.websocket_url).rpartition(":")[2])), TIMEOUT_S) as opened:
         opened.sendall(data)
         received = b""
         while part := opened.recv(65536):

@@ -9,6 +9,9 @@ import pytest
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
+# For property tests whose examples take long to generate. `make fuzz` still runs many.
+FEW_EXAMPLES = settings(max_examples=int(os.environ.get("MQ9_TEST_EXAMPLES", "40")))
+
 
 def seeds(fast: int, *, slow: int = 0, long: int = 0) -> list[object]:
     """Values for `parametrize`, from 0. Each number is the end of the seeds of that run."""

@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from mq9.errors import CODES
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.fuzz.requests import CONVERSATIONS, Request
+from tests.mailbox.leaps import leap
 
 REPLY_TIMEOUT_S = 10.0
 RANDOM = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow, HealthCheck.data_too_large])
@@ -77,7 +78,7 @@ def test_each_request_gets_one_reply(
     caplog.clear()
     client = node.client()
     requests = {publish(node, client, request): request for request in conversation}
-    node.advance(61)  # longer than any request can wait for messages
+    leap(node.loop, 70, steps=10)  # longer than any request can wait for messages
     replies = replies_on(node, client, set(requests))
     for reply_to, request in requests.items():
         assert reply_to in replies, f"no reply to {request}"
@@ -95,7 +96,7 @@ def test_request_without_reply_subject_gets_no_reply(node: InProcessBroker, conv
     client = node.client()
     for request in conversation:
         node.broker.on_command(client, b"$mq9.AI." + request.command, b"", request.header, request.body)
-    node.advance(61)
+    leap(node.loop, 70, steps=10)
     assert client.received == []
     client.close()
 

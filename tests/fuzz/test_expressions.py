@@ -11,6 +11,8 @@ from pathlib import Path
 from time import thread_time
 from typing import Any
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 CHARS = 250
 GROWTH = 16  # the second text is this many times as long: linear time grows by 16, quadratic time by 256
@@ -63,6 +65,7 @@ def _slow_input(apply: Apply, *, is_bytes: bool) -> str | None:
     return None
 
 
+@pytest.mark.slow
 def test_every_expression_takes_linear_time() -> None:
     slow: dict[str, str] = {}
     for path in sorted(path for package in ("mq9", "broker_node", "meta_service") for path in (ROOT / package).rglob("*.py")):

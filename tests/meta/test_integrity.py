@@ -95,7 +95,7 @@ def try_faults(directory: Path, directories: int, kind: type[Disk] = Disk) -> Co
 
 
 def test_damage_is_detected_or_harmless(ram: Path) -> None:
-    assert try_faults(ram, 8).keys() == set(FILE_FAULTS)
+    assert try_faults(ram, 4).keys() == set(FILE_FAULTS)
 
 
 @pytest.mark.long

@@ -39,6 +39,7 @@ def test_many_schedules_lose_no_acknowledged_record() -> None:
     "broken",
     ["forgets the added member", "shrinks early", "no compare", "any incarnation", "same disk id"],
 )
+@pytest.mark.slow
 def test_the_schedules_find_a_broken_rule(broken: str) -> None:
     with pytest.raises(RecordLost):
         run_many(400, broken)

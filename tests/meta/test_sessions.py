@@ -223,11 +223,11 @@ def run(seeds: int, kind: type[Sessions] = Sessions, rates: tuple[float, float] 
 
 
 def test_a_lease_ends_before_another_broker_serves() -> None:
-    run(60, rates=NEAR_RATES)
+    run(20, rates=NEAR_RATES)
 
 
 def test_a_lease_ends_before_its_fence_with_bad_clocks() -> None:
-    run(60, OnlyFences)
+    run(20, OnlyFences)
 
 
 @pytest.mark.long

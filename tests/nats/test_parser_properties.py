@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mq9.nats.frames import Frame
+from tests.fuzz.seeds import FEW_EXAMPLES
 from tests.nats import strategies
 from tests.nats.reading import cut, read
 from tests.nats.strategies import Piece
@@ -24,6 +25,7 @@ def test_frames_do_not_depend_on_chunks(pieces: list[Piece], positions: list[int
 
 
 @pytest.mark.fuzz
+@FEW_EXAMPLES
 @given(strategies.JUNK, POSITIONS)
 def test_result_for_random_bytes_does_not_depend_on_chunks(junk: bytes, positions: list[int]) -> None:
     """Fuzz target: the parser raises only ProtocolError, and the same one for all chunks."""
@@ -34,6 +36,7 @@ def test_result_for_random_bytes_does_not_depend_on_chunks(junk: bytes, position
 
 
 @pytest.mark.fuzz
+@FEW_EXAMPLES
 @given(strategies.CONVERSATIONS, st.integers(0, 1 << 30), st.integers(0, 255))
 def test_result_for_one_wrong_byte_does_not_depend_on_chunks(pieces: list[Piece], position: int, value: int) -> None:
     """Fuzz target: a valid stream with one changed byte."""

@@ -89,7 +89,7 @@ OpenStore = Callable[[], Store]  # opens the same store at every call
 
 
 def lmdb_opener(path: Path) -> OpenStore:
-    return lambda: LmdbStore(path / "data", sync=False, reserve_bytes=0)
+    return lambda: LmdbStore(path / "data", sync=False, reserve_bytes=0, ballast_bytes=0)
 
 
 def memory_opener() -> OpenStore:

@@ -21,6 +21,7 @@ from broker_node.registry.flatten import (
 from broker_node.registry.ranking import VECTORS_MAX, meaning_texts, query_texts
 from broker_node.registry.requests import parse_agent
 from mq9.errors import RequestError
+from tests.fuzz.seeds import FEW_EXAMPLES
 
 SKILL = {
     "id": "route",
@@ -197,6 +198,7 @@ JSON = st.recursive(
 
 
 @pytest.mark.fuzz
+@FEW_EXAMPLES
 @given(st.dictionaries(st.sampled_from(["payload", "agent_card", "skills", "tags", "description", "x"]), JSON))
 def test_flatten_accepts_any_json(body: dict[str, Any]) -> None:
     text = flatten("name", body)
@@ -206,6 +208,7 @@ def test_flatten_accepts_any_json(body: dict[str, Any]) -> None:
 
 
 @pytest.mark.fuzz
+@FEW_EXAMPLES
 @given(st.text())
 def test_query_texts_accepts_any_text(query: str) -> None:
     texts = query_texts(query)

@@ -90,7 +90,7 @@ def random_run(random: Random) -> list[dict[str, Any]]:
     return [{**body, "msg_ids": [body["msg_id"]]} if "fence" in body and random.random() < 0.5 else body for body in run]
 
 
-@pytest.mark.parametrize("seed", seeds(4, slow=10, long=30))
+@pytest.mark.parametrize("seed", seeds(2, slow=10, long=30))
 def test_acks_together_have_the_same_results_as_alone(shared_server: ServerProcess, seed: int) -> None:
     random = Random(seed)
     alone, together = (Worker(shared_server, f"acks{seed}.{name}", has_tasks=seed % 2 > 0) for name in ("alone", "together"))

@@ -211,7 +211,7 @@ def test_changes_of_the_key_limit_lose_no_message(seed: int) -> None:
     world.finish()
 
 
-@pytest.mark.parametrize("rate", [0.2, 3, 40])
+@pytest.mark.parametrize("rate", [pytest.param(0.2, marks=pytest.mark.slow), 3, 40])
 @pytest.mark.parametrize("seed", range(2))
 def test_the_rate_limit_holds_while_leaders_change(seed: int, rate: float) -> None:
     world = World(seed, rate_limit=rate)

@@ -84,8 +84,9 @@ class Traffic:
         return {(box, group): len(self.boxes[box] - ids) for (box, group), ids in self.acked.items()}
 
 
-def test_lag_is_the_number_of_unacknowledged_messages() -> None:
-    for seed in range(20):
+@pytest.mark.parametrize("seeds", [5, pytest.param(100, marks=pytest.mark.long)])
+def test_lag_is_the_number_of_unacknowledged_messages(seeds: int) -> None:
+    for seed in range(seeds):
         store = MemoryStore()
         broker = InProcessBroker(store=store)
         traffic = Traffic(broker.client(), seed)

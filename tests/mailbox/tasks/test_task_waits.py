@@ -60,7 +60,7 @@ def errors(*clients: InProcessClient) -> list[str]:
     return [json.loads(payload)["error"] for client in clients for _, _, payload in client.received]
 
 
-@pytest.mark.parametrize("connections", [1, 30])
+@pytest.mark.parametrize("connections", [1, pytest.param(30, marks=pytest.mark.slow)])
 def test_thousands_of_callers_get_their_replies(site: Site, connections: int) -> None:
     callers = [site.broker.client() for _ in range(connections)]
     for number in range(MANY):
