@@ -70,6 +70,9 @@ def test_a_process_closes_its_clients_for_the_check(server: ServerProcess) -> No
     client.expect_closed()
 
 
+@pytest.mark.skipif(
+    not {"protocols.kafka", "protocols.mqtt", "features.webhooks"}.issubset(FOLDERS), reason="the lists name classes of these"
+)
 def test_the_lists_name_attributes_that_exist() -> None:
     """Otherwise, a new name would end the check of its counter."""
     sources = [path.read_text() for package in ("broker_node", "mq9") for path in (ROOT / package).rglob("*.py")]
@@ -79,7 +82,5 @@ def test_the_lists_name_attributes_that_exist() -> None:
             classes[name] = classes.get(name, "") + body
     for holdings in (OF_REQUESTS, OF_CLIENTS, OF_SERVERS, OF_PARTITIONS):
         for kind, names in holdings.items():
-            if kind not in classes and not {"protocols.kafka", "protocols.mqtt", "features.webhooks"}.issubset(FOLDERS):
-                continue  # the class can belong to the missing folder
             for name in set(names.split()) - DERIVED.keys():
                 assert re.search(rf"(self\.|^    ){name}\b", classes[kind], re.MULTILINE), f"{kind}.{name}"
