@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from mq9.v1 import meta_pb2 as meta
 from tests.cluster import faults
 from tests.cluster.load import pause
 from tests.cluster.processes import Cluster
@@ -63,7 +64,14 @@ def read(client: RawClient, group: str = "g") -> list[str]:
     return [message["payload"] for message in answer["messages"]]
 
 
-async def delivered_by_paused_owner(cluster: Cluster, pause_s: float = faults.AFTER_SESSION_S) -> list[str]:
+async def end_session(cluster: Cluster, name: str) -> None:
+    """Fence a broker, as the meta service does at the end of a long session."""
+    async with cluster.client(30) as client:
+        (broker,) = (each for each in (await client.view()).brokers if each.id == name)
+        await client.leave(meta.LeaveRequest(node=name, incarnation=broker.incarnation))
+
+
+async def delivered_by_paused_owner(cluster: Cluster, *, has_long_session: bool = False) -> list[str]:
     """Pause the owner of a mailbox for longer than its session, and read all messages through another broker.
 
     Returns the messages that the owner then delivers for requests that arrived during the pause.
@@ -82,7 +90,9 @@ async def delivered_by_paused_owner(cluster: Cluster, pause_s: float = faults.AF
             each.sub(b"replies")
             each.flush()
         cluster.pause(owner)
-        await pause(pause_s)
+        await pause(faults.AFTER_SESSION_S)
+        if has_long_session:
+            await end_session(cluster, owner)
         with cluster.brokers[other].dial() as client:
             client.connect()
             assert len(await asyncio.to_thread(read, client)) == COUNT
@@ -106,7 +116,7 @@ async def test_paused_owner_delivers_nothing_again(tmp_path: Path) -> None:
 async def test_paused_owner_without_a_lease_is_detected(tmp_path: Path) -> None:
     # If such a broker loses its session while it starts, it does not notice it, and never joins the cluster.
     async with ClusterWithoutLeases(tmp_path, metas=1, meta_settings=LONG_SESSIONS) as cluster:
-        assert await delivered_by_paused_owner(cluster, 1.5 * LONG_SESSIONS["session_s"])
+        assert await delivered_by_paused_owner(cluster, has_long_session=True)
 
 
 async def lost_with_the_owner(cluster: Cluster) -> tuple[int, list[str]]:
@@ -136,6 +146,7 @@ async def lost_with_the_owner(cluster: Cluster) -> tuple[int, list[str]]:
     cluster.wipe(owner)
     cluster.kill(*others)  # otherwise they could still receive the messages that are in their sockets
     cluster.start(*others)
+    await end_session(cluster, owner)
     await cluster.settled(replicas=2)
     with cluster.brokers[others[0]].dial() as client:
         client.connect()
