@@ -32,7 +32,7 @@ def _expressions(module: str, text: str) -> Iterator[tuple[str, Apply, bool]]:
     """The name of each expression of a module, the methods that the module may use, and whether it reads bytes."""
     for name, value in vars(import_module(module)).items():
         pattern = getattr(value, "__self__", value)  # some constants are a method of the expression, for example `search`
-        if isinstance(pattern, re.Pattern):
+        if isinstance(pattern, re.Pattern) and re.search(rf"(?m)^{name}\b", text):  # not an imported one
             methods = (
                 [value] if pattern is not value else [pattern.findall, *([pattern.fullmatch] if ".fullmatch(" in text else [])]
             )
