@@ -15,6 +15,7 @@ import heapq
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -218,7 +219,7 @@ class LagReporter:
         """Visit all groups of all served slots. Yields how many rows each step has read."""
         self._lags = []
         self._sums = Backlog()
-        for start, stop in _ranges(self._served):
+        for start, stop in _ranges(tuple(self._served)):
             yield from self._scan(Table.GROUP, start, stop, self._visit)
             yield from self._scan(Table.TASK_ORDER, start, stop, self._count_task)
         yield from self._count_leased()
@@ -371,7 +372,8 @@ class LagReporter:
         return ranges
 
 
-def _ranges(slots: Iterable[int]) -> list[tuple[bytes, bytes]]:
+@lru_cache(maxsize=8)  # each round needs them, and the slots of a broker rarely change
+def _ranges(slots: tuple[int, ...]) -> list[tuple[bytes, bytes]]:
     """(start, stop) of the rows of all slots. Neighbouring slots share a range, which saves lookups."""
     ranges: list[tuple[bytes, bytes]] = []
     for start, stop in map(slot_range, sorted(slots)):
