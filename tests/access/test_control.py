@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import urllib.request
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ import pytest
 from mq9.access import operator_key
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
+from tests.broker.rig import Rig
 from tests.cli.conftest import COMMAND, TIMEOUT_S, environment
 from tests.conftest import MakeServer
 from tests.support.issuer import Issuer
@@ -264,9 +265,14 @@ def test_connection_ends_when_the_access_token_expires(start_server: MakeServer,
     assert server.raw(auth_token=issuer.token("planner", valid_s=5)).expect_closed() == []
 
 
-def test_subscription_ends_with_its_grant(start_server: MakeServer, document: Path) -> None:
-    end = datetime.now(UTC) + timedelta(seconds=2)
-    document.write_text(f"anyone may subscribe talk until={end.isoformat()}\n")
-    client = start_server(access_file=str(document), ping_interval_s=1000).raw()
-    client.send(b"SUB talk 1\r\n")
-    assert b"Permissions Violation for Subscription" in client.expect(b"-ERR").payload
+def test_subscription_ends_with_its_grant() -> None:
+    rig = Rig(embedding="none")
+    end = datetime.fromtimestamp(rig.clock.real_ms() / 1000 + 2, UTC)
+    rig.broker.access.load(f"anyone may subscribe talk until={end.isoformat()}\n")
+    rig.feed(b"CONNECT {}\r\nSUB talk 1\r\n")
+    for has_ended in (False, True):
+        rig.clock.advance(1.5)
+        rig.manager.sweep()
+        rig.loop.run()
+        assert (b"Permissions Violation for Subscription" in rig.wire.flushed) is has_ended
+    rig.finish()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,6 +20,7 @@ from mq9.access.principal import Credentials
 from mq9.client.credentials import signed_fields
 from mq9.errors import Mq9Error
 from mq9.nats.seeds import encoded
+from tests.broker.rig import Rig
 from tests.cli.conftest import COMMAND, environment
 from tests.cli.test_nats_credentials import CREDS, KEY, NKEY, SEED
 from tests.cluster.processes import Cluster
@@ -92,11 +94,25 @@ def test_a_key_of_another_type_is_no_user(kind: int) -> None:
 def test_nkey_with_other_credentials(server: ServerProcess) -> None:
     """An unknown key does not count: many people have one for other servers in the environment of their programs."""
     key, password, unknown = {"auth_token": API_KEY}, {"user": "chef", "pass": "a secret"}, {"nkey": key_of(20)}
-    wrong = [begin(server, key, nonce="another"), begin(server, password, nonce="another"), begin(server, unknown)]
     assert [user(begin(server, fields)) for fields in (key, password, {"auth_token": "wrong"})] == ["anna"] * 3
     assert user(begin(server, unknown | key)) == "planner"
     assert user(begin(server, unknown | password)) == "chef"
-    assert {user(client) for client in wrong} == {""}
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"auth_token": API_KEY}, {"user": "chef", "pass": "a secret"}, {"nkey": key_of(20)}],
+    ids=["key", "password", "unknown"],
+)
+def test_nothing_repairs_a_wrong_signature(fields: dict[str, str], document: Path) -> None:
+    """With the test clock, because a network gets only one such error in a second."""
+    rig = Rig(access_file=str(document), token=TOKEN, embedding="none")
+    nonce = json.loads(rig.wire.flushed.removeprefix(b"INFO "))["nonce"] if "nkey" in fields else "another"
+    sig = base64.b64encode(KEY.sign(nonce.encode())).decode()
+    rig.feed(b"CONNECT %b\r\nPING\r\n" % json.dumps({"nkey": NKEY, "sig": sig, **fields}).encode())
+    rig.clock.advance(1.5)
+    rig.manager.sweep()
+    assert rig.finish().endswith(b"-ERR 'Authorization Violation'\r\n")
 
 
 def test_connection_ends_with_its_key(server: ServerProcess) -> None:

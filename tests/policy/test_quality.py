@@ -14,8 +14,9 @@ from broker_node.access.injection import InjectionModel, pieces
 FALSE_ALARMS_MAX = {"card": 0.002, "iban": 0, "secret": 0, "email": 0}
 
 
-def test_every_form_is_found_in_every_place() -> None:
-    found = policy.recall(policy.ROUNDS)
+@pytest.mark.parametrize("rounds", [20, pytest.param(policy.ROUNDS, marks=pytest.mark.slow)])
+def test_every_form_is_found_in_every_place(rounds: int) -> None:
+    found = policy.recall(rounds)
     missed = {name for name in found.texts if found.share(name) < 1}
     assert missed == {"secret", f"secret: {values.UNMARKED}"}
 

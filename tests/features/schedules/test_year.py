@@ -152,8 +152,8 @@ class Year:
 @pytest.mark.parametrize(
     ("seed", "expressions"),
     [
-        pytest.param(0, EXPRESSIONS, id="0"),
-        *(pytest.param(seed, EXPRESSIONS, id=str(seed), marks=pytest.mark.slow) for seed in (1, 2)),
+        pytest.param(0, EXPRESSIONS[1:2], id="weekly"),
+        *(pytest.param(seed, EXPRESSIONS, id=str(seed), marks=pytest.mark.slow) for seed in (0, 1, 2)),
         pytest.param(3, EXPRESSIONS + FREQUENT, id="3", marks=pytest.mark.long),
     ],
 )

@@ -17,7 +17,7 @@ def is_waiting(box: Box) -> bool:
     return bool(find_work(partition.mailboxes.find(b"box", None), partition.groups, partition.fetcher.taker.fair).waiting)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(4), *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 12)]])
 def test_work_waits_when_a_fetch_gets_it(seed: int) -> None:
     chance, box = random.Random(seed), Box()
     box.update(key_limit=1 + seed % 2, rate_limit=(0, 0, 0.5)[seed % 3], ack_wait=3600)

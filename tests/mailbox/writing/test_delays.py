@@ -112,7 +112,7 @@ class Model:
                 assert task.get("due_ms") == (None if each.is_canceled or each.name in due else each.due_ms)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("make", [OneBroker, Cluster])
 def test_model(make: type[World], seed: int) -> None:
     model = Model(make(), seed)

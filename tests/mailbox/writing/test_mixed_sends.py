@@ -68,8 +68,10 @@ def results(seed: int, store: Store, brokers: str, *, is_together: bool = True) 
     return found
 
 
-@pytest.mark.parametrize("brokers", ["", "a", "abc"], ids=["single", "many partitions", "many brokers"])
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize(
+    ("seed", "brokers"),  # without names: a single server; with one: its partitions. An odd seed has access control
+    [(2, ""), (1, "abc"), *[pytest.param(*each, marks=pytest.mark.slow) for each in ((1, ""), (1, "a"), (2, "a"), (2, "abc"))]],
+)
 def test_all_ways_have_the_same_results(seed: int, brokers: str, tmp_path: Path) -> None:
     """C stages no messages for a store in memory, whose ids also have other rows."""
     in_c = results(seed, LmdbStore(tmp_path / "runs", sync=False), brokers)
