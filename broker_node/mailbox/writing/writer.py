@@ -237,9 +237,8 @@ class MessageWriter:
         """
         options, header = new.options, new.header
         tier, expires_ms = options.tier, options.ttl_ms and now_ms - age_ms + options.ttl_ms
-        message = StoredMessage(
-            max(mailbox.last_ms, now_ms), expires_ms, header, options.key, options.tags, new.reply, new.payload
-        )
+        fields = max(mailbox.last_ms, now_ms), expires_ms, header, options.key, options.tags, new.reply, new.payload
+        message = tuple.__new__(StoredMessage, fields)  # in half of the time of its constructor
         has_lines = header and _names_storage_or_key(header)
         if has_lines and is_for_archive(header):
             self._keep(mailbox)
@@ -249,7 +248,7 @@ class MessageWriter:
         record = pack_message(row_key, message)
         size = len(record)
         batch = mailbox.backend.commit.batch
-        batch.tables[Table.MESSAGE][row_key] = record
+        batch.tables[_MESSAGE][row_key] = record
         batch.bytes_staged += size
         if has_lines and (digest := digest_in(header)) and self.mailboxes.owner.feature_level >= FAIR_KEYS:
             stage_key(mailbox, tier, msg_id, digest)
