@@ -92,7 +92,7 @@ def rendered(values: Manifest, *arguments: str, release: str = "box", namespace:
         HELM, "template", release, str(CHART), "--namespace", namespace, "--values", "-", *arguments, stdin=json.dumps(values)
     )
     run(CHECK, "manifests", stdin=text)
-    return [document for document in yaml.safe_load_all(text) if document]
+    return [document for document in yaml.load_all(text, yaml.CSafeLoader) if document]
 
 
 def of_kind(manifests: Sequence[Manifest], kind: str, component: str = "") -> list[Manifest]:
