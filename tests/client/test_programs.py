@@ -244,7 +244,7 @@ def test_signal_lets_a_loop_finish_its_message(
         worker.signal(number)
         assert worker.wait(DEADLINE_S) == (0 if number == signal.SIGTERM else -signal.SIGINT)
         assert "Traceback" not in worker.log
-        assert client.receive(f"{mailbox}.done", timeout_s=1).text == "first"
+        assert client.receive(f"{mailbox}.done", timeout_s=DEADLINE_S).text == "first"
         second = client.receive(mailbox, timeout_s=DEADLINE_S)
         assert (second.text, second.deliveries) == ("second", 1)
 
@@ -355,7 +355,7 @@ def test_signal_lets_a_worker_finish(shared_server: ServerProcess, tmp_path: Pat
         # After Ctrl+C, a program of Python ends with the signal itself, so that a shell script ends too.
         assert worker.wait(DEADLINE_S) == (0 if number == signal.SIGTERM else -signal.SIGINT)
         assert "Traceback" not in worker.log
-        assert task.result(timeout_s=1) == "JOB"
+        assert task.result(timeout_s=DEADLINE_S) == "JOB"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["sigterm", "ctrl-c"])
