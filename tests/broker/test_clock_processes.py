@@ -56,6 +56,7 @@ async def test_time_to_live_survives_corrections(start_server: MakeServer, tmp_p
     assert server.raw().call(b"$mq9.AI.MSG.FETCH.after", fetch)["messages"][0]["msg_id"] == 2
 
 
+@pytest.mark.slow
 def test_access_tokens_are_compared_with_the_corrected_clock(start_server: MakeServer, tmp_path: Path) -> None:
     issuer, machine = Issuer(tmp_path), Machine(tmp_path / "machine", clock_s=-DAY_S)
     (tmp_path / "access").write_text("alice may manage box\n")

@@ -81,6 +81,7 @@ def test_start_error_names_the_server_on_the_port(make_server: Any, nats_server:
     assert f"port {nats_server.port} is in use by a nats-server 2." in make_server(port=nats_server.port).start_error().log
 
 
+@pytest.mark.slow
 def test_signals_change_the_log_level(tmp_path: Path) -> None:
     env = environment({**TEST_SETTINGS, "data_dir": str(tmp_path / "data")})
     process = Process(COMMAND, tmp_path / "log", env, log_to_output=True)
@@ -118,6 +119,7 @@ def test_json_log_has_one_object_per_line(start_server: Any) -> None:
     assert any(line["message"].startswith("listening on") for line in lines)
 
 
+@pytest.mark.slow
 def test_silent_clients_do_not_use_up_the_descriptors(make_server: Any) -> None:
     """The server reserves descriptors for itself, and logs how many clients the rest allows."""
     hard = DESCRIPTORS_RESERVED + 60

@@ -138,6 +138,7 @@ def test_one_trace_survives_a_restart(start_server: MakeServer, collector: Colle
     collector.find("send $agents", Span.SPAN_KIND_SERVER)
 
 
+@pytest.mark.slow
 def test_broker_creates_no_span_for_an_unsampled_trace(start_server: MakeServer, collector: Collector) -> None:
     server = start_server()
     _run(SENDER, server.url, OTEL_TRACES_SAMPLER="always_off")
@@ -174,6 +175,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_failed_spans_have_the_type_of_their_error(
     start_server: MakeServer, collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:

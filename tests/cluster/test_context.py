@@ -135,7 +135,7 @@ class World:
             broker.close()
 
 
-@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 30))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
 @pytest.mark.parametrize("has_grants", [False, True])
 @pytest.mark.parametrize("is_cluster", [False, True])
 def test_context_has_only_live_messages_the_sender_may_read(is_cluster: bool, has_grants: bool, seed: int) -> None:

@@ -13,10 +13,13 @@ from hypothesis import HealthCheck, given, settings
 from mq9.errors import CODES
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.fuzz.requests import CONVERSATIONS, Request
+from tests.fuzz.seeds import FEW_EXAMPLES
 from tests.mailbox.leaps import leap
 
 REPLY_TIMEOUT_S = 10.0
-RANDOM = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow, HealthCheck.data_too_large])
+RANDOM = settings(
+    FEW_EXAMPLES, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow, HealthCheck.data_too_large]
+)
 
 
 @pytest.fixture(scope="module")

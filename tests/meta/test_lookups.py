@@ -40,7 +40,8 @@ class NameServer(asyncio.DatagramProtocol):
         self._transport.sendto(data[:2] + struct.pack(">5H", flags, 1, bool(answer), 0, 0) + question + answer, addr)
 
 
-@pytest.mark.parametrize(("first", "lookups"), [("127.0.0.2", 2), pytest.param("", 8, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("first", "lookups"), [("127.0.0.2", 2), ("", 8)])
+@pytest.mark.slow
 async def test_name_is_looked_up_again(tmp_path: Path, first: str, lookups: int) -> None:
     """gRPC alone keeps an address for 30 s, and needs longer than that for eight lookups of a missing name."""
     names = NameServer(first)

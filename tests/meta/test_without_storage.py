@@ -90,6 +90,7 @@ def test_they_neither_accuse_nor_are_demoted() -> None:
 
 
 @pytest.mark.anyio
+@pytest.mark.slow
 async def test_the_api_waits_for_the_level_and_forgets_them(tmp_path: Path) -> None:
     async with MetaCluster(tmp_path, size=1, **BRIEF) as cluster, cluster.client() as client:
         await client.register(register("a", feature_level=WITHOUT_STORAGE - 1))

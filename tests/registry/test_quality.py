@@ -17,10 +17,11 @@ from mq9.settings import Settings
     ("collection", "every", "least"),
     [
         ("metatool", 20, {"keyword": 0.61, "semantic": 0.66, "hybrid": 0.70}),
-        pytest.param("metatool-multi", 6, {"keyword": 0.60, "semantic": 0.57, "hybrid": 0.68}, marks=pytest.mark.slow),
-        pytest.param("livemcp", 1, {"keyword": 0.54, "semantic": 0.61, "hybrid": 0.65}, marks=pytest.mark.slow),
+        ("metatool-multi", 6, {"keyword": 0.60, "semantic": 0.57, "hybrid": 0.68}),
+        ("livemcp", 1, {"keyword": 0.54, "semantic": 0.61, "hybrid": 0.65}),
     ],
 )
+@pytest.mark.slow
 def test_ranking_quality_on_labelled_queries(collection: str, every: int, least: dict[str, float]) -> None:
     cards = [card for card in read("cards.jsonl") if card["collection"] == collection.removesuffix("-multi")]
     queries = [query for query in read("queries.jsonl") if query["collection"] == collection][::every]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import threading
+from functools import partial
 
 import hypothesis
 import pytest
@@ -152,7 +154,9 @@ def test_used_bytes_grow_with_data_and_shrink_with_deletes(store: Store) -> None
     assert store.stat().used_bytes < before + 100_000
 
 
-def test_other_threads_see_complete_batches(store: Store) -> None:
+def test_other_threads_see_complete_batches(store: Store, request: pytest.FixtureRequest) -> None:
+    request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
+    sys.setswitchinterval(0.0001)  # otherwise the writer can wait 5 ms for the reader after each row
     done = threading.Event()
     torn: list[object] = []
 
