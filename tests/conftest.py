@@ -38,7 +38,7 @@ from tests.support.idle_fixture import idle_brokers, pytest_runtest_call_until_i
 from tests.support.leftovers import pytest_runtest_makereport, pytest_runtest_protocol  # noqa: F401  # hooks of every test
 from tests.support.nats_server import NatsServer
 from tests.support.process import Process, end_processes, running_processes
-from tests.support.selection import is_default_selection, pytest_ignore_collect  # noqa: F401  # a hook
+from tests.support.selection import pytest_ignore_collect  # noqa: F401  # a hook
 from tests.support.server import AGENT_KEY, ServerProcess, environment
 
 MakeServer = Callable[..., ServerProcess]
@@ -108,9 +108,9 @@ def pytest_runtest_teardown() -> Generator[None, object, object]:
     return (yield from _extend_time_limit())
 
 
-def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """More processes than processors, because many tests wait for servers. Most slow tests start several busy servers."""
-    return (os.cpu_count() or 1) + (2 if is_default_selection(config) else 1)
+def pytest_xdist_auto_num_workers() -> int:
+    """More processes than processors, because many tests wait for servers."""
+    return (os.cpu_count() or 1) + 2
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

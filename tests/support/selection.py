@@ -13,14 +13,9 @@ _MARKED_FOLDERS: Final = {Path(__file__).parents[1] / name for name in ("contain
 _MARKED_MODULE: Final = re.compile(rb"^pytestmark = (?!.* if ).*pytest\.mark\.(slow|long|heavy)\b", re.MULTILINE)
 
 
-def is_default_selection(config: pytest.Config) -> bool:
-    """Whether the marks of pyproject.toml select the tests."""
-    return config.getoption("markexpr") in config.getini("addopts")
-
-
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """None lets pytest decide."""
-    if not is_default_selection(config):
+    if config.getoption("markexpr") not in config.getini("addopts"):  # another selection than that of pyproject.toml
         return None
     if collection_path.match("test_*.py"):
         return bool(_MARKED_MODULE.search(collection_path.read_bytes())) or None
