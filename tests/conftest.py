@@ -17,6 +17,7 @@ servers must exit with 0, without a traceback in their logs, and all its brokers
 from __future__ import annotations
 
 import asyncio
+import atexit
 import gc
 import os
 import signal
@@ -61,6 +62,7 @@ hypothesis.settings.load_profile("mq9")
 
 # With the default of 700 new objects, garbage collections take a fifth of the time of imports, and a tenth in tests.
 gc.set_threshold(20_000, 5, 5)
+atexit.register(gc.freeze)  # pytest has collected the garbage; Python would examine all other objects several times
 
 os.environ["MQ9_AGENT_KEY"] = AGENT_KEY
 
