@@ -15,6 +15,7 @@ import pytest
 
 T = TypeVar("T")
 TIMEOUT_S = 20
+_NO_PAUSES = {"fetch.wait.max.ms": 20}  # a commit, and the end of a client, wait for its last fetch
 
 
 class KafkaReader(Protocol):
@@ -45,7 +46,13 @@ class ConfluentReader:
     """confluent-kafka, which uses librdkafka, like kcat and the clients of many languages."""
 
     def __init__(self, address: str, **options: Any) -> None:
-        self.options = {"bootstrap.servers": address, "group.id": "unused", "auto.offset.reset": "earliest", **options}
+        self.options = {
+            "bootstrap.servers": address,
+            "group.id": "unused",
+            "auto.offset.reset": "earliest",
+            **_NO_PAUSES,
+            **options,
+        }
 
     def _consumer(self, **options: Any) -> confluent_kafka.Consumer:
         return confluent_kafka.Consumer({**self.options, "enable.auto.commit": False, **options})
@@ -277,8 +284,7 @@ READERS: list[type[KafkaReader]] = [ConfluentReader, KafkaPythonReader, Aiokafka
 leaves_sockets = [
     pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning"), pytest.mark.usefixtures("collect_garbage"),
 ]  # fmt: skip
-every_client = pytest.mark.parametrize("kind", READERS, ids=lambda kind: kind.__name__)
-# The same for tests that need seconds: `make test` runs them with one client, and `make slow` with the others.
+# `make test` runs these tests with one client, and `make slow` with the others.
 each_client_slowly = pytest.mark.parametrize(
     "kind",
     [pytest.param(kind, id=kind.__name__, marks=[pytest.mark.slow] if index else []) for index, kind in enumerate(READERS)],

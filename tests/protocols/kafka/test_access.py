@@ -77,6 +77,7 @@ def test_group_belongs_to_its_user(site: Site) -> None:
     assert site.reader("token", site.key).consume_all(["orders.in"], "analysts", 1) == [b"hello"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [KafkaPythonReader, AiokafkaReader], ids=lambda kind: kind.__name__)
 def test_clients_in_python_log_in(site: Site, kind: type[KafkaReader]) -> None:
     options = {"sasl_mechanism": "PLAIN", "sasl_plain_username": "anna", "sasl_plain_password": PASSWORD}

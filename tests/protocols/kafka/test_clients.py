@@ -12,7 +12,7 @@ from confluent_kafka import Consumer
 
 import mq9
 from tests.conftest import MakeServer
-from tests.protocols.kafka.clients import ConfluentReader, KafkaReader, each_client_slowly, every_client, leaves_sockets
+from tests.protocols.kafka.clients import ConfluentReader, KafkaReader, each_client_slowly, leaves_sockets
 from tests.support.machine import Machine
 from tests.support.server import ServerProcess
 
@@ -45,7 +45,7 @@ def test_client_reads_a_mailbox(kind: type[KafkaReader], start_server: MakeServe
     assert reader.consume("orders.in", "others", 1) == [b"one"]
 
 
-@every_client
+@each_client_slowly
 def test_client_reaches_the_end_behind_deleted_messages(kind: type[KafkaReader], shared_kafka: ServerProcess) -> None:
     box = f"deleted.{kind.__name__.lower()}"
     with mq9.connect_sync(shared_kafka.url) as client:

@@ -33,6 +33,7 @@ def run(*command: str) -> list[str]:
     return done.stdout.splitlines()
 
 
+@pytest.mark.slow
 def test_kcat_lists_and_reads(shared_kafka: ServerProcess) -> None:
     if shutil.which("kcat") is None:
         pytest.skip("kcat is not installed (Debian: kcat)")

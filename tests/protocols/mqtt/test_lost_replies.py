@@ -229,7 +229,7 @@ def repair(site: Site) -> None:
         site.connect("c")
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 3)) for seed in range(20)])
 def test_messages_arrive_once_and_in_order(site: Site, seed: int) -> None:
     chance = random.Random(seed)
     for _ in range(4):
