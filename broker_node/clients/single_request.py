@@ -1,7 +1,7 @@
 """One request of a program that has no NATS connection, for example one that uses HTTP.
 
 The request passes through an ordinary connection, except that its socket is in memory. So logins, grants, quotas, limits and the
-audit log need no code here.
+audit log need no code here. A `Port` begins after the login, and does not count as a connection.
 """
 
 from __future__ import annotations

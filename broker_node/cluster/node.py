@@ -1,6 +1,6 @@
 """A broker that is a member of a cluster: builds the components, starts and stops them, and passes events between them.
 
-broker = Broker(settings, clock, hooks, make_cluster=lambda broker: ClusterNode(broker, events).router)
+broker = FullBroker(settings, clock, hooks, make_cluster=lambda broker: ClusterNode(broker, events).router)
 await node.start(port, ...)        # accepts links of other brokers, registers, receives the state of the cluster
 ...
 broker.close()                     # closes partitions, commits, closes the store

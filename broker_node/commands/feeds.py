@@ -1,4 +1,4 @@
-"""The FETCH with which the broker of an MQTT client reads a mailbox for it: see broker_node/protocols/mqtt/feeds.py.
+"""The FETCH with which a `Reader` (port.py) reads a mailbox for the client of a protocol.
 
 It is an MSG.FETCH for grants, routing and the audit log. But it selects priorities, it can wait without a deadline, and its lease
 lasts as long as possible. No NATS client can send it, because its subject does not begin with `$mq9.AI.`.
@@ -34,6 +34,14 @@ class FeedFetch(msgspec.Struct, omit_defaults=True):
     waits: bool = False
     after: tuple[int, ...] = (0,) * TIERS  # without a group: the last id of each tier that the client has
     stamp: tuple[int, ...] = ()  # of the connection, if the group belongs to its session
+
+
+class FeedRequest(Request):
+    """The request at the broker of the client. If the mailbox is here too, the messages are in `found` and not in the reply."""
+
+    __slots__ = ("found",)
+
+    found: list[Fetched]
 
 
 _decoder: Final = msgspec.json.Decoder(FeedFetch)
@@ -79,4 +87,9 @@ def _on_fetched(request: Request, body: FeedFetch, failure: Mq9Error | None, mes
         request.event = None  # the broker has looked for messages, and the client has done nothing
     elif request.event is not None:
         request.event.set_messages(messages)
-    request.respond(msgspec.msgpack.encode(shifted(messages, request.partition.clock.shift_ms)), FOUND)
+    messages = shifted(messages, request.partition.clock.shift_ms)
+    if isinstance(request, FeedRequest):
+        request.found += messages
+        request.respond(b"", FOUND)
+    else:
+        request.respond(msgspec.msgpack.encode(messages), FOUND)

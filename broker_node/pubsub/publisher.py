@@ -2,21 +2,74 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol
+from zlib import crc32
+
+import msgspec
 
 from broker_node.client import Client
 from broker_node.pubsub.router import CoreRouter
+from mq9.errors import Mq9Error, RequestError
 from mq9.nats.frames import Publish
+from mq9.protocol.headers import with_lines
+
+Done = Callable[[Mq9Error | None], None]
+
+
+class Terms(msgspec.Struct):
+    """How a publication differs from that of a NATS client. A subclass can have more fields for the sink of its extension."""
+
+    done: Done | None = None  # is called when all copies are durable
+    once_id: bytes = b""  # with it, a sink recognises a repetition
+    path: Sequence[bytes] = ()  # the stores that have passed the message on, the publisher last: a sink must end a loop
+    deliver: Callable[[Publish], object] | None = None  # another way to the subscribers
+
+    def header_with_id(self, message: Publish, name: bytes) -> bytes:
+        """The header with `once_id` under this name. An id that the client has written comes first, and counts."""
+        if not self.once_id:
+            return message.header
+        return with_lines(message.header, b"%b: %b%08x\r\n" % (name, self.once_id, crc32(message.subject)))
+
+
+class Confirmation:
+    """The changes that one publication causes. `done` gets the most important failure when all have ended.
+
+    A RequestError is the least important one, because a protocol may confirm what no retry can store.
+    """
+
+    __slots__ = ("_done", "_failure", "_left")
+
+    def __init__(self, count: int, done: Done) -> None:
+        self._left, self._done = count, done
+        self._failure: Mq9Error | None = None
+
+    def on_part(self, failure: Mq9Error | None) -> None:
+        if failure is not None and (self._failure is None or not isinstance(failure, RequestError)):
+            self._failure = failure
+        self._left -= 1
+        if not self._left:
+            self._done(self._failure)
+
+
+class Barrier(Protocol):
+    """In a cluster, a broker may not know all subjects of the sinks. Then it must not confirm a publication."""
+
+    @property
+    def is_current(self) -> bool: ...
+
+    def hold(self, message: Publish, then: Done) -> None:
+        """Call `then` when it knows them, or with an error. The calls keep their order."""
 
 
 class Sink(Protocol):
     """Stores the publications of some subjects. No method raises."""
 
+    has_replies: bool  # it replies to each message that it takes; otherwise it counts as a subscriber
+
     def wants(self, subject: bytes) -> bool:
         """Whether it may store a message with this subject."""
-
-    def replies_to(self, subject: bytes) -> bool:
-        """Whether it replies to each message with this subject."""
 
     def take(self, client: Client, message: Publish) -> bool:
         """Returns whether it has taken the message. The subject can be invalid."""
@@ -24,29 +77,57 @@ class Sink(Protocol):
     def take_run(self, client: Client, run: list[Publish]) -> bool:
         """`take` for many messages with one subject."""
 
+    def store(self, client: Client, message: Publish, terms: Terms, done: Done | None) -> None:
+        """`take` without a reply to the client. It calls `done` also if it does not want the message."""
+
 
 class Publisher:
     """`sinks` has only those with subjects, so an extension that is not in use costs a publication nothing."""
 
-    __slots__ = ("_core", "sinks")
+    __slots__ = ("_core", "barrier", "sinks")
 
     def __init__(self, core: CoreRouter) -> None:
         self._core = core
         self.sinks: tuple[Sink, ...] = ()
+        self.barrier: Barrier | None = None
 
     def use(self, sink: Sink, has_subjects: bool) -> None:
-        """Add or remove a sink."""
+        """Add or remove a sink. Those with replies are last, so that a reply does not overtake the other copies."""
         if has_subjects != (sink in self.sinks):
-            self.sinks = (*self.sinks, sink) if has_subjects else tuple(each for each in self.sinks if each is not sink)
+            sinks = (*self.sinks, sink) if has_subjects else (each for each in self.sinks if each is not sink)
+            self.sinks = tuple(sorted(sinks, key=lambda each: each.has_replies))
 
-    def publish(self, client: Client, message: Publish, wants_echo: bool) -> tuple[int, bool]:
-        """Pass on a permitted message. Returns the number of subscribers or INVALID_SUBJECT, and whether a sink has taken it."""
-        exclude = None if wants_echo else client
-        receivers = self._core.publish(message.subject, message.reply, message.header, message.payload, exclude)
-        is_taken = False
+    def publish(self, client: Client, message: Publish, wants_echo: bool, terms: Terms | None = None) -> tuple[int, bool]:
+        """Pass on a permitted message. Returns the number of subscribers or INVALID_SUBJECT, and whether a sink replies."""
+        if terms is None or terms.deliver is None:
+            count = self._core.publish(
+                message.subject, message.reply, message.header, message.payload, None if wants_echo else client
+            )
+        else:
+            count = bool(terms.deliver(message))
+        has_reply = False
+        if terms is None:
+            for sink in self.sinks:
+                if sink.take(client, message):
+                    has_reply = sink.has_replies
+                    count += not has_reply
+        elif terms.done is None:
+            for sink in self.sinks:
+                sink.store(client, message, terms, None)
+        elif self.barrier is None or self.barrier.is_current:
+            self._store(client, message, terms, terms.done, None)
+        else:
+            self.barrier.hold(message, partial(self._store, client, message, terms, terms.done))
+        return count, has_reply
+
+    def _store(self, client: Client, message: Publish, terms: Terms, done: Done, failure: Mq9Error | None) -> None:
+        if failure is not None or not self.sinks:
+            done(failure)
+            return
+        if len(self.sinks) > 1:
+            done = Confirmation(len(self.sinks), done).on_part
         for sink in self.sinks:
-            is_taken |= sink.take(client, message)
-        return receivers, is_taken
+            sink.store(client, message, terms, done)
 
     def takes_run(self, subject: bytes) -> bool:
         """Whether `publish_run` can pass on consecutive messages with this subject."""
@@ -55,13 +136,13 @@ class Publisher:
         return self._core.takes_run(subject)
 
     def publish_run(self, client: Client, run: list[Publish], wants_echo: bool) -> bool:
-        """`publish` for many messages with one subject. Returns whether a sink has taken them."""
+        """`publish` for many messages with one subject. Returns whether a sink replies."""
         self._core.publish_run(run, None if wants_echo else client)
-        is_taken = False
+        has_reply = False
         for sink in self.sinks:
-            is_taken |= sink.take_run(client, run)
-        return is_taken
+            has_reply |= sink.take_run(client, run) and sink.has_replies
+        return has_reply
 
     def has_reply(self, subject: bytes) -> bool:
         """Whether a sink replies to a publication with this subject."""
-        return any(sink.replies_to(subject) for sink in self.sinks)
+        return any(sink.has_replies and sink.wants(subject) for sink in self.sinks)

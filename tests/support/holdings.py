@@ -107,7 +107,7 @@ OF_CLIENTS: Final[Holdings] = {
     "Federation": "_accepted",
     "Link": "_waiting _serving_bytes",
     "Peer": "_calls",
-    "Visitor": "_waiting",
+    "Port": "_expected _sends _subscriptions",
 }
 
 # The same, but only in a server: tests without sockets add subscriptions that belong to no connection.

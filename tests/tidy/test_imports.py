@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import sys
+from collections.abc import Iterator
 from functools import cache
 from typing import Final
 
@@ -32,7 +34,7 @@ LAYERS: Final = {
     "broker_node.mailbox": "sortedcontainers",
     "broker_node.v1": "",
     "broker_node.commands broker_node.partition broker_node.broker broker_node.extension broker_node.standalone "
-    "broker_node.cluster_interface": "",
+    "broker_node.cluster_interface broker_node.port": "",
     "broker_node.clients": "websockets",
     "broker_node.cluster": "anyio google grpc h2",
     "broker_node.monitor broker_node.server_extension": "aiohttp prometheus_client",
@@ -124,6 +126,62 @@ def test_only_the_list_names_extensions() -> None:
     assert folders == set(FOLDERS)
     top = [(source, module) for source, module in _imports() if source.rpartition(".")[0] == "broker_node"]
     assert not [(source, module) for source, module in top if _is_within(module, *EXTENSIONS)]
+
+
+def _bypasses(tree: ast.Module) -> Iterator[str]:
+    """What the code does that is reserved for the core: see broker_node/port.py."""
+    nodes = list(ast.walk(tree))
+    imported = [
+        each for node in nodes if isinstance(node, ast.ImportFrom) and _is_of_core(node.module or "") for each in node.names
+    ]
+    names = {each.asname or each.name: each.name for each in imported}
+    for node in nodes:
+        match node:
+            case ast.Call(func=ast.Name(id=name)) if _is_built_by_core(names.get(name, "")):
+                yield f"builds a {names[name]}"
+            case ast.ClassDef(bases=bases):
+                kinds = [names.get(ast.unparse(base), "") for base in bases]
+                yield from (f"extends {kind}" for kind in kinds if kind == "Port" or _is_built_by_core(kind))
+            case ast.FunctionDef(name="reply_to_sends"):  # every `Client` has it
+                yield "imitates a client"
+            case ast.Attribute(attr="is_admitted" | "on_command" | "on_run" as name):
+                yield f"uses {name}"
+
+
+def _is_of_core(module: str) -> bool:
+    return _is_within(module, "broker_node") and not _is_within(module, *EXTENSIONS)
+
+
+def _is_built_by_core(name: str) -> bool:
+    return name.endswith(("Request", "Client")) and name != "InternalRequest"  # that one is between brokers, without a client
+
+
+def test_extensions_use_the_port() -> None:
+    """These three are handlers, and no connection code. The list may only become shorter."""
+    known = {
+        "protocols.jetstream.api.grants": {"uses is_admitted"},
+        "protocols.jetstream.api.runs": {"builds a Request"},
+        "features.federation.inbox": {"extends Request", "builds a NullClient"},
+    }
+    sources = {each.module.removeprefix("broker_node."): each for each in python("broker_node") if not _is_of_core(each.module)}
+    assert not [
+        (name, what) for name, each in sources.items() for what in _bypasses(each.tree) if what not in known.get(name, ())
+    ]
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "from broker_node.commands.request import Request as Asked\nAsked()",
+        "from broker_node.commands.forwardable import NullClient\nclass Own(NullClient): ...",
+        "from broker_node.port import Port\nclass Own(Port): ...",
+        "class Own:\n def reply_to_sends(self): ...",
+        "request.is_admitted = True",
+        "broker.on_command()",
+    ],
+)
+def test_bypass_of_the_port_is_found(code: str) -> None:
+    assert list(_bypasses(ast.parse(code)))
 
 
 def test_libraries_are_those_of_the_layer() -> None:

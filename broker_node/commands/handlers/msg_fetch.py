@@ -36,7 +36,7 @@ _NO_CONFIG = FetchConfig()
 
 def handle(request: Request) -> None:
     """Reply: `{error, messages}`. With `config.stream`: a reply for each message, then status 204. With `config.window`: see
-    windows.py. For an MQTT client: see feeds.py."""
+    windows.py. For a `Port`: see feeds.py."""
     if request.subject.startswith(FEED_FETCH):
         fetch_for_feed(request)
         return

@@ -13,14 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import ClassVar, Final, Protocol
+from typing import Final
 
 import msgspec
 
-from broker_node.base.loop_hooks import Cancellable, LoopHooks
+from broker_node.base.loop_hooks import Cancellable
+from broker_node.broker import Broker
 from broker_node.client import Client
-from broker_node.commands.request import Broker, Request, Route
-from broker_node.commands.table import Commands
+from broker_node.commands.request import Request, Route
 from broker_node.features.federation import discovery
 from broker_node.features.federation.addresses import normalize_request
 from broker_node.features.federation.commands import RemoteCommands
@@ -29,7 +29,7 @@ from broker_node.features.federation.link import Link, Pipe
 from broker_node.features.federation.outbox import Outbox
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.relay import SHIP, Relay, Router
-from broker_node.features.federation.visitor import Host, Visitor
+from broker_node.features.federation.visitor import Visitor
 from broker_node.features.federation.wire import Answered, Hello, one_line, read
 from broker_node.partition import Partition
 from mq9 import __version__
@@ -45,16 +45,6 @@ _TICK_S: Final = 1.0
 _FEW_QUEUES: Final = 1000  # a request can read so many without a delay for others
 _hellos: Final = msgspec.json.Decoder(Hello)
 _shipments: Final = msgspec.msgpack.Decoder(Shipment)
-
-
-class FederatedBroker(Broker, Host, Protocol):
-    """What federation uses of the broker."""
-
-    hooks: LoopHooks
-    commands: ClassVar[Commands]
-
-    def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
-        """The slot of a mailbox, and its partition if it is on this broker."""
 
 
 class _Accepted:
@@ -79,7 +69,7 @@ class _Accepted:
 class Federation:
     """The broker calls `start` and `close` once, and `join` before them if it is in a cluster."""
 
-    def __init__(self, broker: FederatedBroker, names: ClusterNames) -> None:
+    def __init__(self, broker: Broker, names: ClusterNames) -> None:
         """Raises INVALID_REQUEST if a setting is not valid."""
         settings = broker.settings
         self.names = names

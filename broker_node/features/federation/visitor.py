@@ -6,63 +6,48 @@ from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 from itertools import count
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 
-from broker_node.access.control import AccessControl
 from broker_node.base.subjects import FROM_PEER
-from broker_node.client import Client
-from broker_node.commands.forwardable import NullClient
+from broker_node.broker import Broker
 from broker_node.features.federation.addresses import arriving_header, check_name, check_options
 from broker_node.features.federation.commands import SEND, TASK_COMMANDS
 from broker_node.features.federation.discovery import DISCOVER
 from broker_node.features.federation.inbox import Shipment
 from broker_node.features.federation.wire import STORE, Answered, Call, one_line, read
-from broker_node.registry.clients import Presence
+from broker_node.port import Port
 from broker_node.registry.requests import parse_discover
 from mq9.access.principal import Actor, Author, Identity, Principal
 from mq9.errors import Mq9Error, error
 from mq9.limits import DISCOVER_LIMIT_MAX
 from mq9.peers import ClusterNames
 from mq9.protocol.headers import parse_send_headers, with_lines, without_idempotency_id
-from mq9.settings import Settings
 
 _MORE_AGENTS: Final = 10  # a search finds so many times the limit, because the peer sees only a part of the agents
 _ids: Final = count(1 << 47)  # between those of this broker's clients and those of other brokers
 _objects: Final = msgspec.json.Decoder(dict[str, Any])
 
 
-class Host(Protocol):
-    """What a visitor uses of the broker."""
-
-    access: AccessControl
-    settings: Settings
-
-    def on_command(self, client: Client, subject: bytes, reply_to: bytes, header: bytes, payload: bytes) -> None: ...
-
-    def client_closed(self, client: Client) -> None: ...
-
-
-class Visitor(NullClient):
+class Visitor:
     """`actor` names the peer, how it has proved this, and its IP address."""
 
-    def __init__(self, host: Host, names: ClusterNames, actor: Actor, ship: Callable[[Shipment, Answered], None]) -> None:
+    def __init__(self, host: Broker, names: ClusterNames, actor: Actor, ship: Callable[[Shipment, Answered], None]) -> None:
         """`ship` brings a parcel to the leader of its mailbox."""
-        super().__init__()
-        self.id, self.name, self.actor, self.presence = next(_ids), f"peer {actor.name}", actor, Presence()
+        self._port = Port(host, "peer", next(_ids), FROM_PEER)
+        self._port.name = f"peer {actor.name}"
+        self.actor = self._port.actor = actor
         self._host = host
         self._names = names
         self._ship = ship
-        self._waiting: dict[bytes, Answered] = {}  # by reply subject
-        self._requests = count(1)
         self._policy = host.access.policy
         self._read_grants()
 
     def _read_grants(self) -> None:
         policy, name = self._policy, self.actor.name
-        self.account = Principal(name, (policy.identities.groups_of(name) if policy is not None else None) or frozenset())
-        self.access = self._host.access.access_of(Identity(self.account, self.actor.method, ""), self.actor.address)
+        self._port.account = Principal(name, (policy.identities.groups_of(name) if policy is not None else None) or frozenset())
+        self._port.access = self._host.access.access_of(Identity(self._port.account, self.actor.method, ""), self.actor.address)
 
     def update_access(self) -> None:
         """Use the access document that is in force."""
@@ -72,7 +57,7 @@ class Visitor(NullClient):
 
     def close(self) -> None:
         """The link has closed: waiting requests end."""
-        self._host.client_closed(self)
+        self._port.close()
 
     def on_call(self, call: Call, done: Answered) -> None:
         """Run a call of the peer. Raises an Mq9Error instead of an answer."""
@@ -84,30 +69,20 @@ class Visitor(NullClient):
             raise error("UNKNOWN_COMMAND", subject=one_line(call.kind))
         check_name(call.address)
         if call.kind == STORE:
-            self._ship(Shipment(Author(*self.account, self.actor.address), self.actor, call.address, call.body), done)
+            self._ship(Shipment(Author(*self._port.account, self.actor.address), self.actor, call.address, call.body), done)
         else:
-            self._run(
-                f"{call.kind}.".encode() + call.address, self._task_header(call) if call.kind == SEND else b"", call.body, done
-            )
+            header = self._task_header(call) if call.kind == SEND else b""
+            self._check_size(len(header) + len(call.body))
+            self._port.relay(f"{call.kind}.".encode() + call.address, header, call.body, partial(self._on_reply, done))
 
-    def _run(self, command: bytes, header: bytes, payload: bytes, done: Answered) -> None:
-        size, limit = len(header) + len(payload), self._host.settings.max_payload
-        if size > limit:
+    def _check_size(self, size: int) -> None:
+        if size > (limit := self._host.settings.max_payload):
             raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
-        reply_to = b"_INBOX.peer.%d" % next(self._requests)
-        self._waiting[reply_to] = done
-        self._host.on_command(self, FROM_PEER + command, reply_to, header, payload)
 
-    def is_ready(self) -> bool:
-        """The link limits the calls that wait for an answer."""
-        return True
-
-    def reply(self, subject: bytes, header: bytes, payload: bytes) -> None:
+    def _on_reply(self, done: Answered, _: bytes, payload: bytes) -> None:
         """The reply to a command is the answer to its call."""
         self.update_access()
-        done = self._waiting.pop(subject, None)
-        if done is not None:
-            done(None, payload)
+        done(None, payload)
 
     def _task_header(self, call: Call) -> bytes:
         """The headers of a message for a task. All users of the peer are one user here, so their ids must differ."""
@@ -126,12 +101,16 @@ class Visitor(NullClient):
     def _discover(self, call: Call, done: Answered) -> None:
         limit = parse_discover(call.body).limit
         query = {**read(_objects, call.body), "clusters": None, "page": 1, "limit": min(limit * _MORE_AGENTS, DISCOVER_LIMIT_MAX)}
-        self._run(DISCOVER.encode(), b"", msgspec.json.encode(query), partial(self._on_found, limit, done))
+        body = msgspec.json.encode(query)
+        self._check_size(len(body))
+        self._port.call(DISCOVER.encode(), msgspec.Raw(body), dict[str, Any], partial(self._on_found, limit, done))
 
-    def _on_found(self, limit: int, done: Answered, failure: Mq9Error | None, body: bytes) -> None:
+    def _on_found(self, limit: int, done: Answered, found: dict[str, Any] | Mq9Error) -> None:
         """The peer sees only the agents to which it may send."""
-        reply, access = _objects.decode(body), self.access
+        self.update_access()
+        access = self._port.access
+        reply = {"error": found.text, "code": found.code, **found.fields} if isinstance(found, Mq9Error) else found
         agents = [
             each for each in reply["agents"] if access is None or access.decide("send", each["mailbox"].encode()).is_permitted
         ]
-        done(failure, msgspec.json.encode({**reply, "agents": agents[:limit], "total": len(agents)}))
+        done(None, msgspec.json.encode({**reply, "agents": agents[:limit], "total": len(agents)}))

@@ -40,7 +40,7 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
         directory = broker.parts.add(Directory(broker.hooks))
         self.api = entrance = broker.parts.add(StreamEntrance(broker, directory))
         outlet = Outlet(broker.core.sublist, broker.hooks, directory, entrance.store_own, entrance.on_message)
-        self._host = broker.parts.add(StreamHost(directory, outlet, entrance.pass_to_sinks))
+        self._host = broker.parts.add(StreamHost(directory, outlet, entrance.port.publish))
         self._deliveries: RemoteDeliveries | None = None
 
     def open(self, partition: Partition) -> Streams:

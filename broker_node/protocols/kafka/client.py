@@ -1,4 +1,4 @@
-"""The client of a Kafka connection, as the rest of the broker sees it: its identity, its grants, and its requests."""
+"""The client of a Kafka connection: its identity, its grants, and its requests."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from broker_node.base.scans import Scan
+from broker_node.base.subjects import COMMAND_PREFIX
 from broker_node.client import Client
-from broker_node.commands.forwardable import NO_SLOT, NullClient
-from broker_node.commands.gate import admit
+from broker_node.commands.forwardable import NO_SLOT
 from broker_node.commands.request import Request
 from broker_node.mailbox.audit_log import AuditEvent
+from broker_node.port import Port
+from broker_node.protocols.kafka.futures import finish
 from broker_node.protocols.kafka.messages import GroupProtocol
 from broker_node.protocols.kafka.records import Record
 from mq9.access.policy import ANONYMOUS
-from mq9.access.principal import Actor, Identity
-from mq9.errors import Mq9Error, NotLoaded, from_reply
+from mq9.access.principal import Identity
+from mq9.errors import Mq9Error, NotLoaded
 from mq9.limits import KAFKA_MEMBERS_PER_CONNECTION_MAX
 from mq9.shares import network_of
 
@@ -31,8 +33,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_QUERY: Final = b"$mq9.AI.MSG.QUERY."
-_NOTHING: Final = msgspec.json.encode({"from_id": 1 << 63, "limit": 1})  # no message has this id
+_QUERY: Final = b"MSG.QUERY."
+_NOTHING: Final = {"from_id": 1 << 63, "limit": 1}  # no message has this id
 _DETAIL: Final = "kafka"  # in the events of the audit log
 _TOKEN: Final = re.compile(rb"~[\w-]+")
 _AUDIT: Final = b"$audit"  # what the grant to read the audit log names
@@ -48,11 +50,11 @@ class ClientState(msgspec.Struct, array_like=True):
     has_read_audit: bool
 
 
-class KafkaClient(NullClient):
+class KafkaClient:
     """One connected client. It reads mailboxes with the permissions of QUERY."""
 
     def __init__(self, broker: Broker, number: int, address: str) -> None:
-        super().__init__()
+        self.port = Port(broker, "kafka", number)
         self.id = number
         self.connection = number  # for a client of another broker, `id` changes with each request, and this does not
         self.address = address
@@ -62,18 +64,13 @@ class KafkaClient(NullClient):
         self._policy: object = None
         self.has_read_audit = False
         self._tokens: dict[str, str] = {}  # by group: the hash of the owner tokens of its topics
-        self._reply: asyncio.Future[bytes] | None = None
 
     # --- Access ---------------------------------------------------------------------------------------------------
 
     def begin(self, identity: Identity) -> None:
         """The client has authenticated."""
-        control = self._broker.access
-        self.identity = identity
-        self.account = control.account_of(identity, self.network)
-        self.actor = Actor(identity.principal.name, identity.method, self.address)
-        self._policy = control.policy
-        self.access = control.access_of(identity, self.address)
+        self.identity, self._policy = identity, self._broker.access.policy
+        self.port.log_in(identity, self.address)
 
     def state(self, broker: int, group: str) -> ClientState:
         """For a request that another broker processes. `broker`: the number of this one."""
@@ -96,7 +93,7 @@ class KafkaClient(NullClient):
     @property
     def user(self) -> str:
         """To whom the consumer groups of the client belong; empty without access control: then everybody can use them."""
-        return self.identity.principal.name if self.access is not None else ""
+        return self.identity.principal.name if self.port.access is not None else ""
 
     def on_join(self, group: str, protocols: Sequence[GroupProtocol]) -> None:
         """The client joins a group. The metadata contain the names of its topics, with their owner tokens."""
@@ -114,13 +111,13 @@ class KafkaClient(NullClient):
 
     def may_read_audit(self) -> bool:
         """Whether the client may read the audit log. This needs access control, or the operator key."""
-        return self.access is not None and self.access.decide("receive", _AUDIT).is_permitted
+        return self.port.access is not None and self.port.access.decide("receive", _AUDIT).is_permitted
 
     def on_audit_read(self) -> None:
         """The client reads the audit log. Only the first time is an event: else a client that follows the log never ends."""
         if not self.has_read_audit and self._broker.audit is not None:
             self.has_read_audit = True
-            self._broker.audit.add(AuditEvent(self.actor, "AUDIT.READ", detail=_DETAIL))
+            self._broker.audit.add(AuditEvent(self.port.actor, "AUDIT.READ", detail=_DETAIL))
 
     def on_mailbox_read(self, request: Request, partition: Partition, records: Sequence[Record]) -> None:
         """The client gets these messages of a mailbox."""
@@ -132,35 +129,27 @@ class KafkaClient(NullClient):
 
     def may_read(self, address: str) -> bool:
         """Whether a grant permits the client to read a public mailbox."""
-        return self.access is None or self.access.decide("receive", address.encode()).is_permitted
+        return self.port.access is None or self.port.access.decide("receive", address.encode()).is_permitted
 
     # --- Mailboxes ------------------------------------------------------------------------------------------------
 
     def slot_of(self, topic: str) -> int:
         """The slot of the mailbox with this name, also if the client may not read it; NO_SLOT if the name is not valid."""
         try:
-            return self._broker.cluster.find_partition(self._broker.route(_QUERY + topic.encode()).argument)[0]
+            return self._broker.cluster.find_partition(self._broker.route(COMMAND_PREFIX + _QUERY + topic.encode()).argument)[0]
         except Mq9Error:
             return NO_SLOT
 
     def query(self, topic: str) -> Request:
         """A QUERY of the mailbox with this name, which the client may read. Raises an Mq9Error if it may not."""
-        request = Request(self._broker, self, self._broker.route(_QUERY + topic.encode()), b"", b"", b"")
-        admit(request)
-        return request
+        return self.port.check(_QUERY + topic.encode())
 
     async def find(self, topic: str) -> None:
         """Return if the mailbox exists, on any broker, and the client may read it. Otherwise raise an Mq9Error."""
-        self._reply = asyncio.get_running_loop().create_future()
-        self._broker.on_command(self, _QUERY + topic.encode(), b"reply", b"", _NOTHING)
-        reply = msgspec.json.decode(await self._reply)
-        if reply["error"]:
-            raise from_reply(reply.get("code"), reply["error"])
-
-    def reply(self, subject: bytes, header: bytes, payload: bytes) -> None:
-        """The reply to `find`."""
-        if self._reply is not None and not self._reply.done():
-            self._reply.set_result(payload)
+        command = _QUERY + topic.encode()
+        await finish(
+            lambda done: self.port.call(command, _NOTHING, object, lambda got: done(got if isinstance(got, Mq9Error) else None))
+        )
 
     async def scan(self, partition: Partition, mailbox: Mailbox, scan: Generator[int | NotLoaded, None, T]) -> T:
         """Run a scan of a mailbox, and return its result. Raises the Mq9Error with which it fails."""
@@ -171,15 +160,15 @@ class KafkaClient(NullClient):
             if not result.done():
                 result.set_result(value)
 
-        partition.run_scan(_Scan(self, result), mailbox, run())
+        partition.run_scan(_Scan(self.port, result), mailbox, run())
         return await result
 
 
 class _Scan:
     """The `Requester` of a scan."""
 
-    def __init__(self, client: KafkaClient, result: asyncio.Future[Any]) -> None:
-        self.client: Client = client
+    def __init__(self, client: Client, result: asyncio.Future[Any]) -> None:
+        self.client = client
         self._result = result
 
     def fail(self, failure: Mq9Error) -> None:

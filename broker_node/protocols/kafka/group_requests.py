@@ -94,7 +94,7 @@ class GroupRequests:
         except Mq9Error as failure:
             return JoinGroupResponse(_error_code(failure), member=request.member)
         name, is_first = (client.circle(request.group), request.group), not group.members
-        reply = self._groups.join(name, group, request, Owner(client.connection, client.account.name))
+        reply = self._groups.join(name, group, request, Owner(client.connection, client.port.account.name))
         if is_first and not reply.done() and await _has_only_missing_topics(client, request) and not reply.done():
             group.end_first_wait()
         return await reply
@@ -183,7 +183,7 @@ class GroupRequests:
         partition: Partition | None = self._brokers.partition(slot)
         if partition is None or self._brokers.feature_level < KAFKA_OFFSETS:
             raise error("UNAVAILABLE", reason="another broker coordinates the group")
-        offsets = StoredOffsets(partition, slot, name, client.user, client.account.name)
+        offsets = StoredOffsets(partition, slot, name, client.user, client.port.account.name)
         return self._groups.find((client.circle(name), name), partition), offsets
 
 

@@ -159,7 +159,7 @@ class KafkaRelay:
             reply = await process(self._server, client, request.body)
             return msgspec.msgpack.encode(_Answer(encode_reply(request, reply), client.has_read_audit))
         finally:
-            self._server.broker.client_closed(client)
+            client.port.close()
 
     def _on_ended(self, done: _Done, task: asyncio.Task[bytes]) -> None:
         """Every request gets a reply, because the other broker keeps it until then."""

@@ -106,14 +106,14 @@ class KafkaServer:
                 transport.abort()
             elif transport is not None:
                 transport.close()
-            self.broker.client_closed(client)
+            client.port.close()
 
     def on_authenticated(self, connection: Connection) -> None:
         """A client has authenticated. Raises ProtocolError if its account has too many connections."""
-        account = connection.client.account
+        account = connection.client.port.account
         quota = self.broker.access.quota_of(account).connections
         open_connections = (each for each in self.connections.values() if each is not None and each.is_open)
-        others = [each.client.account.name for each in open_connections if each is not connection]
+        others = [each.client.port.account.name for each in open_connections if each is not connection]
         has_place = (
             others.count(account.name) < quota
             if quota < math.inf
@@ -121,7 +121,7 @@ class KafkaServer:
         )
         if account.name and not has_place:
             if self.broker.audit is not None:
-                self.broker.audit.add_refusal(connection.client.actor, "CONNECT", result="LIMIT_EXCEEDED")
+                self.broker.audit.add_refusal(connection.client.port.actor, "CONNECT", result="LIMIT_EXCEEDED")
             raise ProtocolError("too many connections of this account")
 
     async def delay_error(self, client: KafkaClient, credentials: int) -> None:

@@ -101,7 +101,7 @@ class MailboxTopic:
             try:
                 return self._partition.reader.first_id_at(self._mailbox, time_ms)
             except NotLoaded as missing:
-                load = partial(missing.load, account=self._client.account.name)
+                load = partial(missing.load, account=self._client.port.account.name)
             await finish(load)
 
     def notify(self, owner: int, offset: int, wait_ms: int, on_record: Callable[[], None]) -> None:
@@ -109,7 +109,7 @@ class MailboxTopic:
             if failure is None or failure.code != "LIMIT_EXCEEDED":  # then the client gets no record before it asks again
                 on_record()
 
-        account = self._client.account.name
+        account = self._client.port.account.name
         params = FetchParams(owner, group="", wait_ms=wait_ms, deliver=FROM_ID, start=offset, budget=1, account=account)
         self._partition.fetcher.fetch(self._mailbox, params, on_fetched)
 

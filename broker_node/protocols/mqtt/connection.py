@@ -20,8 +20,8 @@ from broker_node.clients.authenticator import options_of
 from broker_node.clients.base_session import BaseSession, Refusal
 from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.session_access import SessionAccess
-from broker_node.protocols.mqtt.client import MqttClient
-from broker_node.protocols.mqtt.interfaces import Caller, Conversation
+from broker_node.port import Port
+from broker_node.protocols.mqtt.interfaces import Conversation
 from broker_node.protocols.mqtt.wire.codec import Parser, encode
 from broker_node.protocols.mqtt.wire.packets import (
     NO_PROPERTIES,
@@ -67,10 +67,11 @@ class MqttConnection(BaseSession[_Input]):
     protocol: ClassVar[str] = "mqtt"
 
     open_conversation: Callable[[MqttLink, Connect], Conversation]
+    make_port: Callable[[int], Port]
     call_soon: Callable[[Callable[[], None]], object]
     on_count: Callable[[int], None]  # gets 1 for the CONNACK, and -1 for the end after it
     keep_alive_s: int = 0  # 0: the client may be silent for ever
-    _caller: MqttClient = field(init=False)
+    _caller: Port = field(init=False)
     _parser: Parser = field(init=False)
     _connect: Connect | None = None  # until the credentials are checked
     _asked: Properties = NO_PROPERTIES  # what the client wants of packets from the broker
@@ -84,7 +85,8 @@ class MqttConnection(BaseSession[_Input]):
     def __post_init__(self) -> None:
         BaseSession.__post_init__(self)
         self.lang = "mqtt"
-        self._caller = MqttClient(self._broker, self.id)
+        self._caller = self.make_port(self.id)
+        self._caller.presence.ping = lambda: True  # MQTT has no PING of the server: the next packet must do
         self._parser = Parser(self.packet_bytes_max)
         self._deadline_s = self.started_s + MQTT_LOGIN_S
 
@@ -336,7 +338,7 @@ class MqttConnection(BaseSession[_Input]):
             if conversation is not None:
                 conversation.on_closed(self._last)  # first, because it sends the last ACKs
         finally:
-            self._broker.client_closed(self._caller)
+            self._caller.close()
 
     @property
     def label(self) -> str:
@@ -348,7 +350,7 @@ class MqttLink:
 
     __slots__ = ("_connection", "caller", "packet_bytes_max", "permissions", "user", "version")
 
-    def __init__(self, connection: MqttConnection, caller: Caller, user: str, version: int, permissions: SessionAccess) -> None:
+    def __init__(self, connection: MqttConnection, caller: Port, user: str, version: int, permissions: SessionAccess) -> None:
         self._connection = connection
         self.caller = caller
         self.packet_bytes_max = connection.packet_bytes_max

@@ -12,28 +12,23 @@ from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
 from broker_node.base.loop_hooks import Cancellable
-from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch
-from broker_node.commands.gate import admit
-from broker_node.commands.request import Request
-from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
-from broker_node.protocols.mqtt.interfaces import Caller, Done
-from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, failure_in
+from broker_node.commands.feeds import FeedFetch
+from broker_node.mailbox.reading.ack_processor import Outcome
+from broker_node.port import Port
+from broker_node.protocols.mqtt.interfaces import Done
+from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.storage.layout import TIERS
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error
 from mq9.limits import FETCH_BYTES_MAX
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
 
-_ACK: Final = FEED_PREFIX + b"MSG.ACK."
 _RETRY_S: Final = 1.0  # after an error that ends by itself
 _RETRY_S_MAX: Final = 30.0  # while the mailbox or the grant is missing
-_messages: Final = msgspec.msgpack.Decoder(list[Fetched])
 
 
 class State(Enum):
@@ -51,12 +46,12 @@ class Feed:
     """One subscription to a mailbox, or the queue of the session."""
 
     __slots__ = (
-        "_after", "_broker", "_caller", "_confirmed", "_on_changed", "_owner_hash", "_pause_s", "_timer", "_to_ack",
-        "_unconfirmed", "_unreleased", "found", "group", "level", "number", "options", "source", "stamp", "state",
+        "_after", "_broker", "_caller", "_confirmed", "_on_changed", "_pause_s", "_reader", "_timer", "_to_ack",
+        "_unconfirmed", "found", "group", "level", "number", "options", "source", "stamp", "state",
     )  # fmt: skip
 
     def __init__(
-        self, broker: Broker, caller: Caller, number: int, source: MailboxFilter, group: str, on_changed: Callable[[], None]
+        self, broker: Broker, caller: Port, number: int, source: MailboxFilter, group: str, on_changed: Callable[[], None]
     ) -> None:
         self.number = number
         self.source = source
@@ -69,12 +64,11 @@ class Feed:
         self._broker = broker
         self._caller = caller
         self._on_changed = on_changed
-        self._owner_hash: bytes | None = None  # as the gate has passed on the latest FETCH
+        self._reader = caller.reader(source.address, group, is_own=self.is_queue)
         self._after = [0] * TIERS
         self._unconfirmed: set[int] = set()  # on their way to the client
         self._confirmed: set[int] = set()  # by the client; their ACK is not durable yet
         self._to_ack: list[int] = []
-        self._unreleased: list[int] = []  # the request to return them has failed, so they may stay leased for a day
         self._timer: Cancellable | None = None
         self._pause_s = 0.0
 
@@ -90,68 +84,34 @@ class Feed:
 
     def check(self, done: Done) -> None:
         """Find out whether the client may read the mailbox, and create the group."""
-        self._fetch(FeedFetch(group=self.group), lambda header, payload: done(None if header else failure_in(payload)))
+        self._reader.fetch(FeedFetch(), lambda result: done(result if isinstance(result, Mq9Error) else None))
 
     def ask(self, tiers_below: int, limit: int) -> None:
         """Get the messages that are more urgent than this tier."""
         tiers = self.source.tiers & (1 << tiers_below) - 1
         if tiers:
             self.state = State.ASKING
-            self._get(FeedFetch(self.number, self.group, tiers, limit), tiers_below)
+            self._get(FeedFetch(self.number, tiers=tiers, limit=limit), tiers_below)
 
     def wait(self, limit: int = 1) -> None:
         """Get the next messages, whenever they arrive."""
         self.state, self._timer = State.IDLE, None
-        self._get(FeedFetch(self.number, self.group, self.source.tiers, limit, waits=True), TIERS)
+        self._get(FeedFetch(self.number, tiers=self.source.tiers, limit=limit, waits=True), TIERS)
 
     def _get(self, body: FeedFetch, tiers_below: int) -> None:
         if not self.group:
             body.after = tuple(self._after)
         body.stamp = self.stamp
-        self._release_again()
-        self._fetch(body, partial(self._on_fetched, body.limit, tiers_below))
+        self._reader.fetch(body, partial(self._on_fetched, body.limit, tiers_below))
 
-    def _fetch(self, body: FeedFetch, done: Callable[[bytes, bytes], None]) -> None:
-        request = self._request(FEED_FETCH, body, self._caller.expect(done))
-        try:
-            self._admit(request)
-        except Mq9Error as failure:
-            request.reply_error(failure)
-        else:
-            self._owner_hash = request.owner_hash
-            self._broker.process(request)
-
-    def _request(self, prefix: bytes, body: object, reply_to: bytes = b"") -> Request:
-        route = self._broker.route(prefix + self.source.address)
-        return Request(self._broker, self._caller, route, reply_to, b"", msgspec.json.encode(body))
-
-    def _admit(self, request: Request) -> None:
-        """Raises FORBIDDEN."""
-        if self.is_queue:
-            request.is_admitted, request.owner_hash = True, None
-        else:
-            admit(request)
-            request.may_reply = None  # it would hide which messages are leased, so `_on_fetched` asks again
-
-    def _on_fetched(self, limit: int, tiers_below: int, header: bytes, payload: bytes) -> None:
-        failure = None if header == FOUND else failure_in(payload)
-        messages = _messages.decode(payload) if header == FOUND else []
+    def _on_fetched(self, limit: int, tiers_below: int, result: list[Fetched] | Mq9Error) -> None:
         if self.state is State.ENDED:
-            self._release(messages)
+            self._release([] if isinstance(result, Mq9Error) else result)
             return
-        if messages and self._unreleased:
-            failure = error("UNAVAILABLE", reason="earlier messages must return first")
-            self._release(messages)
-        elif messages and self._caller.access is not None:
-            try:
-                self._admit(self._request(FEED_FETCH, None))
-            except Mq9Error as refusal:
-                failure = refusal
-                self._release(messages)
-        if header != FOUND or failure is not None:
-            self._pause(failure)
+        if isinstance(result, Mq9Error):
+            self._pause(result)
         else:
-            self._on_messages(messages, limit, tiers_below)
+            self._on_messages(result, limit, tiers_below)
         self._on_changed()
 
     def _on_messages(self, messages: list[Fetched], limit: int, tiers_below: int) -> None:
@@ -164,12 +124,11 @@ class Feed:
         self._to_ack += [each.msg_id for each in messages if each.msg_id in self._confirmed]
         self.found = [each for each in messages if each.msg_id not in self._confirmed and each.msg_id not in self._unconfirmed]
 
-    def _pause(self, failure: Mq9Error | None) -> None:
+    def _pause(self, failure: Mq9Error) -> None:
         """Try again later. Until then, other feeds do not wait for this one."""
-        if failure is not None and failure.code == "MAILBOX_NOT_FOUND":  # the next one with this name has the same ids
+        if failure.code == "MAILBOX_NOT_FOUND":  # the next one with this name has the same ids
             self._after, self._unconfirmed, self._confirmed = [0] * TIERS, set(), set()
-        is_short = failure is not None and failure.retryable
-        self._pause_s = _RETRY_S if is_short else min(2 * self._pause_s or _RETRY_S, _RETRY_S_MAX)
+        self._pause_s = _RETRY_S if failure.retryable else min(2 * self._pause_s or _RETRY_S, _RETRY_S_MAX)
         self.state, self._timer = State.IDLE, self._broker.hooks.call_later(self._pause_s, self.wait)
 
     # --- What becomes of messages ---------------------------------------------------------------------------------
@@ -195,7 +154,7 @@ class Feed:
     def on_refused(self, msg_id: int, outcome: Outcome, reason: str) -> None:
         """The client does not take the message."""
         if self._end_delivery(msg_id):
-            self._report([msg_id], outcome=outcome, reason=reason)
+            self._reader.report([msg_id], outcome=outcome, reason=reason)
 
     def _end_delivery(self, msg_id: int) -> bool:
         """Returns whether the group must learn of it."""
@@ -211,40 +170,17 @@ class Feed:
 
     def _acknowledge(self, msg_ids: list[int]) -> None:
         if self._caller.presence.is_connected:
-            self._report(msg_ids, self._caller.expect(partial(self._on_acknowledged, msg_ids)))
+            self._reader.report(msg_ids, partial(self._on_acknowledged, msg_ids))
 
-    def _on_acknowledged(self, msg_ids: list[int], header: bytes, payload: bytes) -> None:
+    def _on_acknowledged(self, msg_ids: list[int], failure: Mq9Error | None) -> None:
         """After DELIVERY_LOST, the group delivers some of the messages again, and `_on_messages` acknowledges them."""
-        failure = failure_in(payload)
         if failure is None:
             self._confirmed.difference_update(msg_ids)
         elif failure.retryable:
             self._broker.hooks.call_later(_RETRY_S, partial(self._acknowledge, msg_ids))
 
     def _release(self, messages: list[Fetched]) -> None:
-        self._release_ids([each.msg_id for each in messages])
-
-    def _release_ids(self, msg_ids: list[int]) -> None:
-        if msg_ids and self.group and self._caller.presence.is_connected:
-            self._report(msg_ids, self._caller.expect(partial(self._on_released, msg_ids)), outcome=Outcome.RELEASE)
-
-    def _on_released(self, msg_ids: list[int], header: bytes, payload: bytes) -> None:
-        failure = failure_in(payload)
-        if failure is not None and failure.retryable:
-            self._unreleased += msg_ids
-            self._broker.hooks.call_later(_RETRY_S, self._release_again)
-
-    def _release_again(self) -> None:
-        msg_ids, self._unreleased = self._unreleased, []
-        self._release_ids(msg_ids)
-
-    def _report(self, msg_ids: list[int], reply_to: bytes = b"", **fields: object) -> None:
-        self._run(self._request(_ACK, {"group_name": self.group, "msg_ids": msg_ids, "mode": SINGLE, **fields}, reply_to))
-
-    def _run(self, request: Request) -> None:
-        """Process a request that ends what a permitted FETCH has begun, also if the grant is gone."""
-        request.is_admitted, request.owner_hash = True, self._owner_hash
-        self._broker.process(request)
+        self._reader.release([each.msg_id for each in messages])
 
     # --- Ending ---------------------------------------------------------------------------------------------------
 
@@ -257,4 +193,4 @@ class Feed:
         self.acknowledge()
         self.return_found()
         if is_waiting and is_connected:
-            self._run(self._request(FEED_FETCH, FeedFetch(self.number)))
+            self._reader.end_wait(self.number)

@@ -26,8 +26,9 @@ import msgspec
 
 from broker_node.base.subjects import INBOX_PREFIX
 from broker_node.mailbox.reading.ack_processor import Outcome
+from broker_node.port import Port
 from broker_node.protocols.mqtt.feed import Feed, State
-from broker_node.protocols.mqtt.interfaces import Caller, Done, Outbox, Session
+from broker_node.protocols.mqtt.interfaces import Done, Outbox, Session
 from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, is_mailbox_topic, read_filter, remove_groups
 from broker_node.protocols.mqtt.wire.messages import packet_of, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
@@ -54,7 +55,7 @@ class MailboxFeeds:
     )  # fmt: skip
 
     def __init__(
-        self, broker: Broker, caller: Caller, session: Session, outbox: Outbox, from_queue: Callable[[Fetched], Publish | None]
+        self, broker: Broker, caller: Port, session: Session, outbox: Outbox, from_queue: Callable[[Fetched], Publish | None]
     ) -> None:
         """`from_queue` returns the packet for a message of the queue, or None if the client must not get it."""
         self._broker = broker

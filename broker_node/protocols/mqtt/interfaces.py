@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
-from broker_node.client import Client
 from broker_node.clients.session_access import SessionAccess
+from broker_node.port import Port
 from broker_node.protocols.mqtt.wire.packets import Disconnect, Filter, Outgoing, Publish, Reason
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error
@@ -20,20 +20,10 @@ from mq9.errors import Mq9Error
 Done = Callable[[Mq9Error | None], None]
 
 
-class Caller(Client, Protocol):
-    """An MQTT client as the rest of the broker sees it. Its id owns the leases of the messages that it fetches."""
-
-    def call(self, subject: bytes, header: bytes, payload: bytes, done: Callable[[dict[str, Any]], None]) -> None:
-        """Send an mq9 command with the rights of the client. `done` gets the reply."""
-
-    def expect(self, done: Callable[[bytes, bytes], None]) -> bytes:
-        """A new reply subject. `done` gets the header and the payload of its one reply."""
-
-
 class Link(Protocol):
     """The socket of a client that has logged in."""
 
-    caller: Caller
+    caller: Port
     user: str  # empty without access control
     version: int
     packet_bytes_max: int
@@ -78,7 +68,7 @@ class Conversation(Protocol):
     def on_writable(self) -> None: ...
 
     def on_access_changed(self) -> None:
-        """`Caller.access` is new."""
+        """`Port.access` is new."""
 
     def on_closed(self, last: Disconnect | None) -> None:
         """The connection has ended: with this packet of the client, or without one."""

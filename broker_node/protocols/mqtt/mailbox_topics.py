@@ -14,18 +14,12 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import msgspec
-
-from broker_node.base.subjects import INBOX_PREFIX, SEND_PREFIX
-from broker_node.client import Client
-from broker_node.commands.feeds import FEED_PREFIX
-from broker_node.commands.forwardable import NullClient
-from broker_node.commands.request import Request
 from broker_node.mailbox.reading.group_store import ALL_TIERS
-from broker_node.protocols.mqtt.interfaces import Caller, Done
+from broker_node.port import Port, Sent
+from broker_node.protocols.mqtt.interfaces import Done
 from broker_node.protocols.mqtt.wire.packets import MqttError
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share
-from mq9.errors import Mq9Error, error, from_reply
+from mq9.errors import Mq9Error, error
 from mq9.limits import GROUP_NAME_BYTES_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.address import check_public_address, check_token
@@ -36,8 +30,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.mqtt")
 
-_REPLY: Final = INBOX_PREFIX + b"mqtt"  # for a request whose client gets no other reply
-_SUCCESS: Final = b'{"error":""'
 _WILDCARDS: Final = ("+", "#")
 _RETRY_S: Final = 5.0
 _ATTEMPTS: Final = 100  # to remove a group whose mailbox has no leader
@@ -93,74 +85,35 @@ def _read_topic(topic: str) -> tuple[bytes, bytes]:
     return address, priority
 
 
-def failure_in(reply: bytes) -> Mq9Error | None:
-    """The error in the reply to a command."""
-    if reply.startswith(_SUCCESS):
-        return None
-    fields = msgspec.json.decode(reply)
-    return from_reply(fields.get("code"), fields["error"]) if fields.get("error") else None
-
-
-class _OneRequest(NullClient):
-    """The client of one request, with any reply subject. It gets the reply also after the end of the connection."""
-
-    def __init__(self, done: Done, client: Client | None = None) -> None:
-        super().__init__()
-        self._done = done
-        if client is not None:
-            self.access, self.actor, self.account = client.access, client.actor, client.account
-
-    def reply(self, subject: bytes, header: bytes, payload: bytes) -> None:
-        self._done(failure_in(payload))
-
-
 # --- Publications -------------------------------------------------------------------------------------------------------
 
 
-def send_to_mailboxes(broker: Broker, caller: Caller, sends: list[tuple[str, Message, Done]]) -> None:
+def send_to_mailboxes(port: Port, sends: list[tuple[str, Message, Done]]) -> None:
     """Store consecutive publications of a client, each with its topic. Their results can come in any order."""
-    for (topic, has_reply), group in groupby(sends, lambda send: (send[0], bool(send[1].reply))):
-        same = list(group)
-        if has_reply or len(same) == 1:
-            for each in same:
-                send_to_mailbox(broker, caller, *each)
-        else:
-            _send_run(broker, caller, topic, same)
+    for (topic, _), same in groupby(sends, lambda send: (send[0], bool(send[1].reply))):
+        _send(port, topic, same)
 
 
-def send_to_mailbox(broker: Broker, client: Client, topic: str, message: Message, done: Done) -> None:
-    """Store one publication with the rights of `client`, which may have disconnected. The mailbox keeps its reply subject."""
-    try:
-        address, priority = _read_topic(topic)
-    except Mq9Error as failure:
-        done(failure)
-        return
-    header = _with_priority(message.header, priority)
-    broker.on_command(_OneRequest(done, client), SEND_PREFIX + address, message.reply or _REPLY, header, message.payload)
-
-
-def _send_run(broker: Broker, caller: Caller, topic: str, sends: list[tuple[str, Message, Done]]) -> None:
+def _send(port: Port, topic: str, sends: Iterable[tuple[str, Message, Done]]) -> None:
     try:
         address, priority = _read_topic(topic)
     except Mq9Error as failure:
         for _, _, done in sends:
             done(failure)
         return
-    subject = SEND_PREFIX + address
-    run = [
-        Message(subject, caller.expect(partial(_on_sent, done)), _with_priority(message.header, priority), message.payload)
-        for _, message, done in sends
-    ]
-    broker.on_run(caller, run)
+    port.send(
+        address, [(_with_priority(each, priority) if priority else each, partial(_on_sent, done)) for _, each, done in sends]
+    )
 
 
-def _on_sent(done: Done, header: bytes, payload: bytes) -> None:
-    done(failure_in(payload))
+def _on_sent(done: Done, result: Sent | Mq9Error) -> None:
+    done(None if isinstance(result, Sent) else result)
 
 
-def _with_priority(header: bytes, priority: bytes) -> bytes:
+def _with_priority(message: Message, priority: bytes) -> Message:
     """The priority of the topic counts more than a user property, because it is the first header."""
-    return header.replace(b"\r\n", b"\r\nmq9-priority: %b\r\n" % priority, 1) if priority else header
+    header = message.header.replace(b"\r\n", b"\r\nmq9-priority: %b\r\n" % priority, 1)
+    return Message(message.subject, message.reply, header, message.payload)
 
 
 # --- Groups -------------------------------------------------------------------------------------------------------------
@@ -188,5 +141,4 @@ def _remove_group(broker: Broker, address: bytes, group: str, attempts: int) -> 
             else:
                 log.warning("the consumer group %s of an ended session stays in a mailbox: %s", group, failure.code)
 
-    route = broker.route(b"%bGROUP.REMOVE.%b" % (FEED_PREFIX, address))._replace(owner_hash=None)
-    broker.process(Request(broker, _OneRequest(on_done), route, _REPLY, b"", msgspec.json.encode({"group_name": group})))
+    Port(broker, "mqtt").reader(address, group, is_own=True).remove_group(on_done)

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.protocols.mqtt.interfaces import Done, Link, Session
 from broker_node.protocols.mqtt.mailbox_topics import send_to_mailboxes
-from broker_node.protocols.mqtt.publishing import Publication, check_grant, checked_message, shown_subject, spread, with_id
-from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
+from broker_node.protocols.mqtt.publishing import DeviceTerms, checked_message, shown_subject, spread
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
 from broker_node.protocols.mqtt.wire.packets import V5, Ack, AckKind, MqttError, Properties, Publish, Reason
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, to_subject
@@ -108,11 +107,16 @@ class Receipts:
         done = self._begin(packet) if packet.qos else self._on_unconfirmed
         if done is None:
             return
-        broker, caller, is_for_mailbox = self._broker, self._link.caller, packet.topic.startswith(MAILBOX_PREFIX)
+        broker, caller, qos = self._broker, self._link.caller, packet.qos
+        once_id = self._session.once_id(packet) if qos == _EXACTLY_ONCE else b""
         try:
             message = checked_message(broker, packet)
-            if not is_for_mailbox:
-                check_grant(caller, message)
+            if not packet.topic.startswith(MAILBOX_PREFIX):
+                self._subscriptions.own = message
+                spread(
+                    caller, packet, message, DeviceTerms(done if qos else None, once_id, qos=qos, sender=self._session.address)
+                )
+                return
         except Mq9Error as failure:
             if isinstance(failure, Forbidden):
                 self._link.on_violation("PUB", to_subject(packet.topic))
@@ -120,14 +124,12 @@ class Receipts:
                 broker.audit.add_refusal(caller.actor, "PUB", shown_subject(packet.topic), failure.code)
             done(failure)
             return
-        once_id = self._session.once_id(packet) if packet.qos == _EXACTLY_ONCE else b""
-        publication = Publication(packet, message, caller, self._session.address, once_id)
-        if is_for_mailbox:
-            sends.append((packet.topic, with_id(publication, b"mq9-msg-id"), done))
-        else:
-            self._subscriptions.own = message
-            spread(broker.parts[MqttSessions], publication, done)
+        finally:
             self._subscriptions.own = None
+        if once_id:
+            header = DeviceTerms(once_id=once_id).header_with_id(message, b"mq9-msg-id")
+            message = Message(message.subject, message.reply, header, message.payload)
+        sends.append((packet.topic, message, done))
 
     def _begin(self, packet: Publish) -> Done | None:
         """Reserve the place of the confirmation. None: the broker has this message already."""
@@ -148,7 +150,7 @@ class Receipts:
         return None
 
     def _send(self, sends: list[tuple[str, Message, Done]]) -> None:
-        send_to_mailboxes(self._broker, self._link.caller, sends)
+        send_to_mailboxes(self._link.caller, sends)
 
     # --- Confirmations --------------------------------------------------------------------------------------------
 

@@ -6,32 +6,18 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
-from broker_node.client import Client
-from broker_node.protocols.jetstream.api.calls import READ_PREFIX, RETAIN_PREFIX, RETAINED_STREAM
-from broker_node.protocols.jetstream.api.retained import Page, Read
-from broker_node.protocols.mqtt.errands import ask_stream, failure_in
-from broker_node.protocols.mqtt.interfaces import Done
+from broker_node.port import Port
+from broker_node.protocols.jetstream.api.retained import Page, Read, read_page
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import to_subjects
-from mq9.limits import MQTT_RETAINED_RETRY_S, TTL_S_MAX
+from mq9.errors import Mq9Error
+from mq9.limits import MQTT_RETAINED_RETRY_S
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
 
-_RETAIN: Final = RETAIN_PREFIX + RETAINED_STREAM.encode() + b".%d.%b"
-_READ: Final = READ_PREFIX + RETAINED_STREAM.encode()
 _NEWER_MAX: Final = 10_000  # subjects that change during the request for one page; with more, the page is read again
-_PAGE: Final = msgspec.msgpack.Decoder(Page)
-
-
-def retain(broker: Broker, client: Client, message: Message, expiry_s: int | None, done: Done) -> None:
-    """Replace the retained message of a subject, or remove it if the payload is empty. The grant `publish` is checked."""
-    ttl_s = max(expiry_s, 1) if expiry_s is not None and expiry_s <= TTL_S_MAX else 0
-    request = Message(_RETAIN % (ttl_s, message.subject), b"", message.header, message.payload)
-    ask_stream(broker, client, request, lambda reply: done(failure_in(reply)))
 
 
 class RetainedReader:
@@ -44,7 +30,7 @@ class RetainedReader:
     __slots__ = ("_broker", "_client", "_deliver", "_due", "_has_room", "_is_busy", "_newer")
 
     def __init__(
-        self, broker: Broker, client: Client, has_room: Callable[[], bool], deliver: Callable[[Filter, Message], None]
+        self, broker: Broker, client: Port, has_room: Callable[[], bool], deliver: Callable[[Filter, Message], None]
     ) -> None:
         self._broker, self._client = broker, client
         self._has_room, self._deliver = has_room, deliver
@@ -73,17 +59,15 @@ class RetainedReader:
             return
         due = next(iter(self._due.values()))
         self._is_busy, self._newer = True, set()
-        request = Message(_READ, b"", b"", msgspec.msgpack.encode(Read(to_subjects(due[0].pattern), due[1])))
-        ask_stream(self._broker, self._client, request, partial(self._on_page, due), owner=self._client.id)
+        read_page(self._client, Read(to_subjects(due[0].pattern), due[1]), partial(self._on_page, due))
 
-    def _on_page(self, due: tuple[Filter, bytes], reply: bytes) -> None:
+    def _on_page(self, due: tuple[Filter, bytes], page: Page | Mq9Error) -> None:
         newer, self._newer = self._newer or set(), None
-        if failure_in(reply) is not None or len(newer) >= _NEWER_MAX:
+        if isinstance(page, Mq9Error) or len(newer) >= _NEWER_MAX:
             self._broker.hooks.call_later(MQTT_RETAINED_RETRY_S, self._on_next_turn)
             return
         wanted = due[0]
         if self._due.get(wanted.pattern) is due:
-            page = _PAGE.decode(reply)
             del self._due[wanted.pattern]
             if page.position is not None:  # the other filters have their turn first
                 self._due[wanted.pattern] = wanted, page.position

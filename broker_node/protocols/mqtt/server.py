@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from broker_node.clients.connection import Connection
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls_first import TlsFirst
+from broker_node.port import Port
 from broker_node.protocols.mqtt.connection import MqttConnection
 from broker_node.protocols.mqtt.conversation import Hub
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
@@ -37,6 +38,7 @@ class MqttServer:
         self._make_session = partial(
             MqttConnection,
             open_conversation=self.hub.open_conversation,
+            make_port=partial(Port, broker, "mqtt"),
             call_soon=asyncio.get_running_loop().call_soon,
             on_count=self._on_count,
         )

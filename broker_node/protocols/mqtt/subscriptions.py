@@ -69,7 +69,6 @@ class Subscriptions:
     """The `Receiver` of the core subscriptions of one client."""
 
     __slots__ = (
-        "_broker",
         "_by_pattern",
         "_converter",
         "_exact",
@@ -85,7 +84,7 @@ class Subscriptions:
     def __init__(self, broker: Broker, converter: Converter, link: Link, session: Session, outbox: Outbox) -> None:
         self.own: Message | None = None  # the message that this client publishes at the moment
         self.retained = RetainedReader(broker, link.caller, lambda: outbox.room() > 0, self._deliver_retained)
-        self._broker, self._converter = broker, converter
+        self._converter = converter
         self._link, self._session, self._outbox = link, session, outbox
         self._by_pattern: dict[str, tuple[Filter, list[_Live]]] = {}  # without its grant, a filter has no subscriptions
         self._exact: dict[bytes, _Live] = {}  # this and `_wild`: all that are not shared
@@ -100,7 +99,7 @@ class Subscriptions:
         queue = to_subject(group) if group else b""
         subs: list[_Live] = []
         for subject in to_subjects(pattern):  # of `a/#`, the grant for `a.>` is necessary, and that for `a` is not
-            sub = _Live(self, subject, queue, b"%b %b" % (subject, wanted.pattern.encode()), wanted=wanted)
+            sub = _Live(self._link.caller, subject, queue, b"%b %b" % (subject, wanted.pattern.encode()), wanted=wanted)
             if not self._link.permissions.may_subscribe(sub):
                 break
             if starts_with_wildcard(pattern):
@@ -118,7 +117,7 @@ class Subscriptions:
                 self._unsubscribe(wanted.pattern)
                 return False
             added.append(sub)
-            self._broker.core.subscribe(sub)
+            self._link.caller.subscribe(sub, self)
             if sub.queue:
                 continue
             if _has_wildcard(wanted.pattern):
@@ -141,7 +140,7 @@ class Subscriptions:
         self._last_match = None
         for sub in self._by_pattern.pop(pattern, (None, ()))[1]:
             self._link.remove_subscription(sub)
-            self._broker.core.unsubscribe(sub)
+            self._link.caller.unsubscribe(sub)
             if self._exact.get(sub.subject) is sub:
                 del self._exact[sub.subject]
             elif self._wild is not None:

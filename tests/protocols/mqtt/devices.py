@@ -12,6 +12,7 @@ from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch
 from broker_node.commands.request import Request
 from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.protocols.mqtt.interfaces import Session
+from broker_node.protocols.mqtt.publishing import DeviceTerms
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions, Wanted
 from broker_node.protocols.mqtt.wire.messages import message_of
 from broker_node.protocols.mqtt.wire.packets import Filter, Properties, Publish, Reason
@@ -76,8 +77,9 @@ class Device:
 
     def publish(self, packet: Publish) -> Results:
         message = message_of(packet, self.broker.clock.wall_ms())
-        enqueue = self.broker.broker.parts[MqttSessions].enqueue
-        return self.call(lambda done: enqueue(message, packet.qos, self.session.address, done, packet))
+        once_id = self.session.once_id(packet) if packet.qos == 2 else b""
+        terms = partial(DeviceTerms, once_id=once_id, qos=packet.qos, sender=self.session.address)
+        return self.call(lambda done: self.broker.broker.publisher.publish(self.client, message, True, terms(done)))
 
     def close(self, *, keeps_will: bool = False, expiry_s: int | None = None) -> None:
         self.session.close(keeps_will=keeps_will, expiry_s=expiry_s)

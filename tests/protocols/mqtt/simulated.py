@@ -7,9 +7,8 @@ from typing import Any
 
 from broker_node.base.timers import TimerHeap
 from broker_node.clients.session_access import SessionAccess
-from broker_node.protocols.mqtt.client import MqttClient
+from broker_node.port import Port
 from broker_node.protocols.mqtt.conversation import Hub
-from broker_node.protocols.mqtt.interfaces import Caller
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import (
     V5,
@@ -44,7 +43,8 @@ class SimulatedDevice:
     def __init__(self, host: InProcessBroker, client_id: str = "device", *, is_clean: bool = False, **properties: Any) -> None:
         """The session is persistent, unless `properties` say otherwise."""
         self._loop, self._broker = host.loop, host.broker
-        self.caller: Caller = MqttClient(host.broker, next(_numbers))
+        self.caller = Port(host.broker, "mqtt", next(_numbers))
+        self.caller.presence.ping = lambda: True
         timers = TimerHeap(lambda _: None, lambda _: None)  # only for grants that end
         self.permissions = SessionAccess(host.broker.access, _ADDRESS, host.clock, timers, lambda: None)
         self.caller.access = self.permissions.begin(ANONYMOUS)
@@ -103,7 +103,7 @@ class SimulatedDevice:
         """The connection breaks."""
         if self.caller.presence.is_connected:
             self.conversation.on_closed(None)
-            self._broker.client_closed(self.caller)
+            self.caller.close()
 
     def add_subscription(self, sub: Subscription) -> bool:
         return True

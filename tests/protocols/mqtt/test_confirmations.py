@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from typing import cast
 
 import pytest
 
 from broker_node.commands.request import Agents
-from broker_node.protocols.mqtt.publishing import Parts
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import V3, Ack, Publish, Reason
+from broker_node.pubsub.publisher import Confirmation
 from broker_node.registry.clients import OnMailboxOwner
 from mq9.errors import Mq9Error, error
 from mq9.limits import FORWARD_WAIT_S, MQTT_ANNOUNCE_WAIT_S, MQTT_LEADER_WAIT_S
+from mq9.nats.frames import Publish as Message
+from mq9.testing.broker import InProcessBroker
 from tests.cluster.in_process_cluster import SLOTS
 from tests.protocols.jetstream.clients import JsClient
-from tests.protocols.mqtt.devices import Device, clean
+from tests.protocols.mqtt.devices import Device, clean, offline
 from tests.protocols.mqtt.simulated import SimulatedDevice
 from tests.protocols.mqtt.test_session_leaders import Cluster
 
@@ -173,7 +176,29 @@ def test_no_puback_while_an_agent_may_own_the_mailbox(plant: Plant) -> None:
 @pytest.mark.parametrize("codes", [("FORBIDDEN", "STORAGE_FAILED"), ("STORAGE_FAILED", "FORBIDDEN")])
 def test_refusal_of_one_copy_hides_no_other_failure(codes: tuple[str, str]) -> None:
     results: list[Mq9Error | None] = []
-    parts = Parts(2, results.append)
+    parts = Confirmation(2, results.append)
     for code in codes:
         parts.on_part(error(code, reason="test"))
     assert [each and each.code for each in results] == ["STORAGE_FAILED"]
+
+
+def test_republished_message_reaches_a_connected_device_and_a_queue() -> None:
+    with closing(InProcessBroker(embedding="none")) as host:
+        JsClient(host).request(
+            "$JS.API.STREAM.CREATE.S", {"name": "S", "subjects": ["in"], "republish": {"src": "in", "dest": "out"}}
+        )
+        offline(host, "away", "out")
+        device = SimulatedDevice(host, is_clean=True, session_expiry_s=0)
+        device.subscribe("out")
+        device.conversation.on_publications([Publish("in", b"x", 1, packet_id=1)])
+        assert device.drain() == Device(host, "away").payloads() == [b"x"]
+
+
+def test_queue_counts_as_a_subscriber_and_precedes_the_stream() -> None:
+    with closing(InProcessBroker(embedding="none")) as host:
+        JsClient(host).request("$JS.API.STREAM.CREATE.S", {"name": "S", "subjects": ["both"]})
+        offline(host, "away", "both", "queued")
+        publish, client = host.broker.publisher.publish, host.client()
+        assert publish(client, Message(b"queued", b"", b"", b"x"), True) == (1, False)
+        assert publish(client, Message(b"both", b"", b"", b"x"), True) == (1, True)
+        host.loop.run()

@@ -8,6 +8,8 @@ from functools import partial
 
 import pytest
 
+from broker_node.port import Port
+from broker_node.protocols.mqtt.publishing import DeviceTerms
 from broker_node.protocols.mqtt.sessions.session_rows import address_of
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
@@ -225,7 +227,7 @@ def test_confirmed_messages_arrive_once_and_in_order(cluster: Cluster, seed: int
         name, results = chance.choice("abc"), Results()
         payload = b"%b%03d" % (name.encode(), number)
         sent.append((payload, results, [device for device, result in subscribed.items() if result == [None]]))
-        cluster[name].broker.parts[MqttSessions].enqueue(Message(b"a", b"", b"", payload), 2, b"", results.append)
+        Port(cluster[name].broker, "mqtt").publish(Message(b"a", b"", b"", payload), DeviceTerms(results.append, qos=2))
         disturb(cluster, chance)
     for slot in [slot for slot, (name, _) in cluster.leaders.items() if not name]:
         cluster.elect(slot, "a")

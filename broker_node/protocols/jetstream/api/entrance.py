@@ -8,10 +8,14 @@ from typing import Final
 from broker_node.base.subjects import JS_API_PREFIX, JS_PREFIX, JS_REQUESTS
 from broker_node.broker import Broker
 from broker_node.client import Client, ReplyToRun
-from broker_node.commands.forwardable import NullClient
 from broker_node.commands.request import Request, Route
+from broker_node.port import Port, store_publication
 from broker_node.protocols.jetstream.api import grants, routes, runs
+from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED
+from broker_node.protocols.jetstream.api.retained import failure_in
 from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.protocols.jetstream.streams.republish import for_next_stream
+from broker_node.pubsub.publisher import Done, Terms
 from mq9.nats.frames import Publish
 
 _PULL_PREFIX: Final = JS_API_PREFIX + b"CONSUMER.MSG.NEXT."
@@ -21,10 +25,12 @@ class StreamEntrance:
     """The `Api` and the `Sink` of JetStream. No method raises."""
 
     prefixes = JS_REQUESTS
+    has_replies = True
 
     def __init__(self, broker: Broker, directory: Directory) -> None:
         self._broker = broker
         self._directory = directory
+        self.port = Port(broker, "jetstream")  # for the messages of the broker itself
         directory.on_changed = partial(broker.publisher.use, self)
 
     def on_message(self, client: Client, message: Publish, stream: bytes = b"") -> None:
@@ -42,13 +48,7 @@ class StreamEntrance:
     def store_own(self, message: Publish, stream: bytes) -> None:
         """Store a message of the broker itself, such as an advisory."""
         if not self._broker.is_closed:
-            self.on_message(NullClient(), message, stream)
-
-    def pass_to_sinks(self, message: Publish) -> None:
-        """Give a message of the broker itself to the other extensions."""
-        for sink in self._broker.publisher.sinks:
-            if sink is not self:
-                sink.take(NullClient(), message)
+            self.on_message(self.port, message, stream)
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
@@ -74,8 +74,6 @@ class StreamEntrance:
     def wants(self, subject: bytes) -> bool:
         return bool(self._directory.stream_of(subject))
 
-    replies_to = wants
-
     def take(self, client: Client, message: Publish) -> bool:
         if stream := self._directory.stream_of(message.subject):
             self.on_message(client, message, stream)
@@ -86,3 +84,18 @@ class StreamEntrance:
             for message in run[runs.store_published(self._broker, client, run, stream) :]:
                 self.on_message(client, message, stream)
         return bool(stream)
+
+    def store(self, client: Client, message: Publish, terms: Terms, done: Done | None) -> None:
+        stream = self._directory.stream_of(message.subject)
+        if stream and not terms.path:
+            header = terms.header_with_id(message, b"Nats-Msg-Id")
+            request = Publish(message.subject, b"" if done is None else ALWAYS_ANSWERED, header, message.payload)
+            route = routes.publication_route(stream, message.subject, header)
+            store_publication(
+                self._broker, client, route, request, None if done is None else lambda _, reply: done(failure_in(reply))
+            )
+            return
+        if stream and (copy := for_next_stream(message, terms.path)) is not None:
+            self._broker.hooks.call_soon(partial(self.store_own, copy, stream))  # the first stream is in the middle of a commit
+        if done is not None:
+            done(None)

@@ -1,4 +1,4 @@
-"""The stream with the retained messages of MQTT, on the broker that leads it: one message for each subject.
+"""The stream with the retained messages of MQTT: one message for each subject.
 
 It has no subjects, and the JetStream API does not show it: the broker of each MQTT client checks the grants for each topic, and
 then sends these requests (broker_node/protocols/mqtt/retained.py). The first retained message creates it.
@@ -7,6 +7,7 @@ then sends these requests (broker_node/protocols/mqtt/retained.py). The first re
 from __future__ import annotations
 
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Final
 
 import msgspec
@@ -14,7 +15,8 @@ import msgspec
 from broker_node.base.scans import Scan
 from broker_node.commands.content import screen_publication
 from broker_node.commands.request import Request
-from broker_node.protocols.jetstream.api.calls import RETAINED_STREAM, Call
+from broker_node.port import Port, Result
+from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, READ_PREFIX, RETAIN_PREFIX, RETAINED_STREAM, Call
 from broker_node.protocols.jetstream.api.stream_gets import run_scan
 from broker_node.protocols.jetstream.streams.config import StreamConfig
 from broker_node.protocols.jetstream.streams.retained_space import RetainedSpace, with_account, without_account
@@ -22,10 +24,12 @@ from broker_node.protocols.jetstream.streams.storing import check_room, store
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter
+from broker_node.pubsub.publisher import Done
 from mq9.access.principal import NO_ACCOUNT
-from mq9.errors import Mq9Error
+from mq9.errors import Mq9Error, from_reply
 from mq9.features import MQTT
 from mq9.limits import MQTT_RETAINED_PAGE_BYTES
+from mq9.nats.frames import Publish
 
 
 class Read(msgspec.Struct, array_like=True):
@@ -40,6 +44,39 @@ class Page(msgspec.Struct, array_like=True):
 
     messages: list[tuple[bytes, bytes, bytes]] = []  # subject, header and payload
     position: bytes | None = None  # of the next page
+
+
+_RETAIN: Final = RETAIN_PREFIX + RETAINED_STREAM.encode() + b".%d.%b"
+_READ: Final = READ_PREFIX + RETAINED_STREAM.encode()
+_PAGE: Final = msgspec.msgpack.Decoder(Page)
+_CODES_OF_NUMBERS: Final = {10002: "LIMIT_EXCEEDED", 10008: "UNAVAILABLE", 10023: "STORAGE_FULL", 10077: "LIMIT_EXCEEDED"}
+
+
+# --- The broker of the client -------------------------------------------------------------------------------------------
+
+
+def retain(port: Port, message: Publish, ttl_s: int, done: Done) -> None:
+    """Replace the retained message of a subject, or remove it if the payload is empty. The grant `publish` is checked."""
+    request = Publish(_RETAIN % (ttl_s, message.subject), ALWAYS_ANSWERED, message.header, message.payload)
+    port.submit(request, lambda _, reply: done(failure_in(reply)))
+
+
+def read_page(port: Port, asked: Read, done: Result[Page]) -> None:
+    """The caller checks the grant for each message."""
+    request = Publish(_READ, ALWAYS_ANSWERED, b"", msgspec.msgpack.encode(asked))
+    port.submit(request, lambda _, reply: done(failure_in(reply) or _PAGE.decode(reply)), ends_with_client=True)
+
+
+def failure_in(reply: bytes) -> Mq9Error | None:
+    """The error in a reply of JetStream. An empty reply means that the stream does not exist any more, which is no error."""
+    found = msgspec.json.decode(reply).get("error") if reply.startswith(b"{") and b'"error":{' in reply else None
+    if not found:
+        return None
+    code = "FORBIDDEN" if found["code"] == HTTPStatus.FORBIDDEN else _CODES_OF_NUMBERS.get(found["err_code"], "INVALID_REQUEST")
+    return from_reply(code, found["description"])
+
+
+# --- The broker that leads the stream -----------------------------------------------------------------------------------
 
 
 def _stream(request: Request) -> Stream:

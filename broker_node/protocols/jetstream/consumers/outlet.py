@@ -108,11 +108,6 @@ class Outlet:
         is_here = bool(match.plain or match.queues or self._stream_of(to))
         return is_here or (self.others is not None and self.others.has_interest(to))
 
-    def store(self, message: Publish) -> None:
-        """Publish to the stream that has the subject of the message, if there is one."""
-        if stream := self._directory.stream_of(message.subject):
-            self._hooks.call_soon(lambda: self._store(message, stream))
-
     def _stream_of(self, to: bytes) -> bytes:
         return self._directory.stream_of(to) if to.startswith(JS_EVENT_PREFIX) else b""
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from broker_node.protocols.jetstream.consumers.outlet import Outlet
 from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.pubsub.publisher import Terms
 from mq9.limits import CONSUMER_ITEMS_MAX, CONSUMERS_MAX, STREAM_BATCHES_BYTES_MAX, STREAM_SCHEDULES_MAX
 from mq9.nats.frames import Publish
 from mq9.shares import Shares
@@ -18,7 +19,7 @@ class StreamHost:
 
     directory: Directory
     outlet: Outlet  # for the messages of consumers
-    pass_to_sinks: Callable[[Publish], None]  # gives a republished message to the other extensions
+    publish: Callable[[Publish, Terms], None]  # for republished messages
     consumer_places: Shares = field(default_factory=lambda: Shares(CONSUMERS_MAX))
     consumer_items: Shares = field(default_factory=lambda: Shares(CONSUMER_ITEMS_MAX))  # what consumers keep in memory
     batch_bytes: Shares = field(default_factory=lambda: Shares(STREAM_BATCHES_BYTES_MAX))  # of open batches

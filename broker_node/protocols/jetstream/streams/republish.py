@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from broker_node.protocols.jetstream.streams.config import Republish
 from broker_node.protocols.jetstream.streams.stream_headers import with_place
 from broker_node.protocols.jetstream.streams.stream_writer import Step
+from broker_node.pubsub.publisher import Terms
 from mq9.limits import STREAM_COPY_HOPS_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines, without_lines
@@ -37,12 +39,12 @@ class Republisher:
         if self._is_headers_only:
             more += b"Nats-Msg-Size: %d\r\n" % len(message.payload)
         header = with_place(message, stream.name, step.seq, stream.time_of(message.create_ms), more)
-        payload, outlet = b"" if self._is_headers_only else message.payload, stream.host.outlet
-        outlet.send(to, to, b"", header, payload)
-        stream.host.pass_to_sinks(Publish(to, b"", header, payload))
-        if name not in passed and len(passed) < STREAM_COPY_HOPS_MAX:  # otherwise streams could pass it on without end
-            line = b"mq9-republished-by: %b\r\n" % b" ".join([*passed, name])
-            outlet.store(Publish(to, b"", with_lines(without_lines(header, _OF_FIRST_STREAM), line), payload))
+        payload = b"" if self._is_headers_only else message.payload
+        stream.host.publish(Publish(to, b"", header, payload), Terms(path=[*passed, name], deliver=self._deliver))
+
+    def _deliver(self, message: Publish) -> bool:
+        """Subscribers get it as they get the messages of consumers."""
+        return self._stream.host.outlet.send(message.subject, message.subject, b"", message.header, message.payload)
 
     def _is_permitted(self, to: bytes) -> bool:
         """The stream publishes with the grants of its author. A stream without an author is older than the grants."""
@@ -50,3 +52,11 @@ class Republisher:
         if (author := mailbox.definition.author) is None:
             return not access.has_grants()
         return access.may_later(author, "receive", mailbox.address) and access.may_later(author, "publish", to)
+
+
+def for_next_stream(message: Publish, path: Sequence[bytes]) -> Publish | None:
+    """A message that these streams have republished, as the next one stores it. None: they could pass it on without end."""
+    if path[-1] in path[:-1] or len(path) > STREAM_COPY_HOPS_MAX:
+        return None
+    header = with_lines(without_lines(message.header, _OF_FIRST_STREAM), b"mq9-republished-by: %b\r\n" % b" ".join(path))
+    return Publish(message.subject, b"", header, message.payload)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from broker_node.client import Client
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.protocols.mqtt.mailbox_topics import remove_groups
-from broker_node.protocols.mqtt.publishing import publish_will
+from broker_node.protocols.mqtt.publishing import DeviceTerms, publish_will
 from broker_node.protocols.mqtt.sessions.session_client import ConnectedSession
 from broker_node.protocols.mqtt.sessions.session_copies import Copies, Publication
 from broker_node.protocols.mqtt.sessions.session_host import Done, SessionHost, Update
@@ -37,6 +37,7 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 )
 from broker_node.protocols.mqtt.wire.messages import flags_in
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
+from broker_node.pubsub.publisher import Terms
 from mq9.errors import Mq9Error, error
 from mq9.features import FEATURE_LEVEL, MQTT
 from mq9.limits import HEADERS_BYTES_MAX, MQTT_RETRY_S, MQTT_SESSION_EXPIRY_S_MAX
@@ -98,12 +99,14 @@ class Wanted(NamedTuple):
 class MqttSessions:
     """The sessions of the connections of this broker, and the way to those of the others."""
 
+    has_replies = False
+
     def __init__(self, broker: Broker) -> None:
         self.host = SessionHost(broker.clock, self._publish_will, partial(remove_groups, broker), self._on_taken)
         self.host.brokers = _OneBroker(self.host)
         self.directory = self.host.directory
         self.directory.on_changed = partial(broker.publisher.use, self)
-        self.copies = Copies(self.host, broker.hooks)
+        self.copies = broker.publisher.barrier = Copies(self.host, broker.hooks)
         self.broker = broker
         self._numbers = itertools.count(1)
         self._connections: dict[bytes, list[ConnectedSession]] = {}  # by address; also those that wait for `Open`
@@ -219,25 +222,14 @@ class MqttSessions:
 
     # --- Publications ---------------------------------------------------------------------------------------------
 
-    def enqueue(self, message: Message, qos: int, sender: bytes, done: Done, packet: Publish | None = None) -> int:
-        """See interfaces.py. With `packet`, the repetition of a message with QoS 2 is not copied again."""
-        once_id = b""
-        if packet is not None and qos == 2:
-            session = next((each for each in self._connections.get(sender, ()) if each.is_open), None)
-            once_id = b"" if session is None else session.once_id(packet)
-        return self.copies.add_confirmed(Publication(message, qos, sender, done, once_id))
-
     def on_core_message(self, message: Message) -> int:
         """A NATS client has published a message, and waits for no confirmation. Returns the number of its copies."""
-        qos = flags_in(message.header)[0] if self.directory.count and len(message.header) <= HEADERS_BYTES_MAX else 0
+        qos = _qos_in(message) if self.directory.count else 0
         return self.copies.add(Publication(message, qos, b"", ignore_result)) if qos else 0
 
     def wants(self, subject: bytes) -> bool:
         """With the next three methods, the sessions are a `Sink` of the publisher."""
         return bool(self.directory.match(subject))
-
-    def replies_to(self, subject: bytes) -> bool:
-        return False
 
     def take(self, client: Client, message: Message) -> bool:
         return self.on_core_message(message) > 0
@@ -245,8 +237,20 @@ class MqttSessions:
     def take_run(self, client: Client, run: list[Message]) -> bool:
         return self.wants(run[0].subject) and sum(map(self.on_core_message, run)) > 0
 
+    def store(self, client: Client, message: Message, terms: Terms, done: Done | None) -> None:
+        qos, sender = (terms.qos, terms.sender) if isinstance(terms, DeviceTerms) else (_qos_in(message), b"")
+        if qos:
+            self.copies.add(Publication(message, qos, sender, done or ignore_result, terms.once_id))
+        elif done is not None:
+            done(None)
+
     def _publish_will(self, will: Will, address: bytes, done: Done) -> None:
-        publish_will(self, will.packet, will.author, will.actor, address, done)
+        publish_will(self.broker, will.packet, will.author, will.actor, address, done)
+
+
+def _qos_in(message: Message) -> int:
+    """Of a message from another protocol."""
+    return flags_in(message.header)[0] if len(message.header) <= HEADERS_BYTES_MAX else 0
 
 
 def _on_checked(sessions: list[ConnectedSession], _: Mq9Error | None, result: Result) -> None:
