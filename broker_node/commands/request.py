@@ -39,10 +39,8 @@ from broker_node.storage.layout import owner_of_ids
 from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
-from mq9.features import ATTEMPT_LIMITS
 from mq9.nats.frames import Publish
-from mq9.protocol.attempts import NO_ATTEMPTS
-from mq9.protocol.headers import NO_OPTIONS, SendOptions, parse_send_headers
+from mq9.protocol.headers import parse_send_headers
 from mq9.protocol.message import Fetched
 from mq9.protocol.priority import WORDS
 from mq9.protocol.replies import OK, stream_parts
@@ -259,20 +257,6 @@ class Request:
         if self.partition.audit is not None:
             self.partition.audit.on_found(queue)
         return queue
-
-    def options(self) -> SendOptions:
-        """The options in the headers. With access control, an idempotency id belongs to the user.
-
-        Raises INVALID_HEADER or UNAVAILABLE.
-        """
-        if not self.header:
-            return NO_OPTIONS
-        options = parse_send_headers(self.header)
-        if options.attempts is not NO_ATTEMPTS:
-            self.partition.check_level(ATTEMPT_LIMITS, "limits of attempts")
-        if self.author is not None and options.idempotency_id:
-            return options._replace(idempotency_id=id_owner(self.author) + options.idempotency_id)
-        return options
 
     def request_id(self) -> bytes:
         """The idempotency id of a request that is not a SEND; empty if it has none."""

@@ -182,7 +182,7 @@ def test_refusal_of_one_copy_hides_no_other_failure(codes: tuple[str, str]) -> N
     assert [each and each.code for each in results] == ["STORAGE_FAILED"]
 
 
-def test_republished_message_reaches_a_connected_device_and_a_queue() -> None:
+def test_republished_message_reaches_device_and_queue() -> None:
     with closing(InProcessBroker(embedding="none")) as host:
         JsClient(host).request(
             "$JS.API.STREAM.CREATE.S", {"name": "S", "subjects": ["in"], "republish": {"src": "in", "dest": "out"}}
