@@ -21,7 +21,7 @@ from typing import Any, Final
 OWN: Final = ("mq9", "broker_node", "meta_service", "pysyncobj")  # packages whose objects are examined
 # They have a limit, which a small number of things does not reach.
 CACHES: Final = {
-    "Broker.routes", "Route", "broker_node.registry.analysis:compound_words", "AgentTable._by_slot", "TaskStore._recent",
+    "FullBroker.routes", "Route", "broker_node.registry.analysis:compound_words", "AgentTable._by_slot", "TaskStore._recent",
     "SlotLog._sizes", "StorageBackend.recent_id_rows",
 }  # fmt: skip
 HIDDEN: Final = "cycle:"
