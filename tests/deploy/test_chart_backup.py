@@ -119,7 +119,11 @@ def _kubernetes(account: Path, environments: Mapping[str, Mapping[str, str]]) ->
             failure = {"status": "Failure", "message": f"command terminated with non-zero exit code {done.wait()}"}
             stream.send(b"\x03" + json.dumps(failure if done.returncode else {"status": "Success"}).encode())
 
+    failures = [503]  # of the first request
+
     def check_pod(stream: ServerConnection, request: Request) -> Response | None:
+        if failures:
+            return stream.respond(failures.pop(), "busy")
         is_known = urlsplit(request.path).path.split("/")[-2] in environments
         return None if is_known else stream.respond(404, "no such pod")
 

@@ -21,13 +21,14 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from websockets.exceptions import WebSocketException
+from websockets.exceptions import InvalidStatus, WebSocketException
 from websockets.sync.client import ClientConnection, connect
 
 from mq9.cli.backup_moment import back_up_parts, remote_part
 from mq9.errors import Mq9Error
 
 PROTOCOL: Final = "v4.channel.k8s.io"  # the first byte of each message is the number of its channel
+CONNECT_ATTEMPTS: Final = 3  # for each command, so that one handshake without a reply does not end the whole backup
 STDIN, STDOUT, STDERR, RESULT = 0, 1, 2, 3
 STATUS: Final = ["mq9-entrypoint", "cluster", "status", "--json"]
 # The copy needs much space, so it is not in /tmp. An interrupted backup leaves its copy behind, which the next one deletes.
@@ -106,16 +107,26 @@ class Pods:
         """Start a command in a container. Raises SystemExit if that fails."""
         channels = [(name, "1") for name in ("stdout", "stderr", *(["stdin"] if has_input else []))]
         query = [("container", container), *channels, *(("command", word) for word in command)]
+        with self._connect(pod, urlencode(query)) as stream:
+            yield Command(pod, stream)
+
+    @contextmanager
+    def _connect(self, pod: str, query: str) -> Iterator[ClientConnection]:
         headers = {"Authorization": f"Bearer {self._token.read_text().strip()}"}
         with ExitStack() as stack:
-            try:  # The proxy of the store is not for the Kubernetes API. A backup can be silent for hours.
-                stream = stack.enter_context(connect(
-                    f"{self._url}/{pod}/exec?{urlencode(query)}", ssl=self._tls, additional_headers=headers,
-                    subprotocols=[PROTOCOL], proxy=None, max_size=None, ping_timeout=None,  # type: ignore[list-item]  # Subprotocol is a str
-                ))  # fmt: skip
-            except (OSError, WebSocketException) as failure:
-                sys.exit(f"{pod}: {failure}")
-            yield Command(pod, stream)
+            for attempts_left in reversed(range(CONNECT_ATTEMPTS)):
+                try:  # The proxy of the store is not for the Kubernetes API. A backup can be silent for hours.
+                    stream = stack.enter_context(connect(
+                        f"{self._url}/{pod}/exec?{query}", ssl=self._tls, additional_headers=headers,
+                        subprotocols=[PROTOCOL], proxy=None, max_size=None, ping_timeout=None,  # type: ignore[list-item]  # Subprotocol is a str
+                    ))  # fmt: skip
+                except (OSError, WebSocketException) as failure:
+                    if not attempts_left or (isinstance(failure, InvalidStatus) and failure.response.status_code < 500):
+                        sys.exit(f"{pod}: {failure}")
+                    say(f"{pod}: {failure}; trying again\n")
+                else:
+                    yield stream
+                    return
 
     def run(self, pod: str, container: str, command: list[str]) -> str:
         """Run a command in a container and return its output. Raises SystemExit if it fails."""
