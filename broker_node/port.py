@@ -25,7 +25,7 @@ from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX
 from broker_node.client import Client
 from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch, FeedRequest
 from broker_node.commands.forwardable import NullClient
-from broker_node.commands.gate import admit
+from broker_node.commands.gate import authorize
 from broker_node.commands.request import Request, Route
 from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
 from broker_node.pubsub.publisher import Done, Terms
@@ -130,7 +130,7 @@ class Port(NullClient):
     def check(self, command: bytes) -> Request:
         """Only pass the gate, for a protocol that reads the partitions of this broker. Raises FORBIDDEN."""
         request = Request(self._broker, self, self._broker.route(self._prefix + command), b"", b"", b"")
-        admit(request)
+        authorize(request)
         return request
 
     def submit(self, message: Publish, done: Replied, *, ends_with_client: bool = False) -> None:
@@ -284,7 +284,7 @@ class Reader:
             request.is_admitted, request.owner_hash = True, None
             return None
         try:
-            admit(request)
+            authorize(request)
         except Mq9Error as failure:
             return failure.with_traceback(None)
         request.may_reply = None  # it would hide which messages are leased, so `_on_fetched` asks again

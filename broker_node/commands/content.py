@@ -13,7 +13,6 @@ from typing import Final
 
 from broker_node.commands.request import Permission, Request, RequestRun
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.mailbox.writing.screening import grantees_of, lines_for, record, rejection
 from broker_node.storage.object_rows import Link
 from mq9.limits import PAYLOAD_BYTES_HARD_MAX, POLICY_SEARCH_BYTES_MAX
@@ -22,13 +21,6 @@ from mq9.policy.checks import INJECTION, Action, Check, Checks, Finding, is_seal
 
 _PIECE_CHARS: Final = POLICY_SEARCH_BYTES_MAX // 4  # one search reads so many characters of any kind
 _OVERLAP_CHARS: Final = 512
-_OF_STREAM: Final = Origin(name="a stream", permits=None, grant=None, policy="request", is_clean=True)
-
-
-def screen_publication(request: Request, mailbox: Mailbox) -> bytes:
-    """The headers to store a message of a stream with. Raises POLICY_VIOLATION, also instead of a quarantine."""
-    offer = Offer(_OF_STREAM, mailbox, mailbox.address, request.header, b"", request.payload, request.author, request)
-    return admit(request.partition.mailboxes, offer).header
 
 
 def count_clean(checks: Checks, requests: RequestRun, run: list[Publish]) -> int:

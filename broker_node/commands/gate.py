@@ -1,6 +1,6 @@
 """The gate: decides which mailboxes a request of a client may use. Without access control, everybody may use all of them.
 
-    admit           the mailbox in the subject, and every other one that gets a message because of the request: as a session, as
+    authorize       the mailbox in the subject, and every other one that gets a message because of the request: as a session, as
                     an alternative, or in `sends`
     admit_message   a mailbox that the handler has found only now
 
@@ -8,7 +8,7 @@ mailbox/writing/admission.py knows which grants the options of a message need. O
 decides about the content, and about messages that follow when the client may have disconnected.
 
 Each of them knows the user, the address, the permission, and what the conditions of a grant need. `Broker.process` runs no
-request that has not passed `admit`, so a new command, or a new way to send one, cannot leave it out.
+request that has not passed `authorize`, so a new command, or a new way to send one, cannot leave it out.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from mq9.protocol.priority import NAMES, WORDS, tier_of
 from mq9.protocol.requests import DeliveryOptions, create_decoder, decode, sends_decoder, update_decoder
 
 
-def admit(request: Request, *, is_known: bool = False) -> None:
+def authorize(request: Request, *, is_known: bool = False) -> None:
     """Raise FORBIDDEN if the client may not do this.
 
     `is_known`: the client may always use the command with this subject (`ClientAccess.routes`), because neither the time nor the
@@ -90,7 +90,7 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
 
 
 def admit_sends(access: ClientAccess, route: Route) -> None:
-    """If the client may always send messages with this subject, add it to `access.routes`. Otherwise, `admit` decides later."""
+    """If the client may always send messages with this subject, add it to `access.routes`. Otherwise, `authorize` decides."""
     decision = access.decide(Permission.SEND, route.argument, is_owner=bool(route.owner_hash))
     if decision.is_permitted and _is_final(decision) and not route.argument.startswith(QUEUE_PREFIX):
         access.remember(route.subject, route)

@@ -42,7 +42,6 @@ CALLS: Final[dict[str, dict[str, str]]] = {
     "NewMessage|cleaned|tagged|quarantine_header": {},
     "parse_send_headers": {
         "commands/request.py": "the idempotency id of any request",
-        "features/federation/visitor.py": "checks a call of a peer, which then becomes a SEND",
     },
     "Transfer|without_object": {"mailbox/writing/transfers.py": "holds of files, which other clusters cannot read"},
     "check_later": {"access/control.py": "the parts of a file"},
@@ -56,7 +55,6 @@ CALLS: Final[dict[str, dict[str, str]]] = {
     },
     "new_message": {
         "protocols/jetstream/streams/stream_trimmer.py": "a marker without content",
-        "protocols/jetstream/api/retained.py": "after `screen_publication`",
     },
 }
 

@@ -157,9 +157,8 @@ def _is_built_by_core(name: str) -> bool:
 
 
 def test_extensions_use_the_port() -> None:
-    """These three are handlers, and no connection code. The list may only become shorter."""
+    """These two are handlers, and no connection code. The list may only become shorter."""
     known = {
-        "protocols.jetstream.api.grants": {"uses is_admitted"},
         "protocols.jetstream.api.runs": {"builds a Request"},
         "features.federation.inbox": {"extends Request", "builds a NullClient"},
     }

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.gate import admit
+from broker_node.commands.gate import authorize
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.writing.admission import TO_AGENT
 from mq9.errors import Mq9Error, error
@@ -78,7 +78,7 @@ class AgentRequest(Request):
     def send(self) -> None:
         """Process the request like one of the client."""
         try:
-            admit(self)
+            authorize(self)
         except Mq9Error as failure:
             self.reply_error(failure)
             return

@@ -82,7 +82,7 @@ def _normalized_header(names: ClusterNames, header: bytes, peer: bytes) -> bytes
     options = CLIENT.parse(header)
     check_alternatives(names, options, peer)
     if names.peer_of(options.session):
-        check_options(options)
+        TO_PEER.check(options)
     return header
 
 
@@ -90,11 +90,6 @@ def check_alternatives(names: ClusterNames, options: SendOptions, peer: bytes) -
     """Raise INVALID_HEADER if a task would have to move between clusters."""
     if any(names.peer_of(address) != peer for address in options.alternatives):
         raise error("INVALID_HEADER", name="mq9-alternatives", reason="all must be in the same cluster as the first agent")
-
-
-def check_options(options: SendOptions) -> None:
-    """Raise INVALID_HEADER for options that no message between clusters can have."""
-    TO_PEER.check(options)
 
 
 def leaving_header(names: ClusterNames, header: bytes) -> bytes:

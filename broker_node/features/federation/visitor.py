@@ -12,10 +12,11 @@ import msgspec
 
 from broker_node.base.subjects import FROM_PEER
 from broker_node.broker import Broker
-from broker_node.features.federation.addresses import arriving_header, check_name, check_options
+from broker_node.features.federation.addresses import arriving_header, check_name
 from broker_node.features.federation.commands import SEND, TASK_COMMANDS
 from broker_node.features.federation.discovery import DISCOVER
 from broker_node.features.federation.inbox import Shipment
+from broker_node.features.federation.origins import TO_PEER
 from broker_node.features.federation.wire import STORE, Answered, Call, one_line, read
 from broker_node.port import Port
 from broker_node.registry.requests import parse_discover
@@ -23,7 +24,7 @@ from mq9.access.principal import Actor, Author, Identity, Principal
 from mq9.errors import Mq9Error, error
 from mq9.limits import DISCOVER_LIMIT_MAX
 from mq9.peers import ClusterNames
-from mq9.protocol.headers import parse_send_headers, with_lines, without_idempotency_id
+from mq9.protocol.headers import with_lines, without_idempotency_id
 
 _MORE_AGENTS: Final = 10  # a search finds so many times the limit, because the peer sees only a part of the agents
 _ids: Final = count(1 << 47)  # between those of this broker's clients and those of other brokers
@@ -87,8 +88,7 @@ class Visitor:
     def _task_header(self, call: Call) -> bytes:
         """The headers of a message for a task. All users of the peer are one user here, so their ids must differ."""
         header, is_copy = arriving_header(self._names, call.header, call.sender, self.actor.name)
-        options = parse_send_headers(header)
-        check_options(options)
+        options = TO_PEER.parse(header)
         if is_copy or not options.task:
             raise error("INVALID_REQUEST", reason="only messages of tasks travel outside a parcel")
         if b"@" in options.session and self._names.peer_of(options.session) != self.actor.name.encode():

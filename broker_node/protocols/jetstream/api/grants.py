@@ -53,7 +53,6 @@ def admit(request: Request) -> None:
             _check_target(access, config.deliver_subject.encode())
     elif name in {"STREAM.CREATE", "STREAM.UPDATE"} and access is not None:
         _check_stream(access, request.argument.removeprefix(STREAM_PREFIX).decode(), decoded(request.payload, _NewStream))
-    request.is_admitted = True
 
 
 def may_see(access: ClientAccess | None, stream: str) -> bool:

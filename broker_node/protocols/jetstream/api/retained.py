@@ -11,10 +11,11 @@ from http import HTTPStatus
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from broker_node.base.scans import Scan
-from broker_node.commands.content import screen_publication
 from broker_node.commands.request import Request
+from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.port import Port, Result
 from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, READ_PREFIX, RETAIN_PREFIX, RETAINED_STREAM, Call
 from broker_node.protocols.jetstream.api.stream_gets import run_scan
@@ -46,6 +47,7 @@ class Page(msgspec.Struct, array_like=True):
     position: bytes | None = None  # of the next page
 
 
+_RETAINED: Final = Origin(name="a stream", permits=None, grant=None, policy="request", is_clean=True)
 _RETAIN: Final = RETAIN_PREFIX + RETAINED_STREAM.encode() + b".%d.%b"
 _READ: Final = READ_PREFIX + RETAINED_STREAM.encode()
 _PAGE: Final = msgspec.msgpack.Decoder(Page)
@@ -103,8 +105,11 @@ def _retain(request: Request, call: Call) -> None:
             stream.remove(filter(None, stream.writer.head(subject)[:1]), request.finish)
         return
     stream = _stream(request)
-    header = request.header if request.broker.access.checks is None else screen_publication(request, stream.mailbox)
-    message = stream.new_message(subject, with_account(header, request.account.name), request.payload, int(ttl_s))
+    offer = Offer(
+        _RETAINED, stream.mailbox, stream.mailbox.address, request.header, b"", request.payload, request.author, request
+    )
+    new = admit(request.partition.mailboxes, offer)
+    message = stream.record_of(subject, replace(new, header=with_account(new.header, request.account.name)), int(ttl_s))
     RetainedSpace.of(stream).check(message, request.broker.access.quota_of(request.account).bytes)
     check_room(stream, message, b"")
     store(stream, message, {}, lambda failure, _: request.finish(failure))

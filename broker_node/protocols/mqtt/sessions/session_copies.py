@@ -76,19 +76,6 @@ class Copies:
         if len(self._held) == 1:
             self._host.brokers.when_current(self._release)
 
-    def add_confirmed(self, publication: Publication) -> int:
-        """`add` for a publisher that must not get a confirmation if a session has no copy."""
-        if self.is_current:
-            return self.add(publication)
-        self.hold(publication.message, partial(self._on_current, publication))
-        return 1  # it is not known yet
-
-    def _on_current(self, publication: Publication, failure: Mq9Error | None) -> None:
-        if failure is None:
-            self.add(publication)
-        else:
-            publication.done(failure)
-
     def _release(self, failure: Mq9Error | None) -> None:
         for size_bytes, then in self._held:  # a call can append one
             self.waiting_bytes -= size_bytes
