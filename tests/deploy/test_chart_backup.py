@@ -177,7 +177,7 @@ def test_backup_of_a_single_broker_can_be_restored(composition: Composition, tmp
         with _kubernetes(tmp_path, environments) as variables:
             done = _back_up(tmp_path, variables, "--broker=single")
             assert done.returncode == 0, done.stderr
-            failed = _back_up(tmp_path, variables, "--broker=single", "--directory=/nonexistent")
+            failed = _back_up(tmp_path, variables, "--broker=single", f"--directory={tmp_path}/nonexistent")
             absent = _back_up(tmp_path, variables, "--broker=absent")
         target = done.stdout.splitlines()[-1].removeprefix("complete: ")
         _run(client, "restore", f"{target}/single", str(tmp_path / "restored"))
