@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from sdk.conformance.driver import DriverError
+from tests.support.extensions import needs
 from tests.support.receiver import receiving
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True), needs("features.webhooks")]
 
 URL = "https://agent.example/wake?name=b%C3%BCro&n=1"
 SECRET = "whsec_" + "ab+/" * 8

@@ -10,14 +10,17 @@ from typing import Any, Final
 import pytest
 
 from broker_node.commands.request import Command, Request, Scope
-from broker_node.installed import COMMANDS, EXTENSIONS
+from broker_node.installed import COMMANDS, EXTENSIONS, FOLDERS
 from broker_node.monitor.http import PAGES
-from broker_node.protocols.kafka.client import KafkaClient
-from broker_node.protocols.kafka.messages import APIS
 from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error
 from mq9.protocol.headers import SendOptions
 from mq9.testing.broker import InProcessBroker, InProcessClient
+from tests.support.extensions import needs
+
+if "protocols.kafka" in FOLDERS:
+    from broker_node.protocols.kafka.client import KafkaClient
+    from broker_node.protocols.kafka.messages import APIS
 
 ROOT: Final = Path(__file__).parents[2]
 EVE: Final = Identity(Principal("eve"), "key", "")
@@ -160,14 +163,21 @@ def _grant(command: Command) -> str:
 
 
 def test_every_way_has_a_decision() -> None:
-    assert {row.name: _grant(row) for row in COMMANDS.values()} == GRANTS
+    grants = {name: each for name, each in GRANTS.items() if "features.webhooks" in FOLDERS or "WEBHOOK" not in name}
+    assert {row.name: _grant(row) for row in COMMANDS.values()} == grants
     assert set(SendOptions.__struct_fields__) == OPTIONS.keys()
-    assert APIS.keys() == KAFKA.keys()
     sources = {path.relative_to(ROOT).as_posix(): path.read_text() for path in (ROOT / "broker_node").rglob("*.py")}
     routes = {path for text in sources.values() for path in re.findall(r'web\.\w+\("(/[^"]*)"', text)}
     routes |= {path for each in EXTENSIONS for path in getattr(each, "pages", ())}
     assert routes | PAGES.keys() == HTTP.keys()
-    assert {path for path, text in sources.items() if _OPENS.search(text)} == PLACES.keys()
+    assert {path for path, text in sources.items() if _OPENS.search(text)} == {
+        path for path in PLACES if (ROOT / path).parent.exists()
+    }
+
+
+@needs("protocols.kafka")
+def test_kafka_requests_have_a_decision() -> None:
+    assert APIS.keys() == KAFKA.keys()
 
 
 def test_programs_beside_the_broker_are_its_clients() -> None:
@@ -245,6 +255,7 @@ def test_internal_subjects_are_ordinary_ones(broker: InProcessBroker) -> None:
         (("eve may receive >", "eve never receive target"), False),
     ],
 )
+@needs("protocols.kafka")
 def test_kafka_topic_needs_the_grant_of_a_query(broker: InProcessBroker, grants: tuple[str, ...], is_permitted: bool) -> None:
     broker.broker.access.load("\n".join(grants))
     client = KafkaClient(broker.broker, 99, "192.0.2.1")

@@ -7,7 +7,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any, Final
 
-from broker_node.protocols.kafka.messages import FetchPartition, FetchRequest, FetchTopic
+from broker_node.installed import FOLDERS
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import pack_u64
 from broker_node.storage.records import pack_message, unpack_message
@@ -15,8 +15,12 @@ from mq9.access.identities import new_api_key
 from mq9.testing.clock import ManualClock
 from tests.conftest import MakeServer
 from tests.mailbox.archiving_broker import ArchivingBroker
-from tests.protocols.kafka.raw import RawKafka
+from tests.support.extensions import needs
 from tests.support.raw import RawClient
+
+if "protocols.kafka" in FOLDERS:
+    from broker_node.protocols.kafka.messages import FetchPartition, FetchRequest, FetchTopic
+    from tests.protocols.kafka.raw import RawKafka
 
 KEY, USER = new_api_key("boss")
 OWNER_KEY, OWNER = new_api_key("owner")
@@ -154,6 +158,7 @@ def _write_as_earlier_releases(directory: Path) -> None:
     broker.close()
 
 
+@needs("protocols.kafka")
 def test_owner_tokens_in_stored_messages_are_hidden(start_server: MakeServer, tmp_path: Path) -> None:
     _write_as_earlier_releases(tmp_path / "data")
     server = start_server(data_dir=str(tmp_path / "data"), kafka_port=0)

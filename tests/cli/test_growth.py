@@ -22,6 +22,7 @@ import pytest
 import mq9
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.first_broker import set_users
+from broker_node.installed import FOLDERS
 from broker_node.storage.interface import Table
 from mq9.cli import cluster_files, directory_kinds
 from mq9.cli.local_cluster import meta_client
@@ -31,10 +32,13 @@ from tests.cli.conftest import COMMAND, Cli, environment
 from tests.cli.test_worker_conversion import PASSWORD, SETTINGS, WAIT_S, Original, original, read, running, use
 from tests.cluster.test_first_broker import rows, serve
 from tests.meta.cluster import MetaCluster, until
-from tests.protocols.mqtt.raw import RawDevice
 from tests.support.certificates import Authority, SecretVolume
+from tests.support.extensions import needs
 from tests.support.ports import free_ports, prepare_cluster
 from tests.support.process import Process
+
+if "protocols.mqtt" in FOLDERS:
+    from tests.protocols.mqtt.raw import RawDevice
 
 __all__ = ["original"]  # a fixture
 
@@ -142,6 +146,7 @@ def status_of(port: int, path: str) -> int:
 
 @pytest.mark.slow
 @pytest.mark.anyio
+@needs("protocols.mqtt")
 async def test_workers_become_the_first_broker(tmp_path: Path) -> None:
     """As in Kubernetes, the other brokers start first. Only the workers know their users."""
     data, (mqtt, monitor) = tmp_path / "data", free_ports(2)
@@ -198,6 +203,7 @@ def test_merged_workers_can_run_again(original: Original, tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+@needs("protocols.kafka")
 def test_cluster_up_passes_settings_to_its_brokers(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "authority")
     SecretVolume(tmp_path / "tls", certificate := authority.issue("node", hosts=["127.0.0.1"]))

@@ -15,6 +15,7 @@ import nats
 import pytest
 
 import mq9
+from broker_node.installed import FOLDERS
 from broker_node.storage.backup import MANIFEST, STATUS
 from broker_node.storage.directory import PARTIAL_FILE
 from mq9 import s3
@@ -23,13 +24,15 @@ from mq9.cli.cluster_files import load
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.cli.test_worker_conversion import BOXES, DOCUMENT, PASSWORD, SETTINGS, WAIT_S, fill, read, use
 from tests.conftest import MakeServer
-from tests.protocols.mqtt.raw import RawDevice
 from tests.storage import test_releases
 from tests.storage.test_formats import needs_this_machine
 from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.s3 import BUCKET, s3_server
 from tests.support.server import ServerProcess
+
+if "protocols.mqtt" in FOLDERS:
+    from tests.protocols.mqtt.raw import RawDevice
 
 TOKEN: Final = "of-the-operator"
 MORE_GRANTS: Final = f"""\
@@ -107,6 +110,8 @@ async def _fill_more(at: Running, folder: Path) -> None:
         [first] = await (await streams.pull_subscribe("orders.*", "reader")).fetch(1, timeout=WAIT_S)
         await first.ack_sync(WAIT_S)
         await (await streams.create_key_value(bucket="prices")).put("tea", b"3")
+    if "protocols.mqtt" not in FOLDERS:
+        return
     with device(at.mqtt_port, "sensor") as sensor:
         sensor.subscribe("alarms/#", qos=1)
         sensor.disconnect()
@@ -126,6 +131,8 @@ async def _check_more(at: Running, folder: Path) -> None:
         reader = await streams.pull_subscribe_bind("reader", "ORDERS")
         assert [(await reader.fetch(1, timeout=WAIT_S))[0].data for _ in range(3)] == [b"2", b"3", b"4"]
         assert (await (await streams.key_value("prices")).get("tea")).value == b"3"
+    if "protocols.mqtt" not in FOLDERS:
+        return
     with device(at.mqtt_port, "sensor") as sensor, device(at.mqtt_port, "new") as new:
         assert sensor.message().payload == b"while offline"
         new.subscribe("alarms/#")

@@ -62,7 +62,7 @@ SINGLE_ONLY: Final[dict[str, str]] = {  # pattern of test names -> reason
     "tests/broker/test_console.py::test_overview_*": "the same",
     "tests/protocols/mqtt/test_console.py::*": "the same",
     "tests/cli/test_tasks.py::test_operator_*": "the same",
-    "tests/docs/test_mqtt_page.py::*emergency_stop*": "the same",
+    "tests/protocols/mqtt/test_page.py::*emergency_stop*": "the same",
     "tests/protocols/mqtt/test_connection.py::test_stop_of_the_broker*": "a signal to one process",
     "tests/access/test_mailbox_search.py::test_only_operators_*": "the position of a page has another form",
     "tests/registry/test_hub.py::*": "brokers of these tests download no model",

@@ -20,16 +20,19 @@ from pathlib import Path
 import pytest
 
 import mq9
+from broker_node.installed import FOLDERS
 from mq9.client.client import Client
 from tests.cluster.processes import Cluster
 from tests.conftest import MakeServer
 from tests.deploy.composition import BROKERS, Composition
 from tests.meta.cluster import until
-from tests.protocols.mqtt.raw import RawDevice
 from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.raw import RawClient
 from tests.support.server import ROOT, ServerProcess
+
+if "protocols.mqtt" in FOLDERS:
+    from tests.protocols.mqtt.raw import RawDevice
 
 DEPLOY = ROOT / "deploy"
 DEADLINE_S = 30.0
@@ -138,7 +141,7 @@ def balancer(request: pytest.FixtureRequest, start_server: MakeServer, tmp_path:
     _program(request.param)
     brokers = [start_server(server_name=f"broker{number}", embedding="none", monitor_port=0, mqtt_port=0) for number in (1, 2, 3)]
     addresses = [("127.0.0.1", broker.port, broker.ready.monitor_port or 0) for broker in brokers]
-    mqtt = [*free_ports(1), *(broker.mqtt_port for broker in brokers)]
+    mqtt = [*free_ports(1), *(broker.mqtt_port for broker in brokers)] if "protocols.mqtt" in FOLDERS else free_ports(4)
     with _running(request.param, addresses, tmp_path, mqtt) as (port, process):
         running = Balancer(port, mqtt[0], process, brokers)
         yield running
@@ -165,8 +168,9 @@ def test_new_clients_do_not_get_a_killed_broker(balancer: Balancer) -> None:
         client, name = balancer.connect()
         assert name != "broker2"
         client.close()
-        with RawDevice(balancer.mqtt_port) as device:
-            assert device.connect().connack.reason == 0
+        if "protocols.mqtt" in FOLDERS:
+            with RawDevice(balancer.mqtt_port) as device:
+                assert device.connect().connack.reason == 0
     for name in ("broker1", "broker3"):
         clients[name].flush()
         clients[name].close()

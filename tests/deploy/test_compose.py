@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
-from broker_node.protocols.mqtt.wire.packets import V3, Connect
+from broker_node.installed import FOLDERS
 from meta_service.settings import FIELDS as META_FIELDS
 from meta_service.settings import parse_members
 from meta_service.settings import resolve as resolve_meta
@@ -32,7 +32,11 @@ from tests.deploy.composition import (
     services,
 )
 from tests.deploy.rendering import CHECK, RejectedError, builds_tools, run
-from tests.protocols.mqtt.raw import written
+from tests.support.extensions import needs
+
+if "protocols.mqtt" in FOLDERS:
+    from broker_node.protocols.mqtt.wire.packets import V3, Connect
+    from tests.protocols.mqtt.raw import written
 
 CLUSTER = {"keys", *METAS, *BROKERS}
 
@@ -202,6 +206,7 @@ def test_meta_nodes_are_healthy_after_their_election(composition: Composition) -
 
 
 @pytest.mark.slow
+@needs("protocols.mqtt")
 def test_single_broker_is_healthy_and_stores_messages(composition: Composition) -> None:
     composition.use_mqtt()
     process = composition.spawn("single")

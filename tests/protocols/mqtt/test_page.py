@@ -14,7 +14,7 @@ from tests.cli.conftest import environment
 from tests.conftest import MakeServer
 from tests.deploy.composition import program_path
 
-PAGE = (Path(__file__).parents[2] / "docs" / "mqtt.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "mqtt.md").read_text()
 
 
 def blocks(kind: str) -> list[str]:
