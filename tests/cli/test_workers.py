@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import selectors
 import signal
 from pathlib import Path
 
@@ -35,7 +36,11 @@ def check(server: Process) -> str:
     for box in BOXES:
         cli.ok("mailbox", "create", box)
         cli.ok("send", box, "before")
-    os.kill(processes[-1], signal.SIGKILL)
+    with os.fdopen(os.pidfd_open(processes[-1])) as worker:
+        os.kill(processes[-1], signal.SIGKILL)
+        with selectors.DefaultSelector() as ended:  # until its end, its socket accepts connections, and then resets them
+            ended.register(worker, selectors.EVENT_READ)
+            assert ended.select(60)
     for box in BOXES:
         cli.ok("send", box, "after", "--timeout", "30")
         assert cli.ok("query", box, "--json").out.count('"payload"') == 2
