@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
 import multiprocessing
 import signal
 import sys
@@ -30,8 +31,13 @@ def _in_children(count: int, function: object, *arguments: object) -> None:
     """Run a function in forked processes, as gunicorn and Celery do."""
     context = multiprocessing.get_context("fork")
     children = [context.Process(target=function, args=(*arguments, number)) for number in range(count)]  # type: ignore[arg-type]
-    for child in children:
-        child.start()
+    # A child must not collect the garbage of other tests: an index writer would join threads that only the parent has.
+    gc.freeze()
+    try:
+        for child in children:
+            child.start()
+    finally:
+        gc.unfreeze()
     for child in children:
         child.join(DEADLINE_S)
         assert child.exitcode == 0
