@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.access.grants import Decision
@@ -41,6 +41,25 @@ log = logging.getLogger("mq9.access")
 _DECISIONS_MAX: Final = 1024  # of one client; more are rare, and the first ones are then forgotten
 _SHAPES_MAX: Final = 64  # of one client: see `Grants.shape`
 
+# Among the groups of an `Author` that has a `user` line. Without it, a removed user would look like a user of OAuth.
+_IN_DOCUMENT: Final = "$document"
+
+
+class Need(NamedTuple):
+    """A right that something needs when it acts for a user."""
+
+    operation: str
+    where: bytes
+    is_owner: bool = False  # the request that has set it up had the owner token of `where`
+    is_unconditional: bool = False  # it cannot keep to conditions of size and rate, or to exceptions in a pattern
+
+
+class Refusal(NamedTuple):
+    """Why a user lacks a right."""
+
+    reason: str
+    until_ms: float = inf  # then the same document can have another result
+
 
 class ClientAccess:
     """What one client may do. It keeps the decisions, so that a line is evaluated once and not for each message."""
@@ -50,7 +69,9 @@ class ClientAccess:
     def __init__(self, policy: Policy, clock: Clock, identity: Identity, address: str, names: ClusterNames | None = None) -> None:
         self.identity = identity
         self.names = names
-        self.author = Author(*identity.principal, address)
+        name, groups = identity.principal
+        has_line = identity.method != "token" and policy.identities.groups_of(name) is not None
+        self.author = Author(name, groups | {_IN_DOCUMENT} if has_line else groups, address)
         self._policy = policy
         self._clock = clock
         self._decisions: dict[tuple[str, bytes, bool], Decision] = {}
@@ -110,8 +131,37 @@ class ClientAccess:
 
     def forbidden(self, operation: str, where: bytes) -> Mq9Error:
         """The error for a missing grant."""
+        return error("FORBIDDEN", reason=self.reason(operation, where))
+
+    def refusal(self, needs: Iterable[Need]) -> Refusal | None:
+        """Why the client lacks one of these rights; None if it has all."""
+        for need in needs:
+            decision = self.decide(need.operation, need.where, is_owner=need.is_owner)
+            if not decision.is_permitted:
+                return Refusal(self.reason(need.operation, need.where), decision.valid_until_ms)
+            if need.is_unconditional and decision.is_conditional:
+                return Refusal(f"{self.reason(need.operation, need.where)} without conditions", decision.valid_until_ms)
+        return None
+
+    def reason(self, operation: str, where: bytes) -> str:
+        """The text for a missing grant."""
         where = self.names.in_grants(where) if self.names is not None else where
-        return error("FORBIDDEN", reason=f"{self.author.name} may not {operation} {where.decode('utf-8', 'replace')}")
+        return f"{self.author.name} may not {operation} {where.decode('utf-8', 'replace')}"
+
+
+class _RemovedUser(ClientAccess):
+    """It has no rights: neither those of lines that still have its name, nor those of `anyone` or of an owner token."""
+
+    __slots__ = ()
+
+    def decide(self, operation: str, where: bytes, *, is_owner: bool = False) -> Decision:
+        return Decision(False, None)
+
+    def refusal(self, needs: Iterable[Need]) -> Refusal:
+        return Refusal(self.reason("", b""))
+
+    def reason(self, operation: str, where: bytes) -> str:
+        return f"the user {self.author.name} was removed"
 
 
 class AccessControl:
@@ -129,6 +179,7 @@ class AccessControl:
         self.checks: Checks | None = None  # the content policy; None: the document has no `check` line
         self.findings: Counter[tuple[str, Action]] = Counter()  # how often it has found each kind, and what it did
         self.on_changed: Callable[[], None] = lambda: None  # the connection manager checks its clients again
+        self.watchers: dict[Callable[[], None], None] = {}  # these are called too; each must be quick
         # Whether a client may write the first document. In a cluster without a password, everybody could do it.
         self.can_begin = bool(settings.node_id and (settings.password or settings.token))
         self._file = Path(settings.access_file) if settings.access_file else None
@@ -186,16 +237,20 @@ class AccessControl:
         self.checks = self.policy.checks if self.policy is not None and self.policy.checks else None
         if self.checks is not None:
             self.checks.names = self.names
-        self._authors.clear()
         log.info("the access document has changed")
+        self._on_new_policy()
+
+    def _on_new_policy(self) -> None:
+        self._authors.clear()
         self.on_changed()
+        for watcher in list(self.watchers):
+            watcher()
 
     def on_time_jumped(self) -> None:
         """Somebody has corrected a clock: tokens and grants may have expired, or be valid again."""
         if self.policy is not None:
             self.policy = Policy(self.policy.text, self.tokens)  # a new object, so that no client keeps a decision
-            self._authors.clear()
-            self.on_changed()
+            self._on_new_policy()
 
     def verify(self, credentials: Credentials) -> Identity | PasswordCheck | None:
         """The identity that the document gives to a client."""
@@ -233,7 +288,7 @@ class AccessControl:
         access = self._access_of_author(self.policy, author)
         decision = access.decide("send", where, is_owner=is_owner)
         if not (decision.is_permitted and (not decision.is_conditional or decision.is_ever_permitted(size_bytes, priority))):
-            raise error("FORBIDDEN", reason=f"{author.name} may not send {where.decode('utf-8', 'replace')}")
+            raise access.forbidden("send", where)
         if not (is_counted or access.is_message_permitted(decision, size_bytes, priority)):
             raise error("LIMIT_EXCEEDED", reason="messages in one second")
 
@@ -254,7 +309,7 @@ class AccessControl:
         access = self._access_of_author(self.policy, author)
         decision = access.decide("publish", subject)
         if not (decision.is_permitted and (not decision.is_conditional or decision.is_ever_permitted(size_bytes, "normal"))):
-            raise error("FORBIDDEN", reason=f"{author.name} may not publish {subject.decode('utf-8', 'replace')}")
+            raise access.forbidden("publish", subject)
         if not (is_counted or access.is_message_permitted(decision, size_bytes)):
             raise error("LIMIT_EXCEEDED", reason="messages in one second")
 
@@ -271,6 +326,10 @@ class AccessControl:
         decision = self._access_of_author(self.policy, author).decide(operation, where)
         return decision.is_permitted and not (operation == "publish" and decision.is_conditional)
 
+    def refusal(self, author: Author | None, needs: Iterable[Need]) -> Refusal | None:
+        """Why the author of an earlier request lacks one of these rights now; None if it has all. See stops.py."""
+        return None if author is None or self.policy is None else self._access_of_author(self.policy, author).refusal(needs)
+
     def access_of_author(self, author: Author | None) -> ClientAccess | None:
         """What the author of an earlier request may do now; None: everything."""
         return None if author is None or self.policy is None else self._access_of_author(self.policy, author)
@@ -281,11 +340,17 @@ class AccessControl:
             if len(self._authors) >= _DECISIONS_MAX:
                 self._authors.clear()
             groups = policy.identities.groups_of(author.name)
-            if groups is None:  # only the access token of an OAuth user contains them; other users do not exist any more
+            kind = _RemovedUser if groups is None and self._needs_line(policy, author) else ClientAccess
+            if groups is None:  # only the access token of an OAuth user contains them
                 groups = author.groups if self.tokens is not None else frozenset()
             identity = Identity(Principal(author.name, groups), "", "")
-            access = self._authors[author] = ClientAccess(policy, self._clock, identity, author.address, self.names)
+            access = self._authors[author] = kind(policy, self._clock, identity, author.address, self.names)
         return access
+
+    def _needs_line(self, policy: Policy, author: Author) -> bool:
+        """Whether the author exists only with a `user` line. Those that earlier releases have stored do not say it."""
+        is_user = author.name not in (OPERATOR.principal.name, ANONYMOUS.principal.name)
+        return _IN_DOCUMENT in author.groups or (is_user and self.tokens is None and bool(policy.identities))
 
     def screen_later(self, source: bytes, where: bytes, header: bytes, payload: bytes) -> list[Finding]:
         """Apply the content policy to a message that the broker passes on from the mailbox `source`. Returns what needs a tag.

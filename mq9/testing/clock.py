@@ -47,6 +47,10 @@ class ManualClock:
         self._monotonic_s += seconds
         self._wall_ms += seconds * 1000
 
+    def spend(self, seconds: float) -> None:
+        """Move only the monotonic time, so that stored times do not depend on the work of the broker."""
+        self._monotonic_s += seconds
+
     def jump_wall(self, seconds: float) -> None:
         """Change the wall-clock time, as an administrator does."""
         self._wall_ms += seconds * 1000
@@ -73,6 +77,7 @@ class ManualLoop:
 
     def __init__(self, clock: ManualClock) -> None:
         self.clock = clock
+        self.on_turn: Callable[[], None] | None = None  # is called before and after each iteration: see work.py
         self._soon: deque[Callable[[], None]] = deque()
         self._timers: list[tuple[float, int, _Timer]] = []
         self._sequence = itertools.count()
@@ -92,6 +97,9 @@ class ManualLoop:
 
     def run(self) -> None:
         """Run until nothing more is due at the current time."""
+        while self.on_turn is not None:
+            if not self.turn():
+                return
         while True:
             while self._soon:
                 self._soon.popleft()()
@@ -113,6 +121,8 @@ class ManualLoop:
     def turn(self) -> bool:
         """Run one iteration like a real loop: new calls wait for the next iteration.
         Returns whether there is one."""
+        if self.on_turn is not None:
+            self.on_turn()
         now_s = self.clock.monotonic_s()
         while self._timers and self._timers[0][0] <= now_s:
             call = heapq.heappop(self._timers)[2].call
@@ -120,6 +130,9 @@ class ManualLoop:
                 self._soon.append(call)
         for _ in range(len(self._soon)):
             self._soon.popleft()()
+        if self.on_turn is not None:
+            self.on_turn()
+            now_s = self.clock.monotonic_s()
         return bool(self._soon) or bool(self._timers and self._timers[0][0] <= now_s)
 
     def advance(self, seconds: float) -> None:

@@ -30,6 +30,8 @@ def reply(request: Request, mailbox: Mailbox) -> None:
         is_owner = bool(request.owner_hash) or not mailbox.definition.public  # everybody knows the name of a public mailbox
         fields = describe(mailbox, partition.groups, partition.clock, for_owner=is_owner)
         fields |= partition.fields_of(mailbox)
+        if is_owner and (stopped := partition.mailboxes.stops.describe(mailbox.address)):
+            fields["stopped"] = stopped
         address = request.address if mailbox.address == request.argument else mailbox.name
         request.respond(success(**{**fields, "mail_address": address}))
         yield describing_rows(mailbox)

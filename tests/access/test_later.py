@@ -1,0 +1,80 @@
+"""Everything that acts later has the present rights of its user. The cases are generated from the activities of the broker."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from mq9.testing.broker import InProcessBroker
+from tests.cluster.in_process_cluster import InProcessCluster
+from tests.support.later import Running, Scene, Situation
+
+ROOT = Path(__file__).parents[2]
+SITUATIONS = [
+    situation
+    for path in sorted(ROOT.glob("tests/**/later_situations.py"))
+    for situation in import_module(".".join(path.relative_to(ROOT).with_suffix("").parts)).SITUATIONS
+]
+each_situation = pytest.mark.parametrize("situation", SITUATIONS, ids=lambda each: each.set_up.__name__.strip("_"))
+
+
+class _Cluster(InProcessCluster):
+    has_interest = True
+
+
+@pytest.fixture(params=["server", "a", "b"])
+def scene(request: pytest.FixtureRequest, situation: Situation) -> Iterator[Scene]:
+    """In a cluster, the clients are on `a` or on `b`: one of them does not lead."""
+    if request.param == "server":
+        system = InProcessBroker(embedding="none", **situation.settings)
+        scene = Scene(system)
+    else:
+        system = _Cluster(**situation.settings)
+        scene = Scene(*(system[name] for name in sorted("ab", key=lambda name: name != request.param)))
+    with scene.exits:
+        yield scene
+    system.close()
+
+
+def _lines(situation: Situation, without: str = "") -> list[str]:
+    return [f"eve may {grant}" for grant in (*situation.needs, *situation.other_grants) if grant != without]
+
+
+def _reasons(scene: Scene, situation: Situation) -> list[str]:
+    partitions = (partition for each in scene.brokers for partition in each.broker.cluster.partitions())
+    return [stop.reason for each in partitions for stop in each.mailboxes.stops if stop.activity is situation.activity]
+
+
+def _check_stop(scene: Scene, situation: Situation, running: Running, reason: str) -> None:
+    assert not running.acts(), reason
+    assert any(reason in each for each in _reasons(scene, situation)), reason
+    assert reason in str(running.shown())
+    scene.grant(*_lines(situation))
+    assert running.acts(), reason
+    assert not _reasons(scene, situation)
+    assert reason not in str(running.shown())
+
+
+@each_situation
+def test_stops_says_why_and_continues(scene: Scene, situation: Situation) -> None:
+    scene.grant(*_lines(situation))
+    running = situation.set_up(scene)
+    assert running.acts()
+    for need in situation.needs:
+        scene.grant(*_lines(situation, without=need))
+        _check_stop(scene, situation, running, f"eve may not {need.split()[0]} ")
+    scene.grant(*_lines(situation), *(f"anyone may {need}" for need in situation.needs), has_eve=False)
+    _check_stop(scene, situation, running, "the user eve was removed")
+
+
+@pytest.mark.parametrize(
+    ("situation", "need"),
+    [pytest.param(each, need, id=f"{each.set_up.__name__.strip('_')}-{need}") for each in SITUATIONS for need in each.needs],
+)
+def test_cannot_be_set_up_without_a_right(scene: Scene, situation: Situation, need: str) -> None:
+    scene.grant(*_lines(situation, without=need))
+    with pytest.raises(AssertionError):
+        situation.set_up(scene)

@@ -1,0 +1,64 @@
+"""How a test describes something that acts later for a user. tests/access/test_later.py runs all situations.
+
+Each folder of tests can have a file `later_situations.py` with a list `SITUATIONS`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import Any
+
+from broker_node.access.stops import Activity
+from mq9.access.principal import Identity, Principal
+from mq9.testing.broker import InProcessBroker, InProcessClient
+
+EVE_KEY = f"mq9_{'e' * 16}_{'e' * 64}"
+BOSS_KEY = f"mq9_{'b' * 16}_{'b' * 64}"
+_BOSS = [
+    f"user boss key={'b' * 16}:{sha256(BOSS_KEY.encode()).hexdigest()}",
+    *(f"boss may send, receive, manage, publish, subscribe {where}" for where in (">", "$js.>", "$mailboxes", "$KV.>")),
+]
+_EVE = f"user eve key={'e' * 16}:{sha256(EVE_KEY.encode()).hexdigest()}"
+
+
+class Scene:
+    """One broker or a cluster, with the users `eve` and `boss`. All clients connect to `host`."""
+
+    def __init__(self, *brokers: InProcessBroker) -> None:
+        self.brokers, self.host = brokers, brokers[0]
+        self.exits = ExitStack()  # runs before the brokers close
+
+    def grant(self, *lines: str, has_eve: bool = True) -> None:
+        """Replace the access document. `boss` may do everything."""
+        for broker in self.brokers:
+            broker.broker.access.load("\n".join([*_BOSS, *[_EVE] * has_eve, *lines]))
+        self.host.loop.run()
+
+    def log_in(self, client: Any, user: str = "eve") -> Any:
+        """Give a client in this process the present grants of a user."""
+        identity = Identity(Principal(user), "key", user[0] * 16)
+        client.access, client.account = self.host.broker.access.access_of(identity, "192.0.2.1"), identity.principal
+        return client
+
+    def client(self, user: str = "eve") -> InProcessClient:
+        return self.log_in(self.host.client(), user)
+
+
+@dataclass(frozen=True)
+class Running:
+    """What eve has set up."""
+
+    acts: Callable[[], bool]  # gives it new work, lets time pass, and says whether it has acted. It uses no client of eve
+    shown: Callable[[], object]  # the reply in which an owner reads why it has stopped
+
+
+@dataclass(frozen=True)
+class Situation:
+    activity: Activity
+    set_up: Callable[[Scene], Running]  # fails an assertion if the broker refuses a request of eve
+    needs: tuple[str, ...]  # such as "subscribe hr.>". Without any one, it cannot be set up, and does not act
+    other_grants: tuple[str, ...] = ()  # only for `set_up`; in the same form
+    settings: Mapping[str, Any] = field(default_factory=dict)
