@@ -44,6 +44,11 @@ INBOX_PREFIX: Final = b"_INBOX."  # clients receive replies there
 _SECRET_AFTER: Final = (PUSH_PREFIX, b"_INBOX")
 
 
+def is_request_subject(subject: bytes) -> bool:
+    """Whether a publication to `subject` is a request to the broker, which runs with the rights of its publisher."""
+    return subject.startswith((COMMAND_PREFIX, *JS_REQUESTS))
+
+
 def may_subscribe(subject: bytes) -> bool:
     """Whether a client may subscribe to `subject`, which may contain wildcards."""
     if not subject.startswith(COMMAND_PREFIX):
