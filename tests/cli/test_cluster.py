@@ -93,6 +93,15 @@ def up(tmp_path: Path) -> Iterator[Up]:
     end(running)
 
 
+def _wait_until_in_sync(up: Up) -> None:
+    """A cluster is ready when its slots have leaders. A follower can join later."""
+
+    async def all_in_sync() -> bool:
+        return (await asyncio.to_thread(up, "check", "cluster")).code == 0
+
+    asyncio.run(until("all replicas in sync", all_in_sync))
+
+
 def register(up: Up, *names: str) -> None:
     """Register brokers that do not run. With three of them, the slots have leaders."""
 
@@ -270,7 +279,7 @@ def test_other_brokers_take_over_from_a_killed_broker(tmp_path: Path) -> None:
     for box in boxes:
         up.cli.ok("mailbox", "create", box, "--server", one)
         up.cli.ok("send", box, f"to {box}", "--server", two)
-    assert up.ok("check", "cluster").code == 0
+    _wait_until_in_sync(up)
     assert _leads(up)["broker1"] > 0
     victim = next(pid for pid, words in _command_lines(up.directory).items() if "\0--node-id\0broker1\0" in words)
     os.kill(victim, signal.SIGKILL)
@@ -378,14 +387,7 @@ def test_restored_cluster_continues_from_the_backup(tmp_path: Path) -> None:
     for box in ("one", "two", "three"):
         assert up.cli.ok("query", box, "--limit", "1", "--raw").lines == ["before"]
         up.cli.ok("send", box, "after")
-
-    async def in_sync(_: MetaClient) -> None:
-        async def all_in_sync() -> bool:
-            return (await asyncio.to_thread(up, "check", "cluster")).code == 0
-
-        await until("all replicas in sync", all_in_sync)
-
-    up.run(in_sync)
+    _wait_until_in_sync(up)
     end(up)
 
 
