@@ -85,6 +85,7 @@ class Partition:
         self.hooks = hooks
         self._timer: Cancellable | None = None
         self._timer_due_s = 0.0
+        self._timer_turns = host.timer_turns
         self._fence = secrets.randbits(62)
         self._is_closed = False
         self.parts = Parts()
@@ -436,11 +437,13 @@ class Partition:
             self._timer.cancel()
         self._timer_due_s = deadline_s
         wait_s = max(0.0, deadline_s - self.clock.monotonic_s())
-        self._timer = self.hooks.call_later(wait_s, self._run_timers)
+        self._timer = self.hooks.call_later(wait_s, partial(self._timer_turns.run, self._run_timers))
 
     def _run_timers(self) -> None:
+        if self._is_closed:
+            return  # while it has waited for its turn
         self._timer = None
-        self.timers.run_due(self.clock.monotonic_s())
+        self.timers.run_due(self.clock.monotonic_s(), self._timer_turns.has_time)
         deadline_s = self.timers.next_deadline_s()
         if deadline_s is not None:
             self.on_earlier_timer(deadline_s)

@@ -34,6 +34,7 @@ from broker_node.registry.clients import Presence
 from mq9.access.principal import NO_ACCOUNT, Actor, Identity, Principal
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.nats.frames import Publish
+from mq9.protocol.address import hide_owner_tokens
 from mq9.protocol.message import Fetched
 from mq9.shares import network_of
 
@@ -107,6 +108,9 @@ class Port(NullClient):
             self._broker.on_run(self, run)
             return
         for message, done in messages:
+            if (failure := self._check_reply(message.reply)) is not None:
+                done(failure)
+                continue
             client = _Detached(self, self.account, partial(_on_sent, done))
             self._broker.on_command(client, subject, message.reply or inbox, message.header, message.payload)
 
@@ -147,12 +151,19 @@ class Port(NullClient):
 
     def publish(self, message: Publish, terms: Terms) -> None:
         """Pass a message to subscribers and sinks. Raises FORBIDDEN before any has it; later errors go to `terms.done`."""
+        if message.reply and (failure := self._check_reply(message.reply)) is not None:
+            raise failure
         access = self.access
         if access is not None and not access.is_message_permitted(
             access.decide("publish", message.subject), len(message.payload)
         ):
-            raise error("FORBIDDEN", reason=f"{access.author.name} may not publish {message.subject.decode()}")
+            raise access.forbidden("publish", message.subject)
         self._broker.publisher.publish(self, message, True, terms)
+
+    def _check_reply(self, subject: bytes) -> Mq9Error | None:
+        if self.access is None or self._broker.publisher.may_name_reply(self.access, subject):
+            return None
+        return self.access.forbidden("ask for a reply to", hide_owner_tokens(subject.decode(errors="replace")).encode())
 
     def subscribe(self, sub: Subscription, receiver: Receiver) -> bool:
         """Begin a valid subscription whose client is this port. False: it has no grant. All have the same `receiver`.

@@ -26,6 +26,7 @@ SUBSCRIPTION_TOKENS_MAX: Final = 32_000  # of all subscriptions of a connection:
 READ_PAUSE_PENDING_BYTES: Final = 1024 * 1024  # the broker stops reading from a client that has this many bytes of unsent replies
 TURN_S: Final = 0.005  # the input of a connection is processed this long, then the others have their turn; a switch takes 0.05 ms
 ACCOUNT_TURN_S: Final = 0.01  # the same for all connections of a user together, while other users are connected
+FANOUT_WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # of messages whose many subscribers get them in turns; more get no pause
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # same as nats-server; with more unsent bytes, a client is a slow consumer
 WEBSOCKET_FRAME_BYTES_MAX: Final = 64 * 1024 * 1024  # a client that reconnects sends its whole buffer in one frame
 BUFFER_MEMORY_SHARE: Final = 0.25  # of the memory: unsent bytes and incomplete input of all connections together

@@ -12,7 +12,10 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
+from broker_node.base.loop_hooks import LoopHooks
+from mq9.clock import Clock
 from mq9.errors import StorageError
+from mq9.limits import TURN_S
 
 log = logging.getLogger("mq9.timers")
 
@@ -81,8 +84,8 @@ class TimerHeap:
             self._cancelled -= 1
         return heap[0][0] if heap else None
 
-    def run_due(self, now_s: float) -> None:
-        """Run the timers that are due, the earliest first. Stops after RUN_MAX work; the rest stays due."""
+    def run_due(self, now_s: float, has_time: Callable[[], bool] = lambda: True) -> None:
+        """Run the timers that are due, the earliest first. Stops after RUN_MAX work, or without time; the rest stays due."""
         work = 0
         while work < RUN_MAX:
             deadline_s = self.next_deadline_s()
@@ -100,3 +103,35 @@ class TimerHeap:
                     self._on_damaged(failure)
                 except Exception:  # a bug in one timer must not prevent the others
                     log.exception("a bug in a timer")
+            if not has_time():
+                return
+
+
+class TimerTurns:
+    """The time that the timers of all partitions have together in one iteration of the event loop."""
+
+    def __init__(self, clock: Clock, hooks: LoopHooks) -> None:
+        self._now_s, self._call_soon = clock.monotonic_s, hooks.call_soon
+        self._end_s: float | None = None  # None: no timer has run in this iteration
+        self._waiting: dict[Callable[[], None], None] = {}
+
+    def run(self, run_timers: Callable[[], None]) -> None:
+        """Call the function now, or in a later iteration, after those that have come before it."""
+        self._waiting[run_timers] = None
+        self._run_waiting()
+
+    def has_time(self) -> bool:
+        return self._end_s is None or self._now_s() < self._end_s
+
+    def _run_waiting(self) -> None:
+        while self._waiting and self.has_time():
+            if self._end_s is None:
+                self._end_s = self._now_s() + TURN_S
+                self._call_soon(self._on_next_iteration)
+            run_timers = next(iter(self._waiting))
+            del self._waiting[run_timers]
+            run_timers()
+
+    def _on_next_iteration(self) -> None:
+        self._end_s = None
+        self._run_waiting()

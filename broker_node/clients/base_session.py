@@ -207,7 +207,9 @@ class BaseSession(ABC, Generic[F]):
         if is_overloaded:
             manager.pause(self)
         if is_turn_over:
-            self._wait_for_turn()
+            self._is_turn_over = True
+            if not self._broker.fanout.hold(start_s, self._wait_for_turn):
+                self._wait_for_turn()
         if link.is_stopped or is_overloaded or self._is_turn_over or self.is_authenticating or self.holds:
             self._pending_frames = frames
             link.pause_reading()

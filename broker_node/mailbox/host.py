@@ -10,6 +10,7 @@ from broker_node.access.control import AccessControl
 from broker_node.base.counters import Counters
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.scans import ScanQueue
+from broker_node.base.timers import TimerTurns
 from broker_node.mailbox.accounts import Accounts
 from broker_node.mailbox.context.histories import Histories
 from broker_node.mailbox.model import Mailbox
@@ -65,6 +66,7 @@ class PartitionHost(NamedTuple):
     counters: Counters
     active: dict[bytes, Mailbox]  # by address: the mailboxes that the open partitions have in memory
     scans: ScanQueue
+    timer_turns: TimerTurns
     waits: Waits
     memory: MemoryBudget  # of mailboxes in memory
     accounts: Accounts

@@ -21,6 +21,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from broker_node.base.counters import BUCKETS_S, Durations
+from broker_node.monitor.pages import count_stops
 from broker_node.server_extension import Measure
 from broker_node.storage.commit import CHANGES_BUCKETS, SYNC_BUCKETS_S
 from mq9 import __version__
@@ -92,6 +93,7 @@ class BrokerCollector(Collector):
         yield from self._backlog()
         yield from self._commands()
         yield self._findings()
+        yield GaugeMetricFamily("mq9_stopped", "Streams, schedules and others that lack a right.", count_stops(self._server))
         yield from self._commits()
         yield from self._store()
         yield from self._archive()

@@ -19,6 +19,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
+from broker_node.access.stops import SHOWN_MAX
 from broker_node.base.subjects import visible_subject
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reports.description import describe, describing_rows
@@ -353,6 +354,7 @@ def summary(server: Server, query: Query | None = None) -> Page:
         "mem": resident_bytes(),
         **_disk(server),
         "held": _held(server),
+        **_stopped(server),
         **({"slots": [each.slot for each in server.broker.cluster.partitions()]} if server.node is not None else {}),
     }
 
@@ -362,6 +364,16 @@ def _disk(server: Server) -> Page:
         return {"store_bytes": 0, "disk_free_bytes": 0, "without_storage": True}
     stat = server.broker.store.stat()
     return {"store_bytes": stat.used_bytes, "disk_free_bytes": stat.disk_free_bytes}
+
+
+def count_stops(server: Server) -> int:
+    """How many things of this broker lack a right of their user."""
+    return sum(len(partition.mailboxes.stops) for partition in server.broker.cluster.partitions())
+
+
+def _stopped(server: Server) -> Page:
+    stops = (stop for partition in server.broker.cluster.partitions() for stop in partition.mailboxes.stops)
+    return {"stopped_total": count_stops(server), "stopped": [stop.describe() for stop in islice(stops, SHOWN_MAX)]}
 
 
 def _held(server: Server) -> dict[str, int]:

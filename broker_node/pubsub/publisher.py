@@ -9,7 +9,9 @@ from zlib import crc32
 
 import msgspec
 
+from broker_node.access.control import ClientAccess
 from broker_node.client import Client
+from broker_node.pubsub import reply_subjects
 from broker_node.pubsub.router import CoreRouter
 from mq9.errors import Mq9Error, RequestError
 from mq9.nats.frames import Publish
@@ -84,12 +86,17 @@ class Sink(Protocol):
 class Publisher:
     """`sinks` has only those with subjects, so an extension that is not in use costs a publication nothing."""
 
-    __slots__ = ("_core", "barrier", "sinks")
+    __slots__ = ("_core", "barrier", "reply_needs", "sinks")
 
     def __init__(self, core: CoreRouter) -> None:
         self._core = core
         self.sinks: tuple[Sink, ...] = ()
         self.barrier: Barrier | None = None
+        self.reply_needs = reply_subjects.core_needs()  # a protocol adds its own subjects
+
+    def may_name_reply(self, access: ClientAccess | None, subject: bytes) -> bool:
+        """Whether a message of this client may have this reply subject."""
+        return access is None or reply_subjects.may_name(access, subject, self.reply_needs)
 
     def use(self, sink: Sink, has_subjects: bool) -> None:
         """Add or remove a sink. Those with replies are last, so that a reply does not overtake the other copies."""

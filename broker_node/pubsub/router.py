@@ -1,17 +1,19 @@
 """Core NATS on one broker: delivers each published message to its subscribers.
 
 Every matching plain subscription gets the message, and one member of every matching queue group. The router
-delivers at once, in the order of publication, and stores nothing. The replies to mq9 commands do not pass
-through it: they are private, see `Session.reply`.
+delivers in the order of publication, and stores nothing; fanout.py has the messages with many subscribers.
+The replies to mq9 commands do not pass through it: they are private, see `Session.reply`.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from itertools import chain
 from typing import Final
 
-from broker_node.pubsub.sublist import NO_MATCH, Receiver, RunReceiver, Sublist, Subscription, without_wildcards
+from broker_node.pubsub.fanout import AT_ONCE_MAX, Fanout
+from broker_node.pubsub.sublist import NO_MATCH, Match, Receiver, RunReceiver, Sublist, Subscription, without_wildcards
 from mq9.nats.frames import Publish
 
 _RUN_RECEIVERS_MAX: Final = 16  # with more, the messages are processed one by one, so that a turn cannot take too long
@@ -21,17 +23,20 @@ INVALID_SUBJECT = -1  # returned by `publish` for an invalid subject
 class CoreRouter:
     """The subscriptions of the broker, and the delivery to them."""
 
-    __slots__ = ("_random", "sublist")
+    __slots__ = ("_random", "fanout", "sublist")
 
     def __init__(self, random_unit: Callable[[], float] = random.random) -> None:
         """`random_unit` returns numbers in [0, 1), which select the member of a queue group."""
         self.sublist = Sublist()
+        self.fanout: Fanout | None = None  # of its broker; without it, all subscribers get a message at once
         self._random = random_unit
 
     def subscribe(self, sub: Subscription) -> None:
+        sub.is_active = True
         self.sublist.add(sub)
 
     def unsubscribe(self, sub: Subscription) -> None:
+        sub.is_active = False
         self.sublist.remove(sub)
 
     def announce(self) -> None:
@@ -45,6 +50,8 @@ class CoreRouter:
         match = self.sublist.match(subject)
         if match is None:
             return INVALID_SUBJECT
+        if (fanout := self.fanout) is not None and (match.size > AT_ONCE_MAX or fanout.waiting):
+            return self._deliver_in_turns(fanout, match, Publish(subject, reply, header, payload), exclude)
         count = 0
         for sub in match.plain:
             if sub.client is not exclude:
@@ -56,6 +63,17 @@ class CoreRouter:
                 member.client.receive(member, subject, reply, header, payload)
                 count += 1
         return count
+
+    def _deliver_in_turns(
+        self, fanout: Fanout, match: Match, message: Publish, exclude: Receiver | None, *, in_turn: bool = True
+    ) -> int:
+        """Returns 1 if the message has receivers, otherwise 0."""
+        subs = chain(match.plain, filter(None, (self._choose(members, exclude) for members in match.queues)))
+        if match.size > AT_ONCE_MAX:
+            fanout.add(message, subs, match.candidates(), exclude, in_turn=in_turn)
+        else:
+            fanout.deliver(message, subs, exclude)
+        return int(any(sub.client is not exclude for sub in match.candidates()))
 
     def show(self, message: Publish, exclude: Receiver | None) -> None:
         """`publish` for a JetStream request. If a filter with wildcards is a part of its subject, only this broker shows it."""
@@ -74,7 +92,7 @@ class CoreRouter:
         match = self.sublist.match(subject)
         if match is None or match.queues or not 0 < len(match.plain) <= _RUN_RECEIVERS_MAX:
             return False
-        return not any(sub.limit for sub in match.plain)
+        return not (any(sub.limit for sub in match.plain) or (self.fanout is not None and self.fanout.waiting))
 
     def publish_run(self, run: list[Publish], exclude: Receiver | None) -> None:
         """`publish` for many messages with one subject."""

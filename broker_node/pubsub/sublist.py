@@ -15,8 +15,8 @@ a message.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, Protocol, runtime_checkable
 
@@ -54,6 +54,7 @@ class Subscription:
     delivered: int = 0
     limit: int = 0  # from UNSUB: the subscription ends after this many messages; 0: no limit
     may_receive: Callable[[bytes], bool] | None = None  # for a subject that matches; None: the client may receive them all
+    is_active: bool = field(default=False, init=False)  # it is in the router
 
 
 @dataclass(slots=True, eq=False)
@@ -62,6 +63,14 @@ class Match:
 
     plain: tuple[Subscription, ...]
     queues: tuple[tuple[Subscription, ...], ...]
+    size: int = field(init=False)  # how many get a message
+
+    def __post_init__(self) -> None:
+        self.size = len(self.plain) + len(self.queues)
+
+    def candidates(self) -> Iterator[Subscription]:
+        """All that can get a message."""
+        return chain(self.plain, chain.from_iterable(self.queues))
 
 
 NO_MATCH: Final = Match((), ())

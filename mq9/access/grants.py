@@ -18,7 +18,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from mq9.access.principal import Principal, is_name
+from mq9.access.principal import OPERATOR_NAME, Principal, is_name
 from mq9.errors import error
 from mq9.limits import GRANT_CHARS_MAX, GRANTS_MAX
 from mq9.nats.subjects import has_wildcard, is_valid_subscription
@@ -145,6 +145,7 @@ def _parse_conditions(words: list[str], operations: frozenset[str]) -> dict[str,
 
 
 OWNER: Final = parse_grant("owner may send, receive, manage >")  # the line that decides for a valid owner token
+_OPERATOR: Final = parse_grant("operator may send, receive, manage, publish, subscribe >")
 
 
 class _Rates(Counter[tuple[str, str]]):
@@ -265,8 +266,10 @@ class Grants:
     ) -> Decision:
         """Whether the client at the IP address `address` may execute `operation`. `where` has wildcards only in subscriptions.
 
-        The owner of a mailbox needs no `may` line.
+        The owner of a mailbox needs no `may` line. No line applies to the operator, who may do everything.
         """
+        if principal.name == OPERATOR_NAME:
+            return Decision(True, _OPERATOR, _may=(_OPERATOR,))
         who, is_special = principal.grantees, where.startswith(b"$")
 
         def find(*, is_never: bool, is_part_enough: bool = False) -> list[Grant]:

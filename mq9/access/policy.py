@@ -14,12 +14,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Final
 
 from mq9.access.grants import Grant, Grants, parse_grant
 from mq9.access.identities import AccessTokens, Identities, is_user_line
-from mq9.access.principal import Identity, Principal
+from mq9.access.principal import OPERATOR_NAME, Identity, Principal
 from mq9.access.quotas import Quotas, is_limit_line
 from mq9.errors import Mq9Error, error
 from mq9.limits import ACCESS_DOCUMENT_BYTES_MAX
@@ -28,16 +27,11 @@ from mq9.protocol.address import hide_owner_tokens
 from mq9.text_files import lines_of
 
 # A client with the credentials in the settings of the broker. It may do everything, so that it can write the document.
-OPERATOR: Final = Identity(Principal("$operator"), "settings", "")
+OPERATOR: Final = Identity(Principal(OPERATOR_NAME), "settings", "")
 # A client with the key in the data directory, see operator_key.py. It may also do this if there is no document.
 LOCAL_OPERATOR: Final = OPERATOR._replace(method="operator key")
 # A client without credentials, if the document defines no users.
 ANONYMOUS: Final = Identity(Principal("anonymous"), "none", "")
-
-_OPERATOR_GRANTS: Final = tuple(
-    replace(parse_grant(f"anyone may send, receive, manage, publish, subscribe {where}"), who=OPERATOR.principal.name)
-    for where in (">", "$access", "$audit", "$agents", "$agents.>", "$mailboxes", "$mailboxes.>", "$peers", "$peers.>")
-)
 
 _HASH: Final = re.compile(r"(?<=\spassword=).*|(?<=\skey=[0-9a-f]{16}):.*")  # in the line of a user
 _CHANGE_CHARS_MAX: Final = 8192
@@ -69,7 +63,7 @@ class Policy:
         self.identities = Identities(lines, tokens)
         self.quotas = Quotas(lines)
         self.checks = Checks(lines)
-        self.grants = Grants((*_OPERATOR_GRANTS, *_grants(lines)))
+        self.grants = Grants(_grants(lines))
 
 
 def _grants(lines: list[str]) -> Iterator[Grant]:

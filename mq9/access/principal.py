@@ -31,6 +31,7 @@ class Author(NamedTuple):
     address: str  # IP address
 
 
+OPERATOR_NAME: Final = "$operator"  # no user can have it
 NO_ACCOUNT: Final = Principal("")  # the account of the broker itself and of its operator, who have no quotas
 
 

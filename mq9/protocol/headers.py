@@ -24,6 +24,7 @@ from mq9.limits import (
     TAGS_MAX,
     TTL_S_MAX,
 )
+from mq9.protocol import broker_headers
 from mq9.protocol.address import hash_token, split_token
 from mq9.protocol.attempts import ATTEMPT_HEADERS, NO_ATTEMPTS, Attempts, parse_attempts
 from mq9.protocol.duration import header_milliseconds
@@ -32,8 +33,8 @@ from mq9.protocol.priority import NAMES, NORMAL, tier_of
 # One pass over the block finds only the mq9 headers. If a header is repeated, the first one counts, as in
 # every NATS client.
 _SEND_HEADERS: Final = re.compile(
-    rb"(?i)\r\nmq9-(priority|key|delay|ttl|tags|msg-id|task|if-generation|alternatives|start-within|session|capability|to|original-id|storage"
-    rb"|fair-key|attempt-timeout|max-deliver|retry-delay|task-group|imported|dead-letter-[a-z-]+)[ \t]*:[ \t]*([^\r\n]*)"
+    rb"(?i)\r\nmq9-(priority|key|delay|ttl|tags|msg-id|task|if-generation|alternatives|start-within|session|capability|storage"
+    rb"|fair-key|attempt-timeout|max-deliver|retry-delay|task-group|imported)[ \t]*:[ \t]*([^\r\n]*)"
 )
 ONLY_MSG_ID: Final = re.compile(rb"NATS/1\.0\r\nmq9-msg-id: ([!-~]{1,%d})\r\n\r\n" % MSG_ID_HEADER_BYTES_MAX)
 _TRACE_LINE: Final = rb"(?:traceparent: [-0-9a-f]{55}\r\n)?"
@@ -47,7 +48,6 @@ _TASK_BLOCK: Final = re.compile(
     rb"mq9-msg-id: ([!-~]{1,%d})\r\n(mq9-task: new\r\n)?\r\n" % MSG_ID_HEADER_BYTES_MAX
 )
 _ANY: Final = re.compile(rb"\r\n([^:\r\n]*[^: \t\r\n])[ \t]*:[ \t]*([^\r\n]*)")
-_ORIGIN_LINES: Final = re.compile(rb"(?i)\r\nmq9-(?:dead-letter-[^\r\n]*|(?:to|original-id|copied-from|imported)[ \t]*:[^\r\n]*)")
 _WITH_ADDRESSES: Final = frozenset((b"session", b"alternatives"))
 _ADDRESSES: Final = re.compile(rb"(?i)\r\nmq9-(?:session|alternatives)[ \t]*:[^\r\n]*")
 _TOKEN: Final = re.compile(rb"~[\w-]*")
@@ -55,10 +55,9 @@ _MSG_ID_LINE: Final = re.compile(rb"(?i)\r\nmq9-msg-id[ \t]*:[^\r\n]*")
 _TASK_LINES: Final = re.compile(
     rb"(?i)\r\nmq9-(?:task(?:-group)?|if-generation|alternatives|start-within|attempt)[ \t]*:[^\r\n]*"
 )
-_names_context: Final = re.compile(rb"(?i)9-(?:context|from|object)").search  # fast, because it begins with no letter
+_names_object: Final = re.compile(rb"(?i)9-object").search  # fast, because it begins with no letter
 # Some clients ignore any kind of space around the name of a header, or end a line at a single CR or LF.
 _CONTEXT_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-context[^!-~\r\n]*:[ \t]*([^\r\n]*)")
-_FROM_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-from[^!-~\r\n]*:[^\r\n]*")
 _OBJECT_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-object[^!-~\r\n]*:[ \t]*([^\r\n]*)")
 _AFTER_HALF_LINE_END: Final = re.compile(rb"(?s)(?:\r(?!\n)|(?<!\r)\n).*?(?=\r\n|\Z)")
 _is_sealed: Final = re.compile(rb"(?i)\r\nmq9-sealed[ \t]*:").search
@@ -143,8 +142,8 @@ def parse_send_headers(block: bytes) -> SendOptions:
     values: dict[bytes, bytes] = {}
     for name, value in _SEND_HEADERS.findall(block):
         values.setdefault(name.lower(), value.rstrip(b" \t"))
-    has_context = _names_context(block) is not None
-    if not (values or has_context):
+    has_special = broker_headers.may_have(block) is not None
+    if not (values or has_special):
         return NO_OPTIONS
     key = values.get(b"key", b"")
     if len(key) > KEY_BYTES_MAX:
@@ -161,20 +160,18 @@ def parse_send_headers(block: bytes) -> SendOptions:
         header_milliseconds("mq9-ttl", values.get(b"ttl", b""), TTL_S_MAX),
         _tags(values[b"tags"]) if b"tags" in values else b"",
         idempotency_id,
-        has_context
-        or any(name in {b"to", b"original-id", b"imported"} or name.startswith(b"dead-letter-") for name in values)
-        or (b"~" in block and not values.keys().isdisjoint(_WITH_ADDRESSES)),
+        has_special or (b"~" in block and not values.keys().isdisjoint(_WITH_ADDRESSES)),
         capability=values.get(b"capability", b""),
         storage=_storage(values[b"storage"]) if b"storage" in values else b"",
         fair_key=_fair_key(values[b"fair-key"]) if b"fair-key" in values else b"",
         attempts=NO_ATTEMPTS if ATTEMPT_HEADERS.isdisjoint(values) else parse_attempts(values),
-        reference=object_in(block) if has_context else b"",
+        reference=object_in(block) if has_special else b"",
     )
     if values.get(b"task-group"):
         options = _with_task_group(options, values)
     if b"task" in values or b"session" in values:
         options = _with_conversation(options, values)
-    return _with_context(options, block, values.get(b"session", b"")) if has_context else options
+    return _with_context(options, block, values.get(b"session", b"")) if has_special else options
 
 
 def _fair_key(value: bytes) -> bytes:
@@ -266,14 +263,14 @@ def is_sealed(block: bytes) -> bool:
 
 def object_in(block: bytes) -> bytes:
     """The value of mq9-object, or empty. An empty or repeated header gives a value that is not valid."""
-    if not _names_context(block):
+    if not _names_object(block):
         return b""
     return b",".join([value.rstrip(b" \t") or b"?" for value in _OBJECT_LINES.findall(block)])
 
 
 def without_object(block: bytes) -> bytes:
     """The block of a message that has no object, whatever its sender has written."""
-    return without_lines(block, _OBJECT_LINES) if _names_context(block) else block
+    return without_lines(block, _OBJECT_LINES) if _names_object(block) else block
 
 
 def context_in(block: bytes) -> bytes:
@@ -331,9 +328,8 @@ def with_lines(block: bytes, lines: bytes) -> bytes:
 
 
 def cleaned(block: bytes) -> bytes:
-    """The block without the headers of copies and without a context, because only the broker may state where a message comes
-    from, and what came before it. And without owner tokens."""
-    return without_tokens(_CONTEXT_LINES.sub(b"", _FROM_LINES.sub(b"", without_lines(block, _ORIGIN_LINES))))
+    """The block without the headers that only the broker may write, and without owner tokens."""
+    return without_tokens(without_lines(block, broker_headers.LINES))
 
 
 def without_tokens(block: bytes) -> bytes:
@@ -361,14 +357,15 @@ def _sender_lines(stored: bytes) -> bytes:
         return b""
     if usual := _TASK_BLOCK.fullmatch(stored):
         return stored[usual.start(1) : usual.end(2)] + (usual[4] or b"")
-    lines = (f"{name}: {value}\r\n" for name, value in header_dict(stored).items() if name.lower() not in _BROKER_HEADERS)
+    lines = (f"{name}: {value}\r\n" for name, value in header_dict(stored).items() if name.lower() not in _OF_DELIVERY)
     return "".join(lines).encode()
 
 
 _DELIVERY: Final = b"NATS/1.0\r\n%bmq9-msg-id: %d\r\nmq9-priority: %b\r\nmq9-create-time: %d\r\n%b\r\n"
 _EMPTY: Final = b"NATS/1.0\r\n\r\n"
 _NAMES: Final = tuple(name.encode() for name in NAMES)
-_BROKER_HEADERS: Final = frozenset(
+# Earlier releases have stored these lines of a sender.
+_OF_DELIVERY: Final = frozenset(
     {"mq9-msg-id", "mq9-priority", "mq9-create-time", "mq9-deliveries", "mq9-expires-at", "mq9-reply", "mq9-count", "mq9-fence"}
 )
 

@@ -8,9 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.testing.broker import InProcessBroker
-from tests.cluster.in_process_cluster import InProcessCluster
-from tests.support.later import Running, Scene, Situation
+from tests.support.later import PLACES, Running, Scene, Situation, open_scene
 
 ROOT = Path(__file__).parents[2]
 SITUATIONS = [
@@ -21,22 +19,10 @@ SITUATIONS = [
 each_situation = pytest.mark.parametrize("situation", SITUATIONS, ids=lambda each: each.set_up.__name__.strip("_"))
 
 
-class _Cluster(InProcessCluster):
-    has_interest = True
-
-
-@pytest.fixture(params=["server", "a", "b"])
+@pytest.fixture(params=PLACES)
 def scene(request: pytest.FixtureRequest, situation: Situation) -> Iterator[Scene]:
-    """In a cluster, the clients are on `a` or on `b`: one of them does not lead."""
-    if request.param == "server":
-        system = InProcessBroker(embedding="none", **situation.settings)
-        scene = Scene(system)
-    else:
-        system = _Cluster(**situation.settings)
-        scene = Scene(*(system[name] for name in sorted("ab", key=lambda name: name != request.param)))
-    with scene.exits:
+    with open_scene(request.param, **situation.settings) as scene:
         yield scene
-    system.close()
 
 
 def _lines(situation: Situation, without: str = "") -> list[str]:

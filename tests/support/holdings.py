@@ -26,6 +26,7 @@ Holdings = Mapping[str, str]  # name of a class -> names of its attributes
 OF_REQUESTS: Final[Holdings] = {
     # Connections
     "ConnectionManager": "paused",
+    "Fanout": "waiting _last_of _bytes _unfinished",
     "Flusher": "_dirty",
     "PasswordVerifier": "_running _waiting _clients",
     # Mailboxes

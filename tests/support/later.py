@@ -5,8 +5,8 @@ Each folder of tests can have a file `later_situations.py` with a list `SITUATIO
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any
@@ -14,7 +14,10 @@ from typing import Any
 from broker_node.access.stops import Activity
 from mq9.access.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker, InProcessClient
+from tests.cluster.in_process_cluster import InProcessCluster
+from tests.support.nats_in_process import Listener, NatsClient
 
+PLACES = ("server", "a", "b")  # of the clients. In a cluster, one of the two brokers does not lead their mailbox
 EVE_KEY = f"mq9_{'e' * 16}_{'e' * 64}"
 BOSS_KEY = f"mq9_{'b' * 16}_{'b' * 64}"
 _BOSS = [
@@ -30,6 +33,7 @@ class Scene:
     def __init__(self, *brokers: InProcessBroker) -> None:
         self.brokers, self.host = brokers, brokers[0]
         self.exits = ExitStack()  # runs before the brokers close
+        self._listeners: dict[InProcessBroker, Listener] = {}
 
     def grant(self, *lines: str, has_eve: bool = True) -> None:
         """Replace the access document. `boss` may do everything."""
@@ -45,6 +49,31 @@ class Scene:
 
     def client(self, user: str = "eve") -> InProcessClient:
         return self.log_in(self.host.client(), user)
+
+    def connect(self, key: str = "", *, is_far: bool = False, address: str = "192.0.2.1") -> NatsClient:
+        """A real connection. `is_far`: in a cluster, to the other broker."""
+        host = self.brokers[-1] if is_far else self.host
+        if host not in self._listeners:
+            self._listeners[host] = Listener(host)
+            self.exits.callback(self._listeners[host].close)
+        return self._listeners[host].connect(key, address)
+
+
+class _Cluster(InProcessCluster):
+    has_interest = True
+
+
+@contextmanager
+def open_scene(place: str, **settings: Any) -> Iterator[Scene]:
+    if place == "server":
+        system = InProcessBroker(embedding="none", **settings)
+        scene = Scene(system)
+    else:
+        system = _Cluster(**settings)
+        scene = Scene(*(system[name] for name in sorted("ab", key=lambda name: name != place)))
+    with scene.exits:
+        yield scene
+    system.close()
 
 
 @dataclass(frozen=True)

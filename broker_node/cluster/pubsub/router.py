@@ -11,8 +11,10 @@ from collections.abc import Callable
 
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.pubsub.interest import Interest
+from broker_node.pubsub.fanout import AT_ONCE_MAX
 from broker_node.pubsub.router import INVALID_SUBJECT, CoreRouter
-from broker_node.pubsub.sublist import NO_MATCH, Receiver, Subscription
+from broker_node.pubsub.sublist import NO_MATCH, Match, Receiver, Subscription
+from mq9.nats.frames import Publish
 from mq9.v1.peer_pb2 import CoreMessage
 
 
@@ -27,10 +29,12 @@ class ClusterRouter(CoreRouter):
         self.interest = Interest(self.deliver_here, hooks, random_unit)
 
     def subscribe(self, sub: Subscription) -> None:
+        sub.is_active = True
         self.sublist.add(sub)
         self.interest.on_local_change(sub.subject, sub.queue, 1)
 
     def unsubscribe(self, sub: Subscription) -> None:
+        sub.is_active = False
         if self.sublist.remove(sub):
             self.interest.on_local_change(sub.subject, sub.queue, -1)
 
@@ -48,11 +52,16 @@ class ClusterRouter(CoreRouter):
             return INVALID_SUBJECT
         remote = self.interest.match(subject) or NO_MATCH
         count = 0
+        served: list[bytes] = []  # queue groups
+        if (fanout := self.fanout) is not None and (found.size > AT_ONCE_MAX or fanout.waiting):
+            count = self._deliver_in_turns(fanout, found, Publish(subject, reply, header, payload), exclude)
+            if remote.queues:
+                served = [members[0].queue for members in found.queues if self._choose(members, exclude)]
+            found = NO_MATCH
         for sub in found.plain:
             if sub.client is not exclude:
                 sub.client.receive(sub, subject, reply, header, payload)
                 count += 1
-        served: list[bytes] = []  # queue groups
         for members in found.queues:
             chosen = self._choose(members, exclude)
             if chosen is not None:
@@ -81,6 +90,11 @@ class ClusterRouter(CoreRouter):
         if found is None or found is NO_MATCH:
             return
         subject, reply, header, payload = message.subject, message.reply_to, message.header, message.payload
+        if (fanout := self.fanout) is not None and (found.size > AT_ONCE_MAX or fanout.waiting):
+            names = set(message.queues)
+            found = Match(found.plain if message.plain else (), tuple(each for each in found.queues if each[0].queue in names))
+            self._deliver_in_turns(fanout, found, Publish(subject, reply, header, payload), None, in_turn=False)
+            return
         if message.plain:
             for sub in found.plain:
                 sub.client.receive(sub, subject, reply, header, payload)

@@ -36,6 +36,12 @@ function peerProblems({ other_clusters: peers = [] }) {
     .map(each => [each.connected ? "The cluster " : "No link to the cluster ", h("b", each.name), ": ", each.problem]);
 }
 
+/** What lacks a right of its user. One missing grant can stop many things, so equal texts appear once. */
+function stops({ brokers = [] }) {
+  const texts = brokers.flatMap(each => each.stopped ?? []).map(each => `Stopped (${each.kind}): ${each.reason}`);
+  return [...new Set(texts)].map(text => [text, ""]);
+}
+
 export async function overview({ state: newest, parts: [span], refresh }) {
   // The first reply can be missing, if the broker does not answer.
   const {
@@ -50,6 +56,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
   const old = groups.filter(group => group.oldest_age_s > OLD_S);
   const problems = [...brokerProblems(state), ...peerProblems(state)];
   const kinds = [
+    stops(state),
     review.mailboxes.map(each => {
       const messages = each.count === 1 ? "1 message waits" : `${count(each.count)} messages wait`;
       return [[messages, " for a review in ", mailboxLink(each)], mailboxLink(each, "mailbox", "Review")];
