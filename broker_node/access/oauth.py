@@ -24,6 +24,7 @@ from jwt.types import Options
 from mq9.access.principal import Identity, Principal, is_name
 from mq9.clock import Clock
 from mq9.errors import error
+from mq9.json_depth import shallow
 from mq9.limits import (
     ACCESS_TOKEN_SKEW_S,
     ACCESS_TOKENS_REMEMBERED_MAX,
@@ -118,7 +119,7 @@ class TokenVerifier:
         if identity is None:
             try:
                 identity = self._decode(token)
-            except (jwt.PyJWTError, msgspec.MsgspecError, ValueError, RecursionError) as failure:
+            except (jwt.PyJWTError, msgspec.MsgspecError, ValueError) as failure:
                 # The text of the failure may contain parts of the token.
                 log.info("an access token is not valid: %s", type(failure).__name__)
                 return None
@@ -132,7 +133,8 @@ class TokenVerifier:
         return thumbprint in self._keys
 
     def _decode(self, token: str) -> Identity:
-        header = msgspec.json.decode(base64.urlsafe_b64decode(token.partition(".")[0] + "=="), type=_Header)
+        head, _claims = (shallow(utf8(base64.urlsafe_b64decode(part + "=="))) for part in token.split(".")[:-1])
+        header = msgspec.json.decode(head, type=_Header)
         if header.typ.lower() not in _TYPES:
             raise jwt.InvalidTokenError
         thumbprint, claims = self._verify_signature(token, header)
@@ -220,7 +222,7 @@ class TokenVerifier:
 def _read_keys(document: bytes) -> dict[str, _Key]:
     """The keys that can sign tokens, by thumbprint. Raises an exception if there is none."""
     usable: dict[str, _Key] = {}
-    for fields in msgspec.json.decode(utf8(document), type=_KeySet).keys:
+    for fields in msgspec.json.decode(shallow(utf8(document)), type=_KeySet).keys:
         key = _read_key(fields)
         if key is not None:
             members = {name: fields[name] for name in _THUMBPRINT if name in fields}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from mq9.json_depth import shallow
 from mq9.nats.frames import PARSER_ERROR, ProtocolError
 
 
@@ -49,6 +50,6 @@ _decode = msgspec.json.Decoder(ConnectOptions).decode
 def decode(body: bytes) -> ConnectOptions:
     """Decode the JSON object of a CONNECT. Raises ProtocolError if the body is not valid."""
     try:
-        return _decode(body)
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as failure:  # msgspec raises these for nesting and bad UTF-8
+        return _decode(shallow(body))
+    except (msgspec.DecodeError, UnicodeDecodeError) as failure:
         raise ProtocolError(PARSER_ERROR) from failure

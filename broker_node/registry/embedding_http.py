@@ -18,6 +18,7 @@ import numpy as np
 
 from broker_node.registry.embedding import EmbeddingFailed, Vectors, unit
 from mq9.clock import Clock
+from mq9.json_depth import shallow
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024  # 64 vectors of 4,096 dimensions take about 6 MB as decimal text
 COMPONENT_MAX: Final = 1e18  # its square is still a valid float32; infinity and NaN also fail the comparison
@@ -61,7 +62,7 @@ class HttpEmbedding:
     def _request(self, texts: list[str]) -> Vectors:
         body = msgspec.json.encode({"model": self._model, "input": [text[:TEXT_CHARS_MAX] or " " for text in texts]})
         try:
-            response = msgspec.json.decode(self._exchange(body), type=_Response)
+            response = msgspec.json.decode(shallow(self._exchange(body)), type=_Response)
             rows = sorted(response.data, key=lambda item: item.index)
             matrix = np.asarray([row.embedding for row in rows], np.float64)
         except (OSError, http.client.HTTPException, msgspec.MsgspecError, UnicodeError, ValueError) as failure:

@@ -15,8 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.errors import error
-from mq9.limits import JSON_DEPTH_MAX
+from mq9.json_depth import shallow
 
 STRINGS_MAX: Final = 5_000  # strings examined in one body
 CHARS_MAX: Final = 128 * 1024  # total length of the searchable texts
@@ -42,7 +41,6 @@ _IGNORED_TEXT: Final = """
 """
 _IGNORED_KEYS: Final = frozenset(_IGNORED_TEXT.split())
 
-_CONTAINERS: Final = frozenset((dict, list))  # of decoded JSON
 _DATA: Final = re.compile(rf"[!-~]{{{UNBROKEN_CHARS_MAX + 1},}}")
 _SENTENCE_END: Final = re.compile(r"(?<=[.!?])\s+|\n|(?<=[。！？])")
 
@@ -96,12 +94,6 @@ class _Budget:
         return text
 
 
-def check_depth(value: object, depth_max: int = JSON_DEPTH_MAX) -> None:
-    """Raise INVALID_REQUEST if objects and lists have more than `depth_max` levels."""
-    if _is_deeper(value, depth_max):
-        raise error("INVALID_REQUEST", reason=f"JSON has more than {depth_max} levels")
-
-
 def flatten(name: str, body: dict[str, Any]) -> CardText:
     """The searchable texts of the agent `name` with the registered `body`.
 
@@ -150,10 +142,10 @@ def parse_object(text: str) -> dict[str, Any] | None:
     if text.lstrip()[:1] != "{":
         return None
     try:
-        value = msgspec.json.decode(text)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        value = msgspec.json.decode(shallow(text))
+    except (msgspec.MsgspecError, UnicodeError):
         return None
-    return value if isinstance(value, dict) and not _is_deeper(value, JSON_DEPTH_MAX) else None
+    return value if isinstance(value, dict) else None
 
 
 def cards_of(body: dict[str, Any]) -> list[dict[str, Any]]:
@@ -166,18 +158,6 @@ def cards_of(body: dict[str, Any]) -> list[dict[str, Any]]:
         if isinstance(value, dict):
             cards.append(value)
     return cards
-
-
-def _is_deeper(value: object, depth_max: int) -> bool:
-    # One expression for each level. With a function for each object, a body of many small lists would take ten times as long.
-    level: list[Any] = [value] if type(value) in _CONTAINERS else []
-    for _ in range(depth_max):
-        level = [
-            child for node in level for child in (node.values() if type(node) is dict else node) if type(child) in _CONTAINERS
-        ]
-        if not level:
-            return False
-    return True
 
 
 def _first(source: dict[str, Any], keys: tuple[str, ...], budget: _Budget) -> str:

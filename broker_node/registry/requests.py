@@ -14,10 +14,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from broker_node.registry.flatten import card_of, cards_of, check_depth, tags_of
+from broker_node.registry.flatten import card_of, cards_of, tags_of
 from broker_node.registry.records import STATES
 from mq9 import limits
 from mq9.errors import RequestError, error
+from mq9.json_depth import shallow
 from mq9.protocol.address import check_address, check_public_address, check_token, hash_token
 from mq9.protocol.agent_names import address_of
 from mq9.protocol.requests import bounded, decode
@@ -154,7 +155,6 @@ def parse_agent(payload: bytes, *, name_only: bool = False) -> AgentBody:
     if payload.count(b"{") + payload.count(b"[") > limits.AGENT_RECORD_OBJECTS_MAX:  # also those in texts, which can be JSON
         raise error("INVALID_REQUEST", reason=f"more than {limits.AGENT_RECORD_OBJECTS_MAX} objects and lists")
     fields = _decode_object(payload)
-    check_depth(fields)
     address = _read_address(_string(fields, "mailbox"))
     given_name = " ".join(_LINES.split(_string(fields, "name")))
     name = given_name or address.mailbox
@@ -214,13 +214,11 @@ def _is_valid(check: Callable[..., bytes], text: str, *arguments: str) -> bool:
 
 def _decode_object(payload: bytes) -> dict[str, Any]:
     try:
-        return _body.decode(payload)
+        return _body.decode(shallow(payload))
     except msgspec.ValidationError:
         raise error("INVALID_REQUEST", reason="the body must be a JSON object") from None
     except (msgspec.MsgspecError, UnicodeError) as failure:
         raise error("INVALID_REQUEST", reason=f"the body is not JSON: {failure}"[:300]) from None
-    except RecursionError:
-        raise error("INVALID_REQUEST", reason=f"JSON has more than {limits.JSON_DEPTH_MAX} levels") from None
 
 
 def parse_discover(payload: bytes) -> DiscoverParams:

@@ -13,7 +13,6 @@ from broker_node.registry.flatten import (
     CHARS_MAX,
     CardText,
     SkillText,
-    check_depth,
     first_sentence,
     flatten,
     tags_of,
@@ -127,15 +126,6 @@ def test_texts_of_huge_body_are_limited() -> None:
     text = flatten("a", body)
     assert sum(len(skill.description) for skill in text.skills) <= CHARS_MAX
     assert len(meaning_texts(text)) == VECTORS_MAX
-
-
-def test_too_many_json_levels_are_rejected() -> None:
-    nested: Any = "leaf"
-    for _ in range(64):
-        nested = [nested]
-    check_depth(nested)
-    with pytest.raises(RequestError, match="more than 64 levels"):
-        check_depth([nested])
 
 
 def test_card_string_with_too_many_levels_is_ignored() -> None:

@@ -1,0 +1,45 @@
+"""The one limit for the depth of JSON that comes from outside. No IO.
+
+A decoder only fails at the end of the stack. So it accepts values that later code, with less room on the stack, cannot encode or read.
+The limit does not apply to the payloads of messages, or to stored data.
+"""
+
+from __future__ import annotations
+
+from itertools import accumulate
+from operator import add
+from typing import AnyStr, Final
+
+import msgspec
+
+from mq9.limits import JSON_DEPTH_MAX
+
+REPLY_DEPTH_MAX: Final = JSON_DEPTH_MAX + 8  # a reply or an event puts its own objects and lists around the values of requests
+
+_DIGITS: Final = bytes.maketrans(b"[{]}", b"1100")
+_OTHERS: Final = bytes(set(range(256)) - set(b'[{]}"'))
+# One byte stands for eight brackets. The tables have the change of the level after all of them, and the highest level among them.
+_LEVELS: Final = [list(accumulate(1 if digit == "1" else -1 for digit in f"{byte:08b}")) for byte in range(256)]
+_CHANGES: Final = bytes(levels[-1] % 256 for levels in _LEVELS)
+_PEAKS: Final = bytes(max(0, *levels) for levels in _LEVELS)
+
+
+def shallow(text: AnyStr, depth_max: int = JSON_DEPTH_MAX) -> AnyStr:
+    """Return `text`, for a decoder. Raises msgspec.DecodeError, a ValueError, if objects and lists have too many levels."""
+    if len(text) > depth_max:
+        data = text.encode(errors="replace") if isinstance(text, str) else text
+        if data.count(b"[") + data.count(b"{") > depth_max and _depth(data) > depth_max:
+            raise msgspec.DecodeError(f"JSON has more than {depth_max} levels")
+    return text
+
+
+def _depth(data: bytes) -> int:
+    """Exact up to the first error of syntax, where a decoder stops. All loops run in C: a request can have a million brackets."""
+    if b"\\" in data:
+        data = data.replace(b"\\\\", b"__").replace(b'\\"', b"__")
+    marks = data.translate(_DIGITS, _OTHERS).replace(b'""', b"")
+    digits = "".join(marks.decode().split('"')[::2])  # without the brackets in strings
+    size = len(digits) // 8 + 1
+    packed = int(digits.ljust(8 * size, "0"), 2).to_bytes(size, "big")
+    levels = accumulate(memoryview(packed.translate(_CHANGES)).cast("b"), initial=0)
+    return int(max(map(add, levels, packed.translate(_PEAKS))))
