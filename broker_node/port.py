@@ -31,7 +31,7 @@ from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
 from broker_node.pubsub.publisher import Done, Terms
 from broker_node.pubsub.sublist import Receiver, Subscription
 from broker_node.registry.clients import Presence
-from mq9.access.principal import NO_ACCOUNT, Actor, Identity, Principal
+from mq9.access.principal import Actor, Identity
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.nats.frames import Publish
 from mq9.protocol.address import hide_owner_tokens
@@ -111,7 +111,7 @@ class Port(NullClient):
             if (failure := self._check_reply(message.reply)) is not None:
                 done(failure)
                 continue
-            client = _Detached(self, self.account, partial(_on_sent, done))
+            client = _Detached(self, partial(_on_sent, done))
             self._broker.on_command(client, subject, message.reply or inbox, message.header, message.payload)
 
     def reader(self, address: bytes, group: str = "", *, is_own: bool = False) -> Reader:
@@ -139,7 +139,7 @@ class Port(NullClient):
 
     def submit(self, message: Publish, done: Replied, *, ends_with_client: bool = False) -> None:
         """Run a request for the `Api` of an extension that no client can send. The extension checks grants, and decodes."""
-        client = _Detached(self, self.account, done)
+        client = _Detached(self, done)
         client.id = self.id if ends_with_client else 0
         request = Request(
             self._broker, client, self._broker.route(message.subject), message.reply, message.header, message.payload
@@ -312,15 +312,15 @@ class Reader:
 
 def store_publication(broker: Broker, client: Client, route: Route, message: Publish, done: Replied | None) -> None:
     """`Broker.on_request` for `Sink.store`: the reply goes to `done`, and not to the client."""
-    broker.on_request(_Detached(client, NO_ACCOUNT, done), route, message, None)
+    broker.on_request(_Detached(client, done), route, message, None)
 
 
 class _Detached(NullClient):
     """The client of one request with any reply subject. It gets the reply also after the end of the connection."""
 
-    def __init__(self, client: Client, account: Principal, done: Replied | None) -> None:
+    def __init__(self, client: Client, done: Replied | None) -> None:
         super().__init__()
-        self.access, self.actor, self.account = client.access, client.actor, account
+        self.access, self.actor, self.account = client.access, client.actor, client.account
         self._done = done
 
     def reply(self, subject: bytes, header: bytes, payload: bytes) -> None:

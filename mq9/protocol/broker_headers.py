@@ -14,6 +14,11 @@ NAMES: Final = (
     # An option that must not apply again if the recipient passes the message on.
     "imported",
 )  # fmt: skip
+# With `Nats-`: what a server adds to the messages of a stream. In other mailboxes, these names have no meaning.
+OF_STREAMS: Final = (
+    "Stream", "Subject", "Sequence", "Time-Stamp", "Last-Sequence", "Num-Pending", "UpTo-Sequence", "Msg-Size", "Stream-Source",
+    "Marker-Reason", "Pin-Id", "Last-Consumer", "Last-Stream", "Consumer-Stalled", "Pending-Messages", "Pending-Bytes",
+)  # fmt: skip
 # Options of a sender, which the broker replaces in a delivery. It reads them only without odd spaces, and so must the recipient.
 _REPLACED: Final = rb"(?:task|msg-id|priority)"
 
@@ -24,3 +29,6 @@ _NAME: Final = rb"(?:%b|%b)" % ("|".join(NAMES).encode(), _ODD_END)
 LINES: Final = re.compile(rb"(?i)\r\n(?:%b*+mq9-%b|%b++mq9-%b)%b*+:[^\r\n]*" % (_SPACE, _NAME, _SPACE, _REPLACED, _SPACE))
 # Also finds mq9-object, whose lines need the same care. It is fast, because it begins with no letter.
 may_have: Final = re.compile(rb"(?i)9-(?:dead-letter-|(?:%b|object|(?<!\r\nmq9-)%b)%b*+:)" % (_NAME, _REPLACED, _SPACE)).search
+_STREAM_NAME: Final = rb"(?:%b)%b*+:" % ("|".join(OF_STREAMS).encode(), _SPACE)
+STREAM_LINES: Final = re.compile(rb"(?i)\r\n%b*+Nats-%b[^\r\n]*" % (_SPACE, _STREAM_NAME))
+may_have_stream_lines: Final = re.compile(rb"(?i)-(?<=Nats-)%b" % _STREAM_NAME).search

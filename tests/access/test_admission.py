@@ -17,6 +17,7 @@ from broker_node.mailbox.writing.sends import is_simple_task
 from broker_node.mailbox.writing.writer import is_plain
 from mq9.access.principal import Author
 from mq9.errors import Mq9Error
+from mq9.protocol import broker_headers
 from mq9.protocol.headers import NO_OPTIONS, SendOptions, parse_send_headers, plain_idempotency_id
 from mq9.protocol.message import StoredMessage
 from mq9.testing.broker import InProcessBroker, header_block
@@ -129,3 +130,17 @@ def test_fast_paths_leave_what_they_do_not_name(name: str) -> None:
 @pytest.mark.parametrize("header", [b"", header_block(msg_id="i")])
 def test_usual_send_has_the_result_of_admit(broker: InProcessBroker, header: bytes, author: Author | None) -> None:
     assert admit_usual(b"box", header, b"reply", b"x", author) == _admit(broker, header, author=author)
+
+
+@pytest.mark.parametrize("form", [b"%b: x", b" %b: x", b"%b \t: x", b"\xc2\xa0%b\x0b: x", b"a: b\n%b: x", b"a: b\r%b: x"])
+def test_headers_of_the_broker_are_removed_in_every_spelling(broker: InProcessBroker, form: bytes) -> None:
+    stream = Origin(name="this test", permits=None, grant=None, policy=None)
+    names = [f"MQ9-{name.replace('[!-9;-~]*', 'from')}" for name in broker_headers.NAMES if name != "context"]
+    if not form.startswith(b"%"):
+        names += ["mq9-task", "mq9-msg-id", "mq9-priority"]
+    for origin, more in ((CLIENT, []), (stream, [f"nats-{name}" for name in broker_headers.OF_STREAMS])):
+        for name in (*names, *more):
+            header = b"NATS/1.0\r\n%b\r\nmq9-topic: 1\r\nNats-Streams: 2\r\n\r\n" % (form % name.encode())
+            assert plain_idempotency_id(header) is None or name in more
+            stored = _admit(broker, header, origin).header.replace(b"a: b\r\n", b"")
+            assert stored == b"NATS/1.0\r\nmq9-topic: 1\r\nNats-Streams: 2\r\n\r\n", name

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
-import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
-from broker_node.clients.connection import Connection, Timing
-from broker_node.clients.manager import ConnectionManager
 from broker_node.features.federation.federation import Federation
 from broker_node.protocols.jetstream.streams.config import timestamp
 from mq9.access.principal import Identity, Principal
+from mq9.protocol import broker_headers
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
-from tests.broker.rig import Wire
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.features.federation import world
 from tests.protocols.jetstream.clients import JsClient
+from tests.support.nats_in_process import Listener
 
 OWN: Final = "eve may manage, receive, send own.>\neve may manage $mailboxes\neve may receive $agents\neve may manage $agents.>\n"
 LARGE: Final = 1025  # bytes
@@ -39,6 +36,7 @@ class Site:
         self._next_id = 1
         self.user = "eve"  # in the grants
         self.own = OWN
+        self.extra: dict[str, str] = {}  # more headers of each message, without `mq9-`
         self.streams: JsClient | None = None  # not None: `target` is the subject of a stream
 
     def prepare(self, way: Way) -> None:
@@ -90,11 +88,11 @@ class Site:
             self._next_id = found["seq"] + 1
             yield base64.b64decode(found.get("hdrs", "")), base64.b64decode(found["data"])
 
-    def start_tls(self, connection: Connection, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
-        """No connection uses TLS."""
+    def header(self, priority: str = "normal") -> bytes:
+        return header_block(**({} if priority == "normal" else {"priority": priority}), **self.extra)
 
-    def on_empty(self) -> None:
-        """No test waits for this event."""
+    def named(self) -> dict[str, str]:
+        return {f"mq9-{name}": value for name, value in self.extra.items()}
 
 
 Way = Callable[[Site, bytes, str], None]
@@ -121,31 +119,31 @@ def site(tmp_path: Path, way: Way | None) -> Iterator[Site]:
 
 
 def _send(site: Site, payload: bytes, priority: str) -> None:
-    site.eve.send("target", payload, priority=priority)
+    site.eve.send("target", payload, priority=priority, **site.extra)
 
 
 def _run(site: Site, payload: bytes, priority: str) -> None:
-    site.eve.send_run("target", [(header_block(priority=priority) if priority != "normal" else b"", payload)])
+    site.eve.send_run("target", [(site.header(priority), payload)])
 
 
 def _mixed(site: Site, payload: bytes, priority: str) -> None:
     """The broker stores messages for different mailboxes in one step."""
-    own, header = site.own_box(), header_block(priority=priority) if priority != "normal" else b""
+    own, header = site.own_box(), site.header(priority)
     site.eve.send(own, b"x")
     site.eve.send_mixed([(own, b"", b"x"), ("target", header, payload), (own, b"", b"x")])
 
 
 def _v1(site: Site, payload: bytes, priority: str) -> None:
-    site.eve.command(f"MAILBOX.MSG.target.{priority}", payload)
+    site.eve.command(f"MAILBOX.MSG.target.{priority}", payload, site.header())
 
 
 def _session(site: Site, payload: bytes, priority: str) -> None:
-    site.eve.send(site.own_box(), payload, priority=priority, session="target")
+    site.eve.send(site.own_box(), payload, priority=priority, **site.extra, session="target")
 
 
 def _alternative(site: Site, payload: bytes, priority: str) -> None:
     box = site.own_box()
-    if not site.eve.send(box, payload, priority=priority, task="new", alternatives="target")["error"]:
+    if not site.eve.send(box, payload, priority=priority, **site.extra, task="new", alternatives="target")["error"]:
         job = site.fetch(box, fence=True)
         task = job["headers"]["mq9-task"]
         site.eve.command(f"TASK.UPDATE.{box}.{task}", {"state": "rejected", "fence": job["fence"], "group_name": "g"})
@@ -155,7 +153,7 @@ def _ack(site: Site, payload: bytes, priority: str, **headers: str) -> None:
     box = site.own_box()
     site.eve.send(box, b"job")
     job = site.fetch(box, fence=True)
-    item = {"to": "target", "payload": payload.decode(), "headers": {"mq9-priority": priority, **headers}}
+    item = {"to": "target", "payload": payload.decode(), "headers": {"mq9-priority": priority, **site.named(), **headers}}
     site.eve.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": [item]})
 
 
@@ -163,7 +161,7 @@ def _update(site: Site, payload: bytes, priority: str) -> None:
     box = site.own_box()
     site.eve.send(box, b"job", task="new")
     job = site.fetch(box, fence=True)
-    item = {"to": "target", "payload": payload.decode(), "headers": {"mq9-priority": priority}}
+    item = {"to": "target", "payload": payload.decode(), "headers": {"mq9-priority": priority, **site.named()}}
     body = {"state": "completed", "fence": job["fence"], "group_name": "g", "sends": [item]}
     site.eve.command(f"TASK.UPDATE.{box}.{job['headers']['mq9-task']}", body)
 
@@ -172,14 +170,18 @@ def _session_of_sends(site: Site, payload: bytes, priority: str) -> None:
     box, other = site.own_box(), site.own_box()
     site.eve.send(box, b"job")
     job = site.fetch(box, fence=True)
-    item = {"to": other, "payload": payload.decode(), "headers": {"mq9-priority": priority, "mq9-session": "target"}}
+    item = {
+        "to": other,
+        "payload": payload.decode(),
+        "headers": {"mq9-priority": priority, **site.named(), "mq9-session": "target"},
+    }
     site.eve.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": [item]})
 
 
 def _dead_letter(site: Site, payload: bytes, priority: str) -> None:
     if site.eve.command("MAILBOX.CREATE", {"name": "own.dead", "dead_letter": "target"})["error"]:
         return
-    site.eve.send("own.dead", payload, priority=priority)
+    site.eve.send("own.dead", payload, priority=priority, **site.extra)
     job = site.fetch("own.dead")
     site.eve.command("MSG.ACK.own.dead", {"group_name": "g", "msg_id": job["msg_id"], "outcome": "dead"})
     site.brokers[0].advance(2)
@@ -190,18 +192,21 @@ def _agent(site: Site, payload: bytes, priority: str) -> None:
     subject = site.boss.publish("AGENT.REGISTER", {"name": "target", "mailbox": "target", "payload": "translates letters"})
     site.wait(site.boss)
     site.boss.replies(subject)
-    subject = site.eve.publish("AGENT.SEND", payload, header_block(capability="translates letters", priority=priority))
+    subject = site.eve.publish(
+        "AGENT.SEND", payload, header_block(capability="translates letters", priority=priority, **site.extra)
+    )
     site.wait(site.eve)
     site.eve.replies(subject)
 
 
 def _mqtt(site: Site, payload: bytes, priority: str, topic: str = "") -> None:
     pytest.importorskip("broker_node.protocols.mqtt.extension")
-    from broker_node.protocols.mqtt.wire.packets import Publish  # noqa: PLC0415  # the other ways work without MQTT
+    from broker_node.protocols.mqtt.wire.packets import Properties, Publish  # noqa: PLC0415  # the other ways work without MQTT
     from tests.protocols.mqtt.simulated import SimulatedDevice  # noqa: PLC0415  # the same
 
     device = SimulatedDevice(site.brokers[0], is_clean=True, session_expiry_s=0)
-    device.conversation.on_publications([Publish(topic or f"$mq9/target/{priority}", payload, 1, packet_id=1)])
+    topic, properties = topic or f"$mq9/target/{priority}", Properties(user=list(site.named().items()))
+    device.conversation.on_publications([Publish(topic, payload, 1, packet_id=1, properties=properties)])
     site.brokers[0].loop.run()
     device.close()
 
@@ -211,22 +216,19 @@ def _mqtt_to_stream(site: Site, payload: bytes, priority: str) -> None:
 
 
 def _stream(site: Site, payload: bytes, _: str) -> None:
-    host = site.brokers[0]
-    connection = Connection(ConnectionManager(host.settings, host.clock, host.broker, host.loop, site, timing=Timing()))
-    connection.connection_made(Wire(connection))
-    connection.data_received(b"CONNECT {}\r\nPUB target _INBOX.eve %d\r\n%b\r\n" % (len(payload), payload))
-    host.loop.run()
-    connection.connection_lost(None)
+    listener = Listener(site.brokers[0])
+    listener.connect().publish("target", payload, "_INBOX.eve", site.header())
+    listener.close()
 
 
 def _stream_schedule(site: Site, payload: bytes, _: str) -> None:
     eve, now = JsClient(site.brokers[0]), timestamp(site.brokers[0].clock.real_ms())
     eve.access = site.eve.access
-    eve.put(f"own.{eve.id}", payload, {"Nats-Schedule": f"@at {now}", "Nats-Schedule-Target": "target"})
+    eve.put(f"own.{eve.id}", payload, {"Nats-Schedule": f"@at {now}", "Nats-Schedule-Target": "target", **site.named()})
 
 
 def _schedule(site: Site, payload: bytes, priority: str) -> None:
-    message = {"payload": payload.decode(), "headers": {"mq9-priority": priority}}
+    message = {"payload": payload.decode(), "headers": {"mq9-priority": priority, **site.named()}}
     body = {"name": site.own_box().removeprefix("own."), "at": site.brokers[0].clock.real_ms() / 1000, "message": message}
     site.eve.command("SCHEDULE.SET.target", body)
 
@@ -235,7 +237,7 @@ def _peer(site: Site, payload: bytes, priority: str, **headers: str) -> None:
     """Eve is another cluster."""
     home, other = site.brokers[0], world.Site("eve", "home")
     ends = world.End(other.federation(), "home"), world.End(home.broker.parts[Federation], "eve")
-    other.operator.publish("MSG.SEND.target@home", payload, header_block(priority=priority, **headers))
+    other.operator.publish("MSG.SEND.target@home", payload, header_block(priority=priority, **site.extra, **headers))
     other.loop.advance(0)
     while any(end.chunks for end in ends):
         for sender, receiver, loop in ((*ends, home.loop), (ends[1], ends[0], other.loop)):
@@ -298,6 +300,19 @@ def test_same_result_on_every_way(site: Site, way: Way) -> None:
     assert sent("eve may send target until=2027-02-01") == [(1, "normal")]
     in_turn = way in (_dead_letter, _schedule, _stream_schedule)  # the broker retries until the limit permits them
     assert len(sent("eve may send target rate=2/s", times=3)) == (3 if in_turn else 2)
+
+
+@pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
+def test_no_way_stores_a_header_of_the_broker(site: Site, way: Way) -> None:
+    """The broker removes the header, or refuses the message. The last message shows that other headers arrive."""
+    site.prepare(way)
+    site.grant("eve may send target")
+    for name in (*broker_headers.NAMES, "other"):
+        site.extra = {name.partition("[")[0]: "{kept" if name == "other" else "{forged"}
+        way(site, b"x", "normal")
+    site.brokers[0].advance(2)
+    stored = str(list(site.published()) if site.streams else site.boss.command("MSG.QUERY.target", {})["messages"])
+    assert ("kept" in stored, "forged" in stored) == (True, False), stored
 
 
 def test_what_a_client_has_ordered_ends_with_its_grant(site: Site) -> None:

@@ -27,7 +27,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from broker_node.access.control import AccessControl, ClientAccess
+from broker_node.access.control import AccessControl, ClientAccess, Need
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.writing import screening
@@ -38,6 +38,7 @@ from mq9.access.principal import Author
 from mq9.errors import Mq9Error, error
 from mq9.policy.checks import Action, Finding
 from mq9.policy.marks import quarantine_header, tagged
+from mq9.protocol.broker_headers import STREAM_LINES, may_have_stream_lines
 from mq9.protocol.headers import (
     IN_ARCHIVE,
     IN_MEMORY,
@@ -49,6 +50,7 @@ from mq9.protocol.headers import (
     is_for_archive,
     parse_send_headers,
     with_lines,
+    without_lines,
     without_object,
     without_task,
 )
@@ -296,8 +298,10 @@ def prepare(mailboxes: Mailboxes, offer: Offer) -> SendOptions:
         if offer.author is not None and options.idempotency_id:
             owned = owner_of_ids(offer.author.name) + offer.id_scope + options.idempotency_id
             offer.options = replace(options, idempotency_id=owned)
-    elif header and not origin.is_clean and b"mq9-" in header.lower():
-        offer.header = foreign_header(header)
+    elif header and not origin.is_clean:
+        if may_have_stream_lines(header):
+            header = without_lines(header, STREAM_LINES)
+        offer.header = foreign_header(header) if b"9-" in header else header
     if offer.author is not None and origin.grant is not None:
         _check_grant(mailboxes.access, offer, offer.author)
     offer.is_prepared = True
@@ -375,8 +379,8 @@ def _check_grant(access: AccessControl, offer: Offer, author: Author) -> None:
         _check_recipients(access, offer, is_counted=is_counted)
     elif grant == "publish":
         access.check_publication(author, offer.subject, len(offer.payload), is_counted=is_counted)
-    elif not access.may_later(author, "subscribe", offer.subject):
-        raise error("FORBIDDEN", reason=f"{author.name} may not subscribe {offer.subject.decode('utf-8', 'replace')}")
+    elif (refusal := access.refusal(author, (Need("subscribe", offer.subject),))) is not None:
+        raise error("FORBIDDEN", reason=refusal.reason)
 
 
 def _check_recipients(access: AccessControl, offer: Offer, *, is_counted: bool) -> None:
