@@ -21,6 +21,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from mq9.errors import Mq9Error
+from mq9.json_depth import shallow
 from mq9.limits import GENERATED_ADDRESS_CHARS
 from mq9.protocol.address import HIDDEN
 
@@ -78,7 +79,7 @@ def start_span(command: str, address: str, payload: bytes, kind: SpanKind, paren
     attributes = _attributes(name, operation, address)
     if command != "SEND":
         with suppress(msgspec.MsgspecError):  # the broker rejects such a request
-            attributes["messaging.consumer.group.name"] = _body(payload).group_name or ""
+            attributes["messaging.consumer.group.name"] = _body(shallow(payload)).group_name or ""
     return _tracer().start_span(f"{name} {attributes['messaging.destination.template']}", parent, kind, attributes)
 
 

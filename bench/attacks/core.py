@@ -40,6 +40,19 @@ def own_subscriptions(target: Target) -> Iterator[None]:
         yield
 
 
+def many_subscribers(target: Target) -> Iterator[None]:
+    """Publish to 100,000 own subscriptions."""
+    clients = [target.login() for _ in range(101)]
+    for client in clients:
+        client.send(b"".join(b"SUB flood s%d\r\n" % number for number in range(990)))
+        client.flush()
+    while True:
+        yield
+        clients[0].send(b"PUB flood 0\r\n\r\n")
+        for client in clients:
+            client.flush()
+
+
 def fetches_without_match(mailbox: str, wait_ms: int) -> Attack:
     """Ten FETCH requests for a tag that no message has, and SENDs to the same mailbox."""
 
@@ -221,6 +234,7 @@ ATTACKS: Final[dict[str, Attack]] = {
     "DISCOVER, last page": repeat(request("AGENT.DISCOVER", {**PAGE, "page": 10}) * 100),
     "FETCH of blank header lines": blank_headers,
     "messages to 995 own subscriptions": own_subscriptions,
+    "messages to 100,000 subscriptions": many_subscribers,
     "300 x MAILBOX.LS": repeat(request("MAILBOX.LS") * 300),
     "FETCH without a match, waiting": fetches_without_match("many", 60_000),
     "FETCH without a match": fetches_without_match("many", 0),

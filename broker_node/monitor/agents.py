@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
+import json
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -17,6 +18,7 @@ from aiohttp import web
 from broker_node.clients.single_request import WRONG_CREDENTIALS, send_request
 from broker_node.monitor.console import refusal
 from mq9.errors import CapacityError, Forbidden, Mq9Error, RequestError, error
+from mq9.json_depth import shallow
 from mq9.monitor.http import json_page
 from mq9.protocol.agent_names import address_of
 from mq9.settings import url_host
@@ -69,7 +71,7 @@ def routes(server: Server) -> list[web.RouteDef]:
 
     async def search(request: web.Request) -> dict[str, Any]:
         try:
-            body = await request.json()
+            body = json.loads(shallow(await request.text()))
             query = body["query"]
             text, filters = query["text"], dict(query.get("filter") or {})
         except (ValueError, KeyError, TypeError):

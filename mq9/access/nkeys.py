@@ -12,6 +12,8 @@ from typing import Final
 
 import msgspec
 
+from mq9.json_depth import shallow
+
 
 class _Claims(msgspec.Struct):
     sub: str
@@ -53,7 +55,7 @@ def subject_of(jwt: str) -> str:
     """
     payload = jwt.split(".")[1] if jwt.count(".") == 2 else ""
     try:
-        return msgspec.json.decode(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4)), type=_Claims).sub
+        return msgspec.json.decode(shallow(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4))), type=_Claims).sub
     except ValueError:  # also of msgspec
         return ""
 

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from mq9.json_depth import shallow
 from mq9.limits import INJECTION_CHARS_MAX, POLICY_SEARCH_BYTES_MAX
 from mq9.text_files import utf8
 
@@ -105,8 +106,8 @@ def is_json(payload: bytes) -> bool:
     """Whether the payload is one JSON value in UTF-8, with or without a byte-order mark."""
     try:
         payload.decode()
-        msgspec.json.decode(payload.removeprefix(codecs.BOM_UTF8), type=msgspec.Raw)
-    except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
+        msgspec.json.decode(shallow(payload).removeprefix(codecs.BOM_UTF8), type=msgspec.Raw)
+    except (UnicodeDecodeError, msgspec.DecodeError):
         return False
     return True
 

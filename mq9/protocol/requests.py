@@ -15,6 +15,7 @@ from msgspec import UNSET, UnsetType
 
 from mq9 import limits
 from mq9.errors import error
+from mq9.json_depth import shallow
 
 _FENCE: Final = re.compile(r"[0-9a-f]{1,16}")
 
@@ -229,11 +230,9 @@ def decode(decoder: msgspec.json.Decoder[Body], body: bytes) -> Body:
     if len(body) > limits.JSON_BODY_BYTES_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=len(body), limit=limits.JSON_BODY_BYTES_MAX)
     try:
-        return decoder.decode(body or b"{}")
+        return decoder.decode(shallow(body) or b"{}")
     except (msgspec.MsgspecError, UnicodeDecodeError) as failure:
         raise error("INVALID_REQUEST", reason=_reason(failure)) from None
-    except RecursionError:
-        raise error("INVALID_REQUEST", reason="JSON is nested too deeply") from None
 
 
 def _reason(failure: Exception) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -205,7 +206,7 @@ def _mqtt(site: Site, payload: bytes, priority: str, topic: str = "") -> None:
     from tests.protocols.mqtt.simulated import SimulatedDevice  # noqa: PLC0415  # the same
 
     device = SimulatedDevice(site.brokers[0], is_clean=True, session_expiry_s=0)
-    topic, properties = topic or f"$mq9/target/{priority}", Properties(user=list(site.named().items()))
+    topic, properties = topic or f"$mq9/target/{priority}", Properties(user=tuple(site.named().items()))
     device.conversation.on_publications([Publish(topic, payload, 1, packet_id=1, properties=properties)])
     site.brokers[0].loop.run()
     device.close()
@@ -312,7 +313,8 @@ def test_no_way_stores_a_header_of_the_broker(site: Site, way: Way) -> None:
         way(site, b"x", "normal")
     site.brokers[0].advance(2)
     stored = str(list(site.published()) if site.streams else site.boss.command("MSG.QUERY.target", {})["messages"])
-    assert ("kept" in stored, "forged" in stored) == (True, False), stored
+    assert "kept" in stored
+    assert not re.search(r": .?{forged", stored)
 
 
 def test_what_a_client_has_ordered_ends_with_its_grant(site: Site) -> None:

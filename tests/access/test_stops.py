@@ -1,0 +1,69 @@
+"""What counts as a removed user, when a stop ends, and what the operator may do and see."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker_node.access.control import Need
+from broker_node.access.stops import Activity
+from mq9.access.grants import OPERATIONS
+from mq9.access.policy import OPERATOR
+from mq9.access.principal import Author
+from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from tests.support.later import Scene, open_scene
+
+THING = Activity("thing")
+NEEDS = (Need("send", b"box"),)
+
+
+@pytest.fixture
+def scene():
+    with open_scene("server") as scene:
+        scene.grant("eve may send box")
+        yield scene
+
+
+def test_stop_ends_when_a_never_line_expires(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+    """The clock of the test shows 08:00."""
+    author, stops, resumed = scene.client().access.author, scene.host.broker.partition.mailboxes.stops, []
+    scene.grant("eve may send box", "eve never send box until=2027-01-15T08:01")
+    assert not stops.permits(THING, b"box", "one", author, NEEDS, lambda: resumed.append("one"))
+    assert "thing 'one' has stopped: 'eve may not send box'" in caplog.text
+    scene.host.advance(59)
+    assert (resumed, len(stops)) == ([], 1)
+    scene.host.advance(2)
+    assert (resumed, len(stops)) == (["one"], 0)
+
+
+def test_many_stops_end_in_turns_or_with_their_mailbox(scene: Scene) -> None:
+    author, stops, resumed = scene.client().access.author, scene.host.broker.partition.mailboxes.stops, []
+    scene.grant()
+    boss = scene.client("boss")
+    boss.command("MAILBOX.CREATE", {"name": "removed"})
+    stops.permits(THING, b"removed", "", author, NEEDS, lambda: resumed.append("removed"))
+    expected = [{"kind": "thing", "name": "", "user": "eve", "reason": "eve may not send box"}]
+    assert boss.command("MAILBOX.INFO.removed")["stopped"] == expected
+    boss.command("MAILBOX.REMOVE.removed")
+    for number in range(5000):
+        stops.permits(THING, b"box", str(number), author, NEEDS, lambda: resumed.append("box"))
+    with WorkCounter(scene.host.loop) as work:
+        scene.grant("eve may send box")
+    assert (resumed, len(stops)) == (["box"] * 5000, 0)
+    assert work.most <= TURN_CALLS_MAX < work.total
+
+
+def test_removed_user_differs_from_other_authors(scene: Scene) -> None:
+    access, eve = scene.host.broker.access, scene.client().access.author
+    of_earlier_release, anonymous = (Author(name, frozenset(), eve.address) for name in ("eve", "anonymous"))
+    scene.grant("anyone may send box", has_eve=False)
+    assert [access.refusal(each, NEEDS) is None for each in (eve, of_earlier_release, anonymous)] == [False, False, True]
+    access.load("anyone may send box")  # the last user is gone
+    assert access.refusal(eve, [Need("send", b"box", is_owner=True)]).reason == "the user eve was removed"
+
+
+def test_no_line_applies_to_the_operator(scene: Scene) -> None:
+    places = (">", "$js.S", "$KV.b.key", "$O.b.C.x", "$JS.EVENT.>", "$access")
+    scene.grant(*(f"anyone never {', '.join(OPERATIONS)} {where}" for where in places))
+    author = scene.host.broker.access.access_of(OPERATOR, "192.0.2.1").author
+    needs = [Need(operation, where.encode(), is_unconditional=True) for operation in OPERATIONS for where in places]
+    assert scene.host.broker.access.refusal(author, needs) is None
