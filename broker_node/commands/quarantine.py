@@ -4,17 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.mailbox.writing.admission import NewMessage, Offer, admit, admit_all
 from broker_node.mailbox.writing.screening import lines_for
+from broker_node.partition import Partition
 from mq9.errors import Mq9Error
 from mq9.protocol.replies import success
 
 _QUARANTINED: Final = success(msg_id=-1, quarantined=True)
 _QUARANTINED_V1: Final = b'{"msg_id":-1,"quarantined":true}'
+
+
+class Sender(Protocol):
+    """A request, or something else that offers messages."""
+
+    partition: Partition
+
+    def request_id(self) -> bytes:
+        """Its idempotency id; empty if it has none."""
+
+    def fail(self, failure: Mq9Error) -> None:
+        """The quarantine could not be created."""
 
 
 def admit_or_hold(request: Request, offer: Offer) -> NewMessage | None:
@@ -39,7 +52,7 @@ def admit_or_hold(request: Request, offer: Offer) -> NewMessage | None:
     return None
 
 
-def admit_then(request: Request, offers: Sequence[Offer], then: Callable[[list[NewMessage]], None]) -> None:
+def admit_then(request: Sender, offers: Sequence[Offer], then: Callable[[list[NewMessage]], None]) -> None:
     """Call `then` with the result of `admit_all`, at once or when the quarantine exists."""
     mailboxes, mailbox = request.partition.mailboxes, offers[0].source
     if mailboxes.access.checks is None:
@@ -52,13 +65,13 @@ def admit_then(request: Request, offers: Sequence[Offer], then: Callable[[list[N
     _create_quarantines(request, mailbox, messages, partial(then, messages))
 
 
-def _create_quarantines(request: Request, mailbox: Mailbox, messages: Sequence[NewMessage], then: Callable[[], None]) -> None:
+def _create_quarantines(request: Sender, mailbox: Mailbox, messages: Sequence[NewMessage], then: Callable[[], None]) -> None:
     """Like the mailbox for dead letters, a quarantine exists from its first message on, and a CREATE can define it later."""
     addresses = dict.fromkeys(each.address for each in messages if each.is_held)
     if not addresses:
         then()
         return
-    definition = Definition(0, request.broker.clock.wall_ms(), desc="quarantine", is_provisional=True)
+    definition = Definition(0, request.partition.clock.wall_ms(), desc="quarantine", is_provisional=True)
 
     def on_created(failure: Mq9Error | None) -> None:
         if failure is None:

@@ -15,9 +15,8 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.forwardable import NullClient
 from broker_node.commands.quarantine import admit_then
-from broker_node.commands.request import Broker, Command, Request, Route, Scope
+from broker_node.commands.request import Broker
 from broker_node.features.federation.addresses import arriving_header
 from broker_node.features.federation.origins import COPY_IN_PARCEL, PARCEL
 from broker_node.features.federation.peer import Peer
@@ -40,7 +39,7 @@ _LETTERS_PER_TURN: Final = 128  # then other clients have their turn
 _SWEEP_S: Final = 3600.0
 _SWEEP_ROWS: Final = 1000
 _SWEEP_PAUSE_S: Final = 0.05
-_COMMAND: Final = Command(ignore_result, Scope.ADDRESS, None, name="PEER.STORE")
+_COMMAND: Final = "PEER.STORE"  # in the audit log
 _parcels: Final = msgspec.msgpack.Decoder(Parcel)
 _marks: Final = msgspec.msgpack.Decoder(Mark)
 
@@ -142,12 +141,14 @@ class Inbox:
         return key not in self.active and mark.used_ms + keep_s * 1000 < self.partition.clock.wall_ms()
 
 
-class _Arrival(Request):
+class _Arrival:
     """One parcel while it is being stored. For the content policy, it is the request of the peer's user."""
 
     def __init__(self, inbox: Inbox, peer: Peer, shipment: Shipment, key: bytes, value: bytes | None, done: Answered) -> None:
-        super().__init__(inbox.broker, NullClient(), Route(b"", _COMMAND, shipment.address), b"", b"", b"")
-        self.partition, self.author = inbox.partition, shipment.author
+        self.broker, self.partition = inbox.broker, inbox.partition
+        self.author: Author | None = shipment.author
+        self.event: AuditEvent | None = None
+        self._address = shipment.address
         self._inbox = inbox
         self._peer = peer
         self._actor = shipment.actor
@@ -168,6 +169,10 @@ class _Arrival(Request):
     def begin(self, parcel: Parcel) -> None:
         self._steps = self._store_all(parcel)
         self._resume(None)
+
+    def request_id(self) -> bytes:
+        """It needs none, because the mark shows what is repeated."""
+        return b""
 
     def fail(self, failure: Mq9Error) -> None:
         """The quarantine could not be created."""
@@ -245,7 +250,7 @@ class _Arrival(Request):
     def _store_or_refuse(self, letter: Letter) -> _Steps:
         """Raises the errors that can end by themselves."""
         audit = self.broker.audit
-        event = self.event = AuditEvent(self._actor, _COMMAND.name, self.argument, len(letter.payload)) if audit else None
+        event = self.event = AuditEvent(self._actor, _COMMAND, self._address, len(letter.payload)) if audit else None
         try:
             yield from self._store(letter)
             self._stored += 1
@@ -274,7 +279,7 @@ class _Arrival(Request):
         if self._missing is not None:
             raise self._missing.with_traceback(None)
         try:
-            yield partial(self.partition.transfers.check, self._source, (self.argument,))
+            yield partial(self.partition.transfers.check, self._source, (self._address,))
         except Mq9Error as failure:
             self._missing = failure if failure.code == "MAILBOX_NOT_FOUND" else None
             raise
@@ -299,7 +304,7 @@ class _Arrival(Request):
         if size > limit:
             raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
         header, is_copy = arriving_header(self._inbox.names, letter.header, letter.sender, name)
-        offer = Offer(COPY_IN_PARCEL if is_copy else PARCEL, self._source, self.argument, header, b"", letter.payload)
+        offer = Offer(COPY_IN_PARCEL if is_copy else PARCEL, self._source, self._address, header, b"", letter.payload)
         offer.author, offer.request, offer.id_scope = self.author, self, letter.sender.encode() + b" "
         options = prepare(self.partition.mailboxes, offer)
         delay_ms = max(options.delay_ms - letter.waited_ms, 0)
