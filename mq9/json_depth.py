@@ -1,6 +1,6 @@
 """The one limit for the depth of JSON that comes from outside. No IO.
 
-A decoder only fails at the end of the stack. So it accepts values that later code, with less room on the stack, cannot encode or read.
+A decoder only fails at the end of the stack. So it accepts values that later code, with less room on the stack, cannot read.
 The limit does not apply to the payloads of messages, or to stored data.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from itertools import accumulate
 from operator import add
-from typing import AnyStr, Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -16,6 +16,7 @@ from mq9.limits import JSON_DEPTH_MAX
 
 REPLY_DEPTH_MAX: Final = JSON_DEPTH_MAX + 8  # a reply or an event puts its own objects and lists around the values of requests
 
+_Text = TypeVar("_Text", bound=bytes | str)
 _DIGITS: Final = bytes.maketrans(b"[{]}", b"1100")
 _OTHERS: Final = bytes(set(range(256)) - set(b'[{]}"'))
 # One byte stands for eight brackets. The tables have the change of the level after all of them, and the highest level among them.
@@ -24,10 +25,11 @@ _CHANGES: Final = bytes(levels[-1] % 256 for levels in _LEVELS)
 _PEAKS: Final = bytes(max(0, *levels) for levels in _LEVELS)
 
 
-def shallow(text: AnyStr, depth_max: int = JSON_DEPTH_MAX) -> AnyStr:
+def shallow(text: _Text, depth_max: int = JSON_DEPTH_MAX) -> _Text:
     """Return `text`, for a decoder. Raises msgspec.DecodeError, a ValueError, if objects and lists have too many levels."""
     if len(text) > depth_max:
-        data = text.encode(errors="replace") if isinstance(text, str) else text
+        given: bytes | str = text
+        data = given.encode(errors="replace") if isinstance(given, str) else given
         if data.count(b"[") + data.count(b"{") > depth_max and _depth(data) > depth_max:
             raise msgspec.DecodeError(f"JSON has more than {depth_max} levels")
     return text

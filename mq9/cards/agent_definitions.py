@@ -23,6 +23,7 @@ import msgspec
 
 from mq9.cards.documents import Part, name_of, read
 from mq9.cards.public_fields import PUBLIC, has_settings, public
+from mq9.json_depth import REPLY_DEPTH_MAX, shallow
 from mq9.protocol.agent_names import clean_name
 
 # Fields that contain agents, fields that contain such a field, and the lists of documents that are nothing else.
@@ -94,7 +95,7 @@ def definitions(text: str, path: str) -> list[Definition]:
 def next_page(text: str) -> str:
     """The cursor of the next page, if the text is a page of the MCP registry and not the last one."""
     try:
-        return msgspec.json.decode(text, type=_Page).metadata.get("nextCursor") or ""
+        return _text(msgspec.json.decode(shallow(text, REPLY_DEPTH_MAX), type=_Page).metadata.get("nextCursor") or "")
     except (msgspec.MsgspecError, UnicodeError):
         return ""
 
@@ -257,7 +258,7 @@ def _definition(item: _Item, *, is_json: bool) -> Definition | None:
         return None
     is_registered = isinstance(value.get("agent_info"), str)  # in the output of `mq9 agent ls --json`, this is the body
     is_tool = isinstance(value.get("function"), dict)
-    value = msgspec.json.decode(value["agent_info"], type=dict[str, Any]) if is_registered else _unwrapped(value)
+    value = msgspec.json.decode(shallow(value["agent_info"]), type=dict[str, Any]) if is_registered else _unwrapped(value)
     is_tool = is_tool or any(key in value for key in ("inputSchema", "input_schema", "parameters"))
     is_named = value.get("name") is None and isinstance(value.get("mailbox"), str)  # the broker uses the address as the name
     own_name = next((text for key in _NAMES if (text := _text(value.get(key)))), "")
@@ -272,7 +273,7 @@ def _definition(item: _Item, *, is_json: bool) -> Definition | None:
     if official.get("status") == "deprecated":
         body["state"] = "deprecated"
     try:
-        msgspec.json.encode(body)
+        shallow(msgspec.json.encode(body))
     except (TypeError, ValueError, OverflowError, RecursionError) as failure:
         return Definition(item.place, name, {}, f"this cannot be sent as JSON: {failure}", is_tool)
     return Definition(item.place, name, body, "", is_tool, tuple(str(key) for key in value if key not in fields))

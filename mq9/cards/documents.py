@@ -13,6 +13,7 @@ from itertools import pairwise
 from pathlib import PurePosixPath
 from typing import Any, Final, NamedTuple
 
+from mq9.json_depth import REPLY_DEPTH_MAX, shallow
 from mq9.text_files import lines_of
 
 ENDINGS: Final = (".json", ".jsonc", ".jsonl", ".ndjson", ".yaml", ".yml", ".toml", ".md", ".markdown")
@@ -86,8 +87,6 @@ def _json(text: str, *, is_yaml: bool) -> list[Part]:
     """An object or a list, or an object on each line."""
     try:
         return _json_value(text, "")
-    except RecursionError:
-        raise ValueError("it has too many levels") from None
     except json.JSONDecodeError as failure:
         if is_yaml:
             return _yaml(text)
@@ -109,7 +108,7 @@ def _json_value(text: str, place: str) -> list[Part]:
             fields.setdefault(key, value)
         return fields
 
-    return [Part(json.loads(text, object_pairs_hook=first_of_each), place, is_json=True), *problems]
+    return [Part(json.loads(shallow(text, REPLY_DEPTH_MAX), object_pairs_hook=first_of_each), place, is_json=True), *problems]
 
 
 def _twice(place: str, key: str) -> Part:
@@ -140,8 +139,8 @@ def _json_lines(text: str) -> list[Part]:
         if line.strip():
             try:
                 parts += _json_value(line, f"line {number}")
-            except (json.JSONDecodeError, RecursionError) as failure:
-                reason = getattr(failure, "msg", "too many levels")
+            except ValueError as failure:
+                reason = getattr(failure, "msg", failure)
                 parts.append(Part(None, f"line {number}", f"this is not JSON: {reason}"))
     return parts
 

@@ -65,6 +65,8 @@ def parse(text: str) -> list[Document]:
         raise ValueError(" ".join(str(failure).split())) from None
     except (IndexError, KeyError):
         raise ValueError("the tag of a value does not fit the value") from None
+    except OverflowError:
+        raise ValueError("the number after \\U is no character") from None
     except RecursionError:
         raise ValueError("it has too many levels") from None
     return documents

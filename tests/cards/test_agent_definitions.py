@@ -328,7 +328,8 @@ ALIASES = "a: &a [word]\n" + "".join(f"{x}: &{x} [{','.join([f'*{y}'] * 32)}]\n"
         ('// my agents\n{"name": "a"}', "a.json", "line 1 is not JSON"),
         ("a: &a [*a]", "a.yaml", "aliases"),
         (ALIASES, "a.yaml", "aliases"),
-        ("[" * 100_000, "a.json", "too many levels"),
+        ("[" * 100_000, "a.json", "more than 72 levels"),
+        ('name: "\\UFFFFFFFF"', "a.yaml", "no character"),
         ("a: " + "[" * 5000, "a.yaml", "too many levels"),
         ("a: !!python/object:os.system x", "a.yaml", "constructor"),
     ],
@@ -337,3 +338,15 @@ def test_unreadable_document_has_a_reason(text: str, path: str, reason: str) -> 
     with pytest.raises(ValueError, match=r".") as raised:
         definitions(text, path)
     assert reason in str(raised.value)
+
+
+def test_too_deep_agent_does_not_hide_the_others() -> None:
+    deep = "[" * 80 + "]" * 80
+    lines = definitions(f'{{"name":"a","tags":{deep}}}\n{{"name":"b"}}', "a.jsonl")
+    items = definitions(f"- {{name: a, tags: {deep}}}\n- name: b", "a.yaml")
+    assert ["levels" in each.problem for each in (*lines, *items)] == [True, False, True, False]
+
+
+@pytest.mark.parametrize(("cursor", "expected"), [("7", "7"), ("[1]", ""), pytest.param("[" * 5000, "", id="deep")])
+def test_cursor_of_the_next_page_is_always_a_text(cursor: str, expected: str) -> None:
+    assert next_page(f'{{"metadata":{{"nextCursor":{cursor}}}}}') == expected

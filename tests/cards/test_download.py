@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from mq9.cards.download import DOCUMENT_BYTES_MAX, TIMEOUT_S, Address, download, is_public, is_same_source
+from mq9.cards.download import DOCUMENT_BYTES_MAX, TIMEOUT_S, Address, _check, download, is_public, is_same_source
 from mq9.clock import SystemClock
 from mq9.errors import Forbidden, Mq9Error, NotFound
+from mq9.networks import is_allowed
 from tests.support.http_service import pause, serving
 
 CARD = {"name": "Geo", "description": "maps", "skills": []}
@@ -54,27 +55,37 @@ def test_card_is_found_at_given_url_or_below_it() -> None:
             assert card_at(f"http://127.0.0.1:{port}/{path}", allow_private=True) == CARD
 
 
-PRIVATE = f"""
-    127.0.0.1 10.0.0.1 172.16.5.5 192.168.1.1 169.254.169.254 100.64.0.1 {EVERYWHERE} 224.0.0.1 255.255.255.255
-    ::1 fe80::1 fd00::1 ff02::1 :: ::ffff:10.0.0.1 ::ffff:127.0.0.1 2002:7f00:1:: 64:ff9b::a00:1
-    2001:0:4136:e378:8000:63bf:f5ff:fffe 192.0.0.192 fec0::1 64:ff9b:1::a00:1 ::127.0.0.1
+# The blocks in IANA's special-purpose registries that are not globally reachable as a whole, multicast, and the host of Azure.
+SPECIAL = """
+    0.0.0.0/8 10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 169.254.0.0/16 172.16.0.0/12 192.0.0.0/24 192.0.2.0/24 192.88.99.0/24
+    192.168.0.0/16 198.18.0.0/15 198.51.100.0/24 203.0.113.0/24 224.0.0.0/4 240.0.0.0/4 168.63.129.16/32
+    ::/127 64:ff9b:1::/48 100::/63 2001::/23 2001:db8::/32 2002::/16 3fff::/20 5f00::/16 fc00::/7 fe80::/10 ff00::/8
 """
 
 
-@pytest.mark.parametrize("address", PRIVATE.split())
-def test_private_address_is_not_public(address: str) -> None:
-    assert not is_public(ipaddress.ip_address(address))
-
-
-@pytest.mark.parametrize("address", ["8.8.8.8", "1.1.1.1", "2606:4700:4700::1111", "64:ff9b::808:808"])
-def test_internet_address_is_public(address: str) -> None:
-    assert is_public(ipaddress.ip_address(address))
+def test_imports_and_webhooks_agree_with_the_registries_at_the_ends_of_each_block() -> None:
+    """It only calls the functions that decide. Push notifications of A2A use that of webhooks."""
+    blocks = [ipaddress.ip_network(each) for each in SPECIAL.split()]
+    for block in blocks:
+        first, last = int(block[0]), int(block[-1])
+        for number in (first - 1, first, last, last + 1):
+            address = type(block[0])(number % 2**block.max_prefixlen)
+            is_assigned = address.version == 4 or address in ipaddress.ip_network("2000::/3")
+            expected = is_assigned and not any(address in each for each in blocks)
+            for prefix in ("", "::ffff:", "64:ff9b::") if address.version == 4 else ("",):
+                text = f"{prefix}{address}"
+                assert is_public(ipaddress.ip_address(text)) == is_allowed(text, ()) == expected, text
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "[::1]", EVERYWHERE, "2130706433", "127.1", "[::ffff:127.0.0.1]"])
 def test_private_host_is_rejected_in_every_notation(host: str) -> None:
     with pytest.raises(Forbidden, match="not a public address"):
-        download(f"http://{host}:9/agent.json", CLOCK)
+        _check(f"http://{host}/agent.json", is_public)
+
+
+def test_private_host_is_rejected_by_default() -> None:
+    with serving(site({"/a.json": "{}"})) as port, pytest.raises(Forbidden, match="not a public address"):
+        download(f"http://127.0.0.1:{port}/a.json", CLOCK)
 
 
 def first_only(address: Address) -> bool:

@@ -21,6 +21,7 @@ from starlette.requests import HTTPConnection
 from mq9.client.client import Client
 from mq9.client.connection import ConnectOptions
 from mq9.errors import Forbidden, Mq9Error, NotFound
+from mq9.json_depth import shallow
 from mq9.limits import A2A_CALLER_S, A2A_CALLERS_MAX
 
 NO_TASK: Final = "0"
@@ -86,7 +87,7 @@ def _token_name(token: str) -> str:
     """The name of the user. Access tokens are replaced often, so their issuer and subject identify the user."""
     parts = token.split(".")
     if len(parts) == 3:
-        claims: dict[str, Any] = msgspec.json.decode(base64.urlsafe_b64decode(parts[1] + "=="), type=dict[str, Any])
+        claims: dict[str, Any] = msgspec.json.decode(shallow(base64.urlsafe_b64decode(parts[1] + "==")), type=dict[str, Any])
         if "sub" in claims:
             return f"subject {claims.get('iss')} {claims['sub']}"
     return f"key {hashlib.sha256(token.encode()).hexdigest()}"

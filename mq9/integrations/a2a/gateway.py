@@ -47,6 +47,7 @@ from a2a.types import (
 from a2a.utils.constants import A2A_JSON_MEDIA_TYPE, AGENT_CARD_WELL_KNOWN_PATH, PROTOCOL_VERSION_1_0
 from a2a.utils.errors import (
     ContentTypeNotSupportedError,
+    InvalidRequestError,
     PushNotificationNotSupportedError,
     TaskNotFoundError,
     UnsupportedOperationError,
@@ -67,8 +68,10 @@ from mq9.integrations.a2a.callers import Callers
 from mq9.integrations.a2a.cards import find_agent
 from mq9.integrations.a2a.push_configs import PushConfigs
 from mq9.integrations.a2a.remote_agent import OnSent, RemoteAgent, a2a_errors
+from mq9.json_depth import shallow
 from mq9.limits import A2A_BODY_TIMEOUT_S, PAYLOAD_BYTES_MAX
 from mq9.settings import is_own_host, url_host
+from mq9.text_files import utf8
 
 CARD_MAX_AGE_S: Final = 60
 SERVICE_PARAMETERS: Final = ("a2a-version", "a2a-extensions")
@@ -202,7 +205,7 @@ def _media_type(headers: Mapping[str, str]) -> str:
 
 
 async def _read_body(receive: Receive) -> bytes | Response:
-    """The body of a request, or the response if it is too large or too slow."""
+    """The body of a request, or the response if it is too large, too slow or too deep."""
     body = bytearray()
     try:
         async with asyncio.timeout(A2A_BODY_TIMEOUT_S):
@@ -215,7 +218,10 @@ async def _read_body(receive: Receive) -> bytes | Response:
                     return JSONResponse({"error": f"the body is larger than {PAYLOAD_BYTES_MAX} bytes"}, 413)
     except TimeoutError:
         return JSONResponse({"error": "the body is not complete"}, 408)
-    return bytes(body)
+    try:
+        return shallow(utf8(bytes(body)))  # the SDK would also read UTF-16
+    except ValueError as failure:
+        return JSONResponse(build_error_response(None, InvalidRequestError(str(failure))), 400)
 
 
 class AgentHandler(RequestHandler):

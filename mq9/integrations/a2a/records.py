@@ -40,6 +40,7 @@ from google.protobuf.json_format import MessageToDict, ParseError
 
 from mq9.client.values import decode_payload
 from mq9.client.wire import Payload, message_payload
+from mq9.json_depth import shallow
 from mq9.limits import TASK_EVENT_BYTES_MAX
 
 BINDING: Final = "urn:mq9:a2a:v1"  # names the transport of requests through a mailbox, in the cards of agents
@@ -249,7 +250,7 @@ def _history(task_id: str, events: Sequence[dict[str, Any]]) -> list[Message]:
 def _without_parts(text: str) -> Message | None:
     """The message in a `sender_header`; None if another client has sent the message."""
     try:
-        message: Message = parse_lenient(json.loads(text), Message())
+        message: Message = parse_lenient(json.loads(shallow(text)), Message())
     except (ValueError, ParseError):
         return None
     del message.parts[:]

@@ -140,6 +140,9 @@ async def test_hostile_requests(agent: None, shared_server: ServerProcess, start
         assert (await http.post(f"{url}/message:send", json=_send(contextId="\n"))).status_code == 200
         for task_id in ("x.y", "%2e%2e", "a%20b", "*", "new"):
             assert (await http.get(f"{url}/tasks/{task_id}")).status_code == 404
+        for path in ("", "message:send"):
+            deep = await http.post(f"{url}/{path}", content=b"[" * 65 + b"]" * 65)
+            assert (deep.status_code, deep.json()["error"]["message"]) == (400, "JSON has more than 64 levels")
         for body in (b"", b"[]", b"{", b'{"message":' * 5000, b"\xff"):
             assert (await http.post(f"{url}/message:send", content=body)).status_code == 400
             assert "error" in (await http.post(f"{url}/", content=body)).json()
