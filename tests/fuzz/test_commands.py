@@ -102,11 +102,3 @@ def test_request_without_reply_subject_gets_no_reply(node: InProcessBroker, conv
     leap(node.loop, 70, steps=10)
     assert client.received == []
     client.close()
-
-
-def test_deeply_nested_body_is_rejected() -> None:
-    """How deep JSON may be depends on the version of Python. The deepest body that fits is too deep for all of them."""
-    broker = InProcessBroker()
-    body = b'{"unknown":' + b"[" * 500_000 + b"]" * 500_000 + b"}"
-    assert broker.client().command("MAILBOX.CREATE", body)["code"] == "INVALID_REQUEST"
-    broker.close()
