@@ -18,6 +18,7 @@ from broker_node.protocols.jetstream.streams import copy_reads
 from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
+from broker_node.protocols.jetstream.streams.steps import Steps
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.server_extension import JoinedPage, Measure, ServerExtension
 
@@ -37,10 +38,13 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker)
-        directory = broker.parts.add(Directory(broker.hooks))
-        self.api = entrance = broker.parts.add(StreamEntrance(broker, directory))
+        steps, republishing = Steps(broker.clock, broker.hooks), Steps(broker.clock, broker.hooks)
+        directory = broker.parts.add(Directory(broker.hooks, broker.scans, steps))
+        self.api = entrance = broker.parts.add(StreamEntrance(broker, directory, republishing))
         outlet = Outlet(broker.core.sublist, broker.hooks, directory, entrance.store_own, entrance.on_message)
-        self._host = broker.parts.add(StreamHost(directory, outlet, entrance.port.publish))
+        self._host = broker.parts.add(
+            StreamHost(directory, outlet, entrance.republish, broker.core.has_subscribers, steps, republishing)
+        )
         self._deliveries: RemoteDeliveries | None = None
 
     def open(self, partition: Partition) -> Streams:

@@ -50,7 +50,7 @@ def test_every_request_needs_its_grant(broker: InProcessBroker, permission: str)
     other = "manage" if permission == "receive" else "receive"
     client = eve(broker, f"send, {other} $js.S", "receive, manage $js.T", "send, receive, manage, publish, subscribe >")
     for name, kind in KINDS.items():
-        if kind.permission == permission and name != "STREAM.INFO":
+        if kind.permission == permission and not name.endswith((".INFO", ".NAMES", ".LIST", "CONSUMER.DELETE")):
             subject = f"$JS.{'' if name in {'ACK', 'FC'} else 'API.'}{name}" + ".S.C"[: 2 * kind.names]
             [reply] = client.request(subject + ".1.1.1.1.0" * (name == "ACK"), b"{}")
             assert reply.status[:3] in {"403", "503"} or b'"code":403' in reply.payload, name

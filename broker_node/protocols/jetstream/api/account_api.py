@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Annotated, Any, Final
 
 import msgspec
 
+from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.api.grants import may_see
 from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
+from broker_node.protocols.jetstream.streams.config import fields_in, typed
 from broker_node.protocols.jetstream.streams.directory import Directory
-from broker_node.protocols.jetstream.streams.errors import bad_request, invalid_json
+from broker_node.protocols.jetstream.streams.errors import bad_request
 from broker_node.protocols.jetstream.streams.subjects import is_valid
 from mq9.errors import Mq9Error
-from mq9.limits import STREAM_LIST_PAGE_MAX, STREAM_NAMES_PAGE_MAX
+from mq9.limits import STREAM_LIST_PAGE_MAX, STREAM_NAMES_PAGE_MAX, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 
 
 class _Query(msgspec.Struct):
@@ -24,11 +27,8 @@ class _Query(msgspec.Struct):
 
 
 def _query(request: Request) -> _Query:
-    try:
-        query = msgspec.json.decode(request.payload.strip() or b"{}", type=_Query | None) or _Query()
-    except (msgspec.DecodeError, UnicodeError, RecursionError) as failure:
-        raise invalid_json(failure) from None
-    if query.subject and not is_valid(query.subject.encode()):
+    query = typed(fields_in(request.payload), _Query)
+    if query.subject and (len(query.subject) > STREAM_SUBJECT_BYTES_MAX or not is_valid(query.subject.encode())):
         raise bad_request("`subject` is not a valid subject")
     return query
 
@@ -37,12 +37,19 @@ def _with_names(request: Request, subject: str | None, then: Callable[[list[str]
     """Call `then` with the sorted names of the streams."""
     directory, pattern = request.broker.parts[Directory], (subject or "").encode()
 
+    def scan() -> Scan:
+        found, visible = list((yield from directory.names([pattern] if pattern else ()))), []
+        for start in range(0, len(found), STREAM_STEP_ROWS):
+            if start:
+                yield STREAM_STEP_ROWS
+            visible += [name for name in found[start : start + STREAM_STEP_ROWS] if may_see(request.client.access, name)]
+        then(sorted(visible))
+
     def on_complete(failure: Mq9Error | None) -> None:
-        if failure is not None:
+        if failure is None:
+            directory.scans.run(request.client.id, scan(), request.fail, request.account.name)
+        else:
             request.fail(failure)
-            return
-        found = directory.names([pattern] if pattern else None)
-        then(sorted(name for name in found if may_see(request.client.access, name)))
 
     directory.when_complete(on_complete)
 
@@ -73,22 +80,24 @@ def _list(request: Request, _: Call) -> None:
             }
             respond(request, {**body, "missing": missing} if missing else body)
 
-        request.broker.parts[Directory].describe(names[offset : offset + STREAM_LIST_PAGE_MAX], reply, is_brief=False)
+        page = names[offset : offset + STREAM_LIST_PAGE_MAX]
+        request.broker.parts[Directory].describe(page, request.account.name, reply, is_brief=False)
 
     _with_names(request, query.subject, describe)
 
 
 def _info(request: Request, _: Call) -> None:
+    directory = request.broker.parts[Directory]
+
     def reply(usages: dict[str, Any], missing: list[str]) -> None:
         limits = dict.fromkeys(("max_memory", "max_storage", "max_streams", "max_consumers", "max_ack_pending"), -1)
         limits |= {"memory_max_stream_bytes": -1, "storage_max_stream_bytes": -1, "max_bytes_required": False}
-        memory, storage, consumers = (sum(usage[column] for usage in usages.values()) for column in range(3))
+        memory, storage, consumers = (sum(map(itemgetter(column), usages.values())) for column in range(3))
         used = {"memory": memory, "storage": storage, "reserved_memory": 0, "reserved_storage": 0}
-        directory = request.broker.parts[Directory]
         api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}  # without this request
         respond(request, {**used, "streams": len(usages) + len(missing), "consumers": consumers, "limits": limits, "api": api})
 
-    _with_names(request, None, lambda names: request.broker.parts[Directory].describe(names, reply, is_brief=True))
+    _with_names(request, None, lambda names: directory.describe(names, request.account.name, reply, is_brief=True))
 
 
 HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {"INFO": _info, "STREAM.NAMES": _names, "STREAM.LIST": _list}

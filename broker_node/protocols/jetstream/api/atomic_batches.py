@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from broker_node.access.control import Need
 from broker_node.mailbox.mailboxes import Done
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
 from broker_node.protocols.jetstream.streams.drafts import Draft, Publication, check_draft, is_duplicate
@@ -111,7 +112,13 @@ def _check(stream: Stream, publications: list[Publication]) -> list[Draft]:
     drafts: list[Draft] = []
     totals: dict[bytes, int | None] = {}  # for each subject so far
     ids: set[bytes] = set()
-    has_pattern = False
+    has_pattern, author = False, publications[0].message.author
+    if author is not None:  # the grants can have changed since the first message
+        needs = [Need("publish", subject) for subject in {each.sent_to for each in publications}]
+        if (refusal := stream.partition.mailboxes.access.refusal(author, needs)) is not None:
+            raise error("FORBIDDEN", reason=refusal.reason)
+    if not (stream.storing.check() or all(stream.may_store(each.sent_to) for each in publications)):
+        raise _incomplete()
     for publication in publications:
         subject, options = publication.subject, publication.options
         if (msg_id := options.get(b"Nats-Msg-Id")) is not None:
@@ -126,7 +133,7 @@ def _check(stream: Stream, publications: list[Publication]) -> list[Draft]:
         _check_place(publication, totals)
         drafts.append(check_draft(stream, publication, totals.get(subject)))
         totals[subject] = drafts[-1].total
-    stream.scheduler.check_room(sum(draft.due_ms > 0 for draft in drafts))
+    stream.scheduler.check_room(author, sum([draft.due_ms > 0 for draft in drafts]))
     _check_room(stream, drafts)
     return drafts
 

@@ -68,6 +68,7 @@ RETAINED_STREAM: Final = "$mqtt"  # see retained.py
 RETAIN_PREFIX: Final = b"$JS.MQTT.RETAIN."
 READ_PREFIX: Final = b"$JS.MQTT.READ."
 ALWAYS_ANSWERED: Final = b"$mqtt.reply"  # a publication with this reply subject also gets a reply from a stream with `no_ack`
+REPUBLISHED: Final = b"$js republished"  # the reply subject of a message from another stream; that of a client has no space
 COMMAND_NAME_PREFIX: Final = "JS."  # in the audit log, it precedes the name of a request
 ACK_AND_PULL: Final = b"+NXT"  # begins an ACK that also asks for more messages
 UNKNOWN: Final = Call("")

@@ -11,10 +11,11 @@ from broker_node.client import Client, ReplyToRun
 from broker_node.commands.request import Request, Route
 from broker_node.port import Port, store_publication
 from broker_node.protocols.jetstream.api import grants, routes, runs
-from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED
+from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, REPUBLISHED
 from broker_node.protocols.jetstream.api.retained import failure_in
 from broker_node.protocols.jetstream.streams.directory import Directory
-from broker_node.protocols.jetstream.streams.republish import for_next_stream
+from broker_node.protocols.jetstream.streams.republish import for_next_stream, memory_of
+from broker_node.protocols.jetstream.streams.steps import Steps
 from broker_node.pubsub.publisher import Done, Terms
 from mq9.nats.frames import Publish
 
@@ -27,9 +28,10 @@ class StreamEntrance:
     prefixes = JS_REQUESTS
     has_replies = True
 
-    def __init__(self, broker: Broker, directory: Directory) -> None:
+    def __init__(self, broker: Broker, directory: Directory, republishing: Steps) -> None:
         self._broker = broker
         self._directory = directory
+        self._republishing = republishing
         self.port = Port(broker, "jetstream")  # for the messages of the broker itself
         directory.on_changed = partial(broker.publisher.use, self)
 
@@ -49,6 +51,16 @@ class StreamEntrance:
         """Store a message of the broker itself, such as an advisory."""
         if not self._broker.is_closed:
             self.on_message(self.port, message, stream)
+
+    def republish(self, message: Publish, terms: Terms) -> None:
+        """Publish a message that a stream has stored."""
+        if not self._broker.is_closed:
+            self.port.publish(message, terms)
+
+    def _store_republished(self, message: Publish, stream: bytes) -> None:
+        if not self._broker.is_closed:
+            route = routes.publication_route(stream, message.subject, message.header)
+            store_publication(self._broker, self.port, route, message, None)
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
@@ -95,7 +107,10 @@ class StreamEntrance:
                 self._broker, client, route, request, None if done is None else lambda _, reply: done(failure_in(reply))
             )
             return
-        if stream and (copy := for_next_stream(message, terms.path)) is not None:
-            self._broker.hooks.call_soon(partial(self.store_own, copy, stream))  # the first stream is in the middle of a commit
+        if stream and (header := for_next_stream(message.header, terms.path)):  # the first one can be in the middle of a commit
+            copy = Publish(message.subject, REPUBLISHED, header, message.payload)
+            self._republishing.run_later(
+                self._directory.account_of(stream.decode()), partial(self._store_republished, copy, stream), memory_of(copy)
+            )
         if done is not None:
             done(None)

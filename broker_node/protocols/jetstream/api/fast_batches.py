@@ -95,12 +95,14 @@ def _batch_of(request: Request, stream: Stream, order: _Order) -> Batch:
         raise JetStreamError(400, 10208, "batch publish ID unknown")
     if (batch := stream.batches.begin(key, request.account.name)) is None:
         raise JetStreamError(429, 10211, "batch publish too many inflight")
-    batch.flow = _flow(stream, order)
+    batch.flow = _flow(stream, batch, order)
     return batch
 
 
-def _flow(stream: Stream, order: _Order) -> int:
-    return min(order.flow_max, max(STREAM_FLOW_MESSAGES_MAX // stream.batches.fast, 1))
+def _flow(stream: Stream, batch: Batch, order: _Order) -> int:
+    """Each account has the same part, however many batches the others have."""
+    fast = stream.batches.fast
+    return min(order.flow_max, max(STREAM_FLOW_MESSAGES_MAX // len(fast) // fast[batch.account], 1))
 
 
 def _advance(stream: Stream, batch: Batch, order: _Order, publication: Publication, replies: Replies) -> Draft | None:
@@ -134,7 +136,7 @@ def _advance(stream: Stream, batch: Batch, order: _Order, publication: Publicati
         replies.append({"stream": stream.name, "seq": batch.seq, "batch": batch.name, "count": batch.last})
     elif is_ping or batch.last >= batch.confirmed + batch.flow:
         batch.confirmed = batch.last - (batch.last - batch.confirmed) % batch.flow
-        batch.flow = _flow(stream, order)
+        batch.flow = _flow(stream, batch, order)
         replies.append({"type": "ack", "seq": batch.confirmed, "msgs": batch.flow})
     return draft
 

@@ -10,12 +10,13 @@ from broker_node.access.control import ClientAccess
 from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX, JS_PREFIX, STREAM_PREFIX
 from broker_node.commands.request import Permission, Request
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, RETAINED_STREAM, name_of
-from broker_node.protocols.jetstream.streams.config import Republish, decoded
-from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request
+from broker_node.protocols.jetstream.streams.config import StreamConfig, decoded, read_config
+from broker_node.protocols.jetstream.streams.errors import bad_request
+from broker_node.protocols.jetstream.streams.rights import needs_of
 from mq9.errors import error
 from mq9.nats.subjects import is_valid_publication
 
-_BUCKET_PREFIXES: Final = {"KV": "$KV", "OBJ": "$O"}  # the start of the name of the stream, and of its subjects
+_ALSO_FOR_MANAGERS: Final = ("STREAM.INFO", "CONSUMER.NAMES", "CONSUMER.LIST", "CONSUMER.INFO", "CONSUMER.DELETE")
 
 
 class _Target(msgspec.Struct):
@@ -26,23 +27,12 @@ class _NewConsumer(msgspec.Struct):
     config: _Target | None = None
 
 
-class _Origin(msgspec.Struct):
-    name: str = ""
-
-
-class _NewStream(msgspec.Struct):
-    subjects: list[str] | None = None
-    mirror: _Origin | None = None
-    sources: list[_Origin] | None = None
-    republish: Republish | None = None
-
-
 def admit(request: Request) -> None:
     """Raise an error if the client may not do this. The session has checked the grant `publish` of a publication."""
     access, permission, name = request.client.access, request.command.permission, name_of(request)
     _check_name(request.argument.removeprefix(STREAM_PREFIX).decode())
     if access is not None and permission is not None:
-        is_visible = name == "STREAM.INFO" and _may_see(access, request.argument)
+        is_visible = name in _ALSO_FOR_MANAGERS and _may_see(access, request.argument)
         if not (is_visible or access.decide(permission, request.argument).is_permitted):
             raise error("FORBIDDEN", reason=f"{access.author.name} may not {permission} {request.argument.decode()}")
     if name == "CONSUMER.MSG.NEXT" or (name == "ACK" and request.payload.startswith(ACK_AND_PULL)):
@@ -52,7 +42,7 @@ def admit(request: Request) -> None:
         if config is not None and config.deliver_subject:
             _check_target(access, config.deliver_subject.encode())
     elif name in {"STREAM.CREATE", "STREAM.UPDATE"} and access is not None:
-        _check_stream(access, request.argument.removeprefix(STREAM_PREFIX).decode(), decoded(request.payload, _NewStream))
+        _check_stream(access, read_config(request.argument.removeprefix(STREAM_PREFIX).decode(), request.payload))
 
 
 def may_see(access: ClientAccess | None, stream: str) -> bool:
@@ -69,36 +59,12 @@ def _may_see(access: ClientAccess, address: bytes) -> bool:
     return any(access.decide(each, address).is_permitted for each in (Permission.RECEIVE, Permission.MANAGE))
 
 
-def _check_stream(access: ClientAccess, stream: str, config: _NewStream) -> None:
+def _check_stream(access: ClientAccess, config: StreamConfig) -> None:
     """A stream must not show or publish messages that its author may not read or publish."""
-    read = [each.name for each in (config.mirror, *(config.sources or ())) if each is not None and each.name]
-    for subject in config.subjects or ([] if read else [stream]):
-        _check_subject(access, stream, subject)
-    if config.republish is not None and config.republish.dest:
-        read.append(stream)
-        try:
-            to = config.republish.transform().pattern
-        except ValueError as failure:
-            raise JetStreamError(500, 10052, f"stream configuration for republish is not valid: {failure}") from None
-        decision = access.decide("publish", to)
-        if not decision.is_permitted or decision.is_conditional:
-            raise error("FORBIDDEN", reason=f"{access.author.name} may not publish to all of {to.decode()} without conditions")
-    for name in read:
-        _check_name(name)
-        if not access.decide(Permission.RECEIVE, STREAM_PREFIX + name.encode()).is_permitted:
-            raise error("FORBIDDEN", reason=f"{access.author.name} may not receive $js.{name}, whose messages would be passed on")
-
-
-def _check_subject(access: ClientAccess, stream: str, subject: str) -> None:
-    """A stream reads its subjects as a subscriber does. Those of a bucket belong to its name, and need no other grant."""
-    kind, _, bucket = stream.partition("_")
-    if kind in _BUCKET_PREFIXES and subject.startswith(f"{_BUCKET_PREFIXES[kind]}.{bucket}."):
-        return
-    decision = access.decide("subscribe", subject.encode())
-    if not decision.is_permitted or decision.is_conditional:
-        raise error(
-            "FORBIDDEN", reason=f"{access.author.name} may not subscribe to all of {subject}, which the stream would store"
-        )
+    for source in config.origins:
+        _check_name(source.name)
+    if (refusal := access.refusal(needs_of(config))) is not None:
+        raise error("FORBIDDEN", reason=f"{refusal.reason}, which the stream would do for this user")
 
 
 def _check_target(access: ClientAccess | None, to: bytes) -> None:

@@ -9,11 +9,12 @@ import msgspec
 
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.protocols.jetstream.api import atomic_batches, fast_batches
-from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, Call
+from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, REPUBLISHED, Call
 from broker_node.protocols.jetstream.streams.drafts import Publication, check_draft, store_draft
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, stream_not_found
+from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.storing import ID_START, Options, check_message
-from broker_node.protocols.jetstream.streams.stream_headers import options_in
+from broker_node.protocols.jetstream.streams.stream_headers import options_in, without_status, without_wide_rollup
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
 
@@ -25,22 +26,31 @@ _NO_OPTIONS: Final[Options] = {}
 
 # The connection has checked the grant `publish`.
 PUBLICATION: Final = Origin(name="a stream", permits=None, grant=None, policy="request", can_review=False)
+# The first stream has cleaned the headers, and has checked the grants of its author.
+_REPUBLISHED: Final = Origin(name="a stream", permits=None, grant=None, policy="request", can_review=False, is_clean=True)
 
 
 def publish(request: Request, call: Call) -> None:
     """Store the message of a request under the subject `call.rest`."""
     stream, subject, reply = request.partition.parts[Streams].find(call.stream), call.rest, request.reply_to
-    offer = Offer(PUBLICATION, stream.mailbox, request.argument, request.header, b"", request.payload, request.author, request)
-    message = admit(request.partition.mailboxes, offer)
-    header = message.header
     if not stream.accepted.matches(subject):
+        raise stream_not_found()
+    if not stream.may_store(subject):  # the publisher gets what it would get without the stream
+        if reply != ALWAYS_ANSWERED and request.broker.parts[StreamHost].has_subscribers(subject):
+            request.reply_to = b""
         raise stream_not_found()
     if stream.transform is not None:
         subject = stream.transform.apply(subject) or subject
+    origin, header = _REPUBLISHED if reply == REPUBLISHED else PUBLICATION, request.header and without_status(request.header)
+    if origin is _REPUBLISHED and request.broker.access.has_grants():
+        header = without_wide_rollup(subject, header)
+    offer = Offer(origin, stream.mailbox, request.argument, header, b"", request.payload, request.author, request)
+    message = admit(request.partition.mailboxes, offer)
+    header = message.header
     if stream.config.no_ack and reply != ALWAYS_ANSWERED:
         request.reply_to = b""  # the empty reply still ends a forwarded request
     options = options_in(header) if header else _NO_OPTIONS
-    publication = Publication(subject, message, options)
+    publication = Publication(subject, message, options, call.rest)
     try:
         check_message(stream, subject, header, request.payload, options)
         if reply.endswith(fast_batches.REPLY_END):

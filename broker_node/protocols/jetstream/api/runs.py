@@ -15,7 +15,7 @@ import msgspec
 
 from broker_node.base.subjects import JS_ACK_PREFIX, JS_API_PREFIX, JS_PREFIX, STREAM_PREFIX
 from broker_node.client import Client, ReplyToRun
-from broker_node.commands.request import Broker, Permission, Request
+from broker_node.commands.request import Broker, Permission, Route
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.partition import Partition
 from broker_node.protocols.jetstream.api import acks, routes, stream_gets
@@ -42,6 +42,9 @@ class Host(Broker, Protocol):
 
     def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
         """The slot of a mailbox, and its partition if it is on this broker."""
+
+    def on_request(self, client: Client, route: Route, message: Publish, gate: Callable[[object], None]) -> None:
+        """The client gets the error that `gate` raises."""
 
 
 def process(broker: Host, client: Client, reply: ReplyToRun, run: list[Publish]) -> int:
@@ -107,10 +110,13 @@ class _Run:
         return count
 
     def _fail(self, name: bytes, run: list[Publish], failure: Mq9Error) -> None:
+        def refuse(_: object) -> None:
+            raise failure
+
         for each in run:
             is_request = each.subject.startswith(JS_PREFIX)
             route = routes.resolve(each.subject) if is_request else routes.publication_route(name, each.subject, each.header)
-            Request(self._broker, self._client, route, each.reply, each.header, each.payload).reply_error(failure)
+            self._broker.on_request(self._client, route, each, refuse)
 
     def _may_receive(self, stream: Stream) -> bool:
         access = self._client.access
@@ -140,7 +146,7 @@ class _Run:
 
     def store(self, stream: Stream, run: list[Publish]) -> int:
         """Messages that are permitted."""
-        if self._broker.access.checks is not None:
+        if self._broker.access.checks is not None or not stream.storing.check():
             return 0
         subjects = [each.subject for each in run]
         distinct = list(dict.fromkeys(subjects))

@@ -63,7 +63,7 @@ def _with_config(request: Request, call: Call, then: Callable[[StreamConfig], No
         except Mq9Error as raised:
             request.fail(raised)
 
-    OriginCheck(request.broker.parts[Directory], config, on_checked).follow(config.origins)
+    OriginCheck(request.broker.parts[Directory], config, request.account.name, on_checked).start()
 
 
 def _finish(request: Request, body: Callable[[], dict[str, Any]], failure: Mq9Error | None) -> None:
@@ -113,6 +113,8 @@ def _info(request: Request, call: Call) -> None:
         subjects, total = (yield from _subjects(stream, asked)) if asked.subjects_filter else ({}, 0)
         deleted = (yield from _deleted(stream)) if asked.deleted_details else []
         body = stream.info()
+        if stops := stream.find_stops():
+            body["stopped"] = stops
         body["state"] |= {name: value for name, value in (("subjects", subjects), ("deleted", deleted)) if value}
         page = {"total": total, "offset": min(asked.offset, total), "limit": STREAM_INFO_ENTRIES_MAX if total else 0}
         respond(request, page | body)

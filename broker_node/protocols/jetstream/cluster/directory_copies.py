@@ -9,19 +9,16 @@ A cluster without streams sends nothing.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
-from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.protocols.jetstream.streams.directory import Described, Directory, Done, SlotStreams
-from broker_node.storage.layout import slot_of
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.features import JETSTREAM
@@ -189,9 +186,8 @@ class DirectoryCopies:
     # --- Descriptions ---------------------------------------------------------------------------------------------
 
     def describe(self, names: list[str], done: Described, *, is_brief: bool) -> None:
-        by_slot: defaultdict[int, list[str]] = defaultdict(list)
-        for name in names:
-            by_slot[slot_of(STREAM_PREFIX + name.encode(), self._view.slots)].append(name)
+        wanted, slots = set(names), self._directory.slots
+        by_slot = {slot: list(asked) for slot, known in slots.items() if (asked := known.streams.keys() & wanted)}
         found: dict[str, Any] = {}
         missing: list[str] = []
 
@@ -200,7 +196,7 @@ class DirectoryCopies:
                 return
             asked = by_slot.pop(slot)
             if failure is None:
-                found.update(msgspec.json.decode(body))
+                found.update(msgspec.json.decode(body, type=dict[str, Any] if is_brief else dict[str, msgspec.Raw]))
             else:
                 missing.extend(asked)
             if not by_slot:
@@ -211,7 +207,7 @@ class DirectoryCopies:
             for slot in list(by_slot):
                 on_replied(slot, error("UNAVAILABLE", reason="the slot has no broker"), b"")
 
-        if not names:
+        if not by_slot:
             done(found, missing)
             return
         timer = self._hooks.call_later(STREAM_DIRECTORY_WAIT_S, give_up)
@@ -220,4 +216,6 @@ class DirectoryCopies:
 
     def _on_describe(self, slot: int, body: bytes, done: _Replied) -> None:
         names, is_brief = msgspec.msgpack.decode(body)
-        done(None, msgspec.json.encode(self._directory.served[slot].describe(names, is_brief=is_brief)))
+        self._directory.served[slot].describe(
+            names, "", lambda found: done(None, msgspec.json.encode(found)), lambda failure: done(failure, b""), is_brief=is_brief
+        )

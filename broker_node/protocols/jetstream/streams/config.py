@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from itertools import combinations
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, invalid_json
+from broker_node.protocols.jetstream.streams.overlaps import Patterns, first_overlap
 from broker_node.protocols.jetstream.streams.subjects import is_valid, matches, overlap
 from broker_node.protocols.jetstream.streams.transform import Transform
 from mq9 import limits
+from mq9.json_depth import shallow
 
 SECOND_NS: Final = 1_000_000_000
 MILLISECOND_NS: Final = 1_000_000
@@ -33,7 +34,7 @@ _OMITTED_IF_EMPTY: Final = (
     "metadata", "republish", "subject_transform", "subjects", "mirror", "sources", "allow_atomic", "allow_batched",
     "allow_msg_counter", "allow_msg_schedules",
 )  # fmt: skip
-_RESERVED: Final = (b"$JS.>", b"$JSC.>", b"$NRG.>", b"$SYS.>", b"$mq9.>")
+_RESERVED: Final = Patterns((b"$JS.>", b"$JSC.>", b"$NRG.>", b"$SYS.>", b"$mq9.>"))
 _EVENTS: Final = (b"$JS.EVENT.>", b"$SYS.ACCOUNT.>")
 
 
@@ -179,16 +180,16 @@ def milliseconds(time: datetime) -> int:
 def decoded(payload: bytes, kind: type[_T]) -> _T:
     """The JSON of a request; an empty one is an object without fields. Raises 10025."""
     try:
-        return msgspec.json.decode(payload.strip() or b"{}", type=kind)
-    except (msgspec.DecodeError, UnicodeError, RecursionError) as failure:
+        return msgspec.json.decode(shallow(payload.strip() or b"{}"), type=kind)
+    except (msgspec.DecodeError, UnicodeError) as failure:
         raise invalid_json(failure) from None
 
 
 def fields_in(payload: bytes) -> dict[str, Any]:
     """The fields of a request that are not empty: JetStream treats null, 0, false and "" as a missing field. Raises 10025."""
     try:
-        fields = msgspec.json.decode(payload.strip() or b"{}", type=dict[str, Any] | None)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError) as failure:
+        fields = msgspec.json.decode(shallow(payload.strip() or b"{}"), type=dict[str, Any] | None)
+    except (msgspec.MsgspecError, UnicodeError) as failure:
         raise invalid_json(failure) from None
     return {name: value for name, value in (fields or {}).items() if value}
 
@@ -212,8 +213,8 @@ def _require(*rules: tuple[object, str]) -> None:
             raise _invalid(reason)
 
 
-def parse_config(name: str, payload: bytes, *, is_clustered: bool) -> StreamConfig:
-    """The complete configuration in a CREATE or UPDATE of the stream `name`."""
+def read_config(name: str, payload: bytes) -> StreamConfig:
+    """The complete configuration in a CREATE or UPDATE of the stream `name`. Only its form and its size are checked."""
     _require((len(payload) > limits.STREAM_CONFIG_BYTES_MAX, f"configuration exceeds {limits.STREAM_CONFIG_BYTES_MAX} bytes"))
     fields = fields_in(payload)
     is_pedantic = bool(fields.pop("pedantic", False))
@@ -222,13 +223,23 @@ def parse_config(name: str, payload: bytes, *, is_clustered: bool) -> StreamConf
     config.name = config.name or name
     if config.name != name:
         raise JetStreamError(400, 10056, "stream name in subject does not match request")
+    _require(
+        (len(config.subjects) > limits.STREAM_SUBJECTS_MAX, f"a stream can have up to {limits.STREAM_SUBJECTS_MAX} subjects"),
+        (len(config.sources) > limits.STREAM_SOURCES_MAX, f"a stream can have up to {limits.STREAM_SOURCES_MAX} sources"),
+    )
+    _set_defaults(config, is_pedantic=is_pedantic)
+    return config
+
+
+def parse_config(name: str, payload: bytes, *, is_clustered: bool) -> StreamConfig:
+    """`read_config` with all checks, except those of copy_config.py."""
+    config = read_config(name, payload)
     if "/" in name or "\\" in name:
         raise JetStreamError(400, 10128, "Stream name can not contain path separators")
     if config.num_replicas < 0:
         raise JetStreamError(400, 10133, "replicas count cannot be negative")
     if config.num_replicas > 1 and not is_clustered:
         raise JetStreamError(500, 10074, "replicas > 1 not supported in non-clustered mode")
-    _set_defaults(config, is_pedantic=is_pedantic)
     _check(config)
     _check_subjects(config)
     if config.subject_transform is not None:
@@ -293,23 +304,20 @@ def _check(config: StreamConfig) -> None:
 
 def _check_subjects(config: StreamConfig) -> None:
     patterns = config.patterns
-    _require((len(patterns) > limits.STREAM_SUBJECTS_MAX, f"a stream can have up to {limits.STREAM_SUBJECTS_MAX} subjects"))
     for pattern in patterns:
         _require(
             (not is_valid(pattern), "invalid subject"),
             (len(pattern) > limits.STREAM_SUBJECT_BYTES_MAX, f"a subject can have up to {limits.STREAM_SUBJECT_BYTES_MAX} bytes"),
         )
-        is_reserved = any(overlap(pattern, each) for each in _RESERVED) and not any(matches(each, pattern) for each in _EVENTS)
+        is_reserved = _RESERVED.overlapping(pattern) and not any(matches(each, pattern) for each in _EVENTS)
         _require(
             (pattern.startswith(b"$mq9."), "a stream can not capture the commands of mailboxes"),
             (pattern == b">" and not config.no_ack, "capturing all subjects requires no-ack to be true"),
             (is_reserved and not config.no_ack, "subjects that overlap with jetstream api require no-ack to be true"),
         )
-    for first, second in combinations(patterns, 2):
-        if first == second:
-            raise _invalid("duplicate subjects detected")
-        if overlap(first, second):
-            raise _invalid(f'subject "{first.decode()}" overlaps with "{second.decode()}"')
+    if (pair := first_overlap(patterns)) is not None:
+        first, second = map(bytes.decode, pair)
+        raise _invalid("duplicate subjects detected" if first == second else f'subject "{first}" overlaps with "{second}"')
 
 
 def _check_transform(mapping: Mapping) -> None:
@@ -320,12 +328,17 @@ def _check_transform(mapping: Mapping) -> None:
         raise JetStreamError(400, 10155 if is_source else 10156, f"stream transform: {failure}") from None
 
 
-def _check_republish(config: StreamConfig, republish: Republish) -> None:
-    republish.src = republish.src or ">"
+def republished_pattern(republish: Republish) -> bytes:
+    """It includes all new subjects. Raises 10052."""
     try:
-        pattern = republish.transform().pattern
+        return republish.transform().pattern
     except ValueError as failure:
         raise _invalid(f"stream configuration for republish is not valid: {failure}") from None
+
+
+def _check_republish(config: StreamConfig, republish: Republish) -> None:
+    republish.src = republish.src or ">"
+    pattern = republished_pattern(republish)
     if any(overlap(pattern, subject) for subject in config.patterns):
         raise _invalid("stream configuration for republish destination forms a cycle")
 

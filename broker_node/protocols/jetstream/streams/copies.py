@@ -8,25 +8,34 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from broker_node.access.stops import Activity
+from broker_node.base.timers import Timer
 from broker_node.mailbox.model import STREAM_PREFIX
 from broker_node.protocols.jetstream.streams.config import SECOND_NS, Source, StreamConfig, milliseconds
 from broker_node.protocols.jetstream.streams.copy_reads import READ, Part, Read, on_read
 from broker_node.protocols.jetstream.streams.copy_writer import CopyWriter
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, converted
 from broker_node.protocols.jetstream.streams.host import StreamHost
+from broker_node.protocols.jetstream.streams.rights import to_copy
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import PAIR
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import copy_position_key
 from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error, error
-from mq9.limits import STREAM_COPY_RETRY_S, STREAM_POSITIONS_MAX, STREAM_REMOVED_ROWS
+from mq9.limits import SCANS_S, STREAM_COPY_BYTES, STREAM_COPY_RETRY_S, STREAM_POSITIONS_MAX, STREAM_REMOVED_ROWS
 
 if TYPE_CHECKING:
     from broker_node.partition import Partition
     from broker_node.protocols.jetstream.streams.stream import Stream
 
+MIRROR: Final = Activity("mirror")
+SOURCE: Final = Activity("source")
+
 _DIGEST_BYTES: Final = 16
+_NO_ORIGIN: Final = 10059
+_PAUSE_S_MAX: Final = 8.0
+_NO_ORIGIN_PAUSE_S_MAX: Final = 300.0  # the directory ends this pause when the origin is created
 
 
 def check_places(partition: Partition, account: str, more: int) -> None:
@@ -47,10 +56,10 @@ class Copies:
         self.stop()
         if self._stream.is_closed:
             return
-        self._copiers = [Copier(self._stream, source) for source in config.origins]
+        self._copiers = [Copier(self._stream, source, number) for number, source in enumerate(config.origins, 1)]
         self._stream.host.consumer_places.add(self._stream.mailbox.definition.account, len(self._copiers))
         if self._copiers and not config.sealed:
-            self._stream.partition.hooks.call_soon(partial(self._start, self._copiers))  # the partition may still be loading
+            self._stream.host.steps.run_later(self._stream.account, partial(self._start, self._copiers))  # it may be loading
 
     def _start(self, copiers: list[Copier]) -> None:
         if copiers is not self._copiers or self._stream.is_closed:
@@ -67,7 +76,7 @@ class Copies:
         """Store no more copies."""
         for copier in self._copiers:
             if not copier.is_stopped:
-                copier.is_stopped = True
+                copier.stop()
                 self._stream.host.consumer_places.add(self._stream.mailbox.definition.account, -1)
 
     def info(self) -> dict[str, Any]:
@@ -81,7 +90,7 @@ class Copies:
 class Copier:
     """Repeats three steps for one origin: read the stored position, request the next messages, commit them."""
 
-    def __init__(self, stream: Stream, source: Source) -> None:
+    def __init__(self, stream: Stream, source: Source, number: int) -> None:
         self._stream = stream
         self._source = source
         self._origin = STREAM_PREFIX + source.name.encode()
@@ -91,6 +100,16 @@ class Copier:
         self._lag = 0
         self._replied_s: float | None = None
         self._failure: Mq9Error | None = None
+        self._pause_s = STREAM_COPY_RETRY_S
+        self._timer: Timer | None = None
+        self._stop_key = SOURCE if stream.config.mirror is None else MIRROR, stream.mailbox.address, f"{number} {source.name}"
+        self._needs = to_copy(stream.name, source)
+
+    def stop(self) -> None:
+        """The stream or its configuration has ended."""
+        self.is_stopped = True
+        self._end_pause()
+        self._stream.partition.mailboxes.stops.forget(*self._stop_key)
 
     def info(self) -> dict[str, Any]:
         """The state, as STREAM.INFO shows it. `active` is the time since the last reply of the origin."""
@@ -106,26 +125,44 @@ class Copier:
     def on_stored(self, failure: Mq9Error | None) -> None:
         """Nothing of this origin is staged any more."""
         if failure is None:
-            self._request()
+            self._resume()
         else:
             self._retry(failure)
 
+    def _resume(self) -> None:
+        self._end_pause()
+        self._stream.host.steps.run_later(self._stream.account, self._request)
+
     def _retry(self, failure: Mq9Error) -> None:
         self._failure, partition = failure, self._stream.partition
-        if not self.is_stopped:
-            partition.timers.at(partition.clock.monotonic_s() + STREAM_COPY_RETRY_S, self._request)
+        if self.is_stopped:
+            return
+        is_missing = converted(failure).err_code == _NO_ORIGIN
+        is_watched = is_missing and self._stream.host.directory.watch(self._source.name, self._resume)
+        pause_s = min(self._pause_s, _NO_ORIGIN_PAUSE_S_MAX if is_watched else _PAUSE_S_MAX)
+        self._timer, self._pause_s = partition.timers.at(partition.clock.monotonic_s() + pause_s, self._resume), 2 * pause_s
 
-    def _check_grant(self) -> None:
-        author = self._stream.mailbox.definition.author
-        if author is not None and not self._stream.partition.mailboxes.access.may_later(author, "receive", self._origin):
-            raise error("FORBIDDEN", reason=f"{author.name} may not receive {self._origin.decode()}")
+    def _end_pause(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            self._stream.host.directory.unwatch(self._source.name, self._resume)
+
+    def _may_continue(self) -> bool:
+        """Without a right, the copier does nothing until the right returns."""
+        if self.is_stopped:
+            return False
+        stops = self._stream.partition.mailboxes.stops
+        if stops.permits(*self._stop_key, self._stream.mailbox.definition.author, self._needs, self._resume):
+            return True
+        self._failure = error("FORBIDDEN", reason=stops.reason(*self._stop_key))
+        return False
 
     def _request(self) -> None:
-        if self.is_stopped:
+        if not self._may_continue():
             return
         partition, source = self._stream.partition, self._source
         try:
-            self._check_grant()
             row = self._stream.writer.store.get(Table.SUBJECT, self.key)
             created_ms, position = (0, 0) if row is None else PAIR.unpack(unseal(self.key, row))
         except Mq9Error as failure:
@@ -135,6 +172,7 @@ class Copier:
         consumer = source.consumer.name if source.consumer is not None else ""
         may_wait = self._replied_s is not None and self._failure is None
         read = Read(source.name, created_ms, position, source.patterns, source.opt_start_seq or 0, start_ms, consumer, may_wait)
+        read.account = self._stream.account
         body, done = msgspec.msgpack.encode(read), partial(self._on_reply, read)
         if partition.slot is None:
             on_read(self._stream.owner, body, done)
@@ -142,7 +180,15 @@ class Copier:
             partition.request_leader(self._origin, READ, body, done)
 
     def _on_reply(self, read: Read, failure: Mq9Error | None, body: bytes) -> None:
-        if self.is_stopped:
+        steps, account = self._stream.host.steps, self._stream.account
+        size_bytes = min(len(body), STREAM_COPY_BYTES)  # the largest message must find room too
+        if steps.held_bytes.has_room(account, size_bytes):
+            steps.run(account, partial(self._take, read, failure, body), size_bytes)
+        else:
+            self._retry(error("LIMIT_EXCEEDED", reason="messages that wait to be copied"))
+
+    def _take(self, read: Read, failure: Mq9Error | None, body: bytes) -> None:
+        if not self._may_continue():
             return
         part = msgspec.msgpack.decode(body, type=Part) if failure is None else Part()
         failure = failure if part.refusal is None else JetStreamError(*part.refusal)
@@ -154,24 +200,28 @@ class Copier:
         if self._stream.config.mirror is not None and part.last_seq < self._stream.last_seq:
             self._retry(JetStreamError(500, 10029, f"the mirror is ahead of {read.origin}, which was created again or restored"))
         elif (part.created_ms, part.position) == (read.created_ms, read.position):
-            self._stream.partition.hooks.call_soon(self._request)
+            self._pause_s = STREAM_COPY_RETRY_S
+            self._resume()
         else:
             with self._stream.mailbox.backend.commit.atomic():
                 self._stream.trimmer.run(self._store(part), self.on_stored)
 
     def _store(self, part: Part) -> Job:
         """Each commit has the position of its last message. A message for which the stream has no room ends the job."""
-        self._check_grant()
+        now_s = self._stream.partition.clock.monotonic_s
+        end_s = now_s() + SCANS_S
         for original in part.messages:
             removals = self._writer.add(original)
             self._stage_position(part.created_ms, original.seq)
             self._lag -= 1
             yield from removals
-            if len(self._stream.writer.removed) >= STREAM_REMOVED_ROWS:
+            if len(self._stream.writer.removed) >= STREAM_REMOVED_ROWS or now_s() > end_s:
                 yield 0
+                end_s = now_s() + SCANS_S
             if self.is_stopped:
                 return
         self._stage_position(part.created_ms, part.position)
 
     def _stage_position(self, created_ms: int, position: int) -> None:
+        self._pause_s = STREAM_COPY_RETRY_S
         self._stream.mailbox.backend.commit.batch.put(Table.SUBJECT, self.key, seal(self.key, PAIR.pack(created_ms, position)))

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from itertools import combinations
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 from broker_node.protocols.jetstream.streams.config import NOT_IN_NAMES, Source, StreamConfig
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid, matches, overlap
+from broker_node.protocols.jetstream.streams.overlaps import Patterns, first_overlap, has_included
+from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
 from mq9.errors import Mq9Error
-from mq9.limits import STREAM_COPY_HOPS_MAX, STREAM_NAME_BYTES_MAX, STREAM_SOURCES_MAX, STREAM_SUBJECT_BYTES_MAX
+from mq9.limits import (
+    STREAM_CONFIG_BYTES_MAX,
+    STREAM_COPY_HOPS_MAX,
+    STREAM_NAME_BYTES_MAX,
+    STREAM_SOURCES_MAX,
+    STREAM_SUBJECT_BYTES_MAX,
+)
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.directory import Directory
@@ -56,8 +62,6 @@ def check_copies(config: StreamConfig) -> None:
         raise JetStreamError(400, 10187, "stream source can not also schedule messages")
     if config.sources and fields.get("allow_msg_counter"):
         raise JetStreamError(500, 10052, "mq9 does not support sources in a stream with counters")
-    if len(config.sources) > STREAM_SOURCES_MAX:
-        raise JetStreamError(500, 10052, f"a stream can have up to {STREAM_SOURCES_MAX} sources")
     for source in config.sources:
         _check_source(source, _SOURCE)
     if len({source.identity for source in config.sources}) < len(config.sources):
@@ -83,9 +87,10 @@ def _check_source(source: Source, codes: _Codes) -> None:
     for pattern in patterns:
         if not is_valid(pattern) or len(pattern) > STREAM_SUBJECT_BYTES_MAX:
             raise JetStreamError(400, codes.filter, f"{word} transform source: invalid subject {pattern.decode()}")
-    is_overlap = overlap if codes is _MIRROR else lambda a, b: matches(a, b) or matches(b, a)
-    if any(is_overlap(a, b) for a, b in combinations(patterns, 2)):
+    if first_overlap(patterns) if codes is _MIRROR else has_included(patterns):
         raise JetStreamError(400, codes.overlap, f"{word} filters can not overlap")
+    if {*b"\r\n\0"} & set(source.mapping_text):  # the text is in a header of each copy
+        raise JetStreamError(400, codes.destination, f"{word} transform: invalid destination")
     try:
         source.transforms()
     except ValueError as failure:
@@ -101,48 +106,71 @@ def wrong_retention(name: str, retention: str) -> JetStreamError:
     return JetStreamError(500, 10052, f"mq9 copies only from streams with the retention limits, and {name} has {retention}")
 
 
+def _cycle() -> JetStreamError:
+    return JetStreamError(500, 10052, "detected cycle")
+
+
 class _Origin(StreamConfig, forbid_unknown_fields=False):
     """The configuration of an origin, whose broker can have a later release."""
+
+
+class _Info(msgspec.Struct):
+    config: _Origin
 
 
 class OriginCheck:
     """Compares a new configuration with the origins that exist, and with their origins. Sets `mirror_direct`."""
 
-    def __init__(self, directory: Directory, config: StreamConfig, done: Callable[[Mq9Error | None], None]) -> None:
+    def __init__(self, directory: Directory, config: StreamConfig, account: str, done: Callable[[Mq9Error | None], None]) -> None:
         self._directory = directory
         self._config = config
+        self._account = account
         self._done = done
         self._seen = {config.name}
         self._depth = 0
 
-    def follow(self, sources: list[Source]) -> None:
-        """Check these origins, and call `done` at the end. A cycle that is too far away ends by the headers of its messages."""
-        if any(self._is_cycle(source) for source in sources):
-            self._done(JetStreamError(500, 10052, "detected cycle"))
-            return
-        names = sorted({source.name for source in sources} - self._seen)[:STREAM_SOURCES_MAX]
+    def start(self) -> None:
+        """Call `done` at the end. A cycle that is too far away ends by the headers of its messages."""
+        names = {source.name for source in self._config.origins}
+        if self._config.name in names:
+            self._done(_cycle())
+        else:
+            self._follow(names)
+
+    def _follow(self, origins: set[str]) -> None:
+        names = sorted(origins - self._seen)[:STREAM_SOURCES_MAX]
         self._seen.update(names)
         self._depth += 1
         if names and self._depth <= STREAM_COPY_HOPS_MAX:
-            self._directory.describe(names, self._on_described, is_brief=False)
+            self._directory.describe(names, self._account, self._on_described, is_brief=False)
         else:
             self._done(None)
 
-    def _is_cycle(self, source: Source) -> bool:
-        """Streams can be sources of each other if their filters exclude the messages that would return."""
-        own, wanted = self._config.patterns, source.patterns
-        is_returning = not wanted or any(overlap(a, b) for a in own for b in wanted)
-        return source.name == self._config.name and (self._depth == 0 or self._config.mirror is not None or is_returning)
-
     def _on_described(self, infos: dict[str, Any], _missing: list[str]) -> None:
-        origins = [msgspec.json.decode(msgspec.json.encode(info["config"]), type=_Origin) for info in infos.values()]
-        for origin in origins if self._depth == 1 else ():
-            if (failure := self._obstacle(origin)) is not None:
-                self._done(failure)
+        self._directory.steps.run_all(self._account, self._check(infos))
+
+    def _check(self, infos: dict[str, Any]) -> Iterator[int]:
+        names: set[str] = set()
+        own, size_bytes = Patterns(self._config.patterns), 0
+        for info in infos.values():
+            if (size_bytes := size_bytes + len(info)) > STREAM_CONFIG_BYTES_MAX:
+                size_bytes = len(info)
+                yield 0
+            origin = msgspec.json.decode(info, type=_Info).config
+            failure = self._obstacle(origin) if self._depth == 1 else None
+            if failure is not None or any(self._is_cycle(source, own) for source in origin.origins):
+                self._done(failure or _cycle())
                 return
-            if self._config.mirror is not None:
+            if self._depth == 1 and self._config.mirror is not None:
                 self._config.mirror_direct = origin.allow_direct
-        self.follow([source for origin in origins for source in origin.origins])
+            names.update([source.name for source in origin.origins])
+        self._follow(names)
+
+    def _is_cycle(self, source: Source, own: Patterns) -> bool:
+        """Streams can be sources of each other if their filters exclude the messages that would return."""
+        if source.name != self._config.name:
+            return False
+        return self._config.mirror is not None or not source.patterns or any(map(own.overlapping, source.patterns))
 
     def _obstacle(self, origin: StreamConfig) -> JetStreamError | None:
         if origin.retention != "limits":

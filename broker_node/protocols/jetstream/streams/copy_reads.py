@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -34,6 +35,7 @@ class Read(msgspec.Struct, array_like=True):
     start_ms: int  # a real time
     consumer: str  # its filter applies instead of `patterns`
     may_wait: bool
+    account: str = ""  # of the copy
 
 
 class Original(msgspec.Struct, array_like=True):
@@ -63,9 +65,9 @@ def on_read(streams: Streams, body: bytes, done: Replied) -> None:
     stream = streams.streams.get(read.origin)
     is_current = stream is not None and (read.created_ms, read.position) == (_created_ms(stream), stream.last_seq)
     if stream is not None and is_current and read.may_wait:
-        _Wait(stream, read, done)
+        (stream.waiting_reads or WaitingReads(stream)).add(read, done)
     else:
-        _reply(streams, read, done)
+        streams.host.steps.run(read.account, partial(_reply, streams, read, done))
 
 
 def _created_ms(stream: Stream) -> int:
@@ -105,14 +107,18 @@ def _part(stream: Stream, read: Read) -> Part:
     return Part(_created_ms(stream), position, last, min(last - position, stream.messages), messages)
 
 
-class _Wait:
-    """A listener of the origin until its next message. It also ends after some time, because its copy may be gone."""
+class WaitingReads:
+    """A listener of the origin until its next message. It also ends after some time, because its copies may be gone."""
 
-    def __init__(self, stream: Stream, read: Read, done: Replied) -> None:
-        self._stream, self._read, self._done = stream, read, done
-        self._is_over = False
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._reads: dict[str, list[tuple[Read, Replied]]] = {}  # by account
         self._timer = stream.partition.timers.at(stream.partition.clock.monotonic_s() + STREAM_COPY_WAIT_S, self._end)
+        stream.waiting_reads = self
         stream.listeners.append(self)
+
+    def add(self, read: Read, done: Replied) -> None:
+        self._reads.setdefault(read.account, []).append((read, done))
 
     def on_stored(self, first: int, last: int) -> None:
         self._end()
@@ -124,12 +130,15 @@ class _Wait:
         self._end()
 
     def _end(self) -> None:
-        if not self._is_over:
-            self._is_over = True
+        stream = self._stream
+        if stream.waiting_reads is self:
+            stream.waiting_reads = None
+            stream.listeners = [each for each in stream.listeners if each is not self]  # the stream iterates over the old list
             self._timer.cancel()
-            self._stream.partition.hooks.call_soon(self._reply)  # after the other messages of the commit
+            for account, reads in self._reads.items():
+                stream.host.steps.run_all(account, self._reply_all(reads))
 
-    def _reply(self) -> None:
-        if not self._stream.is_closed:
-            self._stream.listeners.remove(self)
-        _reply(self._stream.owner, self._read, self._done)
+    def _reply_all(self, reads: list[tuple[Read, Replied]]) -> Iterator[int]:
+        for read, done in reads:
+            yield 0  # so the first reply also has the other messages of the commit
+            _reply(self._stream.owner, read, done)

@@ -16,7 +16,7 @@ from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, Sourc
 from broker_node.protocols.jetstream.streams.copy_reads import Original
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.storing import ID_START, check_room
-from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in
+from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in, without_wide_rollup
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.subjects import matches
@@ -45,7 +45,7 @@ class CopyWriter:
         self._transforms = list(zip(source.patterns, source.transforms(), strict=True))
         self._source_line = b"Nats-Stream-Source: %b %%d %b %%b\r\n" % (
             self._origin.replace(b"%", b"%%"),
-            source.mapping_text.replace(b"%", b"%%"),
+            source.mapping_text.replace(b"%", b"%%").translate(None, b"\r\n"),  # earlier releases have stored them
         )
 
     def add(self, original: Original) -> Job:
@@ -53,7 +53,7 @@ class CopyWriter:
         stream, config = self._stream, self._stream.config
         mailbox, writer, is_mirror = stream.mailbox, stream.writer, config.mirror is not None
         subject, new = self._subject(original.subject), self._admit(original)
-        options = options_in(original.header) if original.header else {}
+        options = options_in(new.header) if new is not None and original.header else {}
         msg_id = options.get(b"Nats-Msg-Id", b"")
         key, ids = ID_START + msg_id if msg_id and config.duplicate_window else b"", stream.partition.writer.ids
         is_known = original.seq <= mailbox.last_id if is_mirror else key and ids.find(mailbox, key) is not None
@@ -97,6 +97,8 @@ class CopyWriter:
             return None
         if stream.config.mirror is not None:
             return new
+        if stream.partition.mailboxes.access.has_grants():
+            new = replace(new, header=without_wide_rollup(original.subject, new.header))
         passed = b" ".join(_PASSED.findall(new.header)).split()
         if stream.name.encode() in passed or self._origin in passed or len(passed) >= STREAM_COPY_HOPS_MAX:
             return None

@@ -8,6 +8,7 @@ import msgspec
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.storing import Options
+from mq9.json_depth import shallow
 from mq9.limits import STREAM_COUNTER_DIGITS_MAX
 
 if TYPE_CHECKING:
@@ -51,6 +52,6 @@ def _staged_total(stream: Stream, subject: bytes) -> int:
         return 0
     entry = stream.writer.find(last)
     try:
-        return int(msgspec.json.decode(entry.message.payload if entry is not None else b"", type=_Counter).val)
+        return int(msgspec.json.decode(shallow(entry.message.payload) if entry is not None else b"", type=_Counter).val)
     except (msgspec.DecodeError, ValueError):
         raise JetStreamError(400, 10172, "message counter is broken") from None

@@ -7,14 +7,18 @@ Decision 0052 explains why two streams never get the same subject.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
 from broker_node.base.loop_hooks import LoopHooks
+from broker_node.base.scans import Fail, Scan, ScanQueue
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from broker_node.pubsub.sublist import Sublist, Subscription, without_wildcards
+from broker_node.protocols.jetstream.streams.overlaps import Patterns, SubjectOwners
+from broker_node.protocols.jetstream.streams.steps import Steps
+from broker_node.pubsub.sublist import without_wildcards
 from broker_node.storage.commit import Commit
 from mq9.errors import Mq9Error, error
 from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, STREAM_DIRECTORY_BYTES_MAX
@@ -26,6 +30,7 @@ Subjects = tuple[bytes, ...]
 Claim = tuple[str, Subjects]  # a stream that is about to get these subjects
 
 _TOKEN_BYTES: Final = 32  # count for each token of a subject, because it is a node of a tree
+_INFO_ROWS: Final = 10  # describing a stream takes as long as reading this many rows
 _ROUNDS_MAX: Final = round(FORWARD_WAIT_S / FORWARD_RETRY_S)  # of a reservation that waits for another one
 
 
@@ -37,11 +42,13 @@ class SlotStreams(msgspec.Struct, array_like=True):
     streams: dict[str, Subjects] = {}
     claims: list[Claim] = []
     accounts: dict[str, str] = {}  # the account that created each stream
+    claimed_bytes: dict[str, int] = {}  # by account: what its claims would add to the directory
 
 
 class _Reservation(NamedTuple):
     claim: Claim
     account: str
+    size_bytes: int  # that it adds to the share of the account
     done: Done
 
 
@@ -67,10 +74,10 @@ class OtherBrokers(Protocol):
 
 
 class Directory:
-    """The streams of all slots. `subjects` has a subscription for each subject; its `sid` is the name of the stream."""
+    """The streams of all slots."""
 
-    def __init__(self, hooks: LoopHooks) -> None:
-        self.hooks = hooks
+    def __init__(self, hooks: LoopHooks, scans: ScanQueue, steps: Steps) -> None:
+        self.hooks, self.scans, self.steps = hooks, scans, steps
         self.others: OtherBrokers | None = None
         self.slots: dict[int, SlotStreams] = {}
         self.served: dict[int, SlotDirectory] = {}  # the slots of this broker
@@ -78,21 +85,43 @@ class Directory:
         self.on_changed: Callable[[bool], None] = lambda _: None  # gets `has_subjects`
         self.requests = 0  # of clients of this broker, to the API
         self.errors = 0  # of requests to the API
-        self._sizes = Shares(STREAM_DIRECTORY_BYTES_MAX)
-        self._charges: dict[str, tuple[str, int]] = {}  # by stream: the account, and the bytes in `_sizes`
-        self._subjects = Sublist()
-        self._subscriptions: dict[str, list[Subscription]] = {}
+        self.sizes = Shares(STREAM_DIRECTORY_BYTES_MAX)  # of all streams, and of the claims of this broker
+        self._charges: dict[str, tuple[str, int]] = {}  # by stream: the account, and the bytes in `sizes`
+        self._subjects = SubjectOwners()
+        self.claims = SubjectOwners()  # an owner is a slot and a claim
+        self._watchers: dict[str, dict[Callable[[], None], None]] = {}  # by the name of a missing stream
 
     def stream_of(self, subject: bytes) -> bytes:
         """The name of the stream that stores publications to this subject; empty if there is none."""
         match = self._subjects.match(subject) or self._subjects.match(without_wildcards(subject))
         return match.plain[-1].sid if match is not None and match.plain else b""
 
-    def names(self, patterns: Iterable[bytes] | None = None) -> set[str]:
-        """All streams, or those that have a subject in common with one of the patterns."""
-        if patterns is None:
-            return {name for known in self.slots.values() for name in known.streams}
-        return {sub.sid.decode() for sub in self._subjects.overlapping(patterns)}
+    def account_of(self, name: str) -> str:
+        """The account that has created a stream."""
+        return self._charges.get(name, ("", 0))[0]
+
+    def names(self, patterns: Sequence[bytes] = ()) -> Generator[int, None, set[str]]:
+        """A scan whose result is all streams, or those that have a subject in common with one of the patterns."""
+        return (yield from self._subjects.search(Patterns(patterns))) if patterns else set(self._charges)
+
+    def watch(self, name: str, then: Callable[[], None]) -> bool:
+        """Call `then` when the stream is created; it must call `unwatch`. False: the stream exists."""
+        if name not in self._charges:
+            self._watchers.setdefault(name, {})[then] = None
+        return name not in self._charges
+
+    def unwatch(self, name: str, then: Callable[[], None]) -> None:
+        """End a `watch`, if it exists."""
+        watchers = self._watchers.get(name, {})
+        watchers.pop(then, None)
+        if not watchers:
+            self._watchers.pop(name, None)
+
+    def _call_watchers(self, name: str) -> Iterator[int]:
+        for then in list(self._watchers[name]):
+            yield 0
+            if then in self._watchers.get(name, ()):
+                then()
 
     def when_complete(self, done: Done) -> None:
         """Call `done` when `names` is complete. After its start, a broker may have to ask the others."""
@@ -101,10 +130,10 @@ class Directory:
         else:
             self.others.refresh(done)
 
-    def describe(self, names: list[str], done: Described, *, is_brief: bool) -> None:
-        """Get the body of STREAM.INFO for each stream, or briefly: its bytes in memory and on disk, and its consumers."""
+    def describe(self, names: list[str], account: str, done: Described, *, is_brief: bool) -> None:
+        """Get the body of STREAM.INFO for each stream as JSON, or briefly: `Stream.usage`."""
         if self.others is None:
-            done(self.served[0].describe(names, is_brief=is_brief), [])
+            self.served[0].describe(names, account, lambda found: done(found, []), lambda _: done({}, names), is_brief=is_brief)
         else:
             self.others.describe(names, done, is_brief=is_brief)
 
@@ -112,46 +141,39 @@ class Directory:
         """Use this copy of a slot from now on."""
         old = self.slots.get(new.slot) or SlotStreams(new.slot, new.version)
         self.slots[new.slot] = new
-        for name in old.streams.keys() | new.streams.keys():
-            if old.streams.get(name) != new.streams.get(name) or old.accounts.get(name) != new.accounts.get(name):
-                self.route(name, new.streams.get(name, ()), new.accounts.get(name, ""))
+        changes = (*old.streams.items() ^ new.streams.items(), *old.accounts.items() ^ new.accounts.items())
+        for name in {name for name, _ in changes}:
+            self.route(name, new.streams.get(name), new.accounts.get(name, ""))
+        claims = set(new.claims)
+        for claim in claims ^ set(old.claims):
+            self.claims.assign((new.slot, claim), claim[0], claim[1] if claim in claims else ())
 
-    def route(self, name: str, subjects: Subjects, account: str = "") -> None:
-        """Let `stream_of` find the stream by these subjects, and by no others. They count in the share of the account."""
-        for sub in self._subscriptions.pop(name, ()):
-            self._subjects.remove(sub)
-        for subject in subjects:
-            sub = Subscription(self, subject, b"", name.encode())
-            self._subscriptions.setdefault(name, []).append(sub)
-            self._subjects.add(sub)
+    def route(self, name: str, subjects: Subjects | None, account: str = "") -> None:
+        """Let `stream_of` find the stream by these subjects, which count in the share of the account. None: it is deleted."""
+        self._subjects.assign(name, name, subjects or ())
         former, size = self._charges.pop(name, ("", 0))
-        self._sizes.add(former, -size)
-        if subjects:
+        self.sizes.add(former, -size)
+        if subjects is not None:
             self._charges[name] = account, _size_of(name, subjects)
-            self._sizes.add(*self._charges[name])
-        self.has_subjects = bool(self._subscriptions)
+            self.sizes.add(*self._charges[name])
+            if name in self._watchers:
+                self.steps.run_all(account, self._call_watchers(name))
+        self.has_subjects = bool(self._subjects)
         self.on_changed(self.has_subjects)
 
-    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
-        """Never called: the subscriptions only serve `stream_of`."""
+    def competitors(self, claim: Claim) -> Generator[int, None, tuple[set[str], set[str]]]:
+        """A scan whose result is the other streams that are about to get one of the subjects, and those that have one.
 
-    def rivals(self, claim: Claim) -> list[str]:
-        """The other streams that are about to get one of the subjects."""
-        wanted = Sublist()
-        for subject in claim[1]:
-            wanted.add(Subscription(self, subject, b"", b""))
-        others = (other for known in self.slots.values() for other in known.claims if other[0] != claim[0])
-        return [name for name, subjects in others if wanted.overlapping(subjects)]
+        In this order, it also finds a claim that becomes a stream meanwhile.
+        """
+        name, wanted = claim[0], Patterns(claim[1])
+        rivals = yield from self.claims.search(wanted)
+        return rivals - {name}, (yield from self._subjects.search(wanted)) - {name}
 
-    def obstacle(self, claim: Claim, account: str) -> JetStreamError | None:
-        """Why the stream cannot get the subjects."""
-        name, subjects = claim
-        if self.names(subjects) - {name}:
-            return JetStreamError(400, 10065, "subjects overlap with an existing stream")
-        more = _size_of(name, subjects) - self._charges.get(name, ("", 0))[1]
-        if more > 0 and not self._sizes.has_room(account, more):
-            return JetStreamError(400, 10027, "maximum number of streams reached: your streams have too many subjects")
-        return None
+    def is_over_share(self, account: str) -> bool:
+        """Whether the account has too much, together with its claims on other brokers."""
+        elsewhere = [each.claimed_bytes for slot, each in self.slots.items() if each.claimed_bytes and slot not in self.served]
+        return not self.sizes.has_room(account, sum(each.get(account, 0) for each in elsewhere))
 
 
 def _size_of(name: str, subjects: Subjects) -> int:
@@ -161,8 +183,8 @@ def _size_of(name: str, subjects: Subjects) -> int:
 class SlotDirectory:
     """The part of the directory that one partition writes."""
 
-    def __init__(self, directory: Directory, slot: int | None, commit: Commit, info_of: Callable[[str], dict[str, Any]]) -> None:
-        """`info_of` returns the body of STREAM.INFO."""
+    def __init__(self, directory: Directory, slot: int | None, commit: Commit, info_of: Callable[[str, bool], object]) -> None:
+        """`info_of` gets a name and `is_brief`: see `Directory.describe`."""
         self._info_of = info_of
         self._directory = directory
         self._commit = commit
@@ -186,6 +208,9 @@ class SlotDirectory:
     def close(self) -> None:
         """The partition has closed. Its streams stay in the directory, so that publications wait for the next leader."""
         self._is_closed = True
+        while self._own.claimed_bytes:
+            account, size_bytes = self._own.claimed_bytes.popitem()
+            self._directory.sizes.add(account, -size_bytes)
         if self._is_open:
             self._is_open = False
             del self._directory.served[self._own.slot]
@@ -205,13 +230,26 @@ class SlotDirectory:
             self._own.streams.pop(name, None)
             self._own.accounts.pop(name, None)
         if self._is_open:
-            self._directory.route(name, ())
+            self._directory.route(name, None)
             self._on_changed()
 
-    def describe(self, names: list[str], *, is_brief: bool) -> dict[str, Any]:
+    def describe(
+        self, names: list[str], account: str, done: Callable[[dict[str, Any]], None], fail: Fail, *, is_brief: bool
+    ) -> None:
         """See `Directory.describe`. Streams that do not exist any more are left out."""
-        infos = {name: self._info_of(name) for name in names if name in self._own.streams}
-        return {name: _usage(info) if is_brief else info for name, info in infos.items() if info}
+
+        def scan() -> Scan:
+            found = {}
+            for count, name in enumerate(names):
+                if count and not (is_brief and count % _INFO_ROWS):
+                    yield _INFO_ROWS
+                if self._is_closed:
+                    raise _moved()
+                if name in self._own.streams and (info := self._info_of(name, is_brief)) is not None:
+                    found[name] = info
+            done(found)
+
+        self._directory.scans.run(-id(self), scan(), fail, account)  # no connection has a negative id
 
     def when_known(self, then: Callable[[], None]) -> None:
         """Call `then` when the other brokers know all changes so far."""
@@ -236,60 +274,87 @@ class SlotDirectory:
 
         `done` must stage its change at once, and call `set` from the commit. After that commit, the reservation ends.
         """
-        self._claim(_Reservation((name, tuple(subjects)), account, done), _ROUNDS_MAX)
+        own, wanted = self._own, tuple(subjects)
+        size_bytes = _size_of(name, wanted) if self._has_new((name, wanted)) else 0
+        if name in own.streams and name not in dict(own.claims):  # only one claim can take the room of the present subjects
+            size_bytes = max(size_bytes - _size_of(name, own.streams[name]), 0)
+        self._claim(_Reservation((name, wanted), account, size_bytes, done), _ROUNDS_MAX)
+
+    def _has_new(self, claim: Claim) -> bool:
+        return not {*claim[1]}.issubset(self._own.streams.get(claim[0], ()))
 
     def _claim(self, wanted: _Reservation, rounds: int) -> None:
         """Show the claim first, and look for others then: of two brokers that do this, at least one sees the other."""
-        claim, _, done = wanted
-        if self._is_closed:
-            done(_moved())
+        claim, account, size_bytes, done = wanted
+        if self._is_closed or (size_bytes and not self._directory.sizes.has_room(account, size_bytes)):
+            done(_moved() if self._is_closed else _full())
             return
         self._own.claims.append(claim)
-        self._count_change()
-        if all(subject in self._own.streams.get(claim[0], ()) for subject in claim[1]):  # so no other stream can get them
-            self._grant(claim, done)
-        else:
+        self._directory.claims.assign((self._own.slot, claim), *claim)
+        self._charge(account, size_bytes)
+        if self._has_new(claim):
             self._look(wanted, rounds)
+        else:  # no other stream can get its subjects
+            self._grant(wanted)
+
+    def _charge(self, account: str, size_bytes: int) -> None:
+        self._directory.sizes.add(account, size_bytes)
+        if total := self._own.claimed_bytes.pop(account, 0) + size_bytes:
+            self._own.claimed_bytes[account] = total
+        self._count_change()
 
     def _look(self, wanted: _Reservation, rounds: int) -> None:
-        if self._directory.others is None:
-            self._decide(wanted, rounds, None)
-        else:
-            self._directory.others.refresh(lambda failure: self._decide(wanted, rounds, failure))
+        def decide(failure: Mq9Error | None) -> None:
+            steps.run_all(wanted.account, self._decide(wanted, rounds, failure))
 
-    def _decide(self, wanted: _Reservation, rounds: int, failure: Mq9Error | None) -> None:
-        claim, account, done = wanted
+        steps = self._directory.steps
+        if self._directory.others is None:
+            decide(None)
+        else:
+            self._directory.others.refresh(lambda failure: steps.run(wanted.account, partial(decide, failure)))
+
+    def _decide(self, wanted: _Reservation, rounds: int, failure: Mq9Error | None) -> Iterator[int]:
+        claim, account, size_bytes, done = wanted
         directory = self._directory
-        failure = _moved() if self._is_closed else failure or directory.obstacle(claim, account)
-        rivals = directory.rivals(claim) if failure is None else []
-        if rivals and not rounds:
+        rivals, owners = (yield from directory.competitors(claim)) if failure is None else ((), ())
+        if self._is_closed:
+            failure = _moved()
+        elif owners:
+            failure = JetStreamError(400, 10065, "subjects overlap with an existing stream")
+        elif rivals and not rounds:
             failure = error("UNAVAILABLE", reason="another stream with these subjects is being created, retry")
+        elif size_bytes and directory.is_over_share(account):
+            failure = failure or _full()
         if failure is not None:
-            self._release(None, claim)
+            self._release(None, wanted)
             done(failure)
         elif not rivals:
-            self._grant(claim, done)
+            self._grant(wanted)
         elif claim[0] < min(rivals):  # the first name in the alphabet keeps its claim, so that one of them succeeds
-            directory.hooks.call_later(FORWARD_RETRY_S, lambda: self._look(wanted, rounds - 1))
+            self._after(FORWARD_RETRY_S, account, partial(self._look, wanted, rounds - 1))
         else:
-            self._release(None, claim)
-            directory.hooks.call_later(2 * FORWARD_RETRY_S, lambda: self._claim(wanted, max(0, rounds - 2)))
+            self._release(None, wanted)
+            self._after(2 * FORWARD_RETRY_S, account, partial(self._claim, wanted, max(0, rounds - 2)))
 
-    def _grant(self, claim: Claim, done: Done) -> None:
+    def _after(self, pause_s: float, account: str, call: Callable[[], None]) -> None:
+        self._directory.hooks.call_later(pause_s, partial(self._directory.steps.run, account, call))
+
+    def _grant(self, wanted: _Reservation) -> None:
         try:
-            done(None)
+            wanted.done(None)
         finally:
-            self._commit.then(self._release, claim)
+            self._commit.then(self._release, wanted)
 
-    def _release(self, _: Mq9Error | None, claim: Claim) -> None:
+    def _release(self, _: Mq9Error | None, wanted: _Reservation) -> None:
         if not self._is_closed:
-            self._own.claims.remove(claim)
-            self._count_change()
+            self._own.claims.remove(wanted.claim)
+            if wanted.claim not in self._own.claims:
+                self._directory.claims.assign((self._own.slot, wanted.claim), "", ())
+            self._charge(wanted.account, -wanted.size_bytes)
 
 
-def _usage(info: dict[str, Any]) -> tuple[int, int, int]:
-    state, is_memory = info["state"], info["config"]["storage"] == "memory"
-    return state["bytes"] * is_memory, state["bytes"] * (not is_memory), state["consumer_count"]
+def _full() -> JetStreamError:
+    return JetStreamError(400, 10027, "maximum number of streams reached: your streams have too many subjects")
 
 
 def _moved() -> Mq9Error:

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from broker_node.access.control import Need
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.writing.admission import NewMessage
 from broker_node.protocols.jetstream.streams.counters import next_total, payload_of
+from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.storing import (
     ID_START,
     Options,
@@ -19,6 +21,7 @@ from broker_node.protocols.jetstream.streams.storing import (
     check_room,
     store,
 )
+from broker_node.protocols.jetstream.streams.stream_headers import is_wide_rollup
 from mq9.access.principal import Author
 from mq9.protocol.headers import with_lines
 from mq9.protocol.message import StoredMessage
@@ -33,6 +36,7 @@ class Publication(msgspec.Struct, frozen=True):
     subject: bytes
     message: NewMessage
     options: Options
+    sent_to: bytes  # the subject before a transform
 
 
 class Draft(msgspec.Struct, frozen=True):
@@ -59,16 +63,23 @@ def check_draft(stream: Stream, publication: Publication, earlier_total: int | N
         total = next_total(stream, subject, new.payload, options, earlier_total)
         new = replace(new, payload=payload_of(total))
         check_message(stream, subject, new.header, new.payload, options)
+    if new.header and b"nats-schedule" in new.header.lower():
+        due_ms = stream.scheduler.check(subject, new, options)
     if options:
-        if b"Nats-Schedule" in new.header:
-            due_ms = stream.scheduler.check(subject, len(new.payload), options, new.author)
         if due_ms and b"Nats-Rollup" not in options:  # a schedule replaces the previous one of its subject
             new = replace(new, header=with_lines(new.header, b"Nats-Rollup: sub\r\n"))
             options = options | {b"Nats-Rollup": b"sub"}
         ttl_s = check_options(stream, subject, options)
+        if new.author is not None and is_wide_rollup(subject, options):
+            _check_purge(stream, new.author)
     message = stream.record_of(subject, new, ttl_s)
     check_room(stream, message, options.get(b"Nats-Rollup", b""))
     return Draft(message, options, new.author, total, due_ms)
+
+
+def _check_purge(stream: Stream, author: Author) -> None:
+    if (refusal := stream.partition.mailboxes.access.refusal(author, [Need("manage", stream.mailbox.address)])) is not None:
+        raise JetStreamError(403, 10111, f"rollup of other subjects not permitted: {refusal.reason}")
 
 
 def store_draft(stream: Stream, draft: Draft, done: Stored) -> None:

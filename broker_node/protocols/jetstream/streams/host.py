@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from broker_node.protocols.jetstream.consumers.outlet import Outlet
 from broker_node.protocols.jetstream.streams.directory import Directory
+from broker_node.protocols.jetstream.streams.steps import Steps
 from broker_node.pubsub.publisher import Terms
 from mq9.limits import CONSUMER_ITEMS_MAX, CONSUMERS_MAX, STREAM_BATCHES_BYTES_MAX, STREAM_SCHEDULES_MAX
 from mq9.nats.frames import Publish
@@ -20,6 +21,9 @@ class StreamHost:
     directory: Directory
     outlet: Outlet  # for the messages of consumers
     publish: Callable[[Publish, Terms], None]  # for republished messages
+    has_subscribers: Callable[[bytes], bool]  # also on other brokers
+    steps: Steps
+    republishing: Steps  # these cannot wait without a limit, because they hold their messages
     consumer_places: Shares = field(default_factory=lambda: Shares(CONSUMERS_MAX))
     consumer_items: Shares = field(default_factory=lambda: Shares(CONSUMER_ITEMS_MAX))  # what consumers keep in memory
     batch_bytes: Shares = field(default_factory=lambda: Shares(STREAM_BATCHES_BYTES_MAX))  # of open batches

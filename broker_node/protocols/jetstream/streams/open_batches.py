@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -9,7 +10,7 @@ from broker_node.base.timers import Timer
 from broker_node.protocols.jetstream.streams.advisories import advise
 from broker_node.protocols.jetstream.streams.drafts import Publication
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from mq9.limits import STREAM_BATCH_IDLE_S
+from mq9.limits import STREAM_BATCH_IDLE_S, STREAM_STEP_ROWS
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
@@ -54,7 +55,7 @@ class OpenBatches:
         self._partition = stream.partition
         self._batches: dict[BatchKey, Batch] = {}
         self.atomic: dict[str, int] = {}  # how many each account has
-        self.fast = 0
+        self.fast: dict[str, int] = {}
 
     def find(self, key: BatchKey) -> Batch | None:
         """The batch that gets a message now."""
@@ -97,14 +98,18 @@ class OpenBatches:
 
     def close(self) -> None:
         """The stream closes."""
-        for batch in list(self._batches.values()):
+        self._stream.host.steps.run_all(self._stream.account, self._end_all())
+
+    def _end_all(self) -> Iterator[int]:
+        for count, batch in enumerate(list(self._batches.values()), 1):
             self.end(batch)
+            if not count % STREAM_STEP_ROWS:
+                yield 0
 
     def _count(self, batch: Batch, difference: int) -> None:
-        if not batch.key.is_atomic:
-            self.fast += difference
-        elif count := self.atomic.pop(batch.account, 0) + difference:
-            self.atomic[batch.account] = count
+        counts = self.atomic if batch.key.is_atomic else self.fast
+        if count := counts.pop(batch.account, 0) + difference:
+            counts[batch.account] = count
 
     def _watch(self, batch: Batch) -> None:
         deadline_s = batch.active_s + STREAM_BATCH_IDLE_S

@@ -44,10 +44,11 @@ def store(stream: Stream, run: list[Publish], done: Stored) -> int:
     is_over = 0 < config.max_msgs < stream.mailbox.messages + len(run) or 0 < config.max_bytes < writer.size_bytes + size
     if is_over and (config.discard == "new" or config.max_msgs_per_subject > 0 or _LAST in joined):
         return 0  # the result depends on the order of additions and removals
-    if b"mq9-" in joined.lower() or not _has_room(stream, run, size):
+    lowered, has_status = joined.lower(), joined.count(b"NATS/1.0") > joined.count(b"NATS/1.0\r\n")
+    if b"mq9-" in lowered or has_status or not _has_room(stream, run, size):
         return 0
     create_ms, change = max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms), RunWriter(stream)
-    options = _Options(stream, create_ms) if b"Nats-" in joined else None
+    options = _Options(stream, create_ms) if b"nats-" in lowered else None
     with commit.atomic():
         count = change.stage(run, create_ms, options.admit if options is not None else None)
         if not count:
@@ -96,7 +97,8 @@ class _Options:
             msg_id = header[len(_BEFORE_ID) :].strip()
         else:
             options = options_in(header)
-            if not options.keys() <= _KNOWN or options.get(_STREAM, self._name) != self._name:
+            is_known = options.keys() <= _KNOWN and header.lower().count(b"nats-") == len(options)
+            if not is_known or options.get(_STREAM, self._name) != self._name:
                 return False
             if _LAST in options and number_in(options[_LAST]) != last:
                 return False

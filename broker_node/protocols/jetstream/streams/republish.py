@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from broker_node.access.stops import Activity
 from broker_node.protocols.jetstream.streams.config import Republish
+from broker_node.protocols.jetstream.streams.rights import Permit, to_republish
 from broker_node.protocols.jetstream.streams.stream_headers import with_place
 from broker_node.protocols.jetstream.streams.stream_writer import Step
 from broker_node.pubsub.publisher import Terms
@@ -17,8 +20,11 @@ from mq9.protocol.headers import with_lines, without_lines
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
 
+REPUBLISHING: Final = Activity("republish")
+
+_WAITING_BYTES: Final = 1024  # the objects around a message
 _PASSED: Final = re.compile(rb"\r\nmq9-republished-by:([^\r\n]*)")
-_OF_FIRST_STREAM: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|Nats-Schedule|mq9-republished-by:)[^\r\n]*")
+_OF_FIRST_STREAM: Final = re.compile(rb"\r\n(?:Nats-Expected-|Nats-Batch-|(?i:Nats-Schedule)|mq9-republished-by:)[^\r\n]*")
 
 
 class Republisher:
@@ -26,11 +32,18 @@ class Republisher:
 
     def __init__(self, stream: Stream, config: Republish) -> None:
         self._stream = stream
+        self._author, self._access = stream.mailbox.definition.author, stream.partition.mailboxes.access
         self._transform = config.transform()
         self._is_headers_only = config.headers_only
+        self.permit = Permit(stream, REPUBLISHING, to_republish(stream.name, self._transform.pattern))
 
     def on_added(self, step: Step) -> None:
         """A message is durable."""
+        if not self._stream.is_closed:
+            self.permit.check()
+        self._stream.host.republishing.run(self._stream.account, partial(self._send, step), _WAITING_BYTES + step.size_bytes)
+
+    def _send(self, step: Step) -> None:
         stream, message, name = self._stream, step.message, self._stream.name.encode()
         to, passed = self._transform.apply(message.reply), b" ".join(_PASSED.findall(message.header)).split()
         if not to or not self._is_permitted(to):
@@ -40,23 +53,19 @@ class Republisher:
             more += b"Nats-Msg-Size: %d\r\n" % len(message.payload)
         header = with_place(message, stream.name, step.seq, stream.time_of(message.create_ms), more)
         payload = b"" if self._is_headers_only else message.payload
-        stream.host.publish(Publish(to, b"", header, payload), Terms(path=[*passed, name], deliver=self._deliver))
-
-    def _deliver(self, message: Publish) -> bool:
-        """Subscribers get it as they get the messages of consumers."""
-        return self._stream.host.outlet.send(message.subject, message.subject, b"", message.header, message.payload)
+        stream.host.publish(Publish(to, b"", header, payload), Terms(path=[*passed, name]))
 
     def _is_permitted(self, to: bytes) -> bool:
-        """The stream publishes with the grants of its author. A stream without an author is older than the grants."""
-        mailbox, access = self._stream.mailbox, self._stream.partition.mailboxes.access
-        if (author := mailbox.definition.author) is None:
-            return not access.has_grants()
-        return access.may_later(author, "receive", mailbox.address) and access.may_later(author, "publish", to)
+        return self._author is None or self._access.refusal(self._author, to_republish(self._stream.name, to)) is None
 
 
-def for_next_stream(message: Publish, path: Sequence[bytes]) -> Publish | None:
-    """A message that these streams have republished, as the next one stores it. None: they could pass it on without end."""
+def memory_of(message: Publish) -> int:
+    """The bytes of a message that waits for its turn."""
+    return _WAITING_BYTES + len(message.subject) + len(message.header) + len(message.payload)
+
+
+def for_next_stream(header: bytes, path: Sequence[bytes]) -> bytes:
+    """The headers with which a stream stores what these streams have republished. Empty: they could pass it on without end."""
     if path[-1] in path[:-1] or len(path) > STREAM_COPY_HOPS_MAX:
-        return None
-    header = with_lines(without_lines(message.header, _OF_FIRST_STREAM), b"mq9-republished-by: %b\r\n" % b" ".join(path))
-    return Publish(message.subject, b"", header, message.payload)
+        return b""
+    return with_lines(without_lines(header, _OF_FIRST_STREAM), b"mq9-republished-by: %b\r\n" % b" ".join(path))

@@ -6,18 +6,21 @@ A schedule ends with its message, or when its subject gets a later one. Decision
 from __future__ import annotations
 
 import re
+from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from sortedcontainers import SortedList
 
+from broker_node.access.control import Need
+from broker_node.access.stops import Activity
 from broker_node.base.timers import Timer
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.mailboxes import ignore_result
-from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin, admit
 from broker_node.protocols.jetstream.streams.config import timestamp
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.schedule_times import is_single, next_ms
 from broker_node.protocols.jetstream.streams.storing import Options, check_message, check_options, check_room, store
 from broker_node.protocols.jetstream.streams.stream_headers import options_in, ttl_in
@@ -28,7 +31,7 @@ from broker_node.storage.layout import stream_schedule_key
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.errors import Mq9Error, error
-from mq9.limits import SCHEDULE_RETRY_S_MAX, STREAM_STEP_BYTES, STREAM_SUBJECT_BYTES_MAX
+from mq9.limits import SCANS_S, SCHEDULE_RETRY_S_MAX, STREAM_STEP_BYTES, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 from mq9.protocol.headers import with_lines, without_lines
 from mq9.protocol.message import StoredMessage
 
@@ -36,11 +39,12 @@ if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
 
 _ORDER_LINES: Final = re.compile(rb"\r\nNats-(?:Schedule|Expected-|Batch-|Msg-Id:|TTL:|Rollup:)[^\r\n]*")
+_RUN_LINES: Final = re.compile(rb"(?i)[\r\n]Nats-Schedule(?:r|-Next)[ \t]*:")
 _WAIT_S_MAX: Final = 10.0  # the real time can jump meanwhile
 _STEP_RUNS: Final = 50  # then other clients have their turn
 _RUN_WORK: Final = 40  # of a run, for the timers
-_LAST_SEQ: Final = (1 << 64) - 1
 
+SCHEDULE: Final = Activity("stream schedule")
 RUN: Final = Origin(name="a schedule of a stream", permits=None, grant="publish", policy="again", is_clean=True)
 
 
@@ -51,45 +55,59 @@ class _Schedule(NamedTuple):
     author: Author | None
 
 
+_decode: Final = msgspec.msgpack.Decoder(_Schedule).decode
+
+
 class Scheduler:
     """The schedules of one stream, in the staged state."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._partition = stream.partition
-        self._account = stream.mailbox.definition.account
         self._schedules: dict[int, _Schedule] = {}
-        self._queue: SortedList[tuple[int, int]] = SortedList()  # time, sequence
-        self._failing: set[int] = set()  # the audit log has their problem
+        self._queue: SortedList[tuple[int, int]] = SortedList()  # time, sequence; not those that lack a right
+        self._places: Counter[str] = Counter()  # by account
+        self._unloaded = range(0)  # the rows of these sequences are only in the store
+        self._pauses_s: dict[int, int] = {}  # of those whose last run has failed; the audit log has their problem
         self._timer: Timer | None = None
         self.load()
 
     def load(self) -> None:
-        """Read the stored schedules."""
+        """Read the stored schedules. If they are many, the timer reads the rest before the first run."""
         self.close()
         if self._stream.config.allow_msg_schedules and not self._stream.is_closed:
-            number = self._stream.mailbox.id
-            start, stop = stream_schedule_key(number, 0), stream_schedule_key(number, _LAST_SEQ)
-            rows = self._stream.writer.store.scan(Table.SUBJECT, start, stop, 1 << 30)
-            stored = {int.from_bytes(key[-8:]): msgspec.msgpack.decode(unseal(key, row), type=_Schedule) for key, row in rows}
-            for seq, schedule in stored.items():
-                self._keep(seq, schedule)
-            self._watch()
+            self._stream.writer.on_remove = self._delete
+            self._unloaded = range(1, self._stream.mailbox.last_id + 1)
+            self._load_step()
+
+    def _load_step(self) -> None:
+        writer, left = self._stream.writer, self._unloaded
+        rows = writer.store.scan(Table.SUBJECT, self._key(left.start), self._key(left.stop), STREAM_STEP_ROWS) if left else []
+        stored = {int.from_bytes(key[-8:]): _decode(unseal(key, row)) for key, row in rows}
+        for seq in stored.keys() - writer.removed.keys():
+            self._keep(seq, stored[seq])
+        self._unloaded = range(max(stored) + 1, left.stop) if len(rows) == STREAM_STEP_ROWS else range(0)
+        self._watch()
 
     def close(self) -> None:
         """Forget all schedules. Their rows stay."""
-        for seq in list(self._schedules):
-            self._forget(seq)
+        for account, count in self._places.items():
+            self._stream.host.schedule_places.add(account, -count)
+        for each in (self._places, self._schedules, self._queue, self._pauses_s):
+            each.clear()
+        self._unloaded = range(0)
         self._watch()
 
     # --- Publications ---------------------------------------------------------------------------------------------
 
-    def check(self, subject: bytes, size_bytes: int, options: Options, author: Author | None) -> int:
+    def check(self, subject: bytes, message: NewMessage, options: Options) -> int:
         """Check the headers about schedules. Returns the first time if the message is a schedule, otherwise 0."""
-        stream, access = self._stream, self._partition.mailboxes.access
+        stream, access, author = self._stream, self._partition.mailboxes.access, message.author
         is_schedule, is_cancel = b"Nats-Schedule" in options, b"Nats-Scheduler" in options or b"Nats-Schedule-Next" in options
         if (is_schedule or is_cancel) and not stream.config.allow_msg_schedules:
             raise JetStreamError(400, 10188, "message schedules is disabled")
+        if len(_RUN_LINES.findall(message.header)) > 2 * is_cancel:  # readers could take another line than the checked one
+            raise JetStreamError(400, 10212, "message schedules invalid scheduler")
         if is_cancel:
             other = options.get(b"Nats-Scheduler", b"")
             is_wrong = options.get(b"Nats-Schedule-Next") != b"purge" or other == subject or not _is_subject(other)
@@ -101,8 +119,12 @@ class Scheduler:
         now_ms = self._partition.clock.real_ms()
         due_ms = next_ms(options, now_ms, now_ms)
         self._check_orders(subject, options)
-        access.check_publication(author, options[b"Nats-Schedule-Target"], size_bytes, is_counted=True)
-        self.check_room(0 if self._seq_of(subject) else 1)
+        if (refusal := access.refusal(author, self._needs(options))) is not None:
+            raise error("FORBIDDEN", reason=refusal.reason)
+        access.check_publication(author, options[b"Nats-Schedule-Target"], len(message.payload), is_counted=True)
+        replaced = self._schedules.get(self._seq_of(subject))
+        if replaced is None or self._account_of(replaced.author) != self._account_of(author):
+            self.check_room(author, 1)
         return due_ms
 
     def _check_orders(self, subject: bytes, options: Options) -> None:
@@ -122,9 +144,16 @@ class Scheduler:
         if source is not None and (source in (subject, target) or not (_is_subject(source) and stream.accepted.matches(source))):
             raise JetStreamError(400, 10203, "message schedules source is invalid")
 
-    def check_room(self, count: int) -> None:
-        """Raise LIMIT_EXCEEDED unless the stream can have so many more schedules."""
-        if count and not self._partition.parts[StreamHost].schedule_places.has_room(self._account, count):
+    def _needs(self, options: Options) -> list[Need]:
+        needs = [Need("publish", options[b"Nats-Schedule-Target"])]
+        return [*needs, Need("receive", self._stream.mailbox.address)] if b"Nats-Schedule-Source" in options else needs
+
+    def _account_of(self, author: Author | None) -> str:
+        return self._stream.account if author is None else author.name
+
+    def check_room(self, author: Author | None, count: int) -> None:
+        """Raise LIMIT_EXCEEDED unless the user can have so many more schedules."""
+        if count and not self._stream.host.schedule_places.has_room(self._account_of(author), count):
             raise error("LIMIT_EXCEEDED", reason="schedules in the streams of this broker")
 
     def on_staged(self, seq: int, options: Options, due_ms: int, author: Author | None) -> None:
@@ -139,33 +168,45 @@ class Scheduler:
 
     # --- Rows -----------------------------------------------------------------------------------------------------
 
+    def _key(self, seq: int) -> bytes:
+        return stream_schedule_key(self._stream.mailbox.id, seq)
+
+    def _is_schedule(self, seq: int) -> bool:
+        if seq in self._unloaded:
+            return self._stream.writer.store.get(Table.SUBJECT, self._key(seq)) is not None
+        return seq in self._schedules
+
     def _seq_of(self, subject: bytes) -> int:
         last = self._stream.writer.head(subject)[0]
-        return last if last in self._schedules else 0
+        return last if self._is_schedule(last) else 0
+
+    def _count(self, schedule: _Schedule, difference: int) -> None:
+        account = self._account_of(schedule.author)
+        self._places[account] += difference
+        self._stream.host.schedule_places.add(account, difference)
 
     def _keep(self, seq: int, schedule: _Schedule) -> None:
         if (previous := self._schedules.get(seq)) is not None:
-            self._queue.remove((previous.due_ms, seq))
+            self._queue.discard((previous.due_ms, seq))
         else:
-            self._partition.parts[StreamHost].schedule_places.add(self._account)
+            self._count(schedule, 1)
         self._schedules[seq] = schedule
         self._queue.add((schedule.due_ms, seq))
         self._stream.writer.on_remove = self._delete
 
-    def _forget(self, seq: int) -> None:
-        self._queue.remove((self._schedules.pop(seq).due_ms, seq))
-        self._failing.discard(seq)
-        self._partition.parts[StreamHost].schedule_places.add(self._account, -1)
-
     def _set(self, seq: int, schedule: _Schedule) -> None:
         self._keep(seq, schedule)
-        key = stream_schedule_key(self._stream.mailbox.id, seq)
+        key = self._key(seq)
         self._stream.mailbox.backend.commit.batch.put(Table.SUBJECT, key, seal(key, msgspec.msgpack.encode(schedule)))
 
     def _delete(self, seq: int) -> None:
-        if seq in self._schedules:
-            self._forget(seq)
-            self._stream.mailbox.backend.commit.batch.delete(Table.SUBJECT, stream_schedule_key(self._stream.mailbox.id, seq))
+        if self._is_schedule(seq):
+            self._stream.mailbox.backend.commit.batch.delete(Table.SUBJECT, self._key(seq))
+            self._partition.mailboxes.stops.forget(SCHEDULE, self._stream.mailbox.address, str(seq))
+        if (schedule := self._schedules.pop(seq, None)) is not None:
+            self._queue.discard((schedule.due_ms, seq))
+            self._pauses_s.pop(seq, None)
+            self._count(schedule, -1)
 
     # --- Runs -----------------------------------------------------------------------------------------------------
 
@@ -173,8 +214,10 @@ class Scheduler:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._queue:
-            clock = self._partition.clock
+        clock = self._partition.clock
+        if self._unloaded:
+            self._timer = self._partition.timers.at(clock.monotonic_s(), self._load_step)
+        elif self._queue:
             wait_s = min(max((self._queue[0][0] - clock.real_ms()) / 1000, wait_s_min), _WAIT_S_MAX)
             self._timer = self._partition.timers.at(clock.monotonic_s() + wait_s, self._on_timer)
 
@@ -183,21 +226,29 @@ class Scheduler:
         if not backend.is_writable:
             self._watch(1.0)
             return 0
-        enough_bytes = backend.commit.staged_bytes + STREAM_STEP_BYTES
+        now_s = self._partition.clock.monotonic_s
+        enough_bytes, end_s = backend.commit.staged_bytes + STREAM_STEP_BYTES, now_s() + SCANS_S
         while self._queue and self._queue[0][0] <= now_ms and runs < _STEP_RUNS and backend.commit.staged_bytes < enough_bytes:
             runs += 1
             with backend.commit.atomic():
                 self._run(self._queue[0][1], now_ms)
                 self._stream.writer.commit(ignore_result)
+            if now_s() > end_s:
+                break
         if runs:  # the next step waits for the disk
             self._stream.writer.commit(lambda failure: self._watch(0.001 if failure is None else 1.0))
         else:
             self._watch(0.001)
         return runs * _RUN_WORK
 
+    def _resume(self, seq: int) -> None:
+        if seq in self._schedules:
+            self._keep(seq, self._schedules[seq])
+            self._watch()
+
     def _run(self, seq: int, now_ms: int) -> None:
         stream, schedule, following_ms = self._stream, self._schedules[seq], 0
-        author = schedule.author
+        author, stops, is_stopped = schedule.author, self._partition.mailboxes.stops, False
         actor = NO_ACTOR if author is None else Actor(author.name, "schedule", author.address)
         event = AuditEvent(actor, "SCHEDULE.RUN", stream.mailbox.address)
         try:
@@ -207,6 +258,9 @@ class Scheduler:
                 return
             options, event.detail = options_in(entry.message.header), entry.message.reply.decode(errors="replace")
             following_ms = 0 if is_single(options) else next_ms(options, schedule.due_ms, now_ms)
+            key = SCHEDULE, stream.mailbox.address, str(seq)
+            if is_stopped := not stops.permits(*key, author, self._needs(options), partial(self._resume, seq)):
+                raise error("FORBIDDEN", reason=stops.reason(*key))
             message, orders = self._message_of(entry, options, author, following_ms)
             if following_ms:
                 self._set(seq, _Schedule(following_ms, author))
@@ -214,17 +268,19 @@ class Scheduler:
                 stream.writer.remove(entry)
             store(stream, message, orders, lambda *_: None)
         except Mq9Error as failure:
-            wait_s = 1 if failure.code == "LIMIT_EXCEEDED" else SCHEDULE_RETRY_S_MAX
+            last_pause_s = self._pauses_s.get(seq, 0)
             if seq in self._schedules:
-                self._keep(seq, _Schedule(following_ms or now_ms + 1000 * wait_s, author))
+                self._pauses_s[seq] = pause_s = min(2 * last_pause_s or 1, SCHEDULE_RETRY_S_MAX)
+                self._keep(seq, _Schedule(following_ms or now_ms + 1000 * pause_s, author))
+                if is_stopped:
+                    self._queue.remove((self._schedules[seq].due_ms, seq))
             stream.partition.mailboxes.counters.schedule_failures += 1
-            if seq in self._failing:
+            if last_pause_s:
                 return
-            self._failing.add(seq)
             event.result = failure.code
         else:
             stream.partition.mailboxes.counters.schedule_runs += 1
-            self._failing.discard(seq)
+            self._pauses_s.pop(seq, None)
             event.size = len(message.payload)
             event.set_ids((stream.mailbox.last_id,))
         if (audit := self._partition.audit) is not None:
@@ -233,6 +289,8 @@ class Scheduler:
     def _message_of(self, entry: Entry, options: Options, author: Author | None, due_ms: int) -> tuple[StoredMessage, Options]:
         """The message of a run, checked as if its author published it now. `due_ms` is the next run, or 0."""
         stream, target = self._stream, options[b"Nats-Schedule-Target"]
+        if not stream.may_store(target):
+            raise error("FORBIDDEN", reason="the stream has stopped")
         source = options.get(b"Nats-Schedule-Source")
         content = ((source and stream.writer.find(stream.writer.head(source)[0])) or entry).message
         header, payload = without_lines(content.header, _ORDER_LINES), content.payload

@@ -15,10 +15,12 @@ from broker_node.protocols.jetstream.consumers.consumers import Consumers
 from broker_node.protocols.jetstream.streams.api_levels import with_levels
 from broker_node.protocols.jetstream.streams.config import StreamConfig, stored_config, timestamp
 from broker_node.protocols.jetstream.streams.copies import Copies
+from broker_node.protocols.jetstream.streams.copy_reads import WaitingReads
 from broker_node.protocols.jetstream.streams.errors import stream_not_found
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.open_batches import OpenBatches
-from broker_node.protocols.jetstream.streams.republish import Republisher
+from broker_node.protocols.jetstream.streams.republish import REPUBLISHING, Republisher
+from broker_node.protocols.jetstream.streams.rights import STORING, Permit, to_store
 from broker_node.protocols.jetstream.streams.scheduler import Scheduler
 from broker_node.protocols.jetstream.streams.stream_reader import StreamReader
 from broker_node.protocols.jetstream.streams.stream_trimmer import Trimmer
@@ -56,11 +58,13 @@ class Stream(StreamReader):
         self.host: StreamHost = owner.host
         self.partition: Partition = owner.partition
         self.name = mailbox.address.removeprefix(STREAM_PREFIX).decode()
+        self.account = mailbox.definition.account
         self.listeners: list[Listener] = []
         self.resumed: dict[int, None] = {}  # see resumption.py
         self.is_closed = False
         self.trimmer = Trimmer(self)
         self._copies = Copies(self)
+        self.waiting_reads: WaitingReads | None = None
         self._use(stored_config(mailbox.definition.stream))
         self.batches = OpenBatches(self)
         self.scheduler = Scheduler(self)
@@ -69,11 +73,27 @@ class Stream(StreamReader):
     def _use(self, config: StreamConfig) -> None:
         self.config = config
         self.accepted = Filter(config.patterns or [b""])  # a copy can have no subjects
+        for activity in (STORING, REPUBLISHING):
+            self.partition.mailboxes.stops.forget(activity, self.mailbox.address, "")
+        self.storing = Permit(self, STORING, to_store(self.name, config.patterns))
         self._copies.use(config)
         self.transform = config.subject_transform.transform() if config.subject_transform is not None else None
         self._republisher = Republisher(self, config.republish) if config.republish is not None else None
         self.trimmer.stop()
         self.trimmer.watch_age()
+
+    def may_store(self, subject: bytes) -> bool:
+        """Whether the author has the rights for a publication. The loss of one subject does not stop the others."""
+        if self.storing.check() or not (needs := to_store(self.name, [subject])):
+            return True
+        return self.partition.mailboxes.access.refusal(self.mailbox.definition.author, needs) is None
+
+    def find_stops(self) -> list[dict[str, str]]:
+        """What lacks a right, also if no message has come since."""
+        self.storing.check()
+        if self._republisher is not None:
+            self._republisher.permit.check()
+        return self.partition.mailboxes.stops.describe(self.mailbox.address)
 
     def closed_error(self) -> Mq9Error:
         """The error for a request that has waited while the stream was closed."""
@@ -86,6 +106,11 @@ class Stream(StreamReader):
     def time_of(self, time_ms: int) -> str:
         """A stored time, as clients read it."""
         return timestamp(shown_ms(self.partition.clock, time_ms))
+
+    def usage(self) -> tuple[int, int, int]:
+        """The bytes in memory and on disk, and the number of consumers."""
+        is_memory = self.config.storage == "memory"
+        return self.size_bytes * is_memory, self.size_bytes * (not is_memory), len(self.consumers)
 
     def info(self) -> dict[str, Any]:
         """The body of STREAM.INFO."""

@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from broker_node.protocols.jetstream.streams.subjects import is_literal
 from mq9.protocol.headers import with_lines, without_lines
 from mq9.protocol.message import StoredMessage
 
@@ -13,6 +14,7 @@ NEVER: Final = -1  # a time to live: not even `max_age` removes the message
 
 _OPTION: Final = re.compile(rb"\r\n(Nats-[A-Za-z-]{1,60}):([^\r\n]*)")
 _PLACE_LINES: Final = re.compile(rb"\r\nNats-(?:Stream|Subject|Sequence|Time-Stamp|Num-Pending|Last-Sequence):[^\r\n]*")
+_ROLLUP_LINES: Final = re.compile(rb"\r\nNats-Rollup:[^\r\n]*")
 _DURATION_PART: Final = re.compile(rb"([0-9]{1,19}(?:\.[0-9]{0,19})?|\.[0-9]{1,19})(ns|us|\xc2\xb5s|ms|s|m|h)")
 _UNITS_S: Final = {b"ns": 1e-9, b"us": 1e-6, b"\xc2\xb5s": 1e-6, b"ms": 1e-3, b"s": 1, b"m": 60, b"h": 3600}
 _TTL_S_MAX: Final = (1 << 63) // 10**9  # the longest duration that clients can express
@@ -23,6 +25,23 @@ _DURATION_CHARS_MAX: Final = 64
 def options_in(header: bytes) -> dict[bytes, bytes]:
     """The headers that begin with `Nats-` and have a value. If a name is repeated, its first value counts."""
     return {name: value.strip() for name, value in reversed(_OPTION.findall(header)) if value.strip()}
+
+
+def without_status(header: bytes) -> bytes:
+    """Clients take a message with a status, such as `NATS/1.0 409`, for an order of the broker."""
+    return header if header.startswith(b"NATS/1.0\r\n") else b"NATS/1.0\r\n" + header.partition(b"\r\n")[2]
+
+
+def is_wide_rollup(subject: bytes, options: dict[bytes, bytes]) -> bool:
+    """Whether the message removes those of other subjects, as a purge does."""
+    rollup = options.get(b"Nats-Rollup")
+    return rollup is not None and (rollup.lower() == b"all" or not is_literal(subject))
+
+
+def without_wide_rollup(subject: bytes, header: bytes) -> bytes:
+    """The headers of a message that comes from another stream. Its publisher may only have the right to purge that one."""
+    is_wide = b"Nats-Rollup" in header and is_wide_rollup(subject, options_in(header))
+    return without_lines(header, _ROLLUP_LINES) if is_wide else header
 
 
 def number_in(value: bytes) -> int:

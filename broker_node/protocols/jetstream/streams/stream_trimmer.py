@@ -6,8 +6,9 @@ A *job* is a generator that stages a few removals and yields. It continues when 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker_node.base.timers import Timer
@@ -65,9 +66,12 @@ class Trimmer:
             except Mq9Error as raised:
                 self._writer.commit(lambda _, problem: done(problem), raised)
             else:
-                self._writer.commit(step)
+                self._writer.commit(lambda problem: self._in_step(partial(step, problem)))
 
         step(None)
+
+    def _in_step(self, call: Callable[[], None]) -> None:
+        self._stream.host.steps.run(self._stream.account, call)
 
     def run_in_turn(self, job: Job, done: Done) -> None:
         """`run` for a job that may read the whole stream. Many of them at once would delay all other clients."""
@@ -83,7 +87,7 @@ class Trimmer:
     def _on_first_done(self, failure: Mq9Error | None) -> None:
         ended = [self.waiting.popleft() for _ in range(1 if failure is None else len(self.waiting))]  # they need what has failed
         if self.waiting:
-            self._run_first()
+            self._in_step(self._run_first)
         for _, done in ended:
             done(failure)
 
@@ -193,7 +197,7 @@ class Trimmer:
 
     def _on_timer(self) -> None:
         self._timer, self._is_aging = None, True
-        self.run(self._remove_old(), self._on_aged)
+        self._in_step(partial(self.run, self._remove_old(), self._on_aged))
 
     def _remove_old(self) -> Job:
         size = count = 0

@@ -6,7 +6,10 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+import msgspec
 
 from broker_node.extension import PartitionPart
 from broker_node.mailbox.mailboxes import Done, ignore_result
@@ -23,7 +26,7 @@ from broker_node.storage.layout import mailbox_key
 from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import SLOTS, STREAMS_MAX
-from mq9.shares import share_of_one
+from mq9.shares import has_room
 
 if TYPE_CHECKING:
     from broker_node.partition import Partition
@@ -37,7 +40,7 @@ class Streams(PartitionPart):
     def __init__(self, partition: Partition, host: StreamHost) -> None:
         self.partition = partition
         self.host = host
-        self.directory = SlotDirectory(host.directory, partition.slot, partition.durable.commit, self.info_of)
+        self.directory = SlotDirectory(host.directory, partition.slot, partition.durable.commit, self._description)
         self.streams: dict[str, Stream] = {}
 
     def start(self) -> None:
@@ -70,9 +73,10 @@ class Streams(PartitionPart):
             raise stream_not_found()
         return stream
 
-    def info_of(self, name: str) -> dict[str, Any]:
-        """The body of STREAM.INFO; empty if the stream does not exist."""
-        return self.streams[name].info() if name in self.streams else {}
+    def _description(self, name: str, is_brief: bool) -> object:
+        if (stream := self.streams.get(name)) is None:
+            return None
+        return stream.usage() if is_brief else msgspec.Raw(msgspec.json.encode(stream.info()))
 
     def has_moving_clients(self) -> bool:
         return any(stream.consumers.has_absent_clients() for stream in self.streams.values())
@@ -121,8 +125,7 @@ class Streams(PartitionPart):
             return
         if is_taken:
             raise JetStreamError(400, 10058, "stream name already in use with a different configuration")
-        own = sum(each.mailbox.definition.account == account.name for each in self.streams.values())
-        if len(self.streams) >= STREAMS_MAX or own >= share_of_one(STREAMS_MAX, len(self.streams) - own):
+        if not has_room(account.name, STREAMS_MAX, len(self.streams), map(attrgetter("account"), self.streams.values())):
             raise JetStreamError(400, 10027, "maximum number of streams reached")
         check_places(partition, account.name, len(config.origins))
         is_memory = config.storage == "memory"
@@ -169,7 +172,8 @@ class Streams(PartitionPart):
             advise_stream(self.partition, stream.name, "modify")
             if new.retention != old.retention and not stream.is_closed:
                 stream.consumers.search_unneeded()
-            stream.trimmer.run_in_turn(stream.trimmer.apply_limits(of_subjects=is_lower), done)
+            job = stream.trimmer.apply_limits(of_subjects=is_lower)
+            self.host.steps.run(stream.account, partial(stream.trimmer.run_in_turn, job, done))
 
         stream.configure(new, author, on_durable)
 

@@ -12,6 +12,8 @@ from mq9.limits import STREAM_SUBJECT_BYTES_MAX
 
 _CALL: Final = re.compile(rb"\{\{([A-Za-z]{1,20})\(([^()]{0,500})\)\}\}")
 _OF_BROKER: Final = (b"$mq9.", b"$JS.", b"$SYS.")
+_READ_BYTES_MAX: Final = 16 * 1024  # each argument in a destination can read the whole subject: together about 1 ms
+_RESULT_BYTES_MAX: Final = 2048  # clients accept a control line of 4096 bytes
 _NUMBER_MAX: Final = (1 << 31) - 1
 _FNV_START: Final = 0x811C9DC5  # of the hash FNV-1a with 32 bits, so that a subject has the same partition as in nats-server
 _FNV_PRIME: Final = 0x01000193
@@ -81,8 +83,7 @@ def _function(token: bytes, stars: list[int]) -> _Part:
     raise ValueError(f"{token.decode()} is an unknown function, or has the wrong number of arguments")
 
 
-def _part(token: bytes, source: list[bytes]) -> _Part:
-    stars = [position for position, each in enumerate(source) if each == b"*"]
+def _part(token: bytes, source: list[bytes], stars: list[int]) -> _Part:
     if token.startswith(b"{{"):
         return _function(token, stars)
     if token.startswith(b"$") and token[1:].isdigit():
@@ -101,7 +102,9 @@ class Transform:
             raise ValueError("invalid source or destination")
         self._source = source
         tokens, wanted = source.split(b"."), destination.split(b".")
-        self._parts = [_part(token, tokens) for token in wanted]
+        stars = [position for position, each in enumerate(tokens) if each == b"*"]
+        self._parts = [_part(token, tokens, stars) for token in wanted]
+        self._subject_bytes_max = _READ_BYTES_MAX // (1 + sum(map(destination.count, (b"$", b"{{", b","))))
         shape = b".".join(b"*" if token.startswith(b"{{") else token for token in wanted)
         if not is_valid(shape) or destination.startswith(_OF_BROKER):
             raise ValueError("invalid destination")
@@ -112,9 +115,9 @@ class Transform:
 
     def apply(self, subject: bytes) -> bytes:
         """The new subject; empty if the source does not match, or if the result would be invalid or a subject of the broker."""
-        if not matches(self._source, subject):
+        if len(subject) > self._subject_bytes_max or not matches(self._source, subject):
             return b""
         tokens = subject.split(b".")
         result = b".".join([part.make(tokens) for part in self._parts])
         is_wrong = not is_valid(result) or (not is_literal(result) and is_literal(subject))  # a piece of a token can be `*`
-        return b"" if is_wrong or result.startswith(_OF_BROKER) else result
+        return b"" if is_wrong or len(result) > _RESULT_BYTES_MAX or result.startswith(_OF_BROKER) else result

@@ -1,0 +1,71 @@
+"""The work that streams do without a request. One commit can cause thousands of steps, so they take turns with the clients."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from broker_node.base.loop_hooks import LoopHooks
+from mq9.clock import Clock
+from mq9.limits import SCANS_S, STREAM_BATCH_BYTES_MAX
+from mq9.shares import Shares, TurnQueue
+
+log = logging.getLogger("mq9.streams")
+
+Call = Callable[[], object]
+
+
+class Steps:
+    """In one iteration of the event loop, they have SCANS_S together. Accounts alternate, and each keeps its order."""
+
+    def __init__(self, clock: Clock, hooks: LoopHooks) -> None:
+        self.held_bytes = Shares(STREAM_BATCH_BYTES_MAX)  # of waiting steps. Above the limit, the clients wait for the steps
+        self._now_s = clock.monotonic_s
+        self._hooks = hooks
+        self._waiting: TurnQueue[tuple[Call, str, int]] = TurnQueue()
+        self._spent_s = 0.0  # in this iteration
+        self._is_running = False
+        self._has_next_turn = False
+
+    def run(self, account: str, call: Call, size_bytes: int = 0) -> None:
+        """Call it now if there is time, or if it is a part of a running step. Otherwise later."""
+        if self._is_running:
+            call()
+        elif self._waiting or self._spent_s >= SCANS_S:
+            self.run_later(account, call, size_bytes)
+        else:
+            self._call(call)
+
+    def run_later(self, account: str, call: Call, size_bytes: int = 0) -> None:
+        """Call it after the caller has returned."""
+        self._waiting.add(account, (call, account, size_bytes))
+        self.held_bytes.add(account, size_bytes)
+        self._plan_turn()
+
+    def run_all(self, account: str, steps: Iterator[int]) -> None:
+        """Run a generator up to its first `yield` now, and the rest later."""
+        if next(steps, None) is not None:
+            self.run_later(account, partial(self.run_all, account, steps))
+
+    def _call(self, call: Call) -> None:
+        start_s, self._is_running = self._now_s(), True
+        try:
+            call()
+        except Exception:  # a bug in one stream must not stop the others
+            log.exception("a bug in a step of a stream")
+        self._is_running = False
+        self._spent_s += self._now_s() - start_s
+        self._plan_turn()
+
+    def _plan_turn(self) -> None:
+        if not self._has_next_turn:
+            self._has_next_turn = True
+            self._hooks.call_soon(self._on_turn)
+
+    def _on_turn(self) -> None:
+        self._has_next_turn, self._spent_s = False, 0.0
+        while self._waiting and (self._spent_s < SCANS_S or self.held_bytes.used > self.held_bytes.limit):
+            call, account, size_bytes = self._waiting.take()
+            self.held_bytes.add(account, -size_bytes)
+            self._call(call)
