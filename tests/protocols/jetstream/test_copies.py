@@ -199,7 +199,7 @@ def test_republish_needs_the_grants_of_its_author(guarded: InProcessBroker) -> N
     create(eve(guarded, *own, "receive $js.S", "publish r.*"), "S", **config)
     put(operator, "s.1")
     for grant in ("receive $js.S", "publish r.*"):
-        eve(guarded, grant)
+        eve(guarded, *own, grant)
         put(operator, "s.2")
     assert [each.subject for each in received] == ["r.1"]
 

@@ -11,11 +11,11 @@ from nats.errors import NoRespondersError
 from broker_node.protocols.jetstream.api.calls import KINDS, UNKNOWN, Call, parse
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from broker_node.protocols.jetstream.streams.subjects import is_valid, overlap
+from broker_node.protocols.jetstream.streams.overlaps import first_overlap, has_included
+from broker_node.protocols.jetstream.streams.subjects import is_valid, matches, overlap
 from mq9.access.principal import Principal
 from mq9.limits import STREAM_DIRECTORY_BYTES_MAX
 from mq9.shares import share_of_one
-from mq9.testing.clock import ManualClock, ManualLoop
 from tests.protocols.jetstream.clients import JsClient, Message
 
 
@@ -79,15 +79,20 @@ def test_one_of_two_overlapping_streams_in_a_commit(js: JsClient) -> None:
     assert [b"10065" in reply.payload for [reply] in replies] == [False, True]
 
 
-def test_directory_finds_every_overlap() -> None:
+def test_directory_finds_every_overlap(js: JsClient) -> None:
     joined = (b".".join(tokens) for count in (1, 2, 3) for tokens in product((b"a", b"b", b"*", b">"), repeat=count))
     patterns = list(filter(is_valid, joined))
-    directory = Directory(ManualLoop(ManualClock()))
+    directory = js.broker.broker.parts[Directory]
     for pattern in patterns:
         directory.route(pattern.decode(), (pattern,))
     for asked in zip(patterns, patterns[7:] + patterns[:7], strict=True):
         for some in (asked[:1], asked):
-            assert directory.names(some) == {each.decode() for each in patterns if any(overlap(each, one) for one in some)}
+            with pytest.raises(StopIteration) as end:
+                next(directory.names(some))
+            assert end.value.value == {each.decode() for each in patterns if any(overlap(each, one) for one in some)}
+    for a, b in product(patterns, repeat=2):
+        assert first_overlap([a, b]) == ((a, b) if overlap(a, b) else None)
+        assert has_included([a, b]) == (matches(a, b) or matches(b, a))
 
 
 def test_directory_has_a_limit(js: JsClient) -> None:

@@ -20,6 +20,7 @@ from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessBroker
+from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient, Message
 
 SUBJECTS = [f"s.{first}.{second}" for first in ("a", "ab", "b", "c") for second in "vwxyz"]
@@ -161,7 +162,9 @@ class Run:
         for _ in range(self.random.randint(1, 12)):
             changes += self.run_of_messages() if self.random.random() < 0.1 else [self.change()]
         self.store.fails = fails = fails and self.model.last > before.last
-        self.broker.loop.run()
+        with WorkCounter(self.broker.loop) as work:
+            self.broker.loop.run()
+        assert work.most <= TURN_CALLS_MAX
         if fails:
             self.model = before
             assert all("error" in json.loads(reply.payload) or wanted.get("duplicate") for [reply], wanted in changes)

@@ -67,7 +67,7 @@ class Copies:
         mailbox = self._stream.mailbox
         first, end = copy_position_key(mailbox.id, b""), copy_position_key(mailbox.id, b"\xff" * (_DIGEST_BYTES + 1))
         keys = mailbox.backend.store.keys(Table.SUBJECT, first, end, 2 * STREAM_POSITIONS_MAX)
-        for key in set(keys) - {each.key for each in copiers} if len(keys) > STREAM_POSITIONS_MAX else ():
+        for key in set(keys) - {key for each in copiers for key in each.keys} if len(keys) > STREAM_POSITIONS_MAX else ():
             mailbox.backend.commit.batch.delete(Table.SUBJECT, key)
         for copier in copiers:
             self._stream.writer.commit(copier.on_stored)  # then the store has the positions that earlier copiers have staged
@@ -95,7 +95,8 @@ class Copier:
         self._source = source
         self._origin = STREAM_PREFIX + source.name.encode()
         self._writer = CopyWriter(stream, source)
-        self.key = copy_position_key(stream.mailbox.id, hashlib.sha256(source.identity).digest()[:_DIGEST_BYTES])
+        digests = [hashlib.sha256(source.identity + end).digest()[:_DIGEST_BYTES] for end in (b"", b" again")]
+        self.keys = self._key, self._again_key = [copy_position_key(stream.mailbox.id, digest) for digest in digests]
         self.is_stopped = False
         self._lag = 0
         self._replied_s: float | None = None
@@ -163,16 +164,19 @@ class Copier:
             return
         partition, source = self._stream.partition, self._source
         try:
-            row = self._stream.writer.store.get(Table.SUBJECT, self.key)
-            created_ms, position = (0, 0) if row is None else PAIR.unpack(unseal(self.key, row))
+            store = self._stream.writer.store
+            row = store.get(Table.SUBJECT, self._key)
+            start_seq = source.opt_start_seq if source.opt_start_seq and store.get(Table.SUBJECT, self._again_key) is None else 0
+            created_ms, position = (0, 0) if row is None else PAIR.unpack(unseal(self._key, row))
         except Mq9Error as failure:
             self._retry(failure)
             return
         start_ms = milliseconds(source.opt_start_time) if source.opt_start_time is not None else 0
         consumer = source.consumer.name if source.consumer is not None else ""
         may_wait = self._replied_s is not None and self._failure is None
-        read = Read(source.name, created_ms, position, source.patterns, source.opt_start_seq or 0, start_ms, consumer, may_wait)
-        read.account = self._stream.account
+        read = Read(
+            source.name, created_ms, position, source.patterns, start_seq, start_ms, consumer, may_wait, self._stream.account
+        )
         body, done = msgspec.msgpack.encode(read), partial(self._on_reply, read)
         if partition.slot is None:
             on_read(self._stream.owner, body, done)
@@ -204,6 +208,8 @@ class Copier:
             self._resume()
         else:
             with self._stream.mailbox.backend.commit.atomic():
+                if read.start_seq and read.created_ms not in (0, part.created_ms):  # the start is a sequence of the first origin
+                    self._put(self._again_key, part.created_ms, 0)
                 self._stream.trimmer.run(self._store(part), self.on_stored)
 
     def _store(self, part: Part) -> Job:
@@ -224,4 +230,7 @@ class Copier:
 
     def _stage_position(self, created_ms: int, position: int) -> None:
         self._pause_s = STREAM_COPY_RETRY_S
-        self._stream.mailbox.backend.commit.batch.put(Table.SUBJECT, self.key, seal(self.key, PAIR.pack(created_ms, position)))
+        self._put(self._key, created_ms, position)
+
+    def _put(self, key: bytes, created_ms: int, position: int) -> None:
+        self._stream.mailbox.backend.commit.batch.put(Table.SUBJECT, key, seal(key, PAIR.pack(created_ms, position)))

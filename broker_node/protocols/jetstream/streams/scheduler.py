@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
 
 _ORDER_LINES: Final = re.compile(rb"\r\nNats-(?:Schedule|Expected-|Batch-|Msg-Id:|TTL:|Rollup:)[^\r\n]*")
-_RUN_LINES: Final = re.compile(rb"(?i)[\r\n]Nats-Schedule(?:r|-Next)[ \t]*:")
+_RUN_LINES: Final = re.compile(rb"(?i)[\r\n][^!-~\r\n]*+Nats-Schedule(?:r|-Next)[^!-~\r\n]*+:")
 _WAIT_S_MAX: Final = 10.0  # the real time can jump meanwhile
 _STEP_RUNS: Final = 50  # then other clients have their turn
 _RUN_WORK: Final = 40  # of a run, for the timers
