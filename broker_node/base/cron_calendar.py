@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import calendar
 import re
-from datetime import date, datetime
+from collections.abc import Iterator
+from datetime import MAXYEAR, date, datetime, time
 from functools import lru_cache
 from typing import Final
 
@@ -16,6 +17,7 @@ from cronsim import CronSim, CronSimError
 YEARS: Final = range(1970, 2200)  # as in Quartz
 _match_day: Final = re.compile(r"(0?[1-9]|[12][0-9]|3[01])W|L-([012]?[0-9]|30)W?").fullmatch
 _match_years: Final = re.compile(r"(?:\*|([0-9]{4})(?:-([0-9]{4}))?)(?:/(0*[1-9][0-9]*))?").fullmatch
+_SEARCH_YEARS: Final = 40  # the longest time until February 29 is on the same weekday again
 _SATURDAY: Final = 5
 _SUNDAY: Final = 6
 
@@ -28,6 +30,7 @@ class Calendar(CronSim):
         self._years = _years(fields.pop()) if len(fields) == 7 else None
         items = fields[3].split(",")
         self._moving_days = [match for item in items if (match := _match_day(item))]
+        self._moved_days: set[int] = set()  # their numbers in the month that `_first_day` tries
         if self._moving_days:  # `L` takes their place, because the library needs a day that each month has
             fields[3] = ",".join("L" if _match_day(item) else item for item in items)
         super().__init__(" ".join(fields), after)
@@ -35,19 +38,43 @@ class Calendar(CronSim):
             self.days.discard(self.LAST)
 
     def match_dom(self, d: date) -> bool:
-        return super().match_dom(d) or any(_day_in_month(each, d) == d.day for each in self._moving_days)
+        return d.day in self._moved_days or super().match_dom(d)
 
     def first(self) -> datetime | None:
         """The first time; None if there is none."""
-        while True:
-            if self._years is not None and self.dt.year not in self._years:
-                year = min((each for each in self._years if each > self.dt.year), default=0)
-                if not year:
-                    return None
-                self.dt = datetime(year - 1, 12, 31, 23, 59, 59)  # noqa: DTZ001  # a time on the calendar
-            found = next(self, None)
-            if found is None or self._years is None or found.year in self._years:
-                return found
+        self.tick()
+        while (day := self._first_day(self.dt.date())) is not None:
+            self.dt = max(self.dt, datetime.combine(day, time()))
+            while self.dt.date() == day:
+                if not (self.advance_hour() or self.advance_minute() or self.advance_second()):
+                    return self.dt
+        return None
+
+    def _first_day(self, start: date) -> date | None:
+        """The first matching day from `start`.
+
+        The library would try each day of 50 years. But months with the same first weekday and length match on the same days, so
+        one month of each of these 28 kinds is enough.
+        """
+        tried: set[tuple[int, int]] = set()
+        for month in self._months(start.replace(day=1)):
+            kind = calendar.monthrange(month.year, month.month)
+            if kind in tried:
+                continue
+            self._moved_days = {_day_in_month(each, *kind) for each in self._moving_days}
+            for number in range(max(start, month).day, kind[1] + 1):
+                if self.match_day(day := date(month.year, month.month, number)):
+                    return day
+            if month >= start:
+                tried.add(kind)
+        return None
+
+    def _months(self, start: date) -> Iterator[date]:
+        """The first days of the months of the expression, from `start`."""
+        months = sorted(self.months)
+        for year in sorted(self._years) if self._years else range(start.year, min(start.year + _SEARCH_YEARS, MAXYEAR) + 1):
+            if year >= start.year:
+                yield from (date(year, month, 1) for month in months if year > start.year or month >= start.month)
 
 
 def is_extended(expression: str) -> bool:
@@ -56,9 +83,8 @@ def is_extended(expression: str) -> bool:
     return len(fields) == 7 or any(map(_match_day, fields[3].split(",")))
 
 
-def _day_in_month(item: re.Match[str], month: date) -> int:
+def _day_in_month(item: re.Match[str], first_weekday: int, last: int) -> int:
     """0: the month is too short. `W` is the nearest day from Monday to Friday that is in the same month."""
-    first_weekday, last = calendar.monthrange(month.year, month.month)
     day = int(item[1]) if item[1] else last - int(item[2])
     if not 1 <= day <= last:
         return 0

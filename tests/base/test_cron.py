@@ -10,6 +10,8 @@ import pytest
 
 from broker_node.base.cron import Cron, parse_cron, parse_zone
 from mq9.errors import Mq9Error
+from mq9.testing.clock import ManualClock, ManualLoop
+from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.base.calendar_model import RULES, START_S, ZONES, changes_s, times_s
 
 
@@ -143,3 +145,12 @@ def test_zones() -> None:
         with pytest.raises(Mq9Error) as raised:
             parse_zone(text)
         assert part in raised.value.text
+
+
+@pytest.mark.parametrize("years", ["*", "1970-2199"])
+def test_search_for_a_day_that_never_comes_takes_a_part_of_one_turn(years: str) -> None:
+    days = ",".join(f"{day}W,L-{day + 8}" for day in range(1, 23))
+    cron = Cron(parse_cron(f"0 0 0 */31,{days} * mon#5 {years}"), "UTC")
+    with WorkCounter(ManualLoop(ManualClock())) as work:
+        assert cron.after(1_800_000_000) == 0
+    assert work.total <= TURN_CALLS_MAX // 3
