@@ -137,7 +137,7 @@ def test_each_exception_is_on_the_page_of_its_feature() -> None:
 
 # What neither is an option of a message, nor changes or copies one.
 OTHERS: Final = """
-    headers msg_id msg-id idempotency_id needs_cleaning task to original-id attempts
+    headers msg_id msg-id idempotency_id needs_cleaning task attempts
     done working submitted completed
     MSG.SEND MAILBOX.MSG OBJECT.PUT TASKGROUP.CREATE MSG.FETCH MSG.ACK MSG.DONE MSG.MOVE TASK.MOVE TASK.EMIT TASK.DELETE
     MSG.QUERY OBJECT.GET TASK.GET TASK.LIST TASK.STREAM TASKGROUP.GET SCHEDULE.LIST SCHEDULE.PAUSE SCHEDULE.REMOVE
