@@ -47,6 +47,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    QUARTZ_DAYS: a schedule can have years, and days such as 15W. Brokers of level 3 cannot read its expression.
    REPLACED_FILES: the file of a replaced message stays for its running attempt. Brokers of level 3 would never release it.
 5. WITHOUT_STORAGE: a broker can have no disk, and sends its audit events to another one. Older meta nodes would give it slots.
+   COUNTED_USERS: rows count the schedules, uploads and empty task groups of each user. Brokers of level 4 would not update them.
 """
 
 from __future__ import annotations
@@ -92,3 +93,4 @@ GROUP_QUESTIONS: Final = 4
 QUARTZ_DAYS: Final = 4
 REPLACED_FILES: Final = 4
 WITHOUT_STORAGE: Final = 5
+COUNTED_USERS: Final = 5

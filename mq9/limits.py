@@ -241,7 +241,8 @@ STREAM_LIST_PAGE_MAX: Final = 256  # streams in one reply to STREAM.LIST; same a
 REMOTE_DELIVERY_BYTES_MAX: Final = 1024 * 1024  # unconfirmed messages of a consumer on their way to another broker; then it waits
 
 # --- Schedules ------------------------------------------------------------------------------------------------
-SCHEDULES_PER_MAILBOX_MAX: Final = 10_000  # one for each customer; if all are due together, the last one is some seconds late
+SCHEDULES_PER_MAILBOX_MAX: Final = 11_111  # the share of one user is 10,000: one for each customer
+SCHEDULES_MAX: Final = 1_000_000  # of all users on one broker, which counts those of each mailbox in memory
 SCHEDULE_NAME_BYTES_MAX: Final = 128  # the name is part of a key on disk, and a header of each message
 CRON_CHARS_MAX: Final = 256  # a list of all minutes has 169 characters
 SCHEDULE_EVERY_S_MIN: Final = 1  # each run is a commit that no client waits for; NATS has the same minimum

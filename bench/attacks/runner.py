@@ -43,7 +43,7 @@ def measure(name: str, directory: Path, access: str, seconds: float, code: str) 
     """The longest times of another client during an attack, in ms. `inf`: the broker did not serve it."""
     (directory / "access").write_text(access)
     settings: dict[str, Any] = dict.fromkeys(("ws_port", "monitor_port", "kafka_port", "mqtt_port"), 0)
-    settings["access_file"] = str(directory / "access")
+    settings |= {"access_file": str(directory / "access"), "webhook_networks": HOST}
     command, certificate = COMMAND, ""
     if code:
         settings["environment"] = {"PYTHONPATH": code}

@@ -349,7 +349,8 @@ class AccessControl:
 
     def _needs_line(self, policy: Policy, author: Author) -> bool:
         """Whether the author exists only with a `user` line. Those that earlier releases have stored do not say it."""
-        is_user = author.name not in (OPERATOR.principal.name, ANONYMOUS.principal.name)
+        is_peer = self.names is not None and author.name.encode() in self.names.peers  # one that we dial has no line
+        is_user = not is_peer and author.name not in (OPERATOR.principal.name, ANONYMOUS.principal.name)
         return _IN_DOCUMENT in author.groups or (is_user and self.tokens is None and bool(policy.identities))
 
     def screen_later(self, source: bytes, where: bytes, header: bytes, payload: bytes) -> list[Finding]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mq9.protocol.address import HIDDEN, split_token
+from mq9.protocol.address import HIDDEN, hide_owner_tokens, split_token
 from mq9.protocol.priority import WORDS
 
 COMMAND_PREFIX: Final = b"$mq9.AI."
@@ -80,4 +80,4 @@ def subscribed_address(subject: bytes) -> tuple[bytes, bytes]:
 def visible_subject(subject: bytes) -> str:
     """`subject` as operators see it: without the address of a mailbox or of a reply inbox."""
     prefix = next((prefix for prefix in _SECRET_AFTER if subject.startswith(prefix)), None)
-    return subject.decode(errors="replace") if prefix is None else prefix.decode() + HIDDEN
+    return hide_owner_tokens(subject.decode(errors="replace")) if prefix is None else prefix.decode() + HIDDEN

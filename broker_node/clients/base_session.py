@@ -206,7 +206,10 @@ class BaseSession(ABC, Generic[F]):
         is_overloaded = not link.is_stopped and self._broker.is_overloaded()
         if is_overloaded:
             manager.pause(self)
-        if is_turn_over:
+        if (waiting := self._broker.publisher.slowed.get(self.id)) is not None:
+            self._is_turn_over = True
+            waiting.append(self._wait_for_turn)
+        elif is_turn_over:
             self._is_turn_over = True
             if not self._broker.fanout.hold(start_s, self._wait_for_turn):
                 self._wait_for_turn()

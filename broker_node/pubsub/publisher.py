@@ -86,12 +86,14 @@ class Sink(Protocol):
 class Publisher:
     """`sinks` has only those with subjects, so an extension that is not in use costs a publication nothing."""
 
-    __slots__ = ("_core", "barrier", "reply_needs", "sinks")
+    __slots__ = ("_core", "barrier", "reply_needs", "sinks", "slowed")
 
     def __init__(self, core: CoreRouter) -> None:
         self._core = core
         self.sinks: tuple[Sink, ...] = ()
         self.barrier: Barrier | None = None
+        # By id: clients for which a sink has much work left. They read nothing until it calls these functions.
+        self.slowed: dict[int, list[Callable[[], None]]] = {}
         self.reply_needs = reply_subjects.core_needs()  # a protocol adds its own subjects
 
     def may_name_reply(self, access: ClientAccess | None, subject: bytes) -> bool:

@@ -46,4 +46,6 @@ def may_name(access: ClientAccess, subject: bytes, needs: ReplyNeeds) -> bool:
         return False
     if prefix is None:  # such as the key of a bucket, which its readers may not write
         need = Need("publish", subject, is_unconditional=True)
-    return need is not None and access.refusal((need,)) is None
+    if need is None:
+        return False
+    return access.refusal((need,)) is None or (need.operation == "send" and access.decide("receive", need.where).is_permitted)

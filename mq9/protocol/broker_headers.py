@@ -8,7 +8,7 @@ from typing import Final
 # Without `mq9-`, as regular expressions.
 NAMES: Final = (
     # Where the message comes from, and what came before it. A sender can ask for a context with the same name.
-    "from", "to", "original-id", "copied-from", "dead-letter-[!-9;-~]*", "schedule", "due", "context",
+    "from", "to", "original-id", "copied-from", "republished-by", "dead-letter-[!-9;-~]*", "schedule", "due", "context",
     # One delivery.
     "attempt", "create-time", "deliveries", "expires-at", "reply", "fence", "rate-limit", "count", "ack-wait", "pull", "reason",
     # An option that must not apply again if the recipient passes the message on.

@@ -214,7 +214,7 @@ EVENTS: Final = {
     "lost lease": Event(lost_lease),
     "frozen worker": Event(frozen_worker),
     "replacement": Event(replacement, kinds=(MESSAGE,)),
-    "redrive": Event(redrive, "dead failed dead-letter-[a-z-]+"),
+    "redrive": Event(redrive, "dead failed"),
     "schedule": Event(schedule, "SCHEDULE.SET"),
     "import": Event(export_and_import, "MSG.DELAYED imported is_imported"),
     "federation": Event(federation, "PEER.DATA", peers="eu"),

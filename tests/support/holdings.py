@@ -27,6 +27,7 @@ OF_REQUESTS: Final[Holdings] = {
     # Connections
     "ConnectionManager": "paused",
     "Fanout": "waiting _last_of _bytes _unfinished",
+    "Publisher": "slowed",
     "Flusher": "_dirty",
     "PasswordVerifier": "_running _waiting _clients",
     # Mailboxes
@@ -65,6 +66,7 @@ OF_REQUESTS: Final[Holdings] = {
     "Consumer": "_waiting",
     "Consumers": "_removing",
     "Outlet": "_due",
+    "Steps": "_waiting held_bytes",
     "StreamReader": "watchers",
     "Trimmer": "waiting",
     # MQTT

@@ -157,15 +157,8 @@ def _is_built_by_core(name: str) -> bool:
 
 
 def test_extensions_use_the_port() -> None:
-    """These two are handlers, and no connection code. The list may only become shorter."""
-    known = {
-        "protocols.jetstream.api.runs": {"builds a Request"},
-        "features.federation.inbox": {"extends Request", "builds a NullClient"},
-    }
     sources = {each.module.removeprefix("broker_node."): each for each in python("broker_node") if not _is_of_core(each.module)}
-    assert not [
-        (name, what) for name, each in sources.items() for what in _bypasses(each.tree) if what not in known.get(name, ())
-    ]
+    assert not [(name, what) for name, each in sources.items() for what in _bypasses(each.tree)]
 
 
 @pytest.mark.parametrize(

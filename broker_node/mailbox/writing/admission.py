@@ -249,7 +249,7 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False):
         options = self.options
         return Transfer(
             self.address, self.header, self.reply, self.payload, options.tier, options.key, options.delay_ms, options.ttl_ms,
-            options.tags, options.idempotency_id, self.opening, None, self.account, self.link,
+            options.tags, options.idempotency_id, self.opening, None, self.account, self.link, author=self.author,
         )  # fmt: skip
 
 
