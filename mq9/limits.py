@@ -428,17 +428,17 @@ MQTT_FILTERS_MAX: Final = 20_000  # of one client; Home Assistant has up to thre
 MQTT_FILTER_LEVELS_MAX: Final = 128_000  # of all filters of one client: each level can be a node of the subscription tree
 MQTT_RETAINED_BYTES_MAX: Final = 4 * 1024**3  # on disk, of all users: ten million small messages; they need no memory
 MQTT_RETAINED_PAGE_BYTES: Final = 256 * 1024  # retained messages that are read for a client at once; the last one can exceed this
-MQTT_RETAINED_RETRY_S: Final = 1.0  # pause if the retained messages cannot be read, for example without a leader
+MQTT_RETAINED_RETRY_S: Final = 1.0  # first pause if the retained messages cannot be read, for example without a leader
 
 # --- MQTT sessions --------------------------------------------------------------------------------------------
 MQTT_SESSION_EXPIRY_S_MAX: Final = 30 * 86_400  # after its last connection, also for MQTT 3.1.1; a forgotten device needs room
 MQTT_QUEUE_MESSAGES_MAX: Final = 100_000  # of one session, then old ones are dropped: a day of one message each second
 MQTT_QUEUE_BYTES_MAX: Final = 64 * 1024 * 1024  # the same in bytes; one larger message may wait alone
-MQTT_FILTER_BYTES_MAX: Final = 512 * 1024 * 1024  # of the sessions that a broker leads, with 256 for each level: 500,000 filters
+MQTT_FILTER_BYTES_MAX: Final = 512 * 1024 * 1024  # of the filters and wills of one broker, with 256 for each level: 500,000
 MQTT_LEADER_WAIT_S: Final = 15.0  # connections and publications wait this long for a new leader; longer than a failover takes
 MQTT_ANNOUNCE_WAIT_S: Final = 2.5  # a SUBACK or a takeover waits this long for a broker that does not answer
 MQTT_BROKER_LOST_S: Final = 10.0  # if a broker does not answer for this time, the wills of its clients are due
-MQTT_RETRY_S: Final = 1.0  # between two such questions, and before a will or the end of a session is tried again
+MQTT_RETRY_S: Final = 1.0  # first pause between two such questions, and before a will or the end of a session is tried again
 
 # --- Kafka clients --------------------------------------------------------------------------------------------
 KAFKA_CONNECTIONS_MAX: Final = 1024  # of one broker; a client opens one to each broker, and one for its group

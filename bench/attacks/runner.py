@@ -17,7 +17,7 @@ from bench.attacks import ATTACKS
 from bench.attacks.target import MEMORY_BYTES, Target, join_request, request
 from tests.support.certificates import Authority
 from tests.support.raw import Closed
-from tests.support.server import COMMAND, ServerProcess
+from tests.support.server import COMMAND, HOST, ServerProcess
 
 USERS: Final = 50  # the measuring client logs in with each of them; the first login takes longer, because of the password
 FILES_MAX: Final = 188  # open files of a broker that is attacked with connections: it accepts 60 clients

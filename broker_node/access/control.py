@@ -319,13 +319,6 @@ class AccessControl:
             return True
         return self._access_of_author(self.policy, author).decide("manage", where, is_owner=is_owner).is_permitted
 
-    def may_later(self, author: Author, operation: str, where: bytes) -> bool:
-        """Whether the author of a stream may still do this, without limits of size and rate."""
-        if self.policy is None:
-            return True
-        decision = self._access_of_author(self.policy, author).decide(operation, where)
-        return decision.is_permitted and not (operation == "publish" and decision.is_conditional)
-
     def refusal(self, author: Author | None, needs: Iterable[Need]) -> Refusal | None:
         """Why the author of an earlier request lacks one of these rights now; None if it has all. See stops.py."""
         return None if author is None or self.policy is None else self._access_of_author(self.policy, author).refusal(needs)

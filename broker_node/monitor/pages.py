@@ -285,7 +285,7 @@ def _subscriptions(server: Server, offset: int, limit: int) -> Iterator[tuple[An
 def _subscription(session: AnySession, sub: Subscription) -> Page:
     row: Page = {"subject": visible_subject(sub.subject), "sid": _text(sub.sid), "msgs": sub.delivered, "cid": session.id}
     if sub.queue:
-        row["qgroup"] = _text(sub.queue)
+        row["qgroup"] = visible_subject(sub.queue)
     if sub.limit:
         row["max"] = sub.limit
     return row

@@ -26,7 +26,6 @@ class Terms(msgspec.Struct):
     done: Done | None = None  # is called when all copies are durable
     once_id: bytes = b""  # with it, a sink recognises a repetition
     path: Sequence[bytes] = ()  # the stores that have passed the message on, the publisher last: a sink must end a loop
-    deliver: Callable[[Publish], object] | None = None  # another way to the subscribers
 
     def header_with_id(self, message: Publish, name: bytes) -> bytes:
         """The header with `once_id` under this name. An id that the client has written comes first, and counts."""
@@ -108,12 +107,8 @@ class Publisher:
 
     def publish(self, client: Client, message: Publish, wants_echo: bool, terms: Terms | None = None) -> tuple[int, bool]:
         """Pass on a permitted message. Returns the number of subscribers or INVALID_SUBJECT, and whether a sink replies."""
-        if terms is None or terms.deliver is None:
-            count = self._core.publish(
-                message.subject, message.reply, message.header, message.payload, None if wants_echo else client
-            )
-        else:
-            count = bool(terms.deliver(message))
+        exclude = None if wants_echo else client
+        count = self._core.publish(message.subject, message.reply, message.header, message.payload, exclude)
         has_reply = False
         if terms is None:
             for sink in self.sinks:

@@ -15,7 +15,7 @@ a message.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, Protocol, runtime_checkable
@@ -199,30 +199,6 @@ class Sublist:
         plain, queues, _ = self._walk(subject)
         groups = [tuple(filter(is_wanted, members)) for members in queues.values()]
         return Match(tuple(filter(is_wanted, plain)), tuple(filter(None, groups)))
-
-    def overlapping(self, patterns: Iterable[bytes]) -> list[Subscription]:
-        """The plain subscriptions that have a subject in common with one of the patterns. They can occur several times."""
-        found: list[Subscription] = []
-        stack = [(self._root, [tuple(pattern.split(b".")) for pattern in patterns])]
-        while stack:
-            node, tails = stack.pop()
-            if () in tails:
-                found += node.plain or ()
-            children = node.children or {}
-            by_token: dict[bytes, list[tuple[bytes, ...]]] = {}
-            for tail in filter(None, tails) if children else ():
-                by_token.setdefault(tail[0], []).append(tail[1:])
-            if b">" in by_token:
-                stack += [(child, [(), (b">",)]) for child in children.values()]
-                continue
-            if by_token and b">" in children:
-                found += children[b">"].plain or ()
-            for token, rests in by_token.items():
-                if token == b"*":
-                    stack += [(child, rests) for child in children.values()]
-                else:
-                    stack += [(children[each], rests) for each in (token, b"*") if each in children]
-        return found
 
     def _walk(self, subject: bytes) -> tuple[list[Subscription], dict[bytes, list[Subscription]], bool]:
         """The plain subscriptions, the queue groups, and whether they do not depend on the last token."""

@@ -119,6 +119,7 @@ OF_SERVERS: Final[Holdings] = {"CoreRouter": "sublist", "ClusterRouter": "sublis
 # The places of what is stored, or kept for a while. Each partition returns its part when it closes, so any rest is a leak.
 OF_PARTITIONS: Final[Holdings] = {
     "StreamHost": "consumer_places consumer_items batch_bytes schedule_places",
+    "Directory": "_watchers",
     "Histories": "memory",
     "LiveOutputs": "memory _entries",
     "SessionHost": "filter_bytes",
