@@ -9,7 +9,9 @@ from functools import partial
 
 import pytest
 
+from broker_node.protocols.jetstream.consumers.changes import FEW_CONSUMERS
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
+from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.mailbox.unreliable import OneBroker
 from tests.protocols.jetstream.clients import JsClient, Message
 from tests.protocols.jetstream.consuming import SECOND, ack, create, info, make_stream, numbers, stored, take
@@ -36,6 +38,8 @@ class Model:
         for name, subjects in FILTERS.items():
             filters = [f"s.{each}" for each in subjects]
             create(self.js, name, filter_subjects=filters, ack_wait=ACK_WAIT_S * SECOND, max_ack_pending=MAX_ACK_PENDING)
+        for number in range(0 if seed % 2 else FEW_CONSUMERS):  # with these, the consumers get the changes in rounds
+            create(self.js, f"idle{number}", filter_subject=f"s.*.{number}")
 
     def publish(self) -> None:
         subject = self.random.choice("abcd")
@@ -123,7 +127,9 @@ class Model:
         steps = {self.publish: 30, self.pull: 20, self.answer: 25, self.wait: 6, self.delete: 4, **dict.fromkeys(others, 2)}
         steps |= {partial(self.fail, restart): 1, partial(self.fail_during_a_delivery, restart): 1}
         for step in self.random.choices(list(steps), list(steps.values()), k=300):
-            step()
+            with WorkCounter(self.js.broker.loop) as work:
+                step()
+            assert work.most <= TURN_CALLS_MAX
             self.check()
 
 

@@ -16,6 +16,7 @@ from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.resumption import is_undone
 from broker_node.protocols.jetstream.streams.errors import bad_request
 from broker_node.protocols.jetstream.streams.streams import Streams
+from mq9.json_depth import shallow
 from mq9.nats.frames import Publish
 
 _NUMBERS: Final = 5  # deliveries, stream sequence, consumer sequence, time, pending
@@ -57,7 +58,7 @@ def on_ack(request: Request, call: Call) -> None:
     if not request.reply_to:
         return
     if payload.startswith(b"+NXT") and isinstance(consumer.sender, Pull):
-        consumer.sender.add(request.reply_to, payload[4:])
+        consumer.sender.add(request.reply_to, payload[4:], request.account.name, request.author)
         request.end()
     else:
         consumer.save(lambda failure: request.finish(failure, b""))
@@ -106,6 +107,6 @@ def _delay_s(text: bytes) -> float:
     if not text.startswith(b"{"):
         return sum(float(number) * _UNITS_S[unit] for number, unit in _DURATION_PART.findall(text[:_DURATION_BYTES_MAX]))
     try:
-        return min(max(msgspec.json.decode(text, type=_Nak).delay, 0), 1 << 63) / SECOND_NS
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return min(max(msgspec.json.decode(shallow(text), type=_Nak).delay, 0), 1 << 63) / SECOND_NS
+    except (msgspec.DecodeError, UnicodeDecodeError):
         return 0.0

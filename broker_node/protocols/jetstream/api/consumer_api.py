@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final, Literal
 
 import msgspec
@@ -11,8 +12,10 @@ import msgspec
 from broker_node.commands.request import Request
 from broker_node.protocols.jetstream.api.acks import on_ack
 from broker_node.protocols.jetstream.api.calls import Call, respond
+from broker_node.protocols.jetstream.api.stream_gets import run_scan
 from broker_node.protocols.jetstream.consumers.consumer import Consumer
 from broker_node.protocols.jetstream.consumers.consumer_config import (
+    ConsumerConfig,
     Count,
     Rule,
     check_config,
@@ -23,15 +26,18 @@ from broker_node.protocols.jetstream.consumers.consumer_config import (
 from broker_node.protocols.jetstream.consumers.consumers import Consumers
 from broker_node.protocols.jetstream.consumers.pull import Pull, status
 from broker_node.protocols.jetstream.consumers.push import Push
+from broker_node.protocols.jetstream.consumers.turns import Steps, advance, as_scan
 from broker_node.protocols.jetstream.streams.config import decoded
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
+from mq9.limits import CONSUMER_WAITING_MAX
 
 _NAMES_PAGE: Final = 1024  # as in nats-server
 _LIST_PAGE: Final = 256
 _PAGE_BYTES: Final = 512 * 1024  # of configurations, so that a page fits into one message
+_INFO_ROWS: Final = 10  # to describe a consumer takes as long as to read so many rows
 _NO_TIME: Final = "0001-01-01T00:00:00Z"
 
 
@@ -72,6 +78,47 @@ def _consumers(request: Request, call: Call) -> Consumers:
     return request.partition.parts[Streams].find(call.stream).consumers
 
 
+def _run(request: Request, consumers: Consumers, steps: Steps, then: Callable[[], None]) -> None:
+    """Run the steps, at once if they are few, and call `then` directly after the last one."""
+
+    def rest(last: Callable[[], None]) -> Steps:
+        yield from as_scan(steps)
+        last()
+
+    if advance(steps):
+        audit = request.partition.audit
+        run_scan(request, consumers.stream, rest(then if audit is None else audit.bind(then)))
+    else:
+        then()
+
+
+def _when_current(request: Request, consumers: Consumers, then: Callable[[], None]) -> None:
+    """Call `then` when the consumers count all messages that were stored before the request."""
+
+    def on_current() -> None:
+        try:
+            if consumers.stream.is_closed:
+                raise consumers.stream.closed_error()
+            then()
+        except Mq9Error as failure:
+            request.fail(failure)
+
+    if consumers.changes.waiting >= CONSUMER_WAITING_MAX:
+        then()  # its numbers are those of the last round
+    else:
+        consumers.changes.then(on_current)
+
+
+def _info(consumer: Consumer) -> dict[str, Any]:
+    """With the fields that name users, which the monitoring port does not show."""
+    info = consumer.info()
+    if consumer.partition.mailboxes.access.has_grants():
+        consumer.sender.check_rights()
+        fields = {"created_by": consumer.head.account, "stopped": next(iter(consumer.stopped.values()), "")}
+        info |= {name: value for name, value in fields.items() if value}
+    return info
+
+
 def _respond_with_info(request: Request, consumer: Consumer, failure: Mq9Error | None = None, **more: int) -> None:
     """Reply when the number of pending messages is known."""
 
@@ -80,7 +127,7 @@ def _respond_with_info(request: Request, consumer: Consumer, failure: Mq9Error |
             if failure is not None:
                 raise failure
             request.partition.check_open()
-            respond(request, consumer.owner.find(consumer.name).info() | more)
+            respond(request, _info(consumer.owner.find(consumer.name)) | more)
         except Mq9Error as raised:
             request.fail(raised)
 
@@ -100,24 +147,29 @@ def on_create(request: Request, call: Call) -> None:
     consumers = _consumers(request, call)
     limits = consumers.stream.config.consumer_limits
     config = parse_config(body.config, limits, is_pedantic=bool(body.pedantic))
-    known = consumers.by_name.get(call.consumer)
+    known = consumers.get(call.consumer)
     if known is not None and known.config.durable_name and not config.durable_name and body.action != "create":
         config = parse_config(body.config | {"durable_name": known.name}, limits)  # it stays durable
     enforce(_subject_rules(call, config.durable_name, config.filter_subject, has_filters=bool(config.filter_subjects)))
     config.name = call.consumer or config.name or secrets.token_hex(6)
     check_config(config, limits)
-    existing = consumers.by_name.get(config.name)
+    _run(request, consumers, consumers.check(config), partial(_create_or_update, request, consumers, config, body))
+
+
+def _create_or_update(request: Request, consumers: Consumers, config: ConsumerConfig, body: _Create) -> None:
+    existing, account = consumers.get(config.name), request.account.name
     if existing is None:
         if body.action == "update":
             raise JetStreamError(400, 10149, "consumer does not exist")
         created: Consumer = consumers.create(
-            config, request.client.account.name, lambda failure: _respond_with_info(request, created, failure), request.reply_to
+            config, account, request.author, lambda failure: _respond_with_info(request, created, failure), request.reply_to
         )
         return
     config.pause_until = existing.config.pause_until  # only CONSUMER.PAUSE changes it
     if body.action == "create" and config != existing.config:
         raise JetStreamError(400, 10148, "consumer already exists")
-    consumers.update(existing, config, lambda failure: _respond_with_info(request, existing, failure))
+    author = consumers.next_author(existing, config, request.author)
+    consumers.update(existing, config, author, lambda failure: _respond_with_info(request, existing, failure))
 
 
 def _subject_rules(call: Call, durable: str, filter_subject: str, *, has_filters: bool) -> Iterator[Rule]:
@@ -131,7 +183,8 @@ def _subject_rules(call: Call, durable: str, filter_subject: str, *, has_filters
 
 def on_info(request: Request, call: Call) -> None:
     """The configuration and the state."""
-    _respond_with_info(request, _consumers(request, call).find(call.consumer))
+    consumers = _consumers(request, call)
+    _when_current(request, consumers, partial(_respond_with_info, request, consumers.find(call.consumer)))
 
 
 def on_delete(request: Request, call: Call) -> None:
@@ -147,6 +200,7 @@ def on_pause(request: Request, call: Call) -> None:
     until = decoded(request.payload, _Pause).pause_until or ""
     consumers = _consumers(request, call)
     consumer = consumers.find(call.consumer)
+    consumers.check_control(consumer, request.author)
 
     def done(failure: Mq9Error | None) -> None:
         if failure is not None:
@@ -156,13 +210,15 @@ def on_pause(request: Request, call: Call) -> None:
             consumer.advise("ADVISORY.CONSUMER.PAUSE", "advisory.v1.consumer_pause", **body | {"paused": consumer.pause_s() > 0})
             respond(request, body | consumer.pause_info())
 
-    consumers.update(consumer, msgspec.structs.replace(consumer.config, pause_until=until if parse_time_ms(until) else ""), done)
+    config = msgspec.structs.replace(consumer.config, pause_until=until if parse_time_ms(until) else "")
+    consumers.update(consumer, config, consumer.head.author, done)
 
 
 def on_reset(request: Request, call: Call) -> None:
     """Begin again at a sequence; by default at the first message that is not acknowledged."""
     seq, consumers = decoded(request.payload, _Reset).seq, _consumers(request, call)
     old = consumers.find(call.consumer)
+    consumers.check_control(old, request.author)
     config = old.config
     if seq:
         is_early = config.opt_start_time and consumers.stream.first_seq <= consumers.start_after(config) >= seq
@@ -190,30 +246,38 @@ def on_unpin(request: Request, call: Call) -> None:
 
 def on_names(request: Request, call: Call) -> None:
     """One page of names."""
-    offset, names = decoded(request.payload, _Page).offset or 0, sorted(_consumers(request, call).by_name)
+    offset, names = decoded(request.payload, _Page).offset or 0, _consumers(request, call).names()
     page = names[offset : offset + _NAMES_PAGE]
     respond(request, {"total": len(names), "offset": min(offset, len(names)), "limit": _NAMES_PAGE, "consumers": page})
 
 
 def on_list(request: Request, call: Call) -> None:
     """One page of consumers, each as in CONSUMER.INFO."""
-    offset, by_name = decoded(request.payload, _Page).offset or 0, _consumers(request, call).by_name
+    offset, consumers = decoded(request.payload, _Page).offset or 0, _consumers(request, call)
+    body: dict[str, Any] = {}
+    _when_current(
+        request, consumers, lambda: _run(request, consumers, _list(consumers, offset, body), partial(respond, request, body))
+    )
+
+
+def _list(consumers: Consumers, offset: int, body: dict[str, Any]) -> Steps:
     page: list[dict[str, Any]] = []
-    size, limit = 0, _LIST_PAGE
-    for name in sorted(by_name)[offset : offset + _LIST_PAGE]:
-        size += len(by_name[name].head.config)
+    body.update(total=len(consumers), offset=min(offset, len(consumers)), limit=_LIST_PAGE, consumers=page)
+    size = 0
+    for consumer in filter(None, map(consumers.get, consumers.names()[offset : offset + _LIST_PAGE])):
+        size += len(consumer.head.config)
         if size > _PAGE_BYTES:
-            limit = len(page)
-            break
-        page.append(by_name[name].info())
-    respond(request, {"total": len(by_name), "offset": min(offset, len(by_name)), "limit": limit, "consumers": page})
+            body["limit"] = len(page)
+            return
+        page.append(_info(consumer))
+        yield _INFO_ROWS + consumer.sender.waiting
 
 
 def on_next(request: Request, call: Call) -> None:
     """Ask a pull consumer for messages. They, and every status, go to the subscriptions to the reply subject."""
     sender, to = _consumers(request, call).find(call.consumer).sender, request.reply_to
     if to and isinstance(sender, Pull):
-        sender.add(to, request.payload)
+        sender.add(to, request.payload, request.account.name, request.author)
     elif to:
         request.partition.parts[StreamHost].outlet.send(to, to, b"", status("409 Consumer is push based"), b"")
 

@@ -21,7 +21,7 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.pubsub.interest import CONGESTED_RETRY_S, Interest, RemoteSub
 from broker_node.cluster.routing.envelopes import ROW_BYTES, Reply
 from broker_node.cluster.view import PeerLink
-from broker_node.protocols.jetstream.consumers.outlet import Outgoing, Outlet
+from broker_node.protocols.jetstream.consumers.outlet import Outgoing, Outlet, awaited
 from broker_node.pubsub.sublist import NO_MATCH
 from mq9.limits import REMOTE_DELIVERY_BYTES_MAX
 
@@ -78,8 +78,7 @@ class RemoteDeliveries:
         return sum(sub.count for members in self._match(to)[1] if members[0].queue == queue for sub in members)
 
     def is_ready(self, to: bytes) -> bool:
-        plain, queues = self._match(to)
-        groups = [*[[sub] for sub in plain if sub.subject == to], *queues] or [plain]  # as in `Outlet.is_ready_here`
+        groups = awaited(to, *self._match(to))
         return all(any(self._has_room(sub, to) for sub in members) for members in groups if members)
 
     def _has_room(self, sub: RemoteSub, to: bytes) -> bool:

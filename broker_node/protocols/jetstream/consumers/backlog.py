@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Final
 
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
+from broker_node.protocols.jetstream.consumers.turns import Steps
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, subject_key, tier_range
@@ -14,9 +15,8 @@ from mq9.protocol.priority import NORMAL
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
 
-Steps = Generator[int, None, None]  # yields the number of rows that it has read
-
-_STEP_ROWS: Final = 1000
+_STEP_ROWS: Final = 500
+_KEYS_PER_MESSAGE: Final = 2  # rows of the index that take as long to read as one message
 _FEW_MESSAGES: Final = 200  # to read so many takes less time than a search in a large index
 _SEQ_BYTES: Final = 8
 _SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
@@ -33,15 +33,23 @@ def fill_all(backlog: Sequences, stream: Stream, wanted: Filter, after: int) -> 
         for keys in _keys(stream, Table.MESSAGE, *tier_range(stream.mailbox.id, NORMAL, after, last)):
             backlog.add_all(map(_seq_in, keys))
             yield len(keys)
-    elif last - after <= _FEW_MESSAGES:
+    elif last - after <= _FEW_MESSAGES or not (yield from _fill_from_index(backlog, stream, wanted, after, last)):
         while after < last:
-            found, after = stream.read_after(after, wanted, _FEW_MESSAGES)
+            found, position = stream.read_after(after, wanted, _FEW_MESSAGES)
             backlog.add_all(seq for seq, _ in found)
-            yield _FEW_MESSAGES
-    else:
-        for keys in _index_keys(stream, wanted):
-            backlog.add_all(seq for key in keys if after < (seq := _seq_in(key)) <= last and wanted.matches(_subject_in(key)))
-            yield len(keys)
+            yield min(position - after, _FEW_MESSAGES)
+            after = position
+
+
+def _fill_from_index(backlog: Sequences, stream: Stream, wanted: Filter, after: int, last: int) -> Generator[int, None, bool]:
+    """The index also has all earlier messages. The result is False as soon as reading the messages would have been faster."""
+    rows_left = _KEYS_PER_MESSAGE * (last - after)
+    for keys in _index_keys(stream, wanted):
+        backlog.add_all(seq for key in keys if after < (seq := _seq_in(key)) <= last and wanted.matches(_subject_in(key)))
+        yield len(keys)
+        if (rows_left := rows_left - len(keys)) < 0:
+            return False
+    return True
 
 
 def fill_last(backlog: Sequences, stream: Stream, wanted: Filter, between: tuple[int, int], *, per_subject: bool) -> Steps:

@@ -6,19 +6,22 @@ push.py and pull.py decide where a message goes. All work that no request causes
 from __future__ import annotations
 
 import logging
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
 from broker_node.mailbox.mailboxes import Done
-from broker_node.protocols.jetstream.consumers.backlog import Steps, fill_all, fill_last
+from broker_node.protocols.jetstream.consumers.backlog import fill_all, fill_last
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, ConsumerConfig, parse_time_ms
 from broker_node.protocols.jetstream.consumers.consumer_store import Head
 from broker_node.protocols.jetstream.consumers.delivery_runs import deliver_run
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.push import Push
+from broker_node.protocols.jetstream.consumers.rights import Permit
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
+from broker_node.protocols.jetstream.consumers.turns import STEP_S, Steps, finish, finish_later
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from broker_node.protocols.jetstream.streams.advisories import advise
 from broker_node.protocols.jetstream.streams.subjects import Filter
@@ -34,7 +37,9 @@ log = logging.getLogger("mq9.jetstream")
 
 _STEP_MESSAGES: Final = 256
 _STEP_BYTES: Final = 1024 * 1024
-_STEP_DEADLINES: Final = 1000
+_STEP_DEADLINES: Final = 256
+_STEP_ACKS: Final = 1024  # more than the default of `max_ack_pending`
+_REPLY_ROWS: Final = 20
 _RETRY_S: Final = 1.0  # after a failure of the store, or while the broker has too many scans or unacknowledged messages
 _WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
 
@@ -54,6 +59,7 @@ class Consumer:
         self.backlog = Sequences()
         self.is_filled = False
         self.is_closed = False
+        self.stopped: dict[Permit, str] = {}  # the deliveries that lack a right, with the reasons
         self.active_s = self.now_s()  # when a client last used the consumer
         self.sender: Push | Pull = Push(self) if config.deliver_subject else Pull(self)
         self._ack_subject = f"$JS.ACK.{self.stream.name}.{self.name}.".encode().replace(b"%", b"%%") + b"%d.%d.%d.%d.%d"
@@ -62,13 +68,18 @@ class Consumer:
         self.has_rows = is_loaded or config.is_stored or may_move  # the next leader continues every consumer
         self._pause_ms = parse_time_ms(config.pause_until)
         self._fill_s = inf  # when to start the search for the backlog
+        self._searched_seq = 0  # the search finds the messages up to this sequence
+        self._is_awake = False  # it waits for its turn
+        self._awaits_removal = False  # of its next message, which the stream does not have any more
         self._waiting: list[Done] = []  # for the complete backlog
         self._delivered_ms = self._acked_ms = 0
+        self._acked_seq = 0  # with `ack_policy: all`: the messages up to this one are being finished in turns
+        self._unconfirmed: list[Done] = []  # they wait for that
         self._items = 0  # as counted by the owner
         self._save_s = inf
         self._timer: Timer | None = None
         self._timer_s = inf
-        self._refill()
+        self.refill()
 
     def configure(self, config: ConsumerConfig, head: Head) -> None:
         """Use a configuration that the rules for updates permit."""
@@ -77,28 +88,35 @@ class Consumer:
         old, self.config, self.head = self.config, config, head
         self._pause_ms = parse_time_ms(config.pause_until)
         if config.deliver_subject != old.deliver_subject:
-            self.sender.close(is_deleted=False)
+            finish(self.partition, self.sender.close(is_deleted=False))
             self.sender = Push(self)
+        elif isinstance(self.sender, Push):
+            self.sender.use_author()
         if config.filters != old.filters:
             self.filter = Filter(config.filters)
-            self._refill()
+            self.refill()
         self.active_s = self.now_s()
         self.wake()
 
-    def close(self, *, is_deleted: bool) -> None:
+    def close(self, *, is_deleted: bool) -> Steps:
         """End all work, and tell the clients that wait."""
         self.is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        self.sender.close(is_deleted=is_deleted)
+        self.owner.unfilled.discard(self)
         self.owner.items.add(self.head.account, -self._items)
-        self._end_waiting(None)
+        yield from self.sender.close(is_deleted=is_deleted)
+        yield from self._end_waiting(None)
 
     # --- The backlog ----------------------------------------------------------------------------------------------
 
-    def _refill(self) -> None:
-        self.backlog, self.is_filled, self._fill_s = Sequences(), False, 0.0
-        self.wake()
+    def refill(self) -> None:
+        """Search the backlog again."""
+        if not self.is_closed:
+            self.backlog, self.is_filled, self._fill_s = Sequences(), False, 0.0
+            self._searched_seq = self.stream.last_seq
+            self.owner.unfilled.add(self)
+            self.wake()
 
     def _start_filling(self) -> None:
         """The search takes turns with the scans of other users. It belongs to no connection."""
@@ -109,7 +127,7 @@ class Consumer:
                 self._fill_s = self.now_s() + _RETRY_S
                 self._run_at(self._fill_s)
             if isinstance(failure, StorageError):
-                self._end_waiting(failure)
+                finish(self.partition, self._end_waiting(failure))
 
         self.partition.mailboxes.scans.run(-1 - self.head.number, self._fill(backlog), on_failed, self.head.account)
 
@@ -119,9 +137,9 @@ class Consumer:
             yield rows
         mailbox = self.stream.mailbox
         if mailbox.staged_ops and not self.is_closed:  # the index may lack a message whose successor is not reported yet
-            mailbox.backend.commit.then(self._on_filled, backlog)
+            mailbox.backend.commit.then(self._on_searched, backlog)
         else:
-            self._on_filled(None, backlog)
+            self._on_searched(None, backlog)
 
     def _fill_steps(self) -> Steps:
         after, last, policy = self.unacked.after, self.head.last_seq, self.config.deliver_policy
@@ -130,15 +148,19 @@ class Consumer:
             after = last
         yield from fill_all(self.backlog, self.stream, self.filter, after)
 
-    def _on_filled(self, _: Mq9Error | None, backlog: Sequences) -> None:
+    def _on_searched(self, _: Mq9Error | None, backlog: Sequences) -> None:
+        self.owner.changes.then(partial(self._on_filled, backlog))
+
+    def _on_filled(self, backlog: Sequences) -> None:
         if self.is_closed or backlog is not self.backlog:
             return
         self.is_filled = True
+        self.owner.unfilled.discard(self)
         self.active_s = self.now_s()
         if self.config.deliver_policy in ("last", "last_per_subject") and not self.unacked.consumer_seq:
-            self.unacked.after = backlog.first() - 1 if backlog.count else self.stream.last_seq
-        self._end_waiting(None)
-        self.owner.clean_soon()
+            self.unacked.after = backlog.first() - 1 if backlog.count else self.owner.changes.last_seq
+        finish(self.partition, self._end_waiting(None))
+        self.owner.cleaner.run_soon()
         self.wake()
 
     def when_filled(self, done: Done) -> None:
@@ -150,17 +172,29 @@ class Consumer:
         else:
             self._waiting.append(done)
 
-    def _end_waiting(self, failure: Mq9Error | None) -> None:
+    def _end_waiting(self, failure: Mq9Error | None) -> Steps:
         waiting, self._waiting = self._waiting, []
         for done in waiting:
             done(failure)
+            yield _REPLY_ROWS
 
-    def on_stored(self, first: int, last: int) -> None:
-        """The stream has these new messages, which match the filter."""
-        self.backlog.add_range(max(first, self.unacked.after + 1), last)
+    def follow(self, added: Sequences, removed: Sequences) -> Steps:
+        """Apply the changes of a round."""
+        unacked = self.unacked
+        self.backlog.update(added, max(unacked.after, self._searched_seq))
+        self.backlog.subtract(removed)
+        self.on_stored()
+        yield 1 + added.blocks + removed.blocks
+        for seq in removed if removed.count <= len(unacked) else [*unacked.open, *unacked.exhausted]:
+            if seq in removed:
+                self.on_removed(seq)
+            yield 1
+
+    def on_stored(self) -> None:
+        """The backlog has new messages."""
         if not self.sender.is_wanted:
             self._count_items()
-        elif self._timer_s:
+        elif not self._is_awake:
             self.wake()
 
     def on_removed(self, seq: int) -> None:
@@ -171,18 +205,28 @@ class Consumer:
             self._save_soon()
             self.wake()
 
-    def needs(self, seq: int) -> bool:
-        """Whether the message must stay in the stream for this consumer."""
-        return seq in self.backlog or seq in self.unacked
+    def _on_missing(self, seq: int) -> None:
+        self._awaits_removal = False
+        self.on_removed(seq)
+        self.wake()
+
+    def needed(self, seqs: set[int]) -> set[int]:
+        """Those of the messages that must stay in the stream for this consumer."""
+        found = self.unacked.open.keys() & seqs | self.unacked.exhausted.keys() & seqs
+        return found | {seq for seq in seqs if seq in self.backlog} if self.backlog.count else found
 
     # --- Steps ----------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
         """Something has changed: run a step soon."""
-        self._run_at(0.0)
+        if not self._is_awake and not self.is_closed:
+            self._is_awake = True
+            self.owner.turns.add(self)
 
     def _run_at(self, time_s: float) -> None:
-        if time_s >= self._timer_s or self.is_closed:
+        if not time_s:
+            self.wake()
+        if self._is_awake or time_s >= self._timer_s or self.is_closed:
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -190,9 +234,14 @@ class Consumer:
         self._timer_s = min(time_s, now_s + _WAIT_S_MAX)
         self._timer = self.partition.timers.at(max(self._timer_s, now_s), self._on_timer)
 
-    def _on_timer(self) -> int:
+    def _on_timer(self) -> None:
         self._timer, self._timer_s = None, inf
-        return self.run()
+        self.wake()
+
+    def on_turn(self) -> int:
+        """Follows `wake`. Returns the amount of work."""
+        self._is_awake = False
+        return 0 if self.is_closed else self.run()
 
     def run(self) -> int:
         """Do one step of everything that is due, and set the timer. Returns the amount of work."""
@@ -215,7 +264,7 @@ class Consumer:
         self.sender.begin()
         pause_s = self.pause_s()
         next_s = now_s + pause_s if pause_s else inf
-        if self.is_filled and not pause_s:
+        if self.is_filled and not pause_s and not self._awaits_removal:
             sent = self.unacked.consumer_seq
             next_s = self._deliver(now_s)
             if sent := self.unacked.consumer_seq - sent:
@@ -238,7 +287,7 @@ class Consumer:
         return work
 
     def _count_items(self) -> None:
-        items = len(self.unacked) + self.backlog.blocks + self.sender.waiting
+        items = len(self.unacked) + self.backlog.blocks
         if items != self._items and not self.is_closed:
             self.owner.items.add(self.head.account, items - self._items)
             self._items = items
@@ -257,8 +306,8 @@ class Consumer:
         is_crowded = self._has_acks and not self.owner.items.has_room(self.head.account, _STEP_MESSAGES)
         room = min(_STEP_MESSAGES, (1 if is_crowded else limit) - len(unacked.open))
         count, size = deliver_run(self, self._ack_subject, room, _STEP_BYTES, now_s)
-        for _ in range(_STEP_MESSAGES - count):
-            if size >= _STEP_BYTES:
+        for step in range(_STEP_MESSAGES - count):
+            if size >= _STEP_BYTES or (step and self.now_s() >= now_s + STEP_S):
                 break
             if unacked.due.count:
                 seq = unacked.due.first()
@@ -269,11 +318,12 @@ class Consumer:
             if not sender.is_ready(now_s):
                 return inf
             message = self.stream.read(seq)
-            if message is None:  # it is damaged
-                self.on_removed(seq)
-            else:
-                size += len(message.header) + len(message.payload)
-                self._send(seq, message, now_s)
+            if message is None:  # it is damaged, or removed. Then its successor must be in the backlog first
+                self._awaits_removal = True
+                self.owner.changes.then(partial(self._on_missing, seq))
+                return inf
+            size += len(message.header) + len(message.payload)
+            self._send(seq, message, now_s)
         return 0.0
 
     def _send(self, seq: int, message: StoredMessage, now_s: float) -> None:
@@ -295,7 +345,7 @@ class Consumer:
         if self._has_acks:
             unacked.on_delivered(seq, now_s + self.config.ack_wait_s(deliveries))
         elif self.owner.removes_acked:
-            self.owner.release_soon(seq)
+            self.owner.cleaner.release_soon((seq,))
 
     @property
     def is_blocked(self) -> bool:
@@ -317,12 +367,39 @@ class Consumer:
 
     def acknowledge_all(self, seqs: list[int]) -> None:
         """`acknowledge` for several messages."""
-        finished = self.unacked.finish_all(self.unacked.up_to(max(seqs)) if self.config.ack_policy == "all" else seqs)
+        if self.config.ack_policy != "all":
+            self._finish(seqs)
+        elif self._acked_seq:
+            self._acked_seq = max(self._acked_seq, *seqs)
+        else:
+            self._finish(first := self.unacked.up_to(max(seqs), _STEP_ACKS))
+            if len(first) == _STEP_ACKS:
+                self._acked_seq = max(seqs)
+                finish_later(self.partition, self._finish_rest())
+
+    def _finish_rest(self) -> Steps:
+        try:
+            while not self.is_closed and (seqs := self.unacked.up_to(self._acked_seq, _STEP_ACKS)):
+                self._finish(seqs)
+                self.save()
+                self.wake()
+                yield len(seqs)
+        finally:
+            waiting, self._unconfirmed, self._acked_seq = self._unconfirmed, [], 0
+        for done in waiting:
+            if self.is_closed:
+                done(self.stream.closed_error())
+            else:
+                self.save(done)
+            yield _REPLY_ROWS
+
+    def _finish(self, seqs: list[int]) -> None:
+        finished = self.unacked.finish_all(seqs)
         self._acked_ms = self.partition.clock.wall_ms()
         if finished and self.owner.removes_acked:
             with self.owner.store.commit.atomic():
                 self.save()
-                self.owner.release(finished)
+                self.owner.cleaner.release(finished)
         elif finished:
             self._save_soon()
         if self.backlog.count and self.sender.is_wanted:
@@ -359,6 +436,9 @@ class Consumer:
 
     def save(self, done: Done | None = None) -> None:
         """Stage the position and the changed rows. `done` runs when they are durable, with all earlier changes."""
+        if self._acked_seq and done is not None:
+            self._unconfirmed.append(done)
+            return
         store, unacked = self.owner.store, self.unacked
         if self.has_rows:
             store.stage_state(self.head.number, unacked)

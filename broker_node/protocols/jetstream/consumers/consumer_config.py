@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
-from itertools import permutations
 from string import ascii_letters, digits
 from typing import Annotated, Any, Final, Literal
 
@@ -12,7 +11,7 @@ import msgspec
 
 from broker_node.protocols.jetstream.streams.config import typed
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, invalid_json
-from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid, matches
+from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_literal, is_valid
 from mq9.limits import CONSUMER_CONFIG_BYTES_MAX, CONSUMER_FILTERS_MAX
 
 Number = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
@@ -26,7 +25,7 @@ _GROUP_MAX: Final = 16
 _IN_GROUPS: Final = frozenset(ascii_letters + digits + "-_/=")
 _NOT_IN_NAMES: Final = frozenset(".*> \t\r\n\f\0")
 _NOT_NEGATIVE: Final = ("max_waiting", "max_batch", "max_expires", "max_bytes", "idle_heartbeat", "inactive_threshold")
-_STREAM_LIMITS: Final = {"max_ack_pending": 10121, "inactive_threshold": 10153}  # with their error codes
+STREAM_LIMITS: Final = {"max_ack_pending": 10121, "inactive_threshold": 10153}  # with their error codes
 _FIXED: Final = {
     "deliver_policy": "deliver policy",
     "mem_storage": "storage type",
@@ -81,6 +80,11 @@ class ConsumerConfig(msgspec.Struct, omit_defaults=True):
     def filters(self) -> list[bytes]:
         """Empty: all subjects."""
         return [each.encode() for each in ((self.filter_subject,) if self.filter_subject else self.filter_subjects)]
+
+    @property
+    def filter_tokens(self) -> int:
+        """A measure of the memory and the work that the filters take."""
+        return sum(each.count(b".") + 1 for each in self.filters)
 
     @property
     def start_ms(self) -> int:
@@ -150,7 +154,7 @@ def _corrections(config: ConsumerConfig, stream_limits: dict[str, int]) -> Itera
     for name in (*_NOT_NEGATIVE, "priority_timeout"):
         yield getattr(config, name) < 0, f"{name} must not be negative"
     yield config.backoff and config.ack_wait != config.backoff[0], "first backoff value has to equal ack_wait"
-    for name in _STREAM_LIMITS:
+    for name in STREAM_LIMITS:
         yield stream_limits.get(name, 0) > 0 == getattr(config, name), f"{name} must be set if it's configured in stream limits"
 
 
@@ -173,7 +177,7 @@ def check_config(config: ConsumerConfig, stream_limits: dict[str, int]) -> None:
 
 def limit_rules(config: ConsumerConfig, stream_limits: dict[str, int]) -> Iterator[Rule]:
     """The rules of the field `consumer_limits` of a stream."""
-    for name, err_code in _STREAM_LIMITS.items():
+    for name, err_code in STREAM_LIMITS.items():
         limit = stream_limits.get(name, 0)
         yield 0 < limit < getattr(config, name), err_code, f"consumer {name.replace('_', ' ')} exceeds system limit of {limit}"
 
@@ -234,7 +238,8 @@ def _filter_rules(config: ConsumerConfig) -> Iterator[Rule]:
     yield b"" in filters, 10139, "consumer filter in FilterSubjects cannot be empty"
     yield len(filters) > CONSUMER_FILTERS_MAX, 10012, f"a consumer can have {CONSUMER_FILTERS_MAX} filters"
     yield not all(map(is_valid, filters)), 10052, "invalid subject"
-    yield any(matches(*pair) for pair in permutations(filters, 2)), 10138, "consumer subject filters cannot overlap"
+    patterns = PatternSet(filters)
+    yield any(patterns.including(each).bit_count() > 1 for each in filters), 10138, "consumer subject filters cannot overlap"
 
 
 def _start_rules(config: ConsumerConfig) -> Iterator[Rule]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
 from enum import IntEnum
 from math import inf
 from typing import Final
@@ -14,6 +13,7 @@ from broker_node.mailbox.model import StorageBackend
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from broker_node.storage.interface import Table
 from broker_node.storage.records import seal, unseal
+from mq9.access.principal import Author
 from mq9.clock import Clock
 
 _KIND: Final = struct.Struct(">QB")
@@ -39,6 +39,7 @@ class Head(msgspec.Struct, array_like=True, frozen=True):
     created_ms: int
     last_seq: int  # of the stream at that time
     account: str = ""
+    author: Author | None = None  # a push consumer delivers with the rights of this user
 
 
 class ConsumerStore:
@@ -50,11 +51,19 @@ class ConsumerStore:
         self._id = mailbox_id
         self._clock = clock
 
-    def heads(self) -> Iterator[Head]:
+    def names(self) -> list[str]:
         """All stored consumers."""
         start, stop = _KIND.pack(self._id, _Kind.HEAD), _KIND.pack(self._id, _Kind.POSITION)
-        for key, value in self._store.scan(Table.CONSUMER, start, stop, _ALL):
-            yield msgspec.msgpack.decode(unseal(key, value), type=Head)
+        return [key[_KIND.size :].decode(errors="surrogateescape") for key in self._store.keys(Table.CONSUMER, start, stop, _ALL)]
+
+    def head(self, name: str) -> Head | None:
+        key = self._head_key(name)
+        row = self._store.get(Table.CONSUMER, key)
+        return None if row is None else msgspec.msgpack.decode(unseal(key, row), type=Head)
+
+    def _head_key(self, name: str) -> bytes:
+        """A damaged key keeps its bytes, so that the checksum shows the damage."""
+        return _KIND.pack(self._id, _Kind.HEAD) + name.encode(errors="surrogateescape")
 
     def numbers(self) -> list[int]:
         """The consumers that have a position. This row is the last one that a removed consumer loses."""
@@ -79,7 +88,7 @@ class ConsumerStore:
 
     def stage_head(self, name: str, head: Head | None) -> None:
         """None removes the consumer; `stage_cleanup` deletes its other rows after the commit."""
-        key = _KIND.pack(self._id, _Kind.HEAD) + name.encode()
+        key = self._head_key(name)
         if head is None:
             self.commit.batch.delete(Table.CONSUMER, key)
         else:

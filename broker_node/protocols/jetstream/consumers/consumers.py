@@ -1,32 +1,41 @@
-"""The consumers of one stream: creates, loads and removes them, and passes the changes of the stream to them.
-
-With the retentions `workqueue` and `interest`, it also removes the messages that no consumer needs any more.
-"""
+"""The consumers of one stream: creates, loads, changes and removes them."""
 
 from __future__ import annotations
 
 import logging
 import secrets
 from collections.abc import Callable, Iterator
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from broker_node.base.timers import Timer
+from broker_node.access.control import Need
 from broker_node.mailbox.mailboxes import Done, ignore_result
-from broker_node.protocols.jetstream.consumers.backlog import Steps, fill_all
+from broker_node.protocols.jetstream.consumers.changes import Changes
+from broker_node.protocols.jetstream.consumers.cleaner import Cleaner
 from broker_node.protocols.jetstream.consumers.consumer import Consumer
-from broker_node.protocols.jetstream.consumers.consumer_config import ConsumerConfig, Rule, enforce, limit_rules, update_rules
+from broker_node.protocols.jetstream.consumers.consumer_config import (
+    STREAM_LIMITS,
+    ConsumerConfig,
+    Rule,
+    enforce,
+    limit_rules,
+    update_rules,
+)
 from broker_node.protocols.jetstream.consumers.consumer_store import ConsumerStore, Head
+from broker_node.protocols.jetstream.consumers.filter_tree import FilterTree
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.resumption import resume_after
-from broker_node.protocols.jetstream.consumers.sequences import Sequences
+from broker_node.protocols.jetstream.consumers.rights import delivery_needs
+from broker_node.protocols.jetstream.consumers.turns import Steps, Turns, advance, finish
 from broker_node.protocols.jetstream.consumers.unacked import Unacked
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from broker_node.protocols.jetstream.streams.subjects import ALL, overlap
+from mq9.access.principal import Author
 from mq9.clock import stored_ms
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import STREAM_CONSUMERS_MAX
+from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
@@ -34,99 +43,158 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.jetstream")
 
 _ACTION: Final = "advisory.v1.consumer_action"
-_STEP: Final = 500  # messages or rows
-_RETRY_S: Final = 1.0  # after a failed commit
+_CONSUMER_ROWS: Final = 10  # to load or close a consumer takes as long as to read so many rows
 
 
 class Consumers:
-    """A listener of its stream."""
+    """A listener of its stream. The stored consumers are loaded in turns, or when a request names them."""
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self.store = ConsumerStore(stream.mailbox.backend, stream.mailbox.id, stream.partition.clock)
         self.items = stream.host.consumer_items
-        self.by_name: dict[str, Consumer] = {}
+        self.by_name: dict[str, Consumer] = {}  # those that are loaded
+        self.filtered = 0  # how many of them have a filter
+        self.unfilled: set[Consumer] = set()  # they are searching their backlog
+        self.tree = FilterTree()
+        self.changes = Changes(self)
+        self.cleaner = Cleaner(self)
+        parts = stream.partition.parts
+        self.turns = parts[Turns] if Turns in parts else parts.add(Turns(stream.partition))
         self._places = stream.host.consumer_places
-        self._unfiltered: dict[Consumer, None] = {}
-        self._by_start: dict[bytes, dict[Consumer, None]] = {}  # the others, by `Filter.starts`
+        self._places_here = Shares(STREAM_CONSUMERS_MAX)
+        self._unloaded: dict[str, None] = {}
+        self._headless: set[int] = set()  # the numbers with rows that no loaded consumer has claimed
         self._removing = 0  # consumers whose removal is not durable yet
-        self._removed: list[int] = []  # the numbers of removed consumers that still have rows
-        self._unneeded = Sequences()  # messages that may be removed if no consumer needs them
-        self._search: Steps | None = None  # for such messages
-        self._timer: Timer | None = None
-        self._is_cleaning = False  # a step waits for its commit
         self._is_damaged = False  # it is unknown which messages a consumer needs
-        self._is_closed = False
         stream.listeners.append(self)
-        self._load()
+        finish(stream.partition, self._open())
 
     def __len__(self) -> int:
-        return len(self.by_name)
+        return len(self.by_name) + len(self._unloaded)
+
+    def names(self) -> list[str]:
+        return sorted([*self.by_name, *self._unloaded])
+
+    def get(self, name: str) -> Consumer | None:
+        if name in self._unloaded:
+            del self._unloaded[name]
+            self._load(name)
+        return self.by_name.get(name)
 
     def find(self, name: str) -> Consumer:
         """Raises the error 10014."""
-        consumer = self.by_name.get(name)
+        consumer = self.by_name.get(name) or self.get(name)
         if consumer is None:
             raise JetStreamError(404, 10014, "consumer not found")
         return consumer
 
     def infos(self) -> list[dict[str, Any]]:
         """The bodies of CONSUMER.INFO for all consumers."""
-        return [self.by_name[name].info() for name in sorted(self.by_name)]
+        return [self.find(name).info() for name in self.names()]
 
-    def _load(self, only: str = "") -> None:
-        """Add all stored consumers, or one. A damaged record must not keep clients from other streams."""
+    def _open(self) -> Steps:
         try:
-            heads = list(self.store.heads())
-            if not only:
-                self._removed = list(set(self.store.numbers()) - {head.number for head in heads})
-            for head in heads:
-                config = msgspec.json.decode(head.config, type=ConsumerConfig)
-                if only in ("", config.name) and config.name not in self.by_name:
-                    self._add(Consumer(self, config, head, self.store.load(head.number), is_loaded=True))
+            self._unloaded, self._headless = dict.fromkeys(self.store.names()), set(self.store.numbers())
         except StorageError as failure:
-            log.error("damaged record of a consumer: %s; run `mq9 verify`", failure.text)  # noqa: TRY400  # not a bug
+            self._on_damaged(failure)
+        yield from self._load_rest()
+        if not self._is_damaged:
+            self.cleaner.numbers += self._headless
+        self.cleaner.search()
+
+    def _load_rest(self) -> Steps:
+        while self._unloaded:
+            name, _ = self._unloaded.popitem()
+            self._load(name)
+            if (consumer := self.by_name.get(name)) is not None:
+                yield _CONSUMER_ROWS + consumer.config.filter_tokens + len(consumer.unacked)
+
+    def _load(self, name: str) -> None:
+        try:
+            if (head := self.store.head(name)) is not None:
+                self._headless.discard(head.number)
+                config = msgspec.json.decode(head.config, type=ConsumerConfig)
+                self._add(Consumer(self, config, head, self.store.load(head.number), is_loaded=True))
+        except StorageError as failure:
+            self._on_damaged(failure)
+
+    def _on_damaged(self, failure: StorageError) -> None:
+        """A damaged record must not keep clients from other streams."""
+        if not self._is_damaged:
+            log.error("damaged record of a consumer: %s; run `mq9 verify`", failure.text)
             self._is_damaged = True
             self.stream.partition.on_damaged(failure)
-        self.search_unneeded()
 
     def _add(self, consumer: Consumer) -> None:
         self.by_name[consumer.name] = consumer
-        self._places.add(consumer.head.account)
-        if consumer.filter.is_all:
-            self._unfiltered[consumer] = None
-            return
-        for start in consumer.filter.starts():
-            self._by_start.setdefault(start, {})[consumer] = None
+        self.tree.add(consumer)
+        self._count(consumer, 1)
 
     def _discard(self, consumer: Consumer) -> None:
         del self.by_name[consumer.name]
-        self._places.add(consumer.head.account, -1)
-        if consumer.filter.is_all:
-            del self._unfiltered[consumer]
-            return
-        for start in consumer.filter.starts():
-            del self._by_start[start][consumer]
-            if not self._by_start[start]:
-                del self._by_start[start]
+        self.tree.remove(consumer)
+        self._count(consumer, -1)
+
+    def _count(self, consumer: Consumer, sign: int) -> None:
+        account = consumer.head.account
+        self._places.add(account, sign)
+        self._places_here.add(account, sign)
+        self.items.add(account, sign * consumer.config.filter_tokens)
+        self.filtered += sign * (not consumer.filter.is_all)
+
+    def _close(self, consumer: Consumer, *, is_deleted: bool) -> None:
+        self._discard(consumer)
+        finish(self.stream.partition, consumer.close(is_deleted=is_deleted))
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
-    def create(self, config: ConsumerConfig, account: str, done: Done, reply_to: bytes) -> Consumer:
+    def check(self, config: ConsumerConfig) -> Steps:
+        """Raise an error if the configuration does not fit the stream. `create` or `update` must follow the last step at once."""
+        yield from self._load_rest()
+        additions = -1
+        while additions != self.tree.additions:
+            additions = self.tree.additions
+            enforce(self._stream_rules(config))
+            for pattern in config.filters if self.stream.config.retention == "workqueue" else ():
+                for node in self.tree.overlapping(pattern):
+                    if node.consumers and any(other.name != config.name for other in node.consumers):
+                        raise JetStreamError(400, 10100, "filtered consumer not unique on workqueue stream")
+                    yield 1
+
+    def check_control(self, consumer: Consumer, author: Author | None) -> None:
+        """Raise FORBIDDEN if a pause or a reset would use rights of the author of a push consumer that this user lacks."""
+        if not self._may_manage(author) and (reason := self._refusal(consumer.config, author)):
+            raise error("FORBIDDEN", reason=reason)
+
+    def _may_manage(self, author: Author | None) -> bool:
+        return self.stream.partition.mailboxes.access.refusal(author, [Need("manage", self.stream.mailbox.address)]) is None
+
+    def _refusal(self, config: ConsumerConfig, author: Author | None) -> str:
+        """Why the user cannot be the author of this push consumer; empty if it can."""
+        needs = delivery_needs(self.stream.mailbox.address, config.deliver_subject.encode()) if config.deliver_subject else []
+        refusal = self.stream.partition.mailboxes.access.refusal(author, needs)
+        return "" if refusal is None else refusal.reason
+
+    def _has_place(self, account: str, author: Author | None) -> bool:
+        """A user who could raise `max_consumers` may have all of them."""
+        places, limit = self._places_here, self.stream.config.max_consumers
+        is_shared = limit > 0 and not self._may_manage(author)
+        places.limit = min(limit, STREAM_CONSUMERS_MAX) if is_shared else STREAM_CONSUMERS_MAX
+        return not 0 < limit <= len(self) and places.has_room(account) and self._places.has_room(account)
+
+    def create(self, config: ConsumerConfig, account: str, author: Author | None, done: Done, reply_to: bytes) -> Consumer:
         """Add a consumer with a new name. `done` runs when it is durable. `reply_to` is that of the request."""
         stream, clock = self.stream, self.stream.partition.clock
         if self._is_damaged:
             raise error("DATA_DAMAGED", reason="a record of a consumer of this stream cannot be read")
-        limit = min(stream.config.max_consumers, STREAM_CONSUMERS_MAX) if stream.config.max_consumers > 0 else None
-        has_room = self._places.has_room(account) and self.items.has_room(account)
-        if len(self) >= (limit or STREAM_CONSUMERS_MAX) or not has_room:
-            raise JetStreamError(400, 10026, "maximum consumers limit reached")
-        enforce(self._stream_rules(config))
+        if not (self._has_place(account, author) and self.items.has_room(account, 1 + config.filter_tokens)):
+            raise _no_room()
         if config.is_stored and not stream.mailbox.backend.is_writable:
             if config.durable_name or config.ack_policy != "none":
                 raise error("STORAGE_FULL")
             config.mem_storage = True  # clients can still read keys and objects
-        head = Head(secrets.randbits(62), msgspec.json.encode(config), clock.wall_ms(), stream.last_seq, account)
+        head = Head(secrets.randbits(62), msgspec.json.encode(config), clock.wall_ms(), stream.last_seq, account, author)
         after = resume_after(stream, config, reply_to)
         consumer = Consumer(self, config, head, Unacked(self.start_after(config) if after is None else after))
         self._add(consumer)
@@ -135,8 +203,7 @@ class Consumers:
             if failure is None:
                 consumer.advise("ADVISORY.CONSUMER.CREATED", _ACTION, action="create")
             elif not consumer.is_closed:
-                self._discard(consumer)
-                consumer.close(is_deleted=True)
+                self._close(consumer, is_deleted=True)
             done(failure)
 
         if consumer.has_rows:
@@ -148,10 +215,16 @@ class Consumers:
 
     def check_limits(self, limits: dict[str, int]) -> None:
         """Raise 10069 if the stream cannot get these `consumer_limits`."""
-        for consumer in self.by_name.values():
-            for is_broken, _, reason in limit_rules(consumer.config, limits):
-                if is_broken and limits != self.stream.config.consumer_limits:
-                    raise JetStreamError(500, 10069, f"change to limits violates consumers: {consumer.name}: {reason}")
+        if limits == self.stream.config.consumer_limits:
+            return
+        if self._unloaded:
+            raise error("UNAVAILABLE", reason="the stream is loading its consumers")
+        configs = [each.config for each in self.by_name.values()]
+        for name in STREAM_LIMITS if configs else ():
+            highest = max(configs, key=attrgetter(name))
+            for is_broken, _, reason in limit_rules(highest, limits):
+                if is_broken:
+                    raise JetStreamError(500, 10069, f"change to limits violates consumers: {highest.name}: {reason}")
 
     def start_after(self, config: ConsumerConfig) -> int:
         stream = self.stream
@@ -167,42 +240,49 @@ class Consumers:
         is_alone = self.stream.partition.slot is None
         yield config.num_replicas > 1 and is_alone, 10074, "replicas > 1 not supported in non-clustered mode"
         yield config.num_replicas > max(stream.num_replicas, 1), 10126, "consumer config replica count exceeds parent stream"
-        is_cycle = target and any(overlap(each.encode(), target) for each in stream.subjects)
-        yield is_cycle, 10081, "consumer deliver subject forms a cycle"
+        yield target and self.stream.accepted.matches(target), 10081, "consumer deliver subject forms a cycle"
         if stream.retention != "workqueue":
             return
         needs_ack = "consumer in pull mode requires explicit ack policy on workqueue stream"
         yield config.ack_policy == "none" and not target, 10084, needs_ack
         yield config.ack_policy != "explicit", 10098, "workqueue stream requires explicit ack"
         yield config.deliver_policy != "all", 10101, "consumer must be deliver all on workqueue stream"
-        taken = [each for other in self.by_name.values() if other.name != config.name for each in other.filter.patterns]
-        yield taken and not config.filters, 10099, "multiple non-filtered consumers not allowed on workqueue stream"
-        is_shared = any(overlap(mine, other) for mine in config.filters for other in taken)
-        yield is_shared, 10100, "filtered consumer not unique on workqueue stream"
+        has_others = len(self) > (config.name in self.by_name)
+        yield has_others and not config.filters, 10099, "multiple non-filtered consumers not allowed on workqueue stream"
 
-    def update(self, consumer: Consumer, config: ConsumerConfig, done: Done) -> None:
-        """Change the configuration. `done` runs when it is durable."""
+    def next_author(self, consumer: Consumer, config: ConsumerConfig, author: Author | None) -> Author | None:
+        """The author after a CONSUMER.CREATE of this user. A repetition takes over only a consumer that has stopped."""
+        old = consumer.head.author
+        return author if config != consumer.config or old is None or self._refusal(config, old) else old
+
+    def update(self, consumer: Consumer, config: ConsumerConfig, author: Author | None, done: Done) -> None:
+        """Change the configuration and the author. `done` runs when they are durable."""
         old, old_head = consumer.config, consumer.head
-        enforce(self._stream_rules(config))
+        if (more := config.filter_tokens - old.filter_tokens) > 0 and not self.items.has_room(old_head.account, more):
+            raise _no_room()
         enforce(update_rules(old, config))
         if config.deliver_subject != old.deliver_subject and consumer.sender.has_client():
             raise JetStreamError(400, 10013, "consumer name already in use")
-        head = msgspec.structs.replace(old_head, config=msgspec.json.encode(config))
+        head = msgspec.structs.replace(old_head, config=msgspec.json.encode(config), author=author)
 
         def on_stored(failure: Mq9Error | None) -> None:
             if failure is not None and not consumer.is_closed:
-                stored = [each for each in self.store.heads() if each.number == head.number] or [old_head]
-                self._configure(consumer, msgspec.json.decode(stored[0].config, type=ConsumerConfig), stored[0])
+                row = self.store.head(config.name)
+                stored = row if row is not None and row.number == head.number else old_head
+                self._configure(consumer, msgspec.json.decode(stored.config, type=ConsumerConfig), stored)
             elif config.filters != old.filters:
                 self.search_unneeded()
             done(failure)
 
         self._configure(consumer, config, head)
-        if consumer.has_rows and config != old:
+        if consumer.has_rows and head != old_head:
             self.store.stage_head(config.name, head)
         self.store.commit.then(on_stored)
 
     def _configure(self, consumer: Consumer, config: ConsumerConfig, head: Head) -> None:
+        if config.filters == consumer.config.filters:  # its nodes in the tree can have changes that wait for their round
+            consumer.configure(config, head)
+            return
         self._discard(consumer)
         consumer.configure(config, head)
         self._add(consumer)
@@ -210,14 +290,12 @@ class Consumers:
     def reset(self, old: Consumer, seq: int, done: Done) -> Consumer:
         """Replace a consumer with one that begins at this sequence, and has delivered nothing."""
         consumer = Consumer(self, old.config, msgspec.structs.replace(old.head, number=secrets.randbits(62)), Unacked(seq - 1))
-        self._discard(old)
-        old.close(is_deleted=False)  # clients pull again
+        self._close(old, is_deleted=False)  # clients pull again
         self._add(consumer)
 
         def on_stored(failure: Mq9Error | None) -> None:
             if failure is not None and not consumer.is_closed:
-                self._discard(consumer)
-                consumer.close(is_deleted=False)
+                self._close(consumer, is_deleted=False)
             self._on_removed(failure, old, done)
 
         self._removing += 1
@@ -229,8 +307,7 @@ class Consumers:
 
     def remove(self, consumer: Consumer, done: Done = ignore_result) -> None:
         """Delete a consumer. `done` runs when this is durable."""
-        self._discard(consumer)
-        consumer.close(is_deleted=True)
+        self._close(consumer, is_deleted=True)
 
         def on_deleted(failure: Mq9Error | None) -> None:
             if failure is None:
@@ -249,9 +326,9 @@ class Consumers:
     def _on_removed(self, failure: Mq9Error | None, consumer: Consumer, done: Done) -> None:
         self._removing -= 1
         if failure is None:
-            self._removed.append(consumer.head.number)
+            self.cleaner.numbers.append(consumer.head.number)
             self.search_unneeded()
-        elif not self._is_closed:
+        elif not self.stream.is_closed:
             self.stream.partition.hooks.call_soon(lambda: self._restore(consumer.name))
             self._removing += 1
         done(failure)
@@ -259,46 +336,38 @@ class Consumers:
     def _restore(self, name: str) -> None:
         """A removal has failed. The other changes of that commit have failed too, so their consumers are gone by now."""
         self._removing -= 1
-        if not self._is_closed:
+        if not self.stream.is_closed and name not in self.by_name:
             self._load(name)
+        self.search_unneeded()
 
     # --- Events of the stream -------------------------------------------------------------------------------------
 
-    def _filtered(self, subject: bytes) -> list[Consumer]:
-        """The consumers with a filter that includes the subject."""
-        if not self._by_start:
-            return []
-        found, end = list(self._by_start.get(subject + b"\0", ())), 0
-        while True:
-            found += [each for each in self._by_start.get(subject[:end], ()) if each.filter.matches(subject)]
-            if not (end := subject.find(b".", end) + 1):
-                return found
-
     def on_stored(self, first: int, last: int) -> None:
-        for consumer in self._unfiltered:
-            consumer.on_stored(first, last)
-        is_searched = not self._unfiltered and self.stream.config.retention == "interest"
-        for seq in range(first, last + 1) if self._by_start or is_searched else ():
-            message = self.stream.read(seq)
-            consumers = self._filtered(message.reply) if message is not None else []
-            for consumer in consumers:
-                consumer.on_stored(seq, seq)
-            if is_searched and not consumers:
-                self.release_soon(seq)
+        if self.by_name or self.stream.config.retention == "interest":
+            self.changes.on_stored(first, last)
 
     def on_removed(self, seq: int, subject: bytes) -> None:
-        for consumer in (*self._unfiltered, *self._filtered(subject)):
-            consumer.on_removed(seq)
+        if self.by_name:
+            self.changes.on_removed(seq, subject)
 
     def on_closed(self, is_deleted: bool) -> None:
-        self._is_closed = True
-        if not is_deleted and self.stream.partition.slot is None:
+        is_stopping = not is_deleted and self.stream.partition.slot is None  # the broker has no further turn
+        if is_stopping:
             self.save()
-        if self._timer is not None:
-            self._timer.cancel()
+        self.cleaner.close()
+        self._unloaded.clear()
+        for consumer in self.by_name.values():
+            consumer.is_closed = True
+        steps = self._close_all(is_deleted=is_deleted)
+        while is_stopping and advance(steps):
+            pass
+        finish(self.stream.partition, steps)
+
+    def _close_all(self, *, is_deleted: bool) -> Steps:
         for consumer in list(self.by_name.values()):
             self._discard(consumer)
-            consumer.close(is_deleted=is_deleted)
+            yield from consumer.close(is_deleted=is_deleted)
+            yield _CONSUMER_ROWS + consumer.config.filter_tokens
 
     def on_shutdown(self, is_leaving: Callable[[bytes], bool]) -> None:
         """The broker stops, and closes the connections that subscribe to these reply subjects."""
@@ -316,7 +385,7 @@ class Consumers:
             if not consumer.is_saved:
                 consumer.save()
 
-    # --- Messages and rows that no consumer needs -----------------------------------------------------------------
+    # --- Messages that no consumer needs --------------------------------------------------------------------------
 
     @property
     def removes_acked(self) -> bool:
@@ -324,70 +393,14 @@ class Consumers:
         return self.stream.config.retention != "limits"
 
     @property
-    def _knows_needs(self) -> bool:
-        return not (self._removing or self._is_damaged) and all(each.is_filled for each in self.by_name.values())
-
-    def release(self, seqs: list[int]) -> None:
-        """A consumer has finished these messages. Stage the removal of those that no other consumer needs."""
-        if len(seqs) <= _STEP and (self.stream.config.retention == "workqueue" or self._knows_needs):
-            self._remove_unneeded(seqs)
-        else:
-            self._unneeded.add_all(seqs)
-            self.clean_soon()
-
-    def release_soon(self, seq: int) -> None:
-        """`release`, together with other messages."""
-        self._unneeded.add(seq)
-        self.clean_soon()
+    def knows_needs(self) -> bool:
+        """Whether every consumer can say which messages it needs."""
+        return not (self._removing or self._is_damaged or self._unloaded or self.unfilled)
 
     def search_unneeded(self) -> None:
-        """With the retention `interest`, examine all messages: some consumer may have needed them before."""
-        if self.stream.config.retention == "interest":
-            self._search = fill_all(self._unneeded, self.stream, ALL, 0)
-        self.clean_soon()
+        """The consumers may need fewer messages than before."""
+        self.cleaner.search()
 
-    def _remove_unneeded(self, seqs: list[int]) -> None:
-        if self.stream.config.retention == "interest":
-            for consumer in self.by_name.values():
-                seqs = [seq for seq in seqs if not consumer.needs(seq)]
-        if seqs and self.removes_acked:
-            self.stream.remove(seqs)
-            self.store.commit.then(self._on_released, seqs)
 
-    def _on_released(self, failure: Mq9Error | None, seqs: list[int]) -> None:
-        if failure is not None:
-            self._unneeded.add_all(seqs)
-            self.clean_soon(_RETRY_S)
-
-    def clean_soon(self, delay_s: float = 0.0) -> None:
-        """Run a step of the removal of messages and rows, if there are any."""
-        has_work = self._removed or self._unneeded.count or self._search is not None
-        if has_work and self._timer is None and not self._is_closed:
-            partition = self.stream.partition
-            self._timer = partition.timers.at(partition.clock.monotonic_s() + delay_s, self._on_timer)
-
-    def _on_timer(self) -> int:
-        self._timer = None
-        self._clean()
-        return _STEP
-
-    def _clean(self) -> None:
-        if self._is_cleaning:
-            return
-        is_ready = self.stream.config.retention != "interest" or self._knows_needs
-        if not self._removed and not is_ready:
-            return  # `clean_soon` follows
-        number = self._removed[-1] if self._removed else None
-        is_last = number is not None and self.store.stage_cleanup(number, _STEP)
-        if is_ready:
-            if self._search is not None and next(self._search, None) is None:
-                self._search = None
-            self._remove_unneeded(self._unneeded.take(_STEP))
-        self._is_cleaning = True
-        self.store.commit.then(self._on_cleaned, number if is_last else None)
-
-    def _on_cleaned(self, failure: Mq9Error | None, number: int | None) -> None:
-        self._is_cleaning = False
-        if failure is None and number in self._removed:
-            self._removed.remove(number)
-        self.clean_soon(_RETRY_S if failure is not None else 0.0)
+def _no_room() -> JetStreamError:
+    return JetStreamError(400, 10026, "maximum consumers limit reached")

@@ -49,6 +49,5 @@ def _deliver(consumer: Consumer, ack_subject: bytes, room: int, bytes_max: int, 
     if config.ack_policy != "none":
         unacked.on_run_delivered(seqs, now_s + config.ack_wait_s(1))
     elif consumer.owner.removes_acked:
-        for seq in seqs:
-            consumer.owner.release_soon(seq)
+        consumer.owner.cleaner.release_soon(seqs)
     return len(seqs), sum(map(len, headers + payloads))

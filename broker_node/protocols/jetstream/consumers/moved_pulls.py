@@ -2,6 +2,7 @@
 
 Some clients, such as nats-py, ignore `409 Leadership Change`, and wait until their own time is over. So the status contains the
 rest of the request, and the broker of the client sends it to the next leader. An older broker passes the status on.
+The request names its user, because a subscriber must not repeat the request of another user with its own rights.
 """
 
 from __future__ import annotations
@@ -9,6 +10,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
+import msgspec
+
+from broker_node.access.control import ClientAccess
 from broker_node.base.subjects import JS_API_PREFIX
 from broker_node.pubsub.sublist import Subscription
 from mq9.nats.frames import Publish
@@ -26,10 +30,13 @@ def moved_status(messages: int, size_bytes: int, names: str = "", rest: bytes = 
     return MOVED + _PENDING % (messages, size_bytes) + line + b"\r\n"
 
 
-def next_request(to: bytes, header: bytes, sub: Subscription) -> Publish | None:
+def next_request(to: bytes, header: bytes, sub: Subscription, access: ClientAccess | None) -> Publish | None:
     """The request that replaces this status for a subscription. None: the subscription gets the status."""
     found, inbox = _WITH_REST.fullmatch(header), to.rpartition(b".")[0]
     is_own = sub.subject == to or (b"." in inbox and sub.subject.rpartition(b".")[0] == inbox)  # others only observe
     if found is None or not is_own:
+        return None
+    user = found[2].partition(b'"mq9_user":')[2]  # the last field; an older broker does not write it
+    if user and (access is None or user != msgspec.json.encode(access.author.name) + b"}"):
         return None
     return Publish(JS_API_PREFIX + b"CONSUMER.MSG.NEXT." + found[1], to, b"", found[2])

@@ -2,26 +2,36 @@
 
 A delivery differs from a core message: the client sees another subject than the one to which it has subscribed, no stream
 stores it, and the sender waits while the receiver is slow. With access control, only clients that may receive the stream get it.
-Advisories, such as that about a message with too many deliveries, take the same way. A stream can store them.
+Only NATS has deliveries under another subject, and statuses: clients of other protocols see the subject of their subscription.
 """
 
 from __future__ import annotations
 
+import logging
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple, Protocol, cast
+from itertools import chain, islice
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.loops import Parts
-from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX, JS_EVENT_PREFIX, STREAM_PREFIX
+from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX, STREAM_PREFIX
 from broker_node.client import Client
+from broker_node.port import Port
 from broker_node.protocols.jetstream.consumers.moved_pulls import MOVED, next_request
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.pubsub.sublist import Match, Sublist, Subscription
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import has_wildcard
 
+Sub = TypeVar("Sub", bound=Subscription)
+
+log = logging.getLogger("mq9.jetstream")
+
+_STATUS: Final = b"NATS/1.0 "
+_STEP_WATCHERS: Final = 256  # that are compared or called in one iteration of the event loop
+_PREFIXES_MAX: Final = 256  # after more changes of subscriptions with wildcards, all watchers are called
 _MATCHES_MAX: Final = 4096  # cached results; all are dropped when a subscription changes
 
 
@@ -64,10 +74,8 @@ class Outlet:
         request: Callable[[Client, Publish], None],
         random_unit: Callable[[], float] = random.random,
     ) -> None:
-        """`store` publishes a message to the stream with this name. `request` processes a JetStream request of a client."""
+        """`request` processes a JetStream request of a client."""
         self.others: OtherBrokers | None = None
-        self._directory = directory
-        self._store = store
         self._request = request
         self._sublist = sublist
         self._hooks = hooks
@@ -75,6 +83,8 @@ class Outlet:
         self._matches: dict[bytes, Match] = {}
         self._watchers: dict[bytes, dict[Callable[[], None], None]] = {}
         self._due: dict[bytes, None] = {}  # subjects whose watchers are called soon
+        self._due_prefixes: set[bytes] = set()  # the same for all subjects that begin with these
+        self._calls: Iterator[None] | None = None  # of these watchers
         self._blocked: dict[int, set[bytes]] = {}  # by the id of a slow client: the subjects that wait for it
         sublist.on_change = self.on_interest_changed
 
@@ -83,8 +93,6 @@ class Outlet:
     def send(self, to: bytes, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> bool:
         """Deliver to the subscriptions to `to`, and to one member of each queue group. Returns whether there are any."""
         message, match = Outgoing(to, subject, reply, header, payload), self._match(to)
-        if stream := self._stream_of(to):
-            self._hooks.call_soon(lambda: self._store(Publish(to, b"", header, payload), stream))
         if self.others is None:
             return self.deliver(message, match.plain, match.queues)
         here = [members for members in match.queues if self._is_turn_here(self.others, to, members)]
@@ -98,18 +106,15 @@ class Outlet:
             return None
         [sub] = match.plain
         receive = getattr(sub.client, "receive_parts", None)  # of a session
-        if receive is None or sub.limit or self._stream_of(to) or not _may_read(sub, reply) or not _client(sub).is_ready():
+        if receive is None or sub.limit or not _may_read(sub, reply) or not _client(sub).is_ready():
             return None
         return partial(receive, sub)
 
     def has_interest(self, to: bytes) -> bool:
-        """Whether a client has subscribed to the subject, or a stream stores these advisories."""
+        """Whether a client has subscribed to the subject."""
         match = self._match(to)
-        is_here = bool(match.plain or match.queues or self._stream_of(to))
+        is_here = bool(match.plain or match.queues)
         return is_here or (self.others is not None and self.others.has_interest(to))
-
-    def _stream_of(self, to: bytes) -> bytes:
-        return self._directory.stream_of(to) if to.startswith(JS_EVENT_PREFIX) else b""
 
     def has_subscriber(self, to: bytes, queue: bytes = b"") -> bool:
         """`has_interest` without subscriptions with wildcards. With `queue`, only the members of this group count."""
@@ -149,7 +154,7 @@ class Outlet:
 
     def deliver(self, message: Outgoing, plain: Iterable[Subscription], queues: Iterable[tuple[Subscription, ...]]) -> bool:
         """Deliver to subscriptions of this broker. Returns whether one has got the message."""
-        _, subject, reply, header, payload = message
+        to, subject, reply, header, payload = message
         receivers = [sub for sub in plain if _may_read(sub, reply)]
         for members in queues:
             permitted = [sub for sub in members if _may_read(sub, reply)]
@@ -157,11 +162,23 @@ class Outlet:
             if ready:
                 receivers.append(ready[int(self._random() * len(ready))])
         for sub in receivers:
-            if not reply and header.startswith(MOVED) and (request := next_request(message.to, header, sub)):
-                self._hooks.call_soon(partial(self._pull_again, _client(sub), request))  # the partition may be closing now
-            else:
-                sub.client.receive(sub, subject, reply, header, payload)
+            try:
+                if not reply and header.startswith(_STATUS):
+                    self._deliver_status(message, sub)
+                else:
+                    sub.client.receive(sub, to if isinstance(sub.client, Port) else subject, reply, header, payload)
+            except Exception:  # a bug in one receiver must not keep the message from the others
+                log.exception("a bug in a subscriber")
         return bool(receivers)
+
+    def _deliver_status(self, message: Outgoing, sub: Subscription) -> None:
+        client = _client(sub)
+        if isinstance(client, Port) and not message.payload:
+            return
+        if message.header.startswith(MOVED) and (request := next_request(message.to, message.header, sub, client.access)):
+            self._hooks.call_soon(partial(self._pull_again, client, request))  # the partition may be closing now
+        else:
+            client.receive(sub, message.subject, b"", message.header, message.payload)
 
     def _pull_again(self, client: Client, request: Publish) -> None:
         if client.presence.is_connected:
@@ -173,11 +190,9 @@ class Outlet:
         self.deliver(message, match.plain if is_plain else (), [each for each in match.queues if each[0].queue in queues])
 
     def is_ready_here(self, to: bytes) -> bool:
-        """`is_ready` for the subscriptions of this broker. A subscriber with a wildcard cannot stop the others."""
+        """`is_ready` for the subscriptions of this broker."""
         match = self._match(to)
-        exact = [sub for sub in match.plain if sub.subject == to]
-        groups = [*[(sub,) for sub in exact], *match.queues] or [match.plain]
-        for members in groups:
+        for members in awaited(to, match.plain, match.queues):
             if members and not any(_client(sub).is_ready() for sub in members):
                 for sub in members:
                     self._blocked.setdefault(_client(sub).id, set()).add(to)
@@ -195,8 +210,8 @@ class Outlet:
             self.wake(pattern)
             return
         prefix = pattern.partition(b"*")[0].removesuffix(b">")
-        for to in [to for to in self._watchers if to.startswith(prefix)]:
-            self.wake(to)
+        self._due_prefixes.add(prefix if len(self._due_prefixes) < _PREFIXES_MAX else b"")
+        self._call_soon()
 
     def on_client_changed(self, client: Client) -> None:
         """The socket of a client has accepted queued bytes, or has closed."""
@@ -206,16 +221,43 @@ class Outlet:
     def wake(self, to: bytes) -> None:
         """Call the watchers of a subject soon."""
         if to in self._watchers:
-            if not self._due:
-                self._hooks.call_soon(self._call_watchers)
             self._due[to] = None
+            self._call_soon()
 
-    def _call_watchers(self) -> None:
-        due, self._due = self._due, {}
-        for to in due:
-            for callback in list(self._watchers.get(to, ())):
-                if callback in self._watchers.get(to, ()):  # an earlier one may have ended it
-                    callback()
+    def _call_soon(self) -> None:
+        if self._calls is None:
+            self._calls = self._call_watchers()
+            self._hooks.call_soon(self._call_some)
+
+    def _call_some(self) -> None:
+        has_more = False
+        try:
+            has_more = len(list(islice(self._calls or (), _STEP_WATCHERS))) == _STEP_WATCHERS
+        finally:
+            if has_more:
+                self._hooks.call_soon(self._call_some)
+            else:
+                self._calls = None
+
+    def _call_watchers(self) -> Iterator[None]:
+        while self._due or self._due_prefixes:
+            due, self._due = self._due, {}
+            prefixes, self._due_prefixes = tuple(self._due_prefixes), set()
+            for to in list(self._watchers if prefixes else due):
+                yield
+                for callback in list(self._watchers.get(to, ())) if to in due or to.startswith(prefixes) else ():
+                    if callback in self._watchers.get(to, ()):  # an earlier one may have ended it
+                        callback()
+                        yield
+
+
+def awaited(to: bytes, plain: Sequence[Sub], queues: Sequence[Sequence[Sub]]) -> list[Sequence[Sub]]:
+    """A consumer waits until one member of each of these groups is ready. A subscriber with a wildcard cannot stop the others."""
+    groups: list[Sequence[Sub]] = [(sub,) for sub in plain if sub.subject == to]
+    if not queues:
+        return groups or [plain]
+    groups += [members for members in queues if any(sub.subject == to for sub in members)]
+    return groups or [[*plain, *chain(*queues)]]
 
 
 def _client(sub: Subscription) -> Client:

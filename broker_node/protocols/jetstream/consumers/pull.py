@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from itertools import count, islice
 from math import inf
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from broker_node.base.subjects import INBOX_PREFIX
 from broker_node.base.timers import Timer
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, Number
 from broker_node.protocols.jetstream.consumers.moved_pulls import moved_status
 from broker_node.protocols.jetstream.consumers.priorities import WRONG_PIN, Claim, Priorities
 from broker_node.protocols.jetstream.consumers.push import HEARTBEAT
+from broker_node.protocols.jetstream.consumers.rights import PULL_REQUEST, Permit
+from broker_node.protocols.jetstream.consumers.turns import Steps
+from mq9.access.principal import Author
+from mq9.json_depth import shallow
 from mq9.limits import CONSUMER_WAITING_MAX
 
 if TYPE_CHECKING:
@@ -22,6 +30,10 @@ if TYPE_CHECKING:
 
 _ENDED: Final = b"NATS/1.0 %b\r\nNats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d\r\n\r\n"
 _RANKED_MAX: Final = 512  # requests of a consumer with priorities: each message may have to examine all
+_STEP_REQUESTS: Final = 128  # that one step ends
+_REQUEST_ROWS: Final = 5  # to end a request takes as long as to read so many rows
+_LOOK_AGAIN_S: Final = 0.1  # if none of the first _RANKED_MAX requests can take a message
+_NO_ROOM: Final = "409 Exceeded MaxWaiting"
 _HEARTBEAT_S_MIN: Final = 0.01  # so that one request cannot keep the broker busy
 _ABSENT_S: Final = 10.0  # in a cluster, a request waits this long for its client to subscribe again at another broker
 _WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
@@ -40,9 +52,11 @@ class _Body(msgspec.Struct, omit_defaults=True):
     id: str | None = None
     group: str | None = None
     priority: Number | None = None
+    mq9_user: str | None = None  # see moved_pulls.py
 
 
 _bodies: Final = msgspec.json.Decoder(_Body)
+_numbers: Final = count(1)  # for the names of stops, because a reply subject is a secret
 
 
 @dataclass(slots=True, eq=False)
@@ -58,8 +72,12 @@ class _Request:
     sent_s: float  # of the latest message or heartbeat
     claim: Claim
     body: _Body
+    account: str
+    permit: Permit | None
+    is_served: bool = False  # the consumer has the messages that were stored before the request
     has_messages: bool = False
     timer: Timer | None = None
+    on_interest: Callable[[], None] | None = None  # while its client is absent
 
 
 def status(text: str) -> bytes:
@@ -71,7 +89,7 @@ def _parse(payload: bytes) -> _Body:
     """Older clients send only a number, or nothing."""
     payload = payload.strip()
     if payload.startswith(b"{"):
-        return _bodies.decode(payload)
+        return _bodies.decode(shallow(payload))
     return _Body(batch=int(payload) if payload.isdigit() and len(payload) < 19 else 1)
 
 
@@ -86,6 +104,7 @@ class Pull:
         self._subjects: dict[bytes, int] = {}  # how many requests have each reply subject
         self._absent: dict[bytes, _Request] = {}  # by reply subject: requests whose client may be moving to another broker
         self._wanted = 0  # messages, by all requests
+        self._again_s = inf  # when a step must examine the requests that this one has left out
         self.priorities = Priorities(consumer)
 
     @property
@@ -101,12 +120,21 @@ class Pull:
         """Whether a request waits for its client to return."""
         return bool(self._absent)
 
-    def close(self, *, is_deleted: bool) -> None:
-        self._resume_returned()
-        for request in list(self._absent.values()):
-            self._end_absence(request)
-        for request in list(self._requests):
-            self._end(request, status("409 Consumer Deleted") if is_deleted else self._moved_status(request))
+    def close(self, *, is_deleted: bool) -> Steps:
+        while self._absent or self._requests:
+            if self._absent:
+                request = next(iter(self._absent.values()))
+                self._end_absence(request)
+            else:
+                request = next(iter(self._requests))
+                self._end(request)
+            self._send_end(request, status("409 Consumer Deleted") if is_deleted else self._moved_status(request))
+            yield _REQUEST_ROWS
+
+    def check_rights(self) -> bool:
+        """Whether the first request may get messages."""
+        permit = next(iter(self._requests)).permit if self._requests else None
+        return permit is None or permit.check()
 
     def _moved_status(self, request: _Request) -> bytes:
         """The client asks again for what is missing. In a cluster, its broker does that."""
@@ -114,6 +142,7 @@ class Pull:
         if consumer.partition.slot is None:
             return moved_status(request.messages, request.size)
         rest = msgspec.structs.replace(body, batch=request.messages, max_bytes=request.size or None)
+        rest.mq9_user = None if request.permit is None else request.permit.author.name
         if (body.expires or 0) > 0:
             rest.expires = max(1, min(body.expires or 0, int((request.expires_s - consumer.now_s()) * SECOND_NS)))
             rest.idle_heartbeat = min(body.idle_heartbeat or 0, rest.expires // 2) or None
@@ -127,18 +156,18 @@ class Pull:
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
-    def add(self, to: bytes, payload: bytes) -> None:
+    def add(self, to: bytes, payload: bytes, account: str, author: Author | None) -> None:
         """A client asks for messages."""
         consumer = self._consumer
         now_s = consumer.active_s = consumer.now_s()
         try:
             body = _parse(payload)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except (msgspec.DecodeError, UnicodeDecodeError):
             self._send_status(to, status("400 Bad Request - the body is not a pull request in JSON"))
             return
         claim = Claim(body.group or "", body.min_pending or 0, body.min_ack_pending or 0, body.priority or 0, body.id or "")
-        if refusal := self.priorities.refusal(claim) or self._refusal(body) or self._lack_of_room():
-            if not (body.idle_heartbeat and "MaxWaiting" in refusal):  # this client would repeat its request at once
+        if refusal := self.priorities.refusal(claim) or self._refusal(body) or self._make_room(account):
+            if not (body.idle_heartbeat and refusal == _NO_ROOM):  # this client would repeat its request at once
                 self._send_status(to, status(refusal))
             return
         request = _Request(
@@ -151,21 +180,32 @@ class Pull:
             sent_s=now_s,
             claim=claim if consumer.config.priority_groups else Claim("", 0, 0, 0, ""),
             body=body,
+            account=account,
+            permit=None if author is None else Permit(consumer, PULL_REQUEST, f"{consumer.name} {next(_numbers)}", author, to),
         )
         self.priorities.on_request(claim, now_s)
         if to in self._absent:  # the client has returned, and asks again by itself
             self._end_absence(self._absent[to])
         self._open(request)
+        changes = consumer.owner.changes
+        if changes.is_behind and (request.is_no_wait or request.expires_s <= now_s) and changes.waiting < CONSUMER_WAITING_MAX:
+            changes.then(partial(self._serve, request))  # it must not end without the messages that were stored before it
+        else:
+            self._serve(request)
+
+    def _serve(self, request: _Request) -> None:
+        consumer, request.is_served = self._consumer, True
         if consumer.config.priority_groups:
             consumer.wake()  # a request with a higher priority may have arrived at the same time
-        else:
+        elif not consumer.is_closed:
             consumer.run()
-        if request in self._requests:
+        if request in self._requests and request.timer is None:
             self._set_timer(request)
 
     def _open(self, request: _Request) -> None:
         self._requests[request] = None
         self._wanted += request.messages
+        self._consumer.owner.items.add(request.account)
         if request.is_no_wait:
             self._no_wait[request] = None
         self._subjects[request.to] = self._subjects.get(request.to, 0) + 1
@@ -184,30 +224,47 @@ class Pull:
             return f"409 Exceeded MaxRequestExpires of {_duration(config.max_expires)}"
         if 0 < config.max_bytes < (body.max_bytes or 0):
             return f"409 Exceeded MaxRequestMaxBytes of {config.max_bytes}"
-        if body.no_wait and consumer.is_filled:
+        if body.no_wait and consumer.is_filled and not consumer.owner.changes.is_behind:
             if not consumer.available and not body.expires:
                 return "404 No Messages"
-            if self.has_client() and 0 < consumer.available < self._wanted:
+            if self.has_client() and 0 < consumer.available < self._wanted and not consumer.stopped:
                 return "408 Requests Pending"
         return ""
 
-    def _lack_of_room(self) -> str:
+    def _make_room(self, account: str) -> str:
+        """The status for a request that gets no place."""
         consumer = self._consumer
+        if self._requests and not consumer.owner.items.has_room(account):
+            return _NO_ROOM
         limit = min(consumer.config.max_waiting, _RANKED_MAX if consumer.config.priority_groups else CONSUMER_WAITING_MAX)
         if len(self._requests) >= limit:
             self._drop_abandoned()
-        has_room = not self._requests or consumer.owner.items.has_room(consumer.head.account)
-        return "" if has_room and len(self._requests) < limit else "409 Exceeded MaxWaiting"
+        return "" if len(self._requests) < limit or self._displace(account) else _NO_ROOM
 
     def _drop_abandoned(self) -> None:
-        gone = {to for to in self._subjects if not self._outlet.has_interest(to)}
-        for request in [each for each in self._requests if each.to in gone] if gone else ():
+        gone = (each for each in islice(self._requests, _RANKED_MAX) if not self._outlet.has_interest(each.to))
+        for request in list(islice(gone, _STEP_REQUESTS)):
             self._end(request)
+
+    def _displace(self, account: str) -> bool:
+        """End a request that lacks a right, or one of the user who has most. So a single user can have all places."""
+        counts, stopped = Counter(map(attrgetter("account"), self._requests)), self._consumer.stopped
+        [(largest, most)] = counts.most_common(1)
+        found = [each for each in self._requests if each.permit in stopped] if stopped else []
+        if not found and most > counts[account] + 1:
+            found = [each for each in self._requests if each.account == largest]
+        if found:
+            self._end(found[-1], status(_NO_ROOM))
+        return bool(found)
 
     def has_client(self) -> bool:
         """Whether a client waits for messages. Ends the first requests if no client has subscribed to their replies."""
-        while self._requests and not self._outlet.has_interest((request := next(iter(self._requests))).to):
+        for _ in range(_STEP_REQUESTS):
+            if not self._requests or self._outlet.has_interest((request := next(iter(self._requests))).to):
+                break
             self._set_aside(request)
+        else:
+            self._consumer.wake()
         return bool(self._requests)
 
     def _end(self, request: _Request, header: bytes = b"") -> None:
@@ -215,6 +272,7 @@ class Pull:
         del self._requests[request]
         self._no_wait.pop(request, None)
         self._wanted -= request.messages
+        consumer.owner.items.add(request.account, -1)
         consumer.active_s = consumer.now_s()
         if request.timer is not None:
             request.timer.cancel()
@@ -223,7 +281,14 @@ class Pull:
             del self._subjects[to]
             self._outlet.unwatch(to, consumer.wake)
         if header:
-            self._send_status(to, header)
+            self._send_end(request, header)
+        if consumer.stopped and request.permit is not None:
+            request.permit.close()
+
+    def _send_end(self, request: _Request, header: bytes) -> None:
+        """The last status says nothing about the stream, so an inbox gets it also without the rights."""
+        if request.permit is None or request.to.startswith(INBOX_PREFIX) or request.permit.check():
+            self._send_status(request.to, header)
 
     def _send_status(self, to: bytes, header: bytes) -> None:
         self._outlet.send(to, to, b"", header, b"")
@@ -237,21 +302,24 @@ class Pull:
         has_room = to not in self._absent and len(self._absent) < min(consumer.config.max_waiting, _RANKED_MAX)
         if consumer.partition.slot is not None and has_room and not self._outlet.has_interest(to):
             self._absent[to] = request
-            self._outlet.watch(to, self._resume_returned)
+            request.on_interest = partial(self._resume, request)
+            self._outlet.watch(to, request.on_interest)
             until_s = min(request.expires_s, consumer.now_s() + _ABSENT_S)
             request.timer = consumer.partition.timers.at(until_s, self._end_absence, request)
 
-    def _resume_returned(self) -> None:
-        for request in [each for to, each in self._absent.items() if self._outlet.has_interest(to)]:
+    def _resume(self, request: _Request) -> None:
+        if self._outlet.has_interest(request.to):
             self._end_absence(request)
-            if not self._lack_of_room():
+            if not self._make_room(request.account):
                 self._open(request)
                 self._set_timer(request)
                 self._consumer.wake()
 
     def _end_absence(self, request: _Request) -> None:
         del self._absent[request.to]
-        self._outlet.unwatch(request.to, self._resume_returned)
+        assert request.on_interest is not None, "the request is set aside"
+        self._outlet.unwatch(request.to, request.on_interest)
+        request.on_interest = None
         if request.timer is not None:
             request.timer.cancel()
 
@@ -259,21 +327,31 @@ class Pull:
 
     def begin(self) -> None:
         """A step begins: the first request must have a client."""
+        self._again_s = inf
         self.has_client()
 
     def is_ready(self, now_s: float) -> bool:
         """Whether a request can take a message now. This request is then the first one."""
-        requests = self._requests
+        requests, before = self._requests, len(self._requests)
         while requests and (request := next(iter(requests))).expires_s <= now_s and request.timer is not None:
             self._end(request, _ENDED % (b"408 Request Timeout", request.messages, request.size))  # its timer is late
+            if before - len(requests) >= _STEP_REQUESTS:
+                self._again_s = now_s
+                return False
         if self._consumer.config.priority_groups:
             return self._choose()
-        for _ in range(len(requests)):
+        for _ in range(min(len(requests), _RANKED_MAX)):
             request = next(iter(requests))
-            if self._outlet.is_ready(request.to):
+            if self._can_take(request):
                 return True
             requests.move_to_end(request)
+        if len(requests) > max(_RANKED_MAX, len(self._consumer.stopped)):
+            self._again_s = now_s + _LOOK_AGAIN_S
         return False
+
+    def _can_take(self, request: _Request) -> bool:
+        permit = request.permit
+        return (permit is None or (permit not in self._consumer.stopped and permit.check())) and self._outlet.is_ready(request.to)
 
     def _choose(self) -> bool:
         """`is_ready` with priorities."""
@@ -283,7 +361,7 @@ class Pull:
                 self._end(request, _ENDED % (WRONG_PIN.encode(), request.messages, request.size))
                 continue
             rank = self.priorities.rank(request.claim)
-            if rank is not None and (best is None or rank < best[0]) and self._outlet.is_ready(request.to):
+            if rank is not None and (best is None or rank < best[0]) and self._can_take(request):
                 best = rank, request
                 if not rank:
                     break
@@ -318,7 +396,7 @@ class Pull:
 
     def only_request(self, now_s: float) -> tuple[bytes, int]:
         """The reply subject of the only request, and how many messages of any size it takes. Otherwise these are 0."""
-        if len(self._requests) != 1 or self._consumer.config.priority_groups:
+        if len(self._requests) != 1 or self._consumer.config.priority_groups or not self.check_rights():
             return b"", 0
         request = next(iter(self._requests))
         return request.to, 0 if request.size or request.expires_s <= now_s else request.messages
@@ -338,9 +416,12 @@ class Pull:
         """End a step: requests with `no_wait` end if there are no more messages. Each request has a timer of its own."""
         consumer = self._consumer
         if self._no_wait and consumer.is_filled and (not consumer.available or consumer.is_blocked or consumer.pause_s()):
-            for request in [each for each in self._no_wait if each.has_messages or each.expires_s == inf]:
+            ended = [each for each in self._no_wait if each.is_served and (each.has_messages or each.expires_s == inf)]
+            for request in ended[:_STEP_REQUESTS]:
                 self._end(request, status("404 No Messages"))
-        return self.priorities.tick(now_s)
+            if len(ended) > _STEP_REQUESTS:
+                self._again_s = now_s
+        return min(self._again_s, self.priorities.tick(now_s))
 
     def _set_timer(self, request: _Request) -> None:
         due_s = min(request.expires_s, request.sent_s + request.heartbeat_s, self._consumer.now_s() + _WAIT_S_MAX)
@@ -357,7 +438,8 @@ class Pull:
             return
         if request.sent_s + request.heartbeat_s <= now_s:
             request.sent_s = now_s
-            self._send_status(request.to, HEARTBEAT % (unacked.consumer_seq, unacked.after, b""))
+            if request.permit is None or request.permit.check():
+                self._send_status(request.to, HEARTBEAT % (unacked.consumer_seq, unacked.after, b""))
         self._set_timer(request)
 
 

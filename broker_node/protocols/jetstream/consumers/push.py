@@ -7,6 +7,8 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS
+from broker_node.protocols.jetstream.consumers.rights import PUSH_CONSUMER, Permit
+from broker_node.protocols.jetstream.consumers.turns import Steps
 from mq9.limits import CONSUMER_FLOW_BYTES
 
 if TYPE_CHECKING:
@@ -15,6 +17,7 @@ if TYPE_CHECKING:
 HEARTBEAT: Final = b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: %d\r\nNats-Last-Stream: %d\r\n%b\r\n"
 _FLOW_REQUEST: Final = b"NATS/1.0 100 FlowControl Request\r\n\r\n"
 _DELETED: Final = b"NATS/1.0 409 Consumer Deleted\r\n\r\n"
+_REFUSED_S_MAX: Final = 30.0  # between two offers to subscribers that may not read the stream
 _BURST_S: Final = 0.1  # with a rate limit, the bytes of this time can be sent at once
 
 
@@ -29,17 +32,34 @@ class Push:
         self._to = consumer.config.deliver_subject.encode()
         self.is_wanted = False
         self._is_refused = False  # no subscriber may read the stream
+        self._is_stopped = False  # the author lacks a right
+        self._permit: Permit | None = None
+        self._delivered_s = consumer.now_s()
         self._sent_s = 0.0  # of the latest message or heartbeat
         self._rate_s = 0.0  # the rate limit permits the next message at this time
         self._flow_bytes = 0  # sent, and not confirmed by an answer to a flow control request
         self._asked_bytes = 0  # the part of them before the open request
         self._flow_subject = b""  # of the open request
         self._outlet.watch(self._to, consumer.wake)
+        self.use_author()
 
-    def close(self, *, is_deleted: bool) -> None:
+    def use_author(self) -> None:
+        """Deliver with the rights of the present author of the consumer."""
+        consumer, author = self._consumer, self._consumer.head.author
+        if self._permit is not None:
+            self._permit.close()
+        self._permit = None if author is None else Permit(consumer, PUSH_CONSUMER, consumer.name, author, self._to)
+
+    def check_rights(self) -> bool:
+        return self._permit is None or self._permit.check()
+
+    def close(self, *, is_deleted: bool) -> Steps:
         self._outlet.unwatch(self._to, self._consumer.wake)
-        if is_deleted and self._consumer.config.idle_heartbeat:  # other clients do not expect a status
+        if is_deleted and self._consumer.config.idle_heartbeat and self.check_rights():  # other clients do not expect a status
             self._outlet.send(self._to, self._to, b"", _DELETED, b"")
+        if self._permit is not None:
+            self._permit.close()
+        yield 1
 
     def has_client(self) -> bool:
         """Whether a client subscribes without a wildcard. A new subscriber knows nothing of earlier flow control requests."""
@@ -59,13 +79,13 @@ class Push:
         return is_ordered and consumer.partition.slot is not None and (consumer.is_loaded or consumer.unacked.consumer_seq > 0)
 
     def begin(self) -> None:
-        """A step begins. Subscriptions may have changed since the last one."""
-        self._is_refused = False
+        """A step begins. Subscriptions and grants may have changed since the last one."""
+        self._is_refused, self._is_stopped = False, not self.check_rights()
         self.has_client()
 
     def is_ready(self, now_s: float) -> bool:
         """Whether a message can be sent now."""
-        if self._is_refused or not self.is_wanted:
+        if self._is_refused or self._is_stopped or not self.is_wanted:
             return False
         return self._flow_bytes <= CONSUMER_FLOW_BYTES and self._rate_s <= now_s and self._outlet.is_ready(self._to)
 
@@ -75,7 +95,7 @@ class Push:
             self._is_refused = True
             return False
         consumer, size = self._consumer, len(subject) + len(reply) + len(header) + len(payload)
-        self._sent_s = now_s
+        self._sent_s = self._delivered_s = now_s
         if consumer.config.rate_limit_bps:
             self._rate_s = max(self._rate_s, now_s - _BURST_S) + 8 * size / consumer.config.rate_limit_bps
         if consumer.config.flow_control:
@@ -95,14 +115,16 @@ class Push:
         if self._flow_subject.endswith(b"." + token):
             self._flow_bytes -= self._asked_bytes
             self._flow_subject = b""
-            self._ask_if_due()
             self._consumer.wake()
 
     def tick(self, now_s: float) -> float:
         """End a step: send a heartbeat if it is due. Returns when the next step is needed."""
-        if not self.is_wanted:
+        if not self.is_wanted or self._is_stopped:
             return inf
+        self._ask_if_due()
         next_s = self._rate_s if self._rate_s > now_s else inf
+        if self._is_refused:  # a subscriber can get the grant; the pause doubles
+            next_s = now_s + min(1 + now_s - self._delivered_s, _REFUSED_S_MAX)
         interval_s = self._consumer.config.idle_heartbeat / SECOND_NS
         if not interval_s:
             return next_s

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final
 
@@ -23,6 +23,14 @@ class Sequences:
     def __contains__(self, seq: int) -> bool:
         return bool(self._blocks.get(seq >> _SHIFT, 0) >> (seq & _MASK) & 1)
 
+    def __iter__(self) -> Iterator[int]:
+        """In any order."""
+        for number, bits in self._blocks.items():
+            rest = bits
+            while rest:
+                yield (number << _SHIFT) + (rest & -rest).bit_length() - 1
+                rest &= rest - 1
+
     @property
     def blocks(self) -> int:
         """A measure of the memory: each block takes up to 250 bytes."""
@@ -41,6 +49,20 @@ class Sequences:
             end = min(first | _MASK, last)
             self._add_bits(first >> _SHIFT, ((1 << (end - first + 1)) - 1) << (first & _MASK))
             first = end + 1
+
+    def update(self, other: Sequences, after: int = 0) -> None:
+        """Add those of another set that are greater than `after`."""
+        for number, bits in other._blocks.items():
+            skipped = max(after + 1 - (number << _SHIFT), 0)
+            if rest := bits >> skipped:
+                self._add_bits(number, rest << skipped)
+
+    def subtract(self, other: Sequences) -> None:
+        for number in self._blocks.keys() & other._blocks.keys():
+            bits = self._blocks.pop(number)
+            if rest := bits & ~other._blocks[number]:
+                self._blocks[number] = rest
+            self.count -= (bits ^ rest).bit_count()
 
     def _add_bits(self, number: int, bits: int) -> None:
         old = self._blocks.get(number, 0)

@@ -123,11 +123,11 @@ class Unacked:
                     changed.pop(seq, None)
         return finished
 
-    def up_to(self, last: int) -> list[int]:
-        """The unfinished messages up to a sequence."""
-        found = [seq for seq in self.exhausted if seq <= last]
+    def up_to(self, last: int, limit: int) -> list[int]:
+        """The first unfinished messages up to a sequence."""
+        found = [seq for seq in self.exhausted if seq <= last][:limit]
         for seq in self.open:
-            if seq > last:
+            if seq > last or len(found) == limit:
                 break
             found.append(seq)
         return found

@@ -9,21 +9,18 @@ import msgspec
 
 from broker_node.protocols.jetstream.streams.config import timestamp
 from broker_node.protocols.jetstream.streams.host import StreamHost
+from broker_node.pubsub.publisher import Terms
+from mq9.nats.frames import Publish
 
 if TYPE_CHECKING:
     from broker_node.partition import Partition
 
 
 def advise(partition: Partition, event: str, kind: str, **fields: object) -> None:
-    """Send an event to `$JS.EVENT.{event}`, if a client subscribes to this subject or a stream stores it."""
-    to = f"$JS.EVENT.{event}".encode()
-    if partition.parts[StreamHost].outlet.has_interest(to):
-        head = {
-            "type": f"io.nats.jetstream.{kind}",
-            "id": secrets.token_hex(11),
-            "timestamp": timestamp(partition.clock.real_ms()),
-        }
-        partition.parts[StreamHost].outlet.send(to, to, b"", b"", msgspec.json.encode(head | fields))
+    """Publish an event to `$JS.EVENT.{event}`. This happens later, because the caller can be in the middle of a commit."""
+    head = {"type": f"io.nats.jetstream.{kind}", "id": secrets.token_hex(11), "timestamp": timestamp(partition.clock.real_ms())}
+    message = Publish(f"$JS.EVENT.{event}".encode(), b"", b"", msgspec.json.encode(head | fields))
+    partition.timers.at(partition.clock.monotonic_s(), partition.parts[StreamHost].publish, message, Terms())
 
 
 def advise_stream(partition: Partition, name: str, action: Literal["create", "modify", "delete"]) -> None:

@@ -242,10 +242,14 @@ class StreamReader:
     def heads_from(self, wanted: Filter, position: bytes) -> tuple[list[Head], bytes | None]:
         """One step of `heads`, which begins at `position`, and the position of the next step; None at the end."""
         found: list[Head] = []
+        rows = 0
         for start in wanted.starts():
+            if rows >= STREAM_STEP_ROWS:
+                return found, start
             if position < start + _AFTER_ALL:
                 heads, following = self._heads_from(start, max(start, position), STREAM_STEP_ROWS)
                 found += [head for head in heads if wanted.matches(head.subject)]
+                rows += 1 + len(heads)
                 if following is not None:
                     return found, following
         return found, None

@@ -51,6 +51,32 @@ def literal_start(pattern: bytes) -> bytes:
     return pattern
 
 
+class PatternSet:
+    """Compares a subject with hundreds of valid patterns in one step for each token. Each pattern is one bit of a number."""
+
+    __slots__ = ("_by_length", "_columns")
+
+    def __init__(self, patterns: Iterable[bytes]) -> None:
+        self._columns: list[dict[bytes, int]] = []  # for each position: the patterns by their token
+        self._by_length: dict[int, int] = {}
+        for number, pattern in enumerate(patterns):
+            tokens = pattern.split(b".")
+            self._columns += [{b"*": 0, b">": 0} for _ in tokens[len(self._columns) :]]
+            self._by_length[len(tokens)] = self._by_length.get(len(tokens), 0) | 1 << number
+            for column, token in zip(self._columns, tokens, strict=False):
+                column[token] = column.get(token, 0) | 1 << number
+
+    def including(self, subject: bytes) -> int:
+        """The patterns for which `matches` is true."""
+        tokens, found, left = subject.split(b"."), 0, -1
+        for column, token in zip(self._columns, tokens, strict=False):
+            found |= left & column[b">"]
+            left &= column.get(token, 0) | column[b"*"]
+            if not left or token == b">":
+                return found
+        return found | left & self._by_length.get(len(tokens), 0)
+
+
 class Filter:
     """Some valid patterns. A filter without patterns includes all subjects."""
 
@@ -62,14 +88,15 @@ class Filter:
         self.literals = frozenset(filter(is_literal, self.patterns))
         wild = [pattern for pattern in self.patterns if pattern not in self.literals]
         self.is_literal = not wild
-        self._starts = tuple(pattern[:-1] for pattern in wild if literal_start(pattern) + b">" == pattern)
-        self._others = [pattern for pattern in wild if literal_start(pattern) + b">" != pattern]
+        is_start = len(wild) == 1 and literal_start(wild[0]) + b">" == wild[0]  # the most frequent filter
+        self._starts = (wild[0][:-1],) if is_start else ()
+        self._others = PatternSet(wild) if wild and not is_start else None
 
     def matches(self, subject: bytes) -> bool:
         """Whether one of the patterns includes the subject."""
         if subject.startswith(self._starts) or subject in self.literals:
             return True
-        return any(matches(pattern, subject) for pattern in self._others)
+        return self._others is not None and self._others.including(subject) > 0
 
     def starts(self) -> list[bytes]:
         """The starts of all subjects that match, ascending; none begins with another one. A whole subject ends with byte 0."""

@@ -1,0 +1,146 @@
+"""Removes the rows of removed consumers and, with the retentions `workqueue` and `interest`, the messages that none needs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from broker_node.base.timers import Timer
+from broker_node.protocols.jetstream.consumers.backlog import fill_all
+from broker_node.protocols.jetstream.consumers.changes import FEW_CONSUMERS
+from broker_node.protocols.jetstream.consumers.filter_tree import Node
+from broker_node.protocols.jetstream.consumers.sequences import Sequences
+from broker_node.protocols.jetstream.consumers.turns import Steps, advance
+from broker_node.protocols.jetstream.streams.subjects import ALL
+from mq9.errors import Mq9Error
+from mq9.limits import SCAN_ROW_BYTES, STREAM_REMOVED_ROWS, STREAM_STEP_ROWS
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.consumers.consumer import Consumer
+    from broker_node.protocols.jetstream.consumers.consumers import Consumers
+
+_RETRY_S: Final = 1.0  # after a failed commit
+
+
+class Cleaner:
+    """The removals of one stream. Each step waits for the commit of the previous one."""
+
+    def __init__(self, owner: Consumers) -> None:
+        self._owner, self._stream = owner, owner.stream
+        self.numbers: list[int] = []  # of removed consumers that still have rows
+        self.unneeded = Sequences()  # messages that may be removed if no consumer needs them
+        self._search: Steps | None = None  # for such messages
+        self._step: Steps | None = None  # an unfinished one
+        self._timer: Timer | None = None
+        self._is_committing = False
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def release(self, seqs: list[int]) -> None:
+        """A consumer has finished these messages. Stage the removal of those that no other consumer needs, if that is quick."""
+        if len(seqs) > STREAM_REMOVED_ROWS or not self._can_decide(max(seqs)) or advance(self._remove_unneeded(seqs)):
+            self.release_soon(seqs)
+
+    def release_soon(self, seqs: Iterable[int]) -> None:
+        """`release`, together with other messages."""
+        self.unneeded.add_all(seqs)
+        self.run_soon()
+
+    def search(self) -> None:
+        """With the retention `interest`, examine all messages: some consumer may have needed them before."""
+        if self._stream.config.retention == "interest":
+            self._search = fill_all(self.unneeded, self._stream, ALL, 0)
+        self.run_soon()
+
+    def _can_decide(self, seq: int) -> bool:
+        """Whether it is known which consumers need the messages up to this one. `run_soon` follows when that changes."""
+        return self._stream.config.retention != "interest" or (self._owner.knows_needs and seq <= self._owner.changes.last_seq)
+
+    def _remove_unneeded(self, seqs: list[int]) -> Steps:
+        owner, left = self._owner, set(seqs)
+        if self._stream.config.retention == "interest":
+            additions = owner.tree.additions
+            if len(owner.by_name) > FEW_CONSUMERS:
+                yield from self._ask_by_filter(left)
+            else:
+                for consumer in owner.by_name.values():
+                    left -= consumer.needed(left)
+            if additions != owner.tree.additions or not owner.knows_needs:  # the consumers have changed between two turns
+                self.release_soon(left)
+                return
+        if left and owner.removes_acked:
+            self._stream.remove(sorted(left))
+            owner.store.commit.then(self._on_released, left)
+
+    def _ask_by_filter(self, left: set[int]) -> Steps:
+        """Discard the messages that a consumer needs."""
+        by_subject: defaultdict[bytes, set[int]] = defaultdict(set)
+        for seq in left:
+            if (message := self._stream.read(seq)) is not None:
+                by_subject[message.reply].add(seq)
+                yield 1 + len(message.payload) // SCAN_ROW_BYTES
+        by_filter: defaultdict[Node, set[int]] = defaultdict(set)
+        for subject, seqs in by_subject.items():
+            for node in self._owner.tree.including(subject):
+                if len(node.consumers) > FEW_CONSUMERS:  # these are asked once for all subjects
+                    by_filter[node] |= seqs
+                else:
+                    yield from _ask(list(node.consumers), seqs, left)
+        for node, seqs in by_filter.items():
+            yield from _ask(list(node.consumers), seqs, left)
+
+    def _on_released(self, failure: Mq9Error | None, seqs: set[int]) -> None:
+        if failure is not None:
+            self.unneeded.add_all(seqs)
+            self.run_soon(_RETRY_S)
+
+    def run_soon(self, delay_s: float = 0.0) -> None:
+        """Run a step, if there is something to remove."""
+        has_work = self.numbers or self.unneeded.count or self._search or self._step
+        if has_work and self._timer is None and not self._stream.is_closed:
+            partition = self._stream.partition
+            self._timer = partition.timers.at(partition.clock.monotonic_s() + delay_s, self._on_timer)
+
+    def _on_timer(self) -> int:
+        self._timer = None
+        if not self._is_committing:
+            step, self._step = self._step or self._clean(), None
+            if advance(step):
+                self._step = step
+                self.run_soon()
+        return STREAM_REMOVED_ROWS
+
+    def _clean(self) -> Steps:
+        store, is_ready = self._owner.store, self._can_decide(self.unneeded.first())
+        if not self.numbers and not is_ready:
+            return
+        if is_ready:
+            if self._search is not None and next(self._search, None) is None:
+                self._search = None
+            seqs = self.unneeded.take(STREAM_REMOVED_ROWS)
+            while seqs and not self._can_decide(seqs[-1]):
+                self.unneeded.add(seqs.pop())
+            yield from self._remove_unneeded(seqs)
+        number = self.numbers[-1] if self.numbers else None
+        is_last = number is not None and store.stage_cleanup(number, STREAM_STEP_ROWS)
+        self._is_committing = True
+        store.commit.then(self._on_cleaned, number if is_last else None)
+
+    def _on_cleaned(self, failure: Mq9Error | None, number: int | None) -> None:
+        self._is_committing = False
+        if failure is None and number is not None:
+            self.numbers.remove(number)
+        self.run_soon(_RETRY_S if failure is not None else 0.0)
+
+
+def _ask(consumers: list[Consumer], seqs: set[int], left: set[int]) -> Steps:
+    """Discard from `left` those of the messages that one of the consumers needs."""
+    for consumer in consumers:
+        if not (seqs := seqs & left):
+            break
+        left -= consumer.needed(seqs)
+        yield 1 + len(seqs) // 16
+    yield 1

@@ -1,0 +1,54 @@
+"""The rights with which a consumer delivers: those of the author of a push consumer, or of a pull request (decision 0051)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from broker_node.access.control import Need
+from broker_node.access.stops import Activity
+from broker_node.base.subjects import INBOX_PREFIX
+from mq9.access.principal import Author
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.consumers.consumer import Consumer
+
+PUSH_CONSUMER: Final = Activity("push consumer")
+PULL_REQUEST: Final = Activity("pull request")
+
+
+def delivery_needs(address: bytes, to: bytes) -> list[Need]:
+    """To read a stream, and to publish. An inbox needs no grant, because only its client knows the name."""
+    to_read = Need("receive", address)
+    return [to_read] if to.startswith(INBOX_PREFIX) else [to_read, Need("publish", to, is_unconditional=True)]
+
+
+class Permit:
+    """Whether a consumer may deliver to one subject for one user."""
+
+    __slots__ = ("_consumer", "_key", "_needs", "_stops", "author")
+
+    def __init__(self, consumer: Consumer, activity: Activity, name: str, author: Author, to: bytes) -> None:
+        address = consumer.stream.mailbox.address
+        self.author = author
+        self._consumer, self._stops = consumer, consumer.partition.mailboxes.stops
+        self._key, self._needs = (activity, address, name), delivery_needs(address, to)
+
+    def check(self) -> bool:
+        """After False, the consumer has a stop, and wakes when the rights return."""
+        consumer = self._consumer
+        if consumer.is_closed:  # a new consumer can have its name
+            return consumer.partition.mailboxes.access.refusal(self.author, self._needs) is None
+        if self._stops.permits(*self._key, self.author, self._needs, self._resume):
+            consumer.stopped.pop(self, None)
+            return True
+        consumer.stopped[self] = self._stops.reason(*self._key)
+        return False
+
+    def _resume(self) -> None:
+        self._consumer.stopped.pop(self, None)
+        self._consumer.wake()
+
+    def close(self) -> None:
+        """End its stop. Those of a closed stream have ended with it."""
+        if self._consumer.stopped.pop(self, None) and not self._consumer.stream.is_closed:
+            self._stops.forget(*self._key)

@@ -1,0 +1,83 @@
+"""Spreads the work of thousands of consumers over the iterations of the event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Final
+
+from broker_node.base.timers import RUN_MAX
+from mq9.errors import Mq9Error
+from mq9.shares import TurnQueue
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+    from broker_node.protocols.jetstream.consumers.consumer import Consumer
+
+Steps = Generator[int, None, None]  # yields its work, as a number of rows that take as long to read
+
+STEP_S: Final = 0.003  # then a consumer sends no further message, and no further consumer begins
+_STEP_ROWS: Final = 200
+_ACCOUNT: Final = "$consumers"  # no user has this name. Among the scans, all work of `finish_later` counts as one user
+_RETRY_S: Final = 0.1  # while the broker has too many scans
+
+
+def advance(steps: Steps) -> bool:
+    """Work for about a millisecond. Returns whether more is left."""
+    rows = 0
+    for each in steps:
+        rows += each
+        if rows >= _STEP_ROWS:
+            return True
+    return False
+
+
+def as_scan(steps: Steps) -> Steps:
+    """The same work in larger steps."""
+    while advance(steps):
+        yield _STEP_ROWS
+
+
+def finish(partition: Partition, steps: Steps) -> None:
+    """Do small work at once, and the rest of large work in turns."""
+    if advance(steps):
+        finish_later(partition, steps)
+
+
+def finish_later(partition: Partition, steps: Steps) -> None:
+    """Do work in turns with the scans of the broker. It continues after the partition has closed."""
+
+    def begin() -> None:
+        partition.mailboxes.scans.run(id(steps), as_scan(steps), on_refused, _ACCOUNT)
+
+    def on_refused(_: Mq9Error) -> None:
+        partition.hooks.call_later(_RETRY_S, begin)
+
+    partition.hooks.call_soon(begin)
+
+
+class Turns:
+    """The consumers of a partition that have something to do. Their users alternate, and other timers run between them."""
+
+    def __init__(self, partition: Partition) -> None:
+        self._timers, self._now_s = partition.timers, partition.clock.monotonic_s
+        self._awake: TurnQueue[Consumer] = TurnQueue()
+        self._has_timer = False
+
+    def add(self, consumer: Consumer) -> None:
+        self._awake.add(consumer.head.account, consumer)
+        if not self._has_timer:
+            self._has_timer = True
+            self._timers.at(self._now_s(), self._run)
+
+    def _run(self) -> int:
+        work, end_s = 0, self._now_s() + STEP_S
+        try:
+            for _ in range(len(self._awake)):
+                work += 1 + self._awake.take().on_turn()
+                if work >= RUN_MAX or self._now_s() >= end_s:
+                    break
+        finally:
+            self._has_timer = bool(self._awake)
+            if self._has_timer:
+                self._timers.at(self._now_s(), self._run)
+        return work

@@ -1,0 +1,1 @@
+"""Tests of the rights, shares and turns of consumers."""
