@@ -9,6 +9,7 @@ the delay after wrong credentials, and revocation.
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
@@ -21,7 +22,7 @@ from broker_node.clients.base_session import BaseSession, Refusal
 from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.session_access import SessionAccess
 from broker_node.port import Port
-from broker_node.protocols.mqtt.interfaces import Conversation
+from broker_node.protocols.mqtt.interfaces import Conversation, has_users
 from broker_node.protocols.mqtt.wire.codec import Parser, encode
 from broker_node.protocols.mqtt.wire.packets import (
     NO_PROPERTIES,
@@ -44,10 +45,11 @@ from broker_node.pubsub.sublist import Subscription
 from mq9.access.identities import API_KEY_PREFIX
 from mq9.access.principal import Identity
 from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_LEVELS_PER_FILTER, MQTT_LOGIN_S, MQTT_RUN_MAX, SUBSCRIPTION_TOKENS_MAX, TURN_S
+from mq9.protocol.address import HIDDEN, hide_owner_tokens
 
 log = logging.getLogger("mq9.mqtt")
 
-_Input = Incoming | list[Publish]
+_Input = Incoming | deque[Publish]
 _SILENCE_MAX: Final = 1.5  # times the keep alive of the client, as the specification demands
 _NAME_CHARACTERS: Final = 256  # of a client id in monitoring, and of the text of a reason
 _RECEIPTS: Final = (AckKind.PUBACK, AckKind.PUBREC)  # the replies to a publication
@@ -117,7 +119,7 @@ class MqttConnection(BaseSession[_Input]):
                 frame = next(frames, None)
                 if frame is None:
                     break
-                count += self._process(frame)
+                count += self._process(frame, start_s + TURN_S)
                 is_turn_over = now_s() >= start_s + TURN_S
         except MqttError as failure:
             self._manager.traffic.protocol_errors += 1
@@ -131,20 +133,16 @@ class MqttConnection(BaseSession[_Input]):
             self._manager.traffic.in_msgs += count
             self._manager.traffic.in_bytes += self.in_bytes - bytes_before
 
-    def _process(self, frame: _Input) -> int:
-        """Returns the number of messages in the frame."""
+    def _process(self, frame: _Input, end_s: float) -> int:
+        """Returns the number of messages that it has taken from the frame."""
         if isinstance(frame, Connect):
             self._on_connect(frame)
             return 0
         assert self._conversation is not None, "CONNECT is the first packet, and the others wait for the CONNACK"
-        if isinstance(frame, list):
+        if isinstance(frame, deque):
             count = len(frame)
-            self.in_bytes += sum([len(packet.payload) for packet in frame])
-            if self.farewell is not None:
-                for packet in [packet for packet in frame if packet.qos]:
-                    self.farewell.on_request(packet.packet_id)
-            self._conversation.on_publications(frame)
-            return count
+            self._conversation.on_publications(self._until(frame, end_s))
+            return count - len(frame)
         if isinstance(frame, Ping):
             self.send(frame)
         elif isinstance(frame, Disconnect):
@@ -153,6 +151,18 @@ class MqttConnection(BaseSession[_Input]):
         else:
             self._conversation.on_packet(frame)
         return 0
+
+    def _until(self, run: deque[Publish], end_s: float) -> Iterator[Publish]:
+        """Take publications until the turn is over: each can have thousands of subscribers."""
+        now_s = self._manager.clock.monotonic_s
+        while run:
+            packet = run.popleft()
+            self.in_bytes += len(packet.payload)
+            if self.farewell is not None and packet.qos:
+                self.farewell.on_request(packet.packet_id)
+            yield packet
+            if now_s() >= end_s:
+                return
 
     def release(self) -> None:
         """One reason to process no input has ended."""
@@ -169,7 +179,8 @@ class MqttConnection(BaseSession[_Input]):
             self._asked = Properties(
                 maximum_packet_size=asked.maximum_packet_size, request_problem_information=asked.request_problem_information
             )
-        self.name = self._caller.name = connect.client_id[:_NAME_CHARACTERS]
+        is_secret = (asked.session_expiry_s or not connect.is_clean) and not has_users(self._broker.access)
+        self.name = self._caller.name = HIDDEN if is_secret else hide_owner_tokens(connect.client_id[:_NAME_CHARACTERS])
         self.version = self._caller.version = "5.0" if connect.version == V5 else "3.1.1"
         longest_s = self._manager.settings.mqtt_max_keep_alive_s if connect.version == V5 else 0  # 3.1.1 cannot learn it
         self.keep_alive_s = min(connect.keep_alive_s or longest_s, longest_s or connect.keep_alive_s)
@@ -298,6 +309,7 @@ class MqttConnection(BaseSession[_Input]):
         """Close the connection. The client gets the reason, if its version has a packet for this."""
         if self._has_ended:
             return
+        text = hide_owner_tokens(text)
         if reason is not None:
             log.log(logging.DEBUG if reason == Reason.SERVER_SHUTTING_DOWN else logging.INFO, "closing %s: %r", self.label, text)
         if reason is not None and self._parser.version:
@@ -325,8 +337,8 @@ class MqttConnection(BaseSession[_Input]):
             self.on_count(-1)
         if self._timer is not None:
             self._timer.cancel()
-        for sid in list(self.subscriptions):
-            self.forget_subscription(sid)
+        self._manager.subscriptions.add(self.account.name, -len(self.subscriptions))
+        self.subscriptions.clear()
         if self._is_called:
             self.call_soon(self._end_conversation)
         else:
@@ -334,11 +346,10 @@ class MqttConnection(BaseSession[_Input]):
 
     def _end_conversation(self) -> None:
         conversation, self._conversation = self._conversation, None
-        try:
-            if conversation is not None:
-                conversation.on_closed(self._last)  # first, because it sends the last ACKs
-        finally:
+        if conversation is None:
             self._caller.close()
+        else:
+            conversation.on_closed(self._last)
 
     @property
     def label(self) -> str:
@@ -394,22 +405,21 @@ class MqttLink:
 
 
 def _in_runs(parser: Parser) -> Iterator[_Input]:
-    """The complete packets, with consecutive publications as a list. An error comes after the packets before it."""
-    run: list[Publish] = []
+    """The complete packets, with consecutive publications together until all are taken. An error comes after earlier packets."""
+    run: deque[Publish] = deque()
     while True:
         try:
             packet = parser.next_packet()
         except MqttError:
-            if run:
+            while run:
                 yield run
             raise
         if isinstance(packet, Publish):
             run.append(packet)
             if len(run) < MQTT_RUN_MAX:
                 continue
-        if run:
+        while run:
             yield run
-            run = []
         if packet is None:
             return
         if not isinstance(packet, Publish):

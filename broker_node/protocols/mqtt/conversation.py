@@ -7,6 +7,7 @@ SUBSCRIBE, UNSUBSCRIBE -> filters.py                the queue and mailboxes -> f
 from __future__ import annotations
 
 import secrets
+from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,7 +15,7 @@ from broker_node.protocols.mqtt.feeds import MailboxFeeds
 from broker_node.protocols.mqtt.filters import Filters
 from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.outbox import Outbox
-from broker_node.protocols.mqtt.publishing import checked_message
+from broker_node.protocols.mqtt.publishing import checked_message, needs_of, shown_subject
 from broker_node.protocols.mqtt.receipts import Receipts, reason_of
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions, Wanted
 from broker_node.protocols.mqtt.subscriptions import Converter, Subscriptions
@@ -31,7 +32,6 @@ from broker_node.protocols.mqtt.wire.packets import (
     Reason,
     Subscribe,
 )
-from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX
 from mq9.errors import CapacityError, Mq9Error
 from mq9.limits import (
     MQTT_ALL_WAITING_BYTES_MAX,
@@ -93,19 +93,19 @@ class Conversation:
         )
 
     def _check_will(self, will: Publish) -> None:
-        """Only now can the client learn that its will would be dropped. Mailboxes decide when they get it."""
+        """Only now can the client learn that its will would be dropped."""
+        broker, access = self._hub.broker, self._link.caller.access
         try:
-            message = checked_message(self._hub.broker, will)
+            message = checked_message(broker, will)
+            if access is None:
+                return
+            refusal = access.refusal(needs_of(will))
         except Mq9Error as failure:
             raise MqttError(reason_of(failure), f"the will: {failure.text}") from None
-        access = self._link.caller.access
-        if access is not None and not will.topic.startswith(MAILBOX_PREFIX):
-            decision = access.decide("publish", message.subject)
-            if not decision.is_permitted:
-                self._link.on_violation("PUB", message.subject)
-                raise MqttError(
-                    Reason.NOT_AUTHORIZED, f"the will: {access.author.name} may not publish {message.subject.decode()}"
-                )
+        if refusal is not None or not broker.publisher.may_name_reply(access, message.reply):
+            self._link.on_violation("PUB", shown_subject(will.topic))
+            reason = f"{access.author.name} may not name this response topic" if refusal is None else refusal.reason
+            raise MqttError(Reason.NOT_AUTHORIZED, f"the will: {reason}")
 
     def _on_opened(self, connect: Connect, client_id: str, expiry_s: int, session: Session | Mq9Error) -> None:
         link, hub = self._link, self._hub
@@ -128,6 +128,7 @@ class Conversation:
             receive_maximum=MQTT_RECEIVE_MAX,
             topic_alias_maximum=MQTT_TOPIC_ALIASES_MAX,
             maximum_packet_size=link.packet_bytes_max,
+            reason_text=session.stop_reason or None,
         )
         link.send(ConnAck(Reason.SUCCESS, session.has_existed, properties))
         outbox.start()
@@ -140,7 +141,7 @@ class Conversation:
 
     # --- Events of the link ---------------------------------------------------------------------------------------
 
-    def on_publications(self, packets: list[Publish]) -> None:
+    def on_publications(self, packets: Iterable[Publish]) -> None:
         self._receipts.on_publications(packets)
 
     def on_packet(self, packet: Any) -> None:
@@ -166,10 +167,11 @@ class Conversation:
         self._is_closed = True
         session, self._session = self._session, None
         if session is None:
+            self._link.caller.close()
             return
         self._receipts.close()
         self._outbox.close()
-        self._filters.close()
+        self._filters.close(self._link.caller.close)
         expiry_s = last.properties.session_expiry_s if last is not None else None
         if last is None or (expiry_s and not self._has_expiry):  # a session that ends with its connection cannot be extended
             session.close(keeps_will=True, expiry_s=None)

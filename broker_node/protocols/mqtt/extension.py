@@ -9,6 +9,7 @@ from broker_node.broker import Broker
 from broker_node.cluster.extension import ClusterExtension
 from broker_node.monitor.pages import Page, Server
 from broker_node.partition import Partition
+from broker_node.protocols.mqtt.mailbox_topics import need_of_reply
 from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
@@ -40,6 +41,7 @@ class MqttExtension(ClusterExtension, ServerExtension):
         super().__init__(broker)
         self._sessions = broker.parts.add(MqttSessions(broker))
         self._server: MqttServer | None = None
+        broker.publisher.reply_needs[b"$mq9."] = need_of_reply
 
     def open(self, partition: Partition) -> SlotSessions:
         return SlotSessions(partition, self._sessions.host)

@@ -18,6 +18,7 @@ from broker_node.mailbox.reading.ack_processor import Outcome
 from broker_node.port import Port
 from broker_node.protocols.mqtt.interfaces import Done
 from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter
+from broker_node.protocols.mqtt.turns import longer
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error
@@ -27,7 +28,7 @@ from mq9.protocol.message import Fetched
 if TYPE_CHECKING:
     from broker_node.broker import Broker
 
-_RETRY_S: Final = 1.0  # after an error that ends by itself
+_RETRY_S: Final = 1.0  # the first pause after an error
 _RETRY_S_MAX: Final = 30.0  # while the mailbox or the grant is missing
 
 
@@ -128,8 +129,14 @@ class Feed:
         """Try again later. Until then, other feeds do not wait for this one."""
         if failure.code == "MAILBOX_NOT_FOUND":  # the next one with this name has the same ids
             self._after, self._unconfirmed, self._confirmed = [0] * TIERS, set(), set()
-        self._pause_s = _RETRY_S if failure.retryable else min(2 * self._pause_s or _RETRY_S, _RETRY_S_MAX)
+        self._pause_s = longer(self._pause_s) if failure.retryable else min(2 * self._pause_s or _RETRY_S, _RETRY_S_MAX)
         self.state, self._timer = State.IDLE, self._broker.hooks.call_later(self._pause_s, self.wait)
+
+    def end_pause(self) -> None:
+        """The grant may have returned."""
+        if self._timer is not None and self.state is State.IDLE:
+            self._timer.cancel()
+            self.wait()
 
     # --- What becomes of messages ---------------------------------------------------------------------------------
 
@@ -168,16 +175,16 @@ class Feed:
             msg_ids, self._to_ack = self._to_ack, []
             self._acknowledge(msg_ids)
 
-    def _acknowledge(self, msg_ids: list[int]) -> None:
+    def _acknowledge(self, msg_ids: list[int], pause_s: float = _RETRY_S) -> None:
         if self._caller.presence.is_connected:
-            self._reader.report(msg_ids, partial(self._on_acknowledged, msg_ids))
+            self._reader.report(msg_ids, partial(self._on_acknowledged, msg_ids, pause_s))
 
-    def _on_acknowledged(self, msg_ids: list[int], failure: Mq9Error | None) -> None:
+    def _on_acknowledged(self, msg_ids: list[int], pause_s: float, failure: Mq9Error | None) -> None:
         """After DELIVERY_LOST, the group delivers some of the messages again, and `_on_messages` acknowledges them."""
         if failure is None:
             self._confirmed.difference_update(msg_ids)
         elif failure.retryable:
-            self._broker.hooks.call_later(_RETRY_S, partial(self._acknowledge, msg_ids))
+            self._broker.hooks.call_later(pause_s, partial(self._acknowledge, msg_ids, longer(pause_s)))
 
     def _release(self, messages: list[Fetched]) -> None:
         self._reader.release([each.msg_id for each in messages])

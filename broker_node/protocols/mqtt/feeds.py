@@ -14,6 +14,8 @@ here, where it could expire, or be kept from another member of its group. A crit
     with `$share/GROUP/`                    GROUP
     of a persistent session                 the address of the session
     of another session                      none: the client reads all stored messages, and changes nothing
+
+Without users, a stranger can continue a session. So a topic contains an owner token only if this connection has sent it.
 """
 
 from __future__ import annotations
@@ -28,9 +30,9 @@ from broker_node.base.subjects import INBOX_PREFIX
 from broker_node.mailbox.reading.ack_processor import Outcome
 from broker_node.port import Port
 from broker_node.protocols.mqtt.feed import Feed, State
-from broker_node.protocols.mqtt.interfaces import Done, Outbox, Session
-from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, is_mailbox_topic, read_filter, remove_groups
-from broker_node.protocols.mqtt.wire.messages import packet_of, with_delivery
+from broker_node.protocols.mqtt.interfaces import Done, Outbox, Session, has_users
+from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, read_filter, remove_groups, without_token
+from broker_node.protocols.mqtt.wire.messages import packet_of, with_checked_response, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error, error
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
 
 _QUEUE: Final = ""  # in place of a pattern
 _INBOX: Final = INBOX_PREFIX.rstrip(b".")
+_SUBSCRIBE_WAIT_S: Final = 1.0  # most clients repeat their filters after the CONNACK, and expect topics that match them
 _OF_BROKER: Final = ("mq9-msg-id", "mq9-priority")
 
 
@@ -50,7 +53,7 @@ class MailboxFeeds:
     """Implements `Feeds`. It sends messages only in `_step`, and never inside a call of the outbox or of a mailbox."""
 
     __slots__ = (
-        "_broker", "_caller", "_feeds", "_from_queue", "_is_closed", "_is_scheduled", "_last_number", "_outbox",
+        "_awaited", "_broker", "_caller", "_feeds", "_from_queue", "_is_closed", "_is_scheduled", "_last_number", "_outbox",
         "_session", "_unconfirmed",
     )  # fmt: skip
 
@@ -64,6 +67,7 @@ class MailboxFeeds:
         self._outbox = outbox
         self._from_queue = from_queue
         self._feeds: dict[str, Feed] = {}  # by pattern; the one whose turn is next comes first
+        self._awaited: tuple[str, ...] = ()  # patterns with a token; all messages wait a short time for their SUBSCRIBE
         self._last_number = 0
         self._unconfirmed = 0
         self._is_scheduled = self._is_closed = False
@@ -86,18 +90,34 @@ class MailboxFeeds:
         feed.check(on_checked)
 
     def start(self, filters: Sequence[Filter]) -> None:
-        """Begin with the queue, and the mailboxes among these filters."""
+        """Begin with the queue, and the mailboxes of these filters."""
         if self._session.is_persistent:
             self._new_feed(_QUEUE, MailboxFilter(self._session.address)).state = State.NEW
             self._schedule()
         for each in filters:
-            if is_mailbox_topic(each.pattern):
-                self.add(each)
+            self.add(each)
+            if (public := without_token(each.pattern)) != each.pattern and not has_users(self._broker.access):
+                feed = self._feeds[each.pattern]
+                feed.source = feed.source._replace(topic=read_filter(public).topic)
+                self._awaited += (each.pattern,)
+        if self._awaited:
+            self._broker.hooks.call_later(_SUBSCRIBE_WAIT_S, partial(self._await_no_more, *self._awaited))
+
+    def _await_no_more(self, *patterns: str) -> None:
+        if self._awaited:
+            self._awaited = tuple(each for each in self._awaited if each not in patterns)
+            self._schedule()
+
+    def on_access_changed(self) -> None:
+        for feed in list(self._feeds.values()):
+            feed.end_pause()
 
     def add(self, wanted: Filter) -> None:
         """Begin with a mailbox, or change the options of its subscription."""
-        feed = self._feeds.get(wanted.pattern) or self._new_feed(wanted.pattern, read_filter(wanted.pattern))
-        feed.options = wanted
+        source = read_filter(wanted.pattern)
+        feed = self._feeds.get(wanted.pattern) or self._new_feed(wanted.pattern, source)
+        feed.source, feed.options = source, wanted
+        self._await_no_more(wanted.pattern)
         if feed.state is State.CHECKED:
             feed.state = State.NEW
             self._schedule()
@@ -145,7 +165,7 @@ class MailboxFeeds:
             self._schedule()
 
     def _room(self) -> int:
-        return 0 if self._is_closed else min(MQTT_WINDOW - self._unconfirmed, self._outbox.room())
+        return 0 if self._is_closed or self._awaited else min(MQTT_WINDOW - self._unconfirmed, self._outbox.room())
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
@@ -210,7 +230,7 @@ class MailboxFeeds:
         packet = packet_of(source.topic_of(item.tier), reply, message.header, message.payload, clock.wall_ms(), of_mailbox=True)
         if packet is None:
             return None
-        properties = packet.properties
+        properties = (packet if self._broker.access.policy is None else with_checked_response(packet, reply)).properties
         user = [pair for pair in properties.user if pair[0].lower() not in _OF_BROKER]
         user += zip(_OF_BROKER, (str(item.msg_id), NAMES[item.tier]), strict=True)
         expiry_s = (

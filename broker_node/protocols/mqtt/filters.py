@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -12,6 +13,7 @@ from broker_node.protocols.mqtt.interfaces import Feeds, Link, Session
 from broker_node.protocols.mqtt.mailbox_topics import is_mailbox_topic
 from broker_node.protocols.mqtt.receipts import reason_of
 from broker_node.protocols.mqtt.subscriptions import NO_ROOM, Subscriptions
+from broker_node.protocols.mqtt.turns import MqttTurns, portions
 from broker_node.protocols.mqtt.wire.packets import (
     Filter,
     MqttError,
@@ -38,11 +40,13 @@ def _levels(pattern: str) -> int:
 
 @dataclass(slots=True)
 class _Change:
-    """One SUBSCRIBE until its SUBACK."""
+    """One SUBSCRIBE until its SUBACK. Its portions are checked and stored one after the other."""
 
     packet_id: int
     results: list[int]
-    accepted: dict[int, Filter] = field(default_factory=dict)  # by position
+    portions: Iterator[list[tuple[int, Filter]]]  # with their positions
+    stored: list[Filter] = field(default_factory=list)  # of earlier portions
+    accepted: dict[int, Filter] = field(default_factory=dict)  # of this portion, by position
     new: set[str] = field(default_factory=set)  # the patterns that the client did not have
     checked: set[str] = field(default_factory=set)  # the patterns that must be as before if they are refused
     checks: int = 1  # that have not ended
@@ -57,24 +61,38 @@ class _Change:
 class Filters:
     """All filters of one client. While they change, the link is paused, so that later packets see the change."""
 
-    __slots__ = ("_broker", "_counted", "_feeds", "_is_closed", "_levels", "_link", "_session", "_subscriptions")
+    __slots__ = ("_broker", "_counted", "_feeds", "_is_closed", "_levels", "_link", "_session", "_subscriptions", "_turns")
 
     def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions, feeds: Feeds) -> None:
         self._broker, self._link, self._session = broker, link, session
         self._subscriptions, self._feeds = subscriptions, feeds
+        self._turns = broker.parts[MqttTurns]
         self._counted: set[str] = set()  # the patterns that count for the limits
         self._levels = 0
         self._is_closed = False
 
     def start(self) -> None:
         """After the CONNACK: continue with the filters of the session."""
-        filters = list(self._session.filters.values())
-        for wanted in filters:
-            self._count(wanted.pattern)
-            if not (self._is_closed or is_mailbox_topic(wanted.pattern)):
-                self._subscriptions.restore(wanted)
+        self._link.pause()
+        mailboxes: list[Filter] = []
+        parts = portions(list(self._session.filters.values()), lambda wanted: wanted.pattern)
+        self._turns.each(self._account, parts, partial(self._restore, mailboxes), partial(self._on_restored, mailboxes))
+
+    @property
+    def _account(self) -> str:
+        return self._link.caller.account.name
+
+    def _restore(self, mailboxes: list[Filter], wanted: Filter) -> None:
+        self._count(wanted.pattern)
+        if is_mailbox_topic(wanted.pattern):
+            mailboxes.append(wanted)
+        elif not self._is_closed:
+            self._subscriptions.restore(wanted)
+
+    def _on_restored(self, mailboxes: list[Filter]) -> None:
         if not self._is_closed:
-            self._feeds.start(filters)
+            self._feeds.start(mailboxes)
+        self._link.resume()
 
     def on_room(self) -> None:
         """Stored messages are first: one of them can be urgent."""
@@ -83,11 +101,13 @@ class Filters:
 
     def on_access_changed(self) -> None:
         self._subscriptions.on_access_changed()
+        self._feeds.on_access_changed()
 
-    def close(self) -> None:
+    def close(self, then: Callable[[], None]) -> None:
+        """Send the last ACKs, and call `then` when all subscriptions have ended."""
         self._is_closed = True
-        self._subscriptions.close()
         self._feeds.close()
+        self._subscriptions.close(then)
 
     def _count(self, pattern: str) -> None:
         self._counted.add(pattern)
@@ -107,9 +127,13 @@ class Filters:
         """Raises MqttError."""
         if any(wanted.no_local and wanted.pattern.startswith(SHARE_PREFIX) for wanted in packet.filters):
             raise MqttError(Reason.PROTOCOL_ERROR, "a shared subscription cannot have the option No Local")
-        change = _Change(packet.packet_id, [0] * len(packet.filters))
+        parts = portions(enumerate(packet.filters), lambda item: item[1].pattern)
         self._link.pause()
-        for position, wanted in enumerate(packet.filters):
+        self._subscribe(_Change(packet.packet_id, [0] * len(packet.filters), parts), next(parts, []))
+
+    def _subscribe(self, change: _Change, portion: list[tuple[int, Filter]]) -> None:
+        change.accepted, change.checked, change.checks = {}, set(), 1
+        for position, wanted in portion:
             if self._is_closed:
                 return
             try:
@@ -167,12 +191,19 @@ class Filters:
         if self._is_closed:
             return
         for pattern in change.checked - {wanted.pattern for wanted in change.accepted.values()}:
-            if pattern in change.new:
+            if pattern not in self._session.filters:
                 self._remove(pattern)
             elif not is_mailbox_topic(pattern):
                 self._subscriptions.restore(self._session.filters[pattern])
+        change.stored += change.accepted.values()
+        if portion := next(change.portions, None):
+            self._turns.add(self._account, partial(self._subscribe, change, portion))
+        else:
+            self._confirm(change)
+
+    def _confirm(self, change: _Change) -> None:
         self._link.send(SubAck(change.packet_id, change.results, Properties(reason_text=change.text)))
-        for wanted in change.accepted.values():
+        for wanted in change.stored:
             is_new = wanted.pattern in change.new
             wants_retained = not wanted.retain_handling or (wanted.retain_handling == _RETAINED_IF_NEW and is_new)
             if is_mailbox_topic(wanted.pattern):
@@ -192,16 +223,25 @@ class Filters:
         reply = UnsubAck(packet.packet_id, results)
         if known:
             self._link.pause()
-            self._session.unsubscribe(known, partial(self._on_unsubscribed, known, reply))
+            parts = portions(known)
+            self._unsubscribe(next(parts), parts, reply)
         else:
             self._link.send(reply)
 
-    def _on_unsubscribed(self, patterns: list[str], reply: UnsubAck, failure: Mq9Error | None) -> None:
+    def _unsubscribe(self, patterns: list[str], parts: Iterator[list[str]], reply: UnsubAck) -> None:
+        self._session.unsubscribe(patterns, partial(self._on_unsubscribed, patterns, parts, reply))
+
+    def _on_unsubscribed(
+        self, patterns: list[str], parts: Iterator[list[str]], reply: UnsubAck, failure: Mq9Error | None
+    ) -> None:
         if failure is not None:
             self._link.close(Reason.SERVER_BUSY, failure.text)
         if self._is_closed:
             return
         for pattern in patterns:
             self._remove(pattern)
-        self._link.send(reply)
-        self._link.resume()
+        if portion := next(parts, None):
+            self._turns.add(self._account, partial(self._unsubscribe, portion, parts, reply))
+        else:
+            self._link.send(reply)
+            self._link.resume()

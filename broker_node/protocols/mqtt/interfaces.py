@@ -8,9 +8,10 @@ A `Done` is called once, at once or later, when the change is durable or has fai
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
+from broker_node.access.control import AccessControl
 from broker_node.clients.session_access import SessionAccess
 from broker_node.port import Port
 from broker_node.protocols.mqtt.wire.packets import Disconnect, Filter, Outgoing, Publish, Reason
@@ -18,6 +19,11 @@ from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error
 
 Done = Callable[[Mq9Error | None], None]
+
+
+def has_users(control: AccessControl) -> bool:
+    """Whether a session belongs to a user. Otherwise everybody who knows its client id can continue it."""
+    return control.policy is not None and bool(control.policy.identities)
 
 
 class Link(Protocol):
@@ -59,7 +65,7 @@ class Link(Protocol):
 class Conversation(Protocol):
     """Everything after the login. It is created with the link and the CONNECT, and sends the CONNACK."""
 
-    def on_publications(self, packets: list[Publish]) -> None:
+    def on_publications(self, packets: Iterable[Publish]) -> None:
         """Consecutive publications."""
 
     def on_packet(self, packet: Any) -> None:
@@ -71,7 +77,7 @@ class Conversation(Protocol):
         """`Port.access` is new."""
 
     def on_closed(self, last: Disconnect | None) -> None:
-        """The connection has ended: with this packet of the client, or without one."""
+        """The connection has ended: with this packet of the client, or without one. The conversation closes `Link.caller`."""
 
 
 class Outbox(Protocol):
@@ -94,6 +100,7 @@ class Session(Protocol):
     stamp: tuple[int, int]  # a later connection of the session has a higher one
     is_persistent: bool
     has_existed: bool
+    stop_reason: str  # the right that its queue lacks; empty if it has not stopped
     expiry_s: int  # as the broker has granted it
     filters: Mapping[str, Filter]  # by pattern
     received: set[int]  # QoS 2 from the client: stored, and not released yet
@@ -121,7 +128,7 @@ class Feeds(Protocol):
         """Whether the client may subscribe to this mailbox."""
 
     def start(self, filters: Sequence[Filter]) -> None:
-        """After the CONNACK: begin with the queue, and the mailboxes among these filters."""
+        """After the CONNACK: begin with the queue, and the mailboxes of these filters."""
 
     def add(self, wanted: Filter) -> None:
         """After the SUBACK."""
@@ -129,6 +136,8 @@ class Feeds(Protocol):
     def remove(self, pattern: str) -> None: ...
 
     def on_room(self) -> None: ...
+
+    def on_access_changed(self) -> None: ...
 
     def close(self) -> None:
         """The connection has ended."""

@@ -14,11 +14,13 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from broker_node.access.control import Need
 from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.port import Port, Sent
 from broker_node.protocols.mqtt.interfaces import Done
+from broker_node.protocols.mqtt.turns import longer
 from broker_node.protocols.mqtt.wire.packets import MqttError
-from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share
+from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share, to_topic
 from mq9.errors import Mq9Error, error
 from mq9.limits import GROUP_NAME_BYTES_MAX
 from mq9.nats.frames import Publish as Message
@@ -32,7 +34,7 @@ log = logging.getLogger("mq9.mqtt")
 
 _WILDCARDS: Final = ("+", "#")
 _RETRY_S: Final = 5.0
-_ATTEMPTS: Final = 100  # to remove a group whose mailbox has no leader
+_ATTEMPTS: Final = 16  # to remove a group whose mailbox has no leader
 
 
 class MailboxFilter(NamedTuple):
@@ -52,6 +54,15 @@ class MailboxFilter(NamedTuple):
 def is_mailbox_topic(pattern: str) -> bool:
     """Whether a topic or a filter is below `$mq9/`. It may be wrong in other ways."""
     return (pattern.split("/", 2)[-1] if pattern.startswith("$share/") else pattern).startswith(MAILBOX_PREFIX)
+
+
+def without_token(pattern: str) -> str:
+    """A valid topic or filter without the owner token of its mailbox."""
+    topic = split_share(pattern)[1]
+    if not topic.startswith(MAILBOX_PREFIX):
+        return pattern
+    address, slash, rest = topic.removeprefix(MAILBOX_PREFIX).partition("/")
+    return pattern.removesuffix(topic) + MAILBOX_PREFIX + address.partition("~")[0] + slash + rest
 
 
 def read_filter(pattern: str) -> MailboxFilter:
@@ -86,6 +97,20 @@ def _read_topic(topic: str) -> tuple[bytes, bytes]:
 
 
 # --- Publications -------------------------------------------------------------------------------------------------------
+
+
+def need_to_send(topic: str) -> Need:
+    """The right for a publication to a mailbox. The SEND verifies the owner token. Raises INVALID_ADDRESS."""
+    address, _, token = _read_topic(topic)[0].partition(b"~")
+    return Need("send", address, is_owner=bool(token))
+
+
+def need_of_reply(subject: bytes) -> Need | None:
+    """The answer of an MQTT client to this reply subject is a SEND. None: it names no mailbox."""
+    try:
+        return need_to_send(to_topic(subject) or "")._replace(is_unconditional=True)
+    except Mq9Error:
+        return None
 
 
 def send_to_mailboxes(port: Port, sends: list[tuple[str, Message, Done]]) -> None:
@@ -133,11 +158,12 @@ def remove_groups(broker: Broker, session_address: bytes, patterns: Iterable[str
         _remove_group(broker, address, session_address.decode(), _ATTEMPTS)
 
 
-def _remove_group(broker: Broker, address: bytes, group: str, attempts: int) -> None:
+def _remove_group(broker: Broker, address: bytes, group: str, attempts: int, pause_s: float = _RETRY_S) -> None:
     def on_done(failure: Mq9Error | None) -> None:
         if failure is not None and failure.retryable:
             if attempts > 1:
-                broker.hooks.call_later(_RETRY_S, partial(_remove_group, broker, address, group, attempts - 1))
+                again = partial(_remove_group, broker, address, group, attempts - 1, longer(pause_s, _RETRY_S))
+                broker.hooks.call_later(pause_s, again)
             else:
                 log.warning("the consumer group %s of an ended session stays in a mailbox: %s", group, failure.code)
 

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from broker_node.access.control import Need
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.port import Port
 from broker_node.protocols.jetstream.api.retained import retain
 from broker_node.protocols.mqtt.interfaces import Done
-from broker_node.protocols.mqtt.mailbox_topics import send_to_mailboxes
+from broker_node.protocols.mqtt.mailbox_topics import need_to_send, send_to_mailboxes
 from broker_node.protocols.mqtt.wire.messages import header_of, message_of
 from broker_node.protocols.mqtt.wire.packets import MqttError, Publish
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, to_subject
@@ -69,6 +70,11 @@ def spread(port: Port, packet: Publish, message: Message, terms: DeviceTerms) ->
         expiry_s = packet.properties.message_expiry_s
         ttl_s = max(expiry_s, 1) if expiry_s is not None and expiry_s <= TTL_S_MAX else 0
         retain(port, message, ttl_s, terms.done or ignore_result)
+
+
+def needs_of(will: Publish) -> list[Need]:
+    """The rights for a will with a valid topic. Raises INVALID_ADDRESS."""
+    return [need_to_send(will.topic) if will.topic.startswith(MAILBOX_PREFIX) else Need("publish", to_subject(will.topic))]
 
 
 def publish_will(broker: Broker, will: Publish, author: Author | None, actor: Actor, sender: bytes, done: Done) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -71,7 +72,7 @@ class Receipts:
 
     # --- Publications ---------------------------------------------------------------------------------------------
 
-    def on_publications(self, packets: list[Publish]) -> None:
+    def on_publications(self, packets: Iterable[Publish]) -> None:
         """Raises MqttError."""
         sends: list[tuple[str, Message, Done]] = []  # consecutive ones for mailboxes
         try:
@@ -112,7 +113,8 @@ class Receipts:
         try:
             message = checked_message(broker, packet)
             if not packet.topic.startswith(MAILBOX_PREFIX):
-                self._subscriptions.own = message
+                if self._subscriptions.own is not None:
+                    message = self._subscriptions.mark_own(message)
                 spread(
                     caller, packet, message, DeviceTerms(done if qos else None, once_id, qos=qos, sender=self._session.address)
                 )
@@ -124,8 +126,6 @@ class Receipts:
                 broker.audit.add_refusal(caller.actor, "PUB", shown_subject(packet.topic), failure.code)
             done(failure)
             return
-        finally:
-            self._subscriptions.own = None
         if once_id:
             header = DeviceTerms(once_id=once_id).header_with_id(message, b"mq9-msg-id")
             message = Message(message.subject, message.reply, header, message.payload)

@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker_node.port import Port
 from broker_node.protocols.jetstream.api.retained import Page, Read, read_page
+from broker_node.protocols.mqtt.turns import MqttTurns, longer, portions
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import to_subjects
+from broker_node.pubsub.sublist import Sublist, Subscription
 from mq9.errors import Mq9Error
-from mq9.limits import MQTT_RETAINED_RETRY_S
+from mq9.limits import MQTT_RETAINED_RETRY_S, SCANS_S
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
 
-_NEWER_MAX: Final = 10_000  # subjects that change during the request for one page; with more, the page is read again
+_NEWER_MAX: Final = 10_000  # subjects that change until a page is delivered; with more, the page is read again
+
+
+@dataclass(slots=True, eq=False)
+class _Search:
+    """One pass through the retained messages serves a portion of the filters."""
+
+    filters: list[Filter]
+    position: bytes = b""  # of its next page
 
 
 class RetainedReader:
@@ -27,26 +38,36 @@ class RetainedReader:
     would keep a state that is outdated.
     """
 
-    __slots__ = ("_broker", "_client", "_deliver", "_due", "_has_room", "_is_busy", "_newer")
+    __slots__ = ("_broker", "_client", "_deliver", "_due", "_found", "_has_room", "_is_busy", "_new", "_newer", "_pause_s",
+                 "_searches")  # fmt: skip
 
     def __init__(
         self, broker: Broker, client: Port, has_room: Callable[[], bool], deliver: Callable[[Filter, Message], None]
     ) -> None:
         self._broker, self._client = broker, client
         self._has_room, self._deliver = has_room, deliver
-        self._due: dict[str, tuple[Filter, bytes]] = {}  # by pattern: the filter, and the position of its next page
+        self._new: dict[str, Filter] = {}  # this and the next one: by pattern
+        self._due: dict[str, _Search] = {}
+        self._searches: list[_Search] = []  # the one whose turn it is comes first
+        self._found: Iterator[None] | None = None  # each step delivers one message of the page
         self._is_busy = False
-        self._newer: set[bytes] | None = None  # while a page is on its way
+        self._newer: set[bytes] | None = None  # from the request for a page until it is delivered
+        self._pause_s = 0.0
 
     def add(self, wanted: Filter) -> None:
         """Begin with the first message, also if earlier messages for this pattern are still due."""
-        self._due[wanted.pattern] = wanted, b""
+        self.remove(wanted.pattern)
+        self._new[wanted.pattern] = wanted
 
     def remove(self, pattern: str) -> None:
-        self._due.pop(pattern, None)
+        self._new.pop(pattern, None)
+        if (search := self._due.pop(pattern, None)) is not None:
+            search.filters = [each for each in search.filters if each.pattern != pattern]
+            if not search.filters:
+                self._searches.remove(search)
 
     def close(self) -> None:
-        self._due.clear()
+        self._new, self._due, self._searches, self._found = {}, {}, [], None
 
     def on_live(self, subject: bytes) -> None:
         """The client gets a live message that is also retained."""
@@ -54,28 +75,70 @@ class RetainedReader:
             self._newer.add(subject)
 
     def proceed(self) -> None:
-        """Ask for the next page, if the client has room for it."""
-        if self._is_busy or not self._due or not self._has_room():
-            return
-        due = next(iter(self._due.values()))
-        self._is_busy, self._newer = True, set()
-        read_page(self._client, Read(to_subjects(due[0].pattern), due[1]), partial(self._on_page, due))
+        """Continue, if the client has room."""
+        if not self._is_busy and (self._new or self._searches or self._found) and self._has_room():
+            self._is_busy = True
+            self._step()
 
-    def _on_page(self, due: tuple[Filter, bytes], page: Page | Mq9Error) -> None:
-        newer, self._newer = self._newer or set(), None
-        if isinstance(page, Mq9Error) or len(newer) >= _NEWER_MAX:
-            self._broker.hooks.call_later(MQTT_RETAINED_RETRY_S, self._on_next_turn)
+    def _step(self) -> None:
+        if self._found is not None:
+            self._deliver_found(self._found)
             return
-        wanted = due[0]
-        if self._due.get(wanted.pattern) is due:
-            del self._due[wanted.pattern]
-            if page.position is not None:  # the other filters have their turn first
-                self._due[wanted.pattern] = wanted, page.position
-            for subject, header, payload in page.messages:
-                if subject not in newer:
-                    self._deliver(wanted, Message(subject, b"", header, payload))
-        self._broker.hooks.call_soon(self._on_next_turn)
+        if filters := next(portions(self._new.values(), lambda wanted: wanted.pattern), None):
+            self._searches.insert(0, _Search(filters))
+            for wanted in filters:
+                self._due[self._new.pop(wanted.pattern).pattern] = self._searches[0]
+        search, self._newer = self._searches[0], set()
+        subs = {
+            Subscription(self._client, each, b"", b""): wanted
+            for wanted in search.filters
+            for each in to_subjects(wanted.pattern)
+        }
+        read_page(self._client, Read([sub.subject for sub in subs], search.position), partial(self._on_page, search, subs))
 
-    def _on_next_turn(self) -> None:
+    def _on_page(self, search: _Search, subs: dict[Subscription, Filter], page: Page | Mq9Error) -> None:
+        if isinstance(page, Mq9Error):
+            self._pause()
+        else:
+            self._found = self._deliveries(search, subs, page)
+            self._deliver_found(self._found)
+
+    def _deliver_found(self, found: Iterator[None]) -> None:
+        if len(self._newer or ()) >= _NEWER_MAX:
+            self._pause()
+            return
+        now_s = self._broker.clock.monotonic_s
+        end_s = now_s() + SCANS_S
+        for _ in found:
+            if now_s() >= end_s or not self._has_room():
+                break
+        else:
+            self._found, self._newer, self._pause_s = None, None, 0.0
+        self._broker.parts[MqttTurns].add(self._client.account.name, self._continue)
+
+    def _deliveries(self, search: _Search, subs: dict[Subscription, Filter], page: Page) -> Iterator[None]:
+        tree = Sublist(is_private=True)
+        for sub in subs if page.messages else ():
+            tree.add(sub)
+        for subject, header, payload in page.messages:
+            search.position = subject
+            for sub in tree.select(subject, bool).plain:
+                if self._due.get(subs[sub].pattern) is search and subject not in (self._newer or ()):
+                    self._deliver(subs[sub], Message(subject, b"", header, payload))
+                yield
+        if search in self._searches:
+            self._searches.remove(search)
+            if page.position is None:
+                for wanted in search.filters:
+                    del self._due[wanted.pattern]
+            else:  # the other filters have their turn first
+                search.position = page.position
+                self._searches.append(search)
+
+    def _pause(self) -> None:
+        self._found, self._newer, self._pause_s = None, None, longer(self._pause_s, MQTT_RETAINED_RETRY_S)
+        self._broker.hooks.call_later(self._pause_s, self._continue)
+
+    def _continue(self) -> None:
         self._is_busy = False
         self.proceed()

@@ -6,15 +6,20 @@ subscription is a queue group, and has its own copy. If the queue of a persisten
 
 from __future__ import annotations
 
+import itertools
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from broker_node.access.control import ClientAccess
 from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.outbox import Outbox
 from broker_node.protocols.mqtt.retained import RetainedReader
-from broker_node.protocols.mqtt.sessions.session_queue import qos_in, subject_in
-from broker_node.protocols.mqtt.wire.messages import packet_of, with_delivery
+from broker_node.protocols.mqtt.sessions.session_queue import is_only_live, qos_in, subject_in
+from broker_node.protocols.mqtt.turns import MqttTurns, portions
+from broker_node.protocols.mqtt.wire.messages import packet_of, with_checked_response, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from broker_node.protocols.mqtt.wire.topics import is_hidden, split_share, starts_with_wildcard, to_subject, to_subjects, to_topic
 from broker_node.pubsub.sublist import Sublist, Subscription
@@ -25,6 +30,8 @@ if TYPE_CHECKING:
     from broker_node.broker import Broker
 
 NO_ROOM: Final = "the client, or the broker, has too many subscriptions"
+
+_sids: Final = itertools.count(1)  # the monitoring shows them, and a filter can contain a secret
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -62,6 +69,8 @@ class Converter:
         if not (subject is last.subject and header is last.header and payload is last.payload and reply is last.reply):
             self._last, topic = Message(subject, reply, header, payload), to_topic(subject)
             self._packet = None if topic is None else packet_of(topic, reply, header, payload, self._broker.clock.wall_ms())
+            if self._packet is not None and self._broker.access.policy is not None:
+                self._packet = with_checked_response(self._packet, reply)
         return self._packet
 
 
@@ -69,7 +78,9 @@ class Subscriptions:
     """The `Receiver` of the core subscriptions of one client."""
 
     __slots__ = (
+        "_broker",
         "_by_pattern",
+        "_checked",
         "_converter",
         "_exact",
         "_last_match",
@@ -82,7 +93,9 @@ class Subscriptions:
     )
 
     def __init__(self, broker: Broker, converter: Converter, link: Link, session: Session, outbox: Outbox) -> None:
-        self.own: Message | None = None  # the message that this client publishes at the moment
+        self.own: OrderedDict[int, bytes] | None = None  # see `mark_own`; None: no filter has had the option No Local
+        self._broker = broker
+        self._checked = link.caller.access  # all subscriptions agree with these grants
         self.retained = RetainedReader(broker, link.caller, lambda: outbox.room() > 0, self._deliver_retained)
         self._converter = converter
         self._link, self._session, self._outbox = link, session, outbox
@@ -99,7 +112,7 @@ class Subscriptions:
         queue = to_subject(group) if group else b""
         subs: list[_Live] = []
         for subject in to_subjects(pattern):  # of `a/#`, the grant for `a.>` is necessary, and that for `a` is not
-            sub = _Live(self._link.caller, subject, queue, b"%b %b" % (subject, wanted.pattern.encode()), wanted=wanted)
+            sub = _Live(self._link.caller, subject, queue, b"%d" % next(_sids), wanted=wanted)
             if not self._link.permissions.may_subscribe(sub):
                 break
             if starts_with_wildcard(pattern):
@@ -110,6 +123,8 @@ class Subscriptions:
     def add(self, wanted: Filter, subs: list[_Live]) -> bool:
         """Add or replace a filter with its `permitted` subscriptions. False: a limit is reached, and the filter is gone."""
         self._unsubscribe(wanted.pattern)
+        if wanted.no_local and self.own is None:
+            self.own = OrderedDict()
         added: list[_Live] = []
         self._by_pattern[wanted.pattern] = wanted, added
         for sub in subs:
@@ -148,17 +163,28 @@ class Subscriptions:
 
     def on_access_changed(self) -> None:
         """MQTT cannot tell a client that a subscription has ended. So a filter stays, and works again when its grant returns."""
-        for wanted, before in list(self._by_pattern.values()):
-            if wanted.pattern not in self._by_pattern:  # the connection has ended
-                return
-            self.restore(wanted)
-            if before and not self._by_pattern.get(wanted.pattern, (wanted, before))[1]:
-                self._link.on_violation("SUB", before[0].subject)
+        self._for_all(self._check_again, partial(self._on_checked, self._link.caller.access))
 
-    def close(self) -> None:
-        for pattern in list(self._by_pattern):
-            self._unsubscribe(pattern)
+    def _check_again(self, pattern: str) -> None:
+        if pattern not in self._by_pattern:
+            return
+        wanted, before = self._by_pattern[pattern]
+        subs = self.permitted(wanted)
+        if before and not subs:
+            self._link.on_violation("SUB", before[0].subject)
+        if [sub.may_receive for sub in subs] != [sub.may_receive for sub in before]:
+            self.restore(wanted)
+
+    def _on_checked(self, access: ClientAccess | None) -> None:
+        self._checked = access
+
+    def close(self, then: Callable[[], None]) -> None:
+        """Call `then` when all subscriptions have ended."""
         self.retained.close()
+        self._for_all(self._unsubscribe, then)
+
+    def _for_all(self, act: Callable[[str], None], then: Callable[[], None]) -> None:
+        self._broker.parts[MqttTurns].each(self._link.caller.account.name, portions(list(self._by_pattern)), act, then)
 
     def _matching(self, subject: bytes) -> list[_Live]:
         if self._last_match is None or self._last_match[0] != subject:
@@ -178,14 +204,24 @@ class Subscriptions:
 
     # --- Messages -------------------------------------------------------------------------------------------------
 
+    def mark_own(self, message: Message) -> Message:
+        """The client publishes this message. `receive` can get it in a later turn, and knows it by the identity of its header."""
+        if self.own is None or not self._matching(message.subject):
+            return message
+        while len(self.own) > len(self._broker.fanout.waiting):
+            self.own.popitem(last=False)
+        header = bytes(memoryview(message.header))
+        self.own[id(header)] = header
+        return Message(message.subject, message.reply, header, message.payload)
+
     def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
         """A live message, once for each subscription that matches."""
         assert isinstance(sub, _Live)
         subs = [sub] if sub.queue or len(self._by_pattern) == 1 else self._matching(subject)
-        if not subs or subs[0] is not sub:
+        if not subs or subs[0] is not sub or (self._checked is not self._link.caller.access and not self._may_read(subject)):
             return
         filters = [each.wanted for each in subs]
-        if self.own is not None and self.own.subject is subject:
+        if self.own and id(header) in self.own:
             filters = [wanted for wanted in filters if not wanted.no_local]
         packet = self._converter.packet_of(subject, reply, header, payload) if filters else None
         if packet is None:
@@ -193,7 +229,7 @@ class Subscriptions:
         if packet.retain:
             self.retained.on_live(subject)
         qos = min(packet.qos, max([wanted.qos for wanted in filters]))
-        if not (qos and self._session.is_persistent) or sub.queue:
+        if not (qos and self._session.is_persistent) or sub.queue or is_only_live(reply, header):
             self._outbox.send_live(_for_filters(packet, qos, filters))
 
     def from_queue(self, fetched: Fetched) -> Publish | None:
@@ -209,7 +245,8 @@ class Subscriptions:
         subject = message.subject
         if not self._may_read(subject) or (starts_with_wildcard(wanted.pattern) and is_hidden(subject)):
             return
-        if (packet := self._converter.packet_of(subject, b"", message.header, message.payload)) is not None:
+        topic, now_ms = to_topic(subject), self._broker.clock.wall_ms()
+        if topic and (packet := packet_of(topic, b"", message.header, message.payload, now_ms)):  # a broker wrote its header
             qos = min(packet.qos, wanted.qos)
             self._outbox.send_live(with_delivery(packet, qos, retain=True, subscription_ids=(wanted.subscription_id,)))
 

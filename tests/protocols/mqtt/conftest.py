@@ -7,7 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from mq9.testing.broker import InProcessBroker
+from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.protocols.mqtt.raw import Dial, RawDevice
+from tests.support.later import Scene
 from tests.support.server import ServerProcess
 
 _numbers = itertools.count()
@@ -41,3 +44,22 @@ def dial() -> Iterator[Dial]:
     yield open_socket
     for device in devices:
         device.close()
+
+
+class _Cluster(InProcessCluster):
+    has_interest = True
+
+
+@pytest.fixture(params=["server", "cluster"])
+def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
+    """Brokers in this process, without access control until `grant`. In the cluster, the host leads no slot."""
+    system: InProcessBroker | _Cluster
+    if request.param == "server":
+        system = InProcessBroker(embedding="none")
+        yield Scene(system)
+    else:
+        system = _Cluster()
+        for slot in range(SLOTS):
+            system.move(slot, "b")
+        yield Scene(system["a"], system["b"])
+    system.close()

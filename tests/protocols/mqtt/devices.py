@@ -9,6 +9,7 @@ from functools import partial
 import msgspec
 
 from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch
+from broker_node.commands.forwardable import NullClient
 from broker_node.commands.request import Request
 from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.protocols.mqtt.interfaces import Session
@@ -19,6 +20,7 @@ from broker_node.protocols.mqtt.wire.packets import Filter, Properties, Publish,
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.principal import Identity, Principal
 from mq9.errors import Mq9Error
+from mq9.nats.frames import Publish as Message
 from mq9.protocol.message import Fetched
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
@@ -120,6 +122,11 @@ def offline(broker: InProcessBroker, client_id: str, *patterns: str, qos: int = 
     assert device.subscribe(*patterns, qos=qos) == [None]
     device.close()
     return device.session.address
+
+
+def copy(broker: InProcessBroker, message: Message) -> bool:
+    """Pass the publication of a NATS client to the sessions. Returns whether one takes it."""
+    return broker.broker.parts[MqttSessions].take(NullClient(), message)
 
 
 def packet(topic: str, payload: bytes = b"x", priority: str = "") -> Publish:

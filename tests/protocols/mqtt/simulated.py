@@ -26,6 +26,7 @@ from broker_node.protocols.mqtt.wire.packets import (
 )
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.policy import ANONYMOUS
+from mq9.access.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker
 
 _ADDRESS = "127.0.0.1"
@@ -35,23 +36,45 @@ _numbers = itertools.count(1000)  # after those of the NATS clients of a test
 class SimulatedDevice:
     """One connection. Each method runs the loop until nothing more happens."""
 
-    user = ""
     version = V5
     packet_bytes_max = 1 << 20
     keep_alive_s = 0
 
-    def __init__(self, host: InProcessBroker, client_id: str = "device", *, is_clean: bool = False, **properties: Any) -> None:
+    def __init__(
+        self,
+        host: InProcessBroker,
+        client_id: str = "device",
+        *,
+        is_clean: bool = False,
+        user: str = "",
+        will: Publish | None = None,
+        **properties: Any,
+    ) -> None:
         """The session is persistent, unless `properties` say otherwise."""
         self._loop, self._broker = host.loop, host.broker
         self.caller = Port(host.broker, "mqtt", next(_numbers))
         self.caller.presence.ping = lambda: True
         timers = TimerHeap(lambda _: None, lambda _: None)  # only for grants that end
         self.permissions = SessionAccess(host.broker.access, _ADDRESS, host.clock, timers, lambda: None)
-        self.caller.access = self.permissions.begin(ANONYMOUS)
+        self.user, self.closed_for = user, ""
+        self.caller.access = self.permissions.begin(Identity(Principal(user), "key", "") if user else ANONYMOUS)
+        self.caller.account = Principal(user)
         self.packets: list[Outgoing] = []
-        connect = Connect(V5, client_id, is_clean, 0, properties=Properties(**{"session_expiry_s": 86_400, **properties}))
+        connect = Connect(
+            V5, client_id, is_clean, 0, will=will, properties=Properties(**{"session_expiry_s": 86_400, **properties})
+        )
         self.conversation = Hub(host.broker, host.broker.parts[MqttSessions]).open_conversation(self, connect)
+        if self.closed_for:
+            self.conversation.on_closed(None)
         self._loop.run()
+
+    def publish(self, topic: str, payload: bytes = b"x", *, retain: bool = False, **properties: Any) -> int:
+        """Returns the reason code of the PUBACK."""
+        self.conversation.on_publications([Publish(topic, payload, 1, retain, packet_id=1, properties=Properties(**properties))])
+        self._loop.run()
+        [ack] = [each for each in self.packets if isinstance(each, Ack)]
+        self.packets.remove(ack)
+        return ack.reason
 
     def request(self, packet: Any) -> None:
         self.conversation.on_packet(packet)
@@ -88,7 +111,7 @@ class SimulatedDevice:
 
     def change_access(self, document: str) -> None:
         self._broker.access.load(document)
-        self.caller.access = self.permissions.begin(ANONYMOUS)
+        self.caller.access = self.permissions.begin(self.permissions.identity)
         self.conversation.on_access_changed()
 
     # --- The `Link` -----------------------------------------------------------------------------------------------
@@ -101,9 +124,9 @@ class SimulatedDevice:
 
     def close(self, reason: Reason | None = None, text: str = "") -> None:
         """The connection breaks."""
-        if self.caller.presence.is_connected:
+        is_open, self.closed_for = not self.closed_for, self.closed_for or text or "the test"
+        if is_open and hasattr(self, "conversation"):
             self.conversation.on_closed(None)
-            self.caller.close()
 
     def add_subscription(self, sub: Subscription) -> bool:
         return True

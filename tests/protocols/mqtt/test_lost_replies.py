@@ -8,12 +8,12 @@ from collections.abc import Iterator
 import pytest
 
 from broker_node.commands.request import Request
-from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.messages import header_of
 from broker_node.protocols.mqtt.wire.packets import Ack, AckKind, ConnAck, Outgoing, Publish
 from mq9.limits import FORWARD_WAIT_S, MQTT_ANNOUNCE_WAIT_S, PEER_QUEUE_BYTES_MAX
 from mq9.nats.frames import Publish as Message
 from tests.cluster.in_process_cluster import SLOTS
+from tests.protocols.mqtt.devices import copy
 from tests.protocols.mqtt.simulated import SimulatedDevice
 from tests.protocols.mqtt.test_session_leaders import Cluster
 
@@ -40,7 +40,7 @@ class Site(Cluster):
 
     def publish(self, name: str = "a") -> None:
         self.sent += 1
-        self[name].broker.parts[MqttSessions].on_core_message(Message(b"commands", b"", QOS_2, b"%d" % self.sent))
+        copy(self[name], Message(b"commands", b"", QOS_2, b"%d" % self.sent))
 
     def answer(self) -> bool:
         """Process the next packet of the broker, if there is one."""

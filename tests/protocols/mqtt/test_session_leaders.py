@@ -18,7 +18,7 @@ from mq9.features import MQTT
 from mq9.limits import MQTT_ANNOUNCE_WAIT_S, MQTT_BROKER_LOST_S, MQTT_LEADER_WAIT_S
 from mq9.nats.frames import Publish as Message
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
-from tests.protocols.mqtt.devices import Device, Results, clean, offline, packet, watch_wills, will_of
+from tests.protocols.mqtt.devices import Device, Results, clean, copy, offline, packet, watch_wills, will_of
 
 
 class Cluster(InProcessCluster):
@@ -70,7 +70,7 @@ def test_publishers_on_every_broker_reach_a_queue(cluster: Cluster) -> None:
     edge = cluster.id_at("a")
     offline(cluster["b"], edge, "cmd/+")
     for name in "abc":
-        assert cluster[name].broker.parts[MqttSessions].on_core_message(Message(b"cmd.nats", b"", b"", name.encode())) == 1
+        assert copy(cluster[name], Message(b"cmd.nats", b"", b"", name.encode())) == 1
         assert clean(cluster[name], name).publish(packet("cmd/mqtt", name.upper().encode())) == [None]
     assert b"".join(Device(cluster["c"], edge).payloads()) == b"aAbBcC"
 

@@ -20,7 +20,7 @@ from mq9.limits import MQTT_SESSION_EXPIRY_S_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.priority import NORMAL
 from mq9.testing.broker import InProcessBroker, header_block
-from tests.protocols.mqtt.devices import DAY_S, Device, clean, client_of, offline, packet, watch_wills, will_of
+from tests.protocols.mqtt.devices import DAY_S, Device, clean, client_of, copy, offline, packet, watch_wills, will_of
 
 
 class FillingStore(MemoryStore):
@@ -203,8 +203,7 @@ def test_one_copy_has_the_highest_qos_of_the_filters(broker: InProcessBroker) ->
 
 def test_wildcards_collect_no_replies_of_others(broker: InProcessBroker) -> None:
     offline(broker, "edge", "#", "+/x", "$SYS/named")
-    copy = broker.broker.parts[MqttSessions].on_core_message
-    counts = [copy(Message(subject, b"", b"", b"")) for subject in (b"_INBOX.x", b"$SYS.x", b"$SYS.named", b"a.x")]
+    counts = [copy(broker, Message(subject, b"", b"", b"")) for subject in (b"_INBOX.x", b"$SYS.x", b"$SYS.named", b"a.x")]
     assert counts == [0, 0, 1, 1]
 
 
@@ -212,7 +211,7 @@ def test_only_priority_and_ttl_control_a_queue(broker: InProcessBroker) -> None:
     offline(broker, "edge", "a")
     options = header_block(task="t1", key="k", delay=60, msg_id="1", storage="archive", max_deliver=1, priority="x", ttl="?")
     for header in (options, options, header_block(ttl=5), b"NATS/1.0 503\r\nmqtt-copy: 2 forged\r\n\r\n"):
-        broker.broker.parts[MqttSessions].on_core_message(Message(b"a", b"_INBOX.r", header, b"x"))
+        copy(broker, Message(b"a", b"_INBOX.r", header, b"x"))
     clean(broker).publish(Publish("a", b"expired", 1, packet_id=1, properties=Properties(message_expiry_s=5)))
     skip(broker, 6)
     found = Device(broker, "edge").fetch()
@@ -238,7 +237,7 @@ def test_full_queue_drops_oldest_of_lowest_priority(broker: InProcessBroker) -> 
 def test_burst_above_the_limit_leaves_the_newest(broker: InProcessBroker) -> None:
     offline(broker, "edge", "a")
     for number in range(2500):  # several batches
-        broker.broker.parts[MqttSessions].on_core_message(Message(b"a", b"", b"", b"%d" % number))
+        copy(broker, Message(b"a", b"", b"", b"%d" % number))
     broker.loop.run()
     assert Device(broker, "edge").payloads() == [b"%d" % number for number in range(2400, 2500)]
     assert broker.broker.parts[MqttSessions].copies.waiting_bytes == 0

@@ -23,13 +23,14 @@ from broker_node.protocols.jetstream.streams.config import StreamConfig
 from broker_node.protocols.jetstream.streams.retained_space import RetainedSpace, with_account, without_account
 from broker_node.protocols.jetstream.streams.storing import check_room, store
 from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.stream_reader import Head
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from broker_node.pubsub.publisher import Done
 from mq9.access.principal import NO_ACCOUNT
 from mq9.errors import Mq9Error, from_reply
 from mq9.features import MQTT
-from mq9.limits import MQTT_RETAINED_PAGE_BYTES
+from mq9.limits import MQTT_RETAINED_PAGE_BYTES, STREAM_STEP_ROWS
 from mq9.nats.frames import Publish
 
 
@@ -51,6 +52,8 @@ _RETAINED: Final = Origin(name="a stream", permits=None, grant=None, policy="req
 _RETAIN: Final = RETAIN_PREFIX + RETAINED_STREAM.encode() + b".%d.%b"
 _READ: Final = READ_PREFIX + RETAINED_STREAM.encode()
 _PAGE: Final = msgspec.msgpack.Decoder(Page)
+_AFTER_ALL: Final = b"\xff"  # topics are UTF-8
+_SEEK_ROWS: Final = 8  # a new range of the index costs as much as so many rows
 _CODES_OF_NUMBERS: Final = {10002: "LIMIT_EXCEEDED", 10008: "UNAVAILABLE", 10023: "STORAGE_FULL", 10077: "LIMIT_EXCEEDED"}
 
 
@@ -125,17 +128,44 @@ def _read(request: Request, _: Call) -> None:
 
 
 def _send_page(request: Request, stream: Stream, asked: Read) -> Scan:
-    heads, position = stream.heads_from(Filter(asked.patterns), asked.position)
+    wanted = Filter(asked.patterns)
+    heads, position = _candidates(stream, wanted, asked.position)
     page, size = Page([], position), 0
     for head in heads:
         if size >= MQTT_RETAINED_PAGE_BYTES:
             page.position = head.subject
             break
-        if (message := stream.read(head.last)) is not None:
+        if wanted.matches(head.subject) and (message := stream.read(head.last)) is not None:
             page.messages.append((head.subject, without_account(message.header), message.payload))
             size += len(head.subject) + len(message.header) + len(message.payload)
     request.respond(msgspec.msgpack.encode(page))
     yield len(heads) + 1
+
+
+def _candidates(stream: Stream, wanted: Filter, position: bytes) -> tuple[list[Head], bytes | None]:
+    """The subjects that one step reads, and the position of the next step. It skips the branches in which nothing can match."""
+    found: list[Head] = []
+    for count, start in enumerate(each for each in wanted.starts() if position < each + _AFTER_ALL):
+        if len(found) + count * _SEEK_ROWS >= STREAM_STEP_ROWS:
+            return found, start
+        heads, following = stream.heads_from(Filter([start[:-1] if start.endswith(b"\0") else start + b">"]), position)
+        found += heads
+        if following is not None:
+            skipped = min(_next_possible(pattern, heads[-1].subject) for pattern in wanted.patterns) if heads else b""
+            return found, max(following, skipped)
+    return found, None
+
+
+def _next_possible(pattern: bytes, subject: bytes) -> bytes:
+    """The pattern matches nothing between `subject` and the result."""
+    branch = b""
+    for wanted, token in zip([*pattern.split(b"."), _AFTER_ALL], subject.split(b"."), strict=False):
+        if wanted == b">":
+            break
+        if wanted not in (b"*", token):
+            return next(each for each in (branch + wanted, branch + wanted + b".", branch + _AFTER_ALL) if each > subject)
+        branch += token + b"."
+    return subject
 
 
 HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {"MQTT.RETAIN": _retain, "MQTT.READ": _read}

@@ -27,9 +27,18 @@ from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.protocols.mqtt.sessions.session_filters import Entry
 from broker_node.protocols.mqtt.sessions.session_host import Done, Update
-from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, NO_VERSION, Replied, Result, SessionRequest, Version
+from broker_node.protocols.mqtt.sessions.session_rows import (
+    NO_RESULT,
+    NO_VERSION,
+    Replied,
+    Result,
+    SessionRequest,
+    Store,
+    Version,
+)
 from broker_node.protocols.mqtt.sessions.session_store import Process
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
+from broker_node.protocols.mqtt.turns import longer
 from broker_node.storage.layout import slot_of
 from mq9.errors import Mq9Error, error
 from mq9.limits import (
@@ -117,19 +126,27 @@ class SessionBrokers:
 
         self._ask(slot, REQUEST, _encode(request), on_replied, self._now_s() + MQTT_LEADER_WAIT_S)
 
-    def _ask(self, slot: int, subject: bytes, body: bytes, done: _Encoded, until_s: float) -> None:
+    def _ask(
+        self, slot: int, subject: bytes, body: bytes, done: _Encoded, until_s: float, pause_s: float = FORWARD_RETRY_S
+    ) -> None:
         """Wait for a leader longer than other requests do: a device would have to connect again."""
 
         def on_replied(failure: Mq9Error | None, reply: bytes) -> None:
             if failure is not None and failure.code == "UNAVAILABLE" and self._now_s() < until_s and not self.is_closed:
-                self._hooks.call_later(FORWARD_RETRY_S, partial(self._ask, slot, subject, body, done, until_s))
+                again = partial(self._ask, slot, subject, body, done, until_s, longer(pause_s, FORWARD_RETRY_S))
+                self._hooks.call_later(pause_s, again)
             else:
                 done(failure, reply)
 
         self._requests.request_slot(slot, subject, body, on_replied)
 
     def _on_request(self, slot: int, body: bytes, done: _Encoded) -> None:
-        self._host.served[slot].run(_requests.decode(body), lambda failure, result: done(failure, _encode(result)))
+        request = _requests.decode(body)
+        run = partial(self._host.served[slot].run, request, lambda failure, result: done(failure, _encode(result)))
+        if isinstance(request, Store):  # the batches of all slots can arrive together
+            self._sessions.turns.add("", run)
+        else:
+            run()
 
     # --- Telling changes ------------------------------------------------------------------------------------------
 

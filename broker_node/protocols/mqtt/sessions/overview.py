@@ -10,10 +10,11 @@ from itertools import islice
 from typing import Any, Final
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.protocols.mqtt.mailbox_topics import without_token
 from broker_node.protocols.mqtt.sessions.session_queue import subject_in
 from broker_node.protocols.mqtt.sessions.session_rows import Head
 from broker_node.protocols.mqtt.wire.packets import Filter
-from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share, to_topic
+from broker_node.protocols.mqtt.wire.topics import to_topic
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range
 from broker_node.storage.records import unpack_message
@@ -40,16 +41,8 @@ def summary_of(head: Head, filters: Mapping[str, Filter], clock: Clock) -> dict[
 
 def details_of(queue: Mailbox, filters: Mapping[str, Filter], clock: Clock) -> dict[str, Any]:
     """The first filters, and the messages that the client gets next."""
-    shown = [{"filter": _without_token(pattern), "qos": wanted.qos} for pattern, wanted in islice(filters.items(), _FILTERS_MAX)]
+    shown = [{"filter": without_token(pattern), "qos": wanted.qos} for pattern, wanted in islice(filters.items(), _FILTERS_MAX)]
     return {"filters": shown, "next": list(islice(_messages(queue, clock), _MESSAGES_MAX))}
-
-
-def _without_token(pattern: str) -> str:
-    topic = split_share(pattern)[1]
-    if not topic.startswith(MAILBOX_PREFIX):
-        return pattern
-    address, slash, rest = topic.removeprefix(MAILBOX_PREFIX).partition("/")
-    return pattern.removesuffix(topic) + MAILBOX_PREFIX + address.partition("~")[0] + slash + rest
 
 
 def _messages(queue: Mailbox, clock: Clock) -> Iterator[dict[str, Any]]:

@@ -32,7 +32,7 @@ class ConnectedSession:
 
     __slots__ = ("_change", "_filters", "_has_will", "_is_sending", "_newest", "_on_lost", "_owner", "_queue_id", "_saved",
                  "_waiting", "address", "expiry_s", "filters", "has_existed", "holder", "is_open", "is_persistent",
-                 "received", "released", "stamp")  # fmt: skip
+                 "received", "released", "stamp", "stop_reason")  # fmt: skip
 
     def __init__(self, owner: Owner, request: Open, on_lost: Callable[[Reason], None]) -> None:
         self.address = request.address
@@ -41,6 +41,7 @@ class ConnectedSession:
         self.is_open = False
         self.is_persistent = False
         self.has_existed = False
+        self.stop_reason = ""
         self._filters: dict[str, Filter] = {}
         self.filters: Mapping[str, Filter] = self._filters
         self.received: set[int] = set()
@@ -63,7 +64,7 @@ class ConnectedSession:
     def begin(self, result: Result, done: Callable[[ConnectedSession], None]) -> None:
         """The leader has given the session to this connection."""
         self.is_open, self.stamp, self._queue_id = True, result.stamp, result.queue_id
-        self.is_persistent, self.has_existed = bool(result.queue_id), result.has_existed
+        self.is_persistent, self.has_existed, self.stop_reason = bool(result.queue_id), result.has_existed, result.stop_reason
         self._filters |= {wanted.pattern: wanted for wanted in result.filters}
         self.received, self.released = set(result.packet_ids.received), set(result.packet_ids.released)
         self._saved = result.packet_ids if self.is_persistent else None

@@ -1,34 +1,44 @@
 """Sends the copies of the publications on this broker to the queues of persistent sessions.
 
 Each slot has one batch on its way, and the next copies wait for it. So they keep their order, also if a batch is repeated. A
-message for very many sessions needs several batches, and other clients have their turns between them.
+message for very many sessions needs several batches, and other clients have their turns between them. If more waits than
+fits into a batch, users alternate. The broker reads nothing from a client for which many copies wait.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections import deque
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from broker_node.base.loop_hooks import LoopHooks
+from broker_node.client import Client
+from broker_node.protocols.mqtt.sessions.session_filters import Targets
 from broker_node.protocols.mqtt.sessions.session_host import Done, SessionHost
 from broker_node.protocols.mqtt.sessions.session_queue import copy_of
 from broker_node.protocols.mqtt.sessions.session_rows import Copy, Result, Store
+from broker_node.protocols.mqtt.turns import MqttTurns
+from broker_node.protocols.mqtt.wire.topics import to_topic
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish as Message
 
-_COPY_BYTES: Final = 1024  # what a copy counts besides its message, because it takes time
-_BATCH_BYTES: Final = 1024 * 1024  # of all copies in a batch, except those of the last message
+_COPY_BYTES: Final = 1024  # what a message counts besides its content
+_SLOT_BYTES: Final = 128  # and for each slot, or each session of a new `Targets`
+_BATCH_BYTES: Final = 1024 * 1024  # of all copies in a batch, except the last one
+_BATCH_COPIES: Final = 256  # about 3 ms on the leader
+_CLIENT_BYTES_MAX: Final = 4 * 1024 * 1024  # of all copies that wait for one client
 
 
 class Publication(NamedTuple):
-    """A message with QoS 1 or 2."""
+    """Consecutive messages of a client with one subject, and QoS 1 or 2."""
 
-    message: Message
+    client: Client
+    messages: Sequence[Message]
     qos: int
     sender: bytes  # the address of the publisher's session
     done: Done
@@ -39,13 +49,25 @@ class Publication(NamedTuple):
 class _Outcome:
     """Waits for all parts of a publication."""
 
-    done: Done
-    size_bytes: int
-    parts: int = 0
+    publication: Publication
+    number: int
+    copies: list[Copy]
+    size_bytes: int  # in memory
+    work_bytes: int  # in all queues
+    parts: int
     failure: Mq9Error | None = None
 
 
-_Part = tuple[Copy, _Outcome]
+@dataclass(slots=True, eq=False)
+class _Part:
+    """The copies of a publication for one slot."""
+
+    outcome: _Outcome
+    queues: list[tuple[bytes, int]]
+    sent: int = 0
+
+
+_Lane = dict[str, deque[_Part]]  # by account; the next turn is first
 
 
 def _size_of(message: Message | Copy) -> int:
@@ -54,14 +76,18 @@ def _size_of(message: Message | Copy) -> int:
 
 
 class Copies:
-    """`waiting_bytes` stands for the work that is left. If it is high, the broker stops reading its clients."""
+    """`waiting_bytes` is the memory of the messages that wait. If it is high, the broker stops reading all clients."""
 
-    def __init__(self, host: SessionHost, hooks: LoopHooks) -> None:
+    def __init__(self, host: SessionHost, turns: MqttTurns, slowed: dict[int, list[Callable[[], None]]]) -> None:
+        """`slowed`: see `Publisher`."""
         self.waiting_bytes = 0
         self._host = host
-        self._hooks = hooks
+        self._turns = turns
+        self._slowed = slowed
+        self._work: dict[int, int] = {}  # the sum of `work_bytes`, by client
+        self._last_targets: Targets | None = None
         self._numbers = itertools.count()
-        self._lanes: dict[int, deque[_Part]] = {}  # of the slots with a batch on its way
+        self._lanes: dict[int, _Lane] = {}  # of the slots with a batch on its way
         self._held: list[tuple[int, Done]] = []  # the sizes and the next steps of publications, until `is_current`
 
     @property
@@ -84,50 +110,69 @@ class Copies:
 
     def add(self, publication: Publication) -> int:
         """Send a copy to each session with a matching filter. Returns their number."""
-        host, message = self._host, publication.message
-        sessions = host.directory.match(message.subject, publication.sender) if host.directory.count else None
-        if not sessions:
+        host, client, subject = self._host, publication.client, publication.messages[0].subject
+        targets = host.directory.match(subject, publication.sender) if host.directory.count else None
+        if targets is None or to_topic(subject) is None:
             publication.done(None)
             return 0
-        copy = copy_of(message, host.clock.wall_ms(), publication.once_id)
-        by_slot: dict[int, list[tuple[bytes, int]]] = {}
-        for address, qos in sessions.items():
-            by_slot.setdefault(host.brokers.slot_of(address), []).append((address, min(qos, publication.qos)))
-        size_bytes = _size_of(copy)
-        outcome = _Outcome(publication.done, size_bytes * len(by_slot) + _COPY_BYTES * (len(sessions) - len(by_slot)))
-        self.waiting_bytes += outcome.size_bytes
-        step = max(_BATCH_BYTES // size_bytes, 1)
+        now_ms, by_slot, count = host.clock.wall_ms(), targets.by_slot(publication.qos), len(targets.routes)
+        copies = [copy_of(message, now_ms, publication.once_id) for message in publication.messages]
+        size_bytes = sum(map(_size_of, copies))
+        lists_bytes, self._last_targets = _SLOT_BYTES * (len(by_slot) if targets is self._last_targets else count), targets
+        outcome = _Outcome(publication, next(self._numbers), copies, size_bytes + lists_bytes, size_bytes * count, len(by_slot))
+        self._count(outcome, 1)
         for slot, queues in by_slot.items():
             if slot not in self._lanes:
-                self._lanes[slot] = deque()
-                self._hooks.call_soon(partial(self._send, slot))
-            for start in range(0, len(queues), step):
-                outcome.parts += 1
-                self._lanes[slot].append((replace(copy, queues=queues[start : start + step]), outcome))
-        return len(sessions)
+                self._lanes[slot] = defaultdict(deque)
+                self._turns.add(client.account.name, partial(self._send, slot))
+            self._lanes[slot][client.account.name].append(_Part(outcome, queues))
+        return count
+
+    def _count(self, outcome: _Outcome, sign: int) -> None:
+        self.waiting_bytes += sign * outcome.size_bytes
+        client_id = outcome.publication.client.id
+        if work_bytes := self._work.pop(client_id, 0) + sign * outcome.work_bytes:
+            self._work[client_id] = work_bytes
+        if work_bytes > _CLIENT_BYTES_MAX:
+            self._slowed.setdefault(client_id, [])
+        elif client_id in self._slowed:
+            for resume in self._slowed.pop(client_id):
+                resume()
 
     def _send(self, slot: int) -> None:
         lane, brokers = self._lanes[slot], self._host.brokers
-        parts: list[_Part] = []
-        size_bytes = 0
-        while lane and size_bytes < _BATCH_BYTES:
-            parts.append(lane.popleft())
-            size_bytes += _size_of(parts[-1][0]) * len(parts[-1][0].queues)
+        batch: list[tuple[int, Copy]] = []
+        finished: list[_Part] = []
+        room, room_bytes = _BATCH_COPIES, _BATCH_BYTES
+        while lane and room > 0 and room_bytes > 0:
+            parts = lane.pop(account := next(iter(lane)))
+            part = parts[0]
+            index, start = divmod(part.sent, len(part.queues))
+            size_bytes = _size_of(copy := part.outcome.copies[index])
+            queues = part.queues[start : start + min(room, room_bytes // size_bytes + 1)]
+            batch.append((part.outcome.number, replace(copy, queues=queues)))
+            room, room_bytes, part.sent = room - len(queues), room_bytes - size_bytes * len(queues), part.sent + len(queues)
+            if part.sent == len(part.queues) * len(part.outcome.copies):
+                finished.append(parts.popleft())
+            if parts:
+                lane[account] = parts
+        batch.sort(key=itemgetter(0))
         batch_id = b"%x.%x" % (self._host.process, next(self._numbers)) if brokers.node else b""
-        brokers.request(slot, Store(batch_id, [copy for copy, _ in parts]), partial(self._on_stored, slot, parts))
+        brokers.request(slot, Store(batch_id, [copy for _, copy in batch]), partial(self._on_stored, slot, finished))
 
     def _on_stored(self, slot: int, parts: list[_Part], failure: Mq9Error | None, _: Result) -> None:
         lane = self._lanes[slot]
         if failure is not None:  # later messages must not overtake these
-            parts += lane
+            parts += itertools.chain(*lane.values())
             lane.clear()
         if lane:
-            self._hooks.call_soon(partial(self._send, slot))
+            self._turns.add(next(iter(lane)), partial(self._send, slot))
         else:
             del self._lanes[slot]
-        for _copy, outcome in parts:
+        for part in parts:
+            outcome = part.outcome
             outcome.parts -= 1
             outcome.failure = outcome.failure or failure
             if not outcome.parts:
-                self.waiting_bytes -= outcome.size_bytes
-                outcome.done(outcome.failure)
+                self._count(outcome, -1)
+                outcome.publication.done(outcome.failure)

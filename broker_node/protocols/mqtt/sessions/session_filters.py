@@ -5,14 +5,17 @@ The leader of a slot is the only source for its filters. protocols/mqtt/sessions
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple, cast
 
 from broker_node.protocols.mqtt.sessions.session_rows import NO_VERSION, Version
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, SHARE_PREFIX, is_hidden, starts_with_wildcard, to_subjects
-from broker_node.pubsub.sublist import Sublist, Subscription
+from broker_node.pubsub.sublist import Match, Sublist, Subscription
+
+_CACHED_MAX: Final = 16  # results of `match`; each can name all sessions
 
 
 class Entry(NamedTuple):
@@ -36,10 +39,10 @@ def entries_of(address: bytes, filters: Iterable[tuple[str, Filter | None]]) -> 
 class _Route:
     """The owner of the subscriptions of one filter."""
 
-    __slots__ = ("entry", "subscriptions")
+    __slots__ = ("entry", "slot", "subscriptions")
 
-    def __init__(self, entry: Entry) -> None:
-        self.entry = entry
+    def __init__(self, slot: int, entry: Entry) -> None:
+        self.slot, self.entry = slot, entry
         self.subscriptions = tuple(Subscription(self, subject, b"", b"") for subject in to_subjects(entry.pattern))
 
     def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
@@ -57,6 +60,33 @@ class SlotFilters:
         return [route.entry for route in self.routes.values()]
 
 
+class Targets:
+    """The sessions that need a copy of a message. Many publications share one such object."""
+
+    __slots__ = ("_by_qos", "no_local", "routes")
+
+    def __init__(self, match: Match, sender: bytes, *, needs_name: bool) -> None:
+        self.routes: dict[bytes, _Route] = {}  # by session: its matching filter with the highest QoS
+        self.no_local: set[bytes] = set()  # the result is another one if one of these sessions publishes
+        self._by_qos: dict[int, dict[int, list[tuple[bytes, int]]]] = {}
+        routes = self.routes
+        for route in cast("list[_Route]", [sub.client for sub in match.plain]):
+            address, pattern, qos, no_local = route.entry
+            if no_local:
+                self.no_local.add(address)
+            is_excluded = (no_local and address == sender) or (needs_name and starts_with_wildcard(pattern))
+            if not is_excluded and (address not in routes or routes[address].entry.qos < qos):
+                routes[address] = route
+
+    def by_slot(self, qos: int) -> dict[int, list[tuple[bytes, int]]]:
+        """The values of `Copy.queues` for a publication with this QoS."""
+        if qos not in self._by_qos:
+            slots = self._by_qos[qos] = defaultdict(list)
+            for address, route in self.routes.items():
+                slots[route.slot].append((address, 1 if qos == 1 else route.entry.qos))
+        return self._by_qos[qos]
+
+
 class FilterDirectory:
     """The filters of all slots."""
 
@@ -65,29 +95,30 @@ class FilterDirectory:
         self.on_changed: Callable[[bool], None] = lambda _: None  # gets whether there are filters
         self.slots: dict[int, SlotFilters] = {}
         self._subjects = Sublist()
+        self._targets: dict[tuple[Match, bool], Targets] = {}
 
     def slot(self, slot: int) -> SlotFilters:
         """The copy of a slot, which may be empty."""
         return self.slots.get(slot) or self.slots.setdefault(slot, SlotFilters())
 
-    def match(self, subject: bytes, sender: bytes = b"") -> dict[bytes, int]:
-        """The sessions that need a copy, each with the highest QoS of its matching filters."""
-        found: dict[bytes, int] = {}
+    def match(self, subject: bytes, sender: bytes = b"") -> Targets | None:
+        """None: no session needs a copy."""
         match = self._subjects.match(subject)
         if match is None or not match.plain:
-            return found
+            return None
         needs_name = is_hidden(subject)
-        for sub in match.plain:
-            route = sub.client
-            assert isinstance(route, _Route)
-            address, pattern, qos, no_local = route.entry
-            if not (no_local and address == sender) and not (needs_name and starts_with_wildcard(pattern)):
-                found[address] = max(qos, found.get(address, 0))
-        return found
+        if (targets := self._targets.get((match, needs_name))) is None:
+            if len(self._targets) >= _CACHED_MAX:
+                self._targets.clear()
+            targets = self._targets[match, needs_name] = Targets(match, b"", needs_name=needs_name)
+        if sender in targets.no_local:
+            targets = Targets(match, sender, needs_name=needs_name)
+        return targets if targets.routes else None
 
     def apply(self, slot: int, changes: Iterable[Entry]) -> None:
         """Add, replace and remove filters. A repetition changes nothing."""
         routes = self.slot(slot).routes
+        self._targets.clear()
         for entry in changes:
             key = entry.address, entry.pattern
             route = routes.get(key)
@@ -99,7 +130,7 @@ class FilterDirectory:
                     self._subjects.remove(sub)
             elif entry.qos:
                 self.count += 1
-                routes[key] = route = _Route(entry)
+                routes[key] = route = _Route(slot, entry)
                 for sub in route.subscriptions:
                     self._subjects.add(sub)
         self.on_changed(self.count > 0)
@@ -107,6 +138,6 @@ class FilterDirectory:
     def replace(self, slot: int, version: Version, entries: list[Entry]) -> None:
         """The slot has exactly these filters."""
         known = self.slot(slot)
-        removed = known.routes.keys() - {entry[:2] for entry in entries}
+        removed = known.routes.keys() - {entry[:2] for entry in entries} if known.routes else ()
         self.apply(slot, [*(Entry(address, pattern, 0, False) for address, pattern in removed), *entries])
         known.version = version

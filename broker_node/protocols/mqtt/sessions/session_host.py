@@ -81,7 +81,7 @@ class SessionHost:
     process: int = field(default_factory=lambda: secrets.randbits(63))
     directory: FilterDirectory = field(default_factory=FilterDirectory)
     served: dict[int, SlotSessions] = field(default_factory=dict)  # by slot; 0 outside a cluster
-    filter_bytes: Shares = field(default_factory=lambda: Shares(MQTT_FILTER_BYTES_MAX))  # of the served slots
+    filter_bytes: Shares = field(default_factory=lambda: Shares(MQTT_FILTER_BYTES_MAX))  # of the served slots, with wills
     copies: int = 0  # this and the next two: since the start
     dropped: int = 0
     wills: int = 0

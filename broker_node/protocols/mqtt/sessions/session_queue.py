@@ -9,16 +9,20 @@ import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from broker_node.access.control import Need
+from broker_node.access.stops import Activity
+from broker_node.base.subjects import JS_ACK_PREFIX
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.admission import CLIENT, Offer, Origin, admit
+from broker_node.mailbox.writing.admission import CLIENT, NewMessage, Offer, Origin, admit
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
 from broker_node.protocols.mqtt.wire.messages import queue_options
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, message_key, tier_range
 from broker_node.storage.records import MessageHead, unpack_head
+from mq9.access.principal import Author
 from mq9.errors import Forbidden, Mq9Error, StorageError, error
-from mq9.limits import DEDUP_WINDOW_S_MIN, MQTT_QUEUE_BYTES_MAX, MQTT_QUEUE_MESSAGES_MAX
+from mq9.limits import DEDUP_WINDOW_S_MIN, HEADERS_BYTES_MAX, MQTT_QUEUE_BYTES_MAX, MQTT_QUEUE_MESSAGES_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.headers import NO_OPTIONS, SendOptions, without_lines
 
@@ -33,6 +37,7 @@ _STEP_BYTES: Final = 1024 * 1024
 
 # The author is the user of the session, which is a subscriber. `copy_of` has cleaned the headers.
 QUEUE: Final = Origin(name="the queue of a session", permits=None, grant="subscribe", policy=None, is_clean=True)
+COLLECTING: Final = Activity("MQTT session")
 
 
 def subject_in(header: bytes) -> bytes:
@@ -43,6 +48,11 @@ def subject_in(header: bytes) -> bytes:
 def qos_in(header: bytes) -> int:
     """The QoS of a message in a queue: that of its publisher, or the lower one of the filters."""
     return header[len(_START)] - ord("0")
+
+
+def is_only_live(reply: bytes, header: bytes) -> bool:
+    """Whether no queue gets this message: a consumer of JetStream delivers it, or its header is too large for a mailbox."""
+    return reply.startswith(JS_ACK_PREFIX) or len(header) > HEADERS_BYTES_MAX
 
 
 def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
@@ -73,12 +83,14 @@ class Queues:
         ids, now_ms = partition.mailboxes.ids, partition.clock.wall_ms()
         addresses = {address for copy in request.copies for address, _ in copy.queues}
         queues = {address: queue for address in addresses if (queue := self._find(address, request.idempotency_id))}
-        limits = {queue: self._limit_bytes(queue) for queue in queues.values()}
+        full = set(filter(self._is_full, {queue.definition.account for queue in queues.values()}))
+        limits = {
+            each: min(each.size_bytes, self._bytes_max) if each.definition.account in full else self._bytes_max
+            for each in queues.values()
+        }
         with partition.durable.commit.atomic():
             for copy in request.copies:
-                for address, qos in copy.queues:
-                    if (queue := queues.get(address)) is not None:
-                        self._stage(queue, copy, qos, now_ms)
+                self._stage(copy, queues, now_ms)
             for queue, bytes_max in limits.items():
                 if request.idempotency_id:
                     ids.stage(queue, request.idempotency_id, queue.last_id, now_ms + 1000 * DEDUP_WINDOW_S_MIN)
@@ -100,28 +112,47 @@ class Queues:
             queue.backend.mark_dirty(queue)  # so it stays in memory while other queues are loaded
         return queue
 
-    def _limit_bytes(self, queue: Mailbox) -> int:
+    def _is_full(self, account: str) -> bool:
         """The queues of an account that has no room do not grow."""
-        account = queue.definition.account
-        is_full = account in self._partition.mailboxes.full_accounts or not queue.backend.has_room(account, 0)
-        return min(queue.size_bytes, self._bytes_max) if is_full else self._bytes_max
+        return account in self._partition.mailboxes.full_accounts or not self._partition.durable.has_room(account, 0)
 
-    def _stage(self, queue: Mailbox, copy: Copy, qos: int, now_ms: int) -> None:
-        """Stage the copy, unless the session has ended, has it already, or may not receive it."""
-        writer, head = self._partition.writer, self._head_of(queue.address)
-        if head is None or (copy.once_id and writer.ids.find(queue, copy.once_id) is not None):
-            return
+    def _stage(self, copy: Copy, queues: dict[bytes, Mailbox], now_ms: int) -> None:
+        """Stage the copy for each session, unless it has ended, has the copy already, or may not receive it."""
+        writer = self._partition.writer
+        admitted: dict[tuple[int, Author | None], NewMessage | None] = {}  # the result does not depend on the queue
+        for address, qos in copy.queues:
+            head = self._head_of(address)
+            if head is None or address not in queues or (copy.once_id and self._find(address, copy.once_id) is None):
+                continue
+            queue, key = queues[address], (qos, head.author)
+            if key not in admitted:
+                admitted[key] = self._admit(queue, copy, *key)
+            if (message := admitted[key]) is None:
+                self._on_forbidden(address, head.author, copy.subject)
+                continue
+            writer.stage(queue, message, now_ms)
+            if copy.once_id:
+                writer.ids.stage(queue, copy.once_id, queue.last_id, now_ms + writer.dedup_window_ms)
+            self._host.copies += 1
+
+    def _admit(self, queue: Mailbox, copy: Copy, qos: int, author: Author | None) -> NewMessage | None:
         header = b"%b%d %b\r\n%b" % (_START, qos, copy.subject, copy.lines)
-        offer = Offer(QUEUE, queue, queue.address, header, copy.reply, copy.payload, head.author)
+        offer = Offer(QUEUE, queue, queue.address, header, copy.reply, copy.payload, author)
         offer.subject, offer.options = copy.subject, SendOptions(copy.tier, ttl_ms=copy.ttl_ms)
         try:
-            message = admit(writer.mailboxes, offer)
+            return admit(self._partition.mailboxes, offer)
         except Forbidden:
-            return
-        writer.stage(queue, message, now_ms)
-        if copy.once_id:
-            writer.ids.stage(queue, copy.once_id, queue.last_id, now_ms + writer.dedup_window_ms)
-        self._host.copies += 1
+            return None
+
+    def _on_forbidden(self, address: bytes, author: Author | None, subject: bytes) -> None:
+        """The session has stopped if its filter has lost the grant, but not if the subject is an exception in this grant."""
+        targets = None if self.stop_reason(address) else self._host.directory.match(subject)
+        if targets is not None and address in targets.routes:
+            needs = [Need("subscribe", targets.routes[address].subscriptions[0].subject)]
+            self._partition.mailboxes.stops.permits(COLLECTING, address, address.decode(), author, needs)
+
+    def stop_reason(self, address: bytes) -> str:
+        return self._partition.mailboxes.stops.reason(COLLECTING, address, address.decode())
 
     def _on_stored(self, failure: Mq9Error | None, queue: Mailbox, last_id: int, bytes_max: int) -> None:
         self._partition.writer.on_committed(failure, queue, b"", last_id, None)

@@ -95,6 +95,7 @@ class Head(msgspec.Struct, array_like=True, frozen=True):
     left_ms: int = 0  # when the latest connection has ended
     user: str = ""  # this and the next one: for operators
     client_id: str = ""
+    will_bytes: int = 0  # for the share of the account; those of a delayed will count until the next connection
 
 
 class PacketIds(msgspec.Struct, array_like=True, frozen=True):
@@ -181,6 +182,7 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
     has_existed: bool = False
     filters: tuple[Filter, ...] = ()
     packet_ids: PacketIds = msgspec.field(default_factory=PacketIds)
+    stop_reason: str = ""
 
 
 NO_RESULT: Final = Result()

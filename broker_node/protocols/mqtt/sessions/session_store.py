@@ -4,7 +4,7 @@
                              ^---------------------------Open------------------'
 
 The state in memory includes the staged changes. The directory of filters changes after their commit.
-Every request can be repeated.
+Every request can be repeated. A session with many filters ends in steps: meanwhile it is offline, expired, and has no queue.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from broker_node.base.timers import Timer
@@ -42,6 +43,7 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
     pattern_key,
 )
 from broker_node.protocols.mqtt.sessions.session_wills import Wills
+from broker_node.protocols.mqtt.turns import portions
 from broker_node.protocols.mqtt.wire.packets import Filter
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_RETRY_S
@@ -52,6 +54,8 @@ if TYPE_CHECKING:
 Process = tuple[str, int]  # the name of a broker, and `SessionHost.process`
 
 _LEVEL_BYTES: Final = 256  # count for each level of a filter, because it is a node of a tree
+_SESSION_WORK: Final = 40  # for the timers: the commit and the directory need time later
+_FILTER_WORK: Final = 8
 
 
 def _size_of(patterns: Iterable[str]) -> int:
@@ -63,6 +67,7 @@ class _Session:
     head: Head
     filters: dict[str, Filter] = field(default_factory=dict)
     timer: Timer | None = None  # for its expiry
+    filter_bytes: int = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -113,6 +118,7 @@ class SlotSessions(PartitionPart):
     def run(self, request: SessionRequest, done: Replied) -> None:
         """Calls `done` once, also with an error."""
         try:
+            self._partition.check_open()  # the request may have waited for its turn
             match request:
                 case Store():
                     self._queues.store(request, done)
@@ -152,7 +158,7 @@ class SlotSessions(PartitionPart):
         for address, _, wanted in self._rows.read(Kind.FILTER, Filter, only):
             if (session := self._sessions.get(address)) is not None:
                 session.filters[wanted.pattern] = wanted
-                self._host.filter_bytes.add(session.head.account, _size_of([wanted.pattern]))
+                self._count_filters(session, _size_of([wanted.pattern]))
         self._wills.load(only)
 
     def _head_of(self, address: bytes) -> Head | None:
@@ -195,7 +201,11 @@ class SlotSessions(PartitionPart):
     def _count(self, session: _Session, sign: int) -> None:
         self.stored += sign * session.head.has_queue
         self.offline += sign * (session.head.holder is None)
-        self._host.filter_bytes.add(session.head.account, sign * _size_of(session.filters))
+        self._host.filter_bytes.add(session.head.account, sign * (session.filter_bytes + session.head.will_bytes))
+
+    def _count_filters(self, session: _Session, size_bytes: int) -> None:
+        session.filter_bytes += size_bytes
+        self._host.filter_bytes.add(session.head.account, size_bytes)
 
     def _save_head(self, address: bytes, head: Head) -> None:
         self._rows.put(Kind.HEAD, address, head)
@@ -212,17 +222,21 @@ class SlotSessions(PartitionPart):
         with self._commit.atomic():
             if old is None or old.holder != request.holder:  # otherwise the request is repeated
                 is_kept = old is not None and queue is not None and old.expiry_s > 0 and not request.is_clean
-                if is_kept:
-                    self._continue(address)
-                else:
+                if not is_kept:
                     self._end(step)
+                if not is_kept and address in self._sessions:
+                    step.done = lambda failure, result: self.run(request, done) if failure is None else done(failure, result)
+                    self._commit.then(self._on_durable, step)
+                    return
                 try:
                     queue = self._begin(request, queue if is_kept else None)
-                except Mq9Error as failure:  # the former session has ended all the same
-                    step.done = partial(_fail, done, failure)
+                except Mq9Error as failure:  # a former session that is not kept has ended all the same
+                    step.done, step.stamp = partial(_fail, done, failure), None if is_kept else stamp
             if (session := self._sessions.get(address)) is not None:
                 state = session.head.has_existed, tuple(session.filters.values())
-                step.result = Result((), stamp, queue.id if queue is not None else 0, *state)
+                step.result = Result(
+                    (), stamp, queue.id if queue is not None else 0, *state, stop_reason=self._queues.stop_reason(address)
+                )
             else:
                 step.result = Result((), stamp)
             self._commit.then(self._on_durable, step)
@@ -236,16 +250,22 @@ class SlotSessions(PartitionPart):
     def _begin(self, request: Open, queue: Mailbox | None) -> Mailbox | None:
         """Give the session to the connection, and return its queue. Raises an Mq9Error before any change."""
         address, will, has_existed = request.address, request.will, queue is not None
-        if queue is None and request.expiry_s:
+        account = request.account.name if queue is None else queue.definition.account
+        will_bytes = 0 if will is None else len(msgspec.msgpack.encode(will.packet))
+        more = will_bytes - (self._sessions[address].head.will_bytes if has_existed else 0)
+        if more > 0 and not self._host.filter_bytes.has_room(account, more):
+            raise error("LIMIT_EXCEEDED", reason="the wills and filters of your sessions need too much room")
+        if has_existed:
+            self._continue(address)
+        elif request.expiry_s:
             definition = Definition(0, self._partition.clock.wall_ms(), retention=UNTIL_ACKED, is_mqtt_queue=True)
             queue = self._partition.mailboxes.create(address, definition, ignore_result, request.account)
         if will is not None:
             self._rows.put(Kind.WILL, address, will, request.holder.key)
         if will is not None or queue is not None:
-            account = request.account.name if queue is None else queue.definition.account
             delay_s = None if will is None else will.packet.properties.will_delay_s or 0
             head = Head(request.holder, request.expiry_s, queue is not None, has_existed, account, request.author, delay_s)
-            self._save_head(address, replace(head, user=request.user, client_id=request.client_id))
+            self._save_head(address, replace(head, user=request.user, client_id=request.client_id, will_bytes=will_bytes))
         return queue
 
     # --- Changing -------------------------------------------------------------------------------------------------
@@ -277,7 +297,9 @@ class SlotSessions(PartitionPart):
             raise error("STORAGE_FULL")
         if more > 0 and not shares.has_room(account, more):
             raise error("LIMIT_EXCEEDED", reason="the filters of your persistent sessions need too much memory")
-        shares.add(account, more)
+        self._count_filters(session, more)
+        if None in filters.values():  # the next copy shows whether another filter lacks its grant
+            self._partition.mailboxes.stops.forget_mailbox(step.address)
         for pattern, wanted in filters.items():
             if wanted is None:
                 session.filters.pop(pattern, None)
@@ -296,10 +318,13 @@ class SlotSessions(PartitionPart):
         head = self._sessions[address].head
         expiry_s = end.expiry_s if head.has_queue else 0
         self._leave_will(address, head, is_published=end.keeps_will, delay_s=min(head.will_delay_s or 0, expiry_s))
-        now_ms = self._partition.clock.wall_ms()
-        self._save_head(address, replace(head, holder=None, expiry_s=expiry_s, will_delay_s=None, left_ms=now_ms))
+        will_bytes = head.will_bytes if end.keeps_will and head.will_delay_s else 0
+        self._save_offline(address, replace(head, expiry_s=expiry_s, will_bytes=will_bytes))
         if not expiry_s:
             self._end(step)
+
+    def _save_offline(self, address: bytes, head: Head) -> None:
+        self._save_head(address, replace(head, holder=None, will_delay_s=None, left_ms=self._partition.clock.wall_ms()))
 
     def _leave_will(self, address: bytes, head: Head, *, is_published: bool, delay_s: int) -> None:
         if head.holder is None or head.will_delay_s is None:
@@ -310,23 +335,23 @@ class SlotSessions(PartitionPart):
             self._wills.discard(address, head.holder.key)
 
     def _end(self, step: _Step) -> None:
-        """Remove the session, if there is one, and publish its wills."""
+        """Remove the session, if there is one, and publish its wills. If filters are left, its timer continues."""
         address, mailboxes = step.address, self._partition.mailboxes
-        queue = mailboxes.lookup_queue(address)
-        session = self._forget(address)
+        queue, session, waits = mailboxes.lookup_queue(address), self._sessions.get(address), step.waits
+        if session is not None:
+            self._leave_will(address, session.head, is_published=True, delay_s=0)
+            self._wills.end_delays(address, is_published=True)
+            step.ended_patterns = next(portions(session.filters), [])
+            self._change_filters(session, dict.fromkeys(step.ended_patterns), step)
+            step.waits |= waits
+            self._rows.delete(Kind.PACKET_IDS, address)
+            if session.filters:
+                self._save_offline(address, replace(session.head, expiry_s=0, has_queue=False))
+            else:
+                self._forget(address)
+                self._rows.delete(Kind.HEAD, address)
         if queue is not None:
             mailboxes.retire(queue)
-        if session is None:
-            return
-        self._leave_will(address, session.head, is_published=True, delay_s=0)
-        self._wills.end_delays(address, is_published=True)
-        self._rows.delete(Kind.HEAD, address)
-        self._rows.delete(Kind.PACKET_IDS, address)
-        for pattern in session.filters:
-            self._rows.delete(Kind.FILTER, address, pattern_key(pattern))
-        step.changes += entries_of(address, dict.fromkeys(session.filters).items())
-        step.ended_patterns = session.filters.keys()
-        step.waits = step.waits or bool(step.changes)
 
     def _stage(self, address: bytes, change: Callable[[_Step], None]) -> None:
         """A change that no client has asked for. It ends the connection, if there is one."""
@@ -339,13 +364,13 @@ class SlotSessions(PartitionPart):
 
     def _expire(self, address: bytes) -> int:
         """Returns the amount of work."""
-        work = 10 + len(self._sessions[address].filters)
+        work = _SESSION_WORK + _FILTER_WORK * len(self._sessions[address].filters)
         self._stage(address, self._end)
         return work
 
     def _abandon(self, address: bytes) -> int:
         self._stage(address, partial(self._leave, end=End(True, self._sessions[address].head.expiry_s)))
-        return 10
+        return _SESSION_WORK
 
     def on_process_lost(self, process: Process) -> None:
         """The connections of another broker have ended. The timers spread the work."""
@@ -356,7 +381,7 @@ class SlotSessions(PartitionPart):
 
     def on_removed(self, mailbox: Mailbox) -> None:
         """If an operator has removed a queue, its session ends too."""
-        if mailbox.definition.is_mqtt_queue and mailbox.address in self._sessions:
+        if mailbox.definition.is_mqtt_queue and (head := self._head_of(mailbox.address)) is not None and head.has_queue:
             self._stage(mailbox.address, self._end)
 
     # --- After the commit -----------------------------------------------------------------------------------------
@@ -386,7 +411,7 @@ class SlotSessions(PartitionPart):
     def _on_announced(self, step: _Step) -> None:
         if step.ended_patterns:
             self._host.remove_groups(step.address, step.ended_patterns)
-        if step.stamp is None:
+        if step.stamp is None or step.done is ignore_result:  # no new connection waits
             step.done(None, step.result)
         else:
             self._wills.when_published(step.address, lambda: step.done(_moved() if self._is_closed else None, step.result))

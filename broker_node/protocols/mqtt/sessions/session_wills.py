@@ -1,4 +1,7 @@
-"""The wills of the sessions of one partition. A will is on disk from the CONNECT until it is published or cancelled."""
+"""The wills of the sessions of one partition. A will is on disk from the CONNECT until it is published or cancelled.
+
+Without its grant, a will waits for a day. If its client connects before, it is outdated and never published.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +9,16 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from broker_node.access.stops import Activity
 from broker_node.base.timers import Timer
 from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.mailbox.model import QUEUE_PREFIX
+from broker_node.protocols.mqtt.publishing import needs_of
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import Kind, Rows, Will
+from broker_node.protocols.mqtt.turns import longer
 from mq9.errors import Mq9Error
 from mq9.limits import MQTT_RETRY_S
 
@@ -19,6 +26,11 @@ if TYPE_CHECKING:
     from broker_node.partition import Partition
 
 log = logging.getLogger("mq9.mqtt")
+
+WILL: Final = Activity("MQTT will")
+
+_STOPPED_S_MAX: Final = 86_400
+_WORK: Final = 20  # for the timers: the commit of a will needs time later
 
 
 @dataclass(slots=True, eq=False)
@@ -31,6 +43,12 @@ class _Due:
     timer: Timer | None = None
     is_publishing: bool = False
     waiting: list[Callable[[], None]] = field(default_factory=list)  # new connections of its client
+    pause_s: float = 0.0  # before the latest attempt
+
+    @property
+    def stop(self) -> tuple[Activity, bytes, str]:
+        """Its stop belongs to no queue, because a will can outlast its session."""
+        return WILL, QUEUE_PREFIX, f"{self.address.decode()}.{self.key.hex()}"
 
 
 class Wills:
@@ -72,6 +90,7 @@ class Wills:
         if due.timer is not None:
             due.timer.cancel()
         if self._is_known(due):
+            self._partition.mailboxes.stops.forget(*due.stop)
             del self._due[due.address][due.key]
             if not self._due[due.address]:
                 del self._due[due.address]
@@ -109,6 +128,8 @@ class Wills:
             then()
         else:
             due.waiting.append(partial(self.when_published, address, then))
+            if due.timer is not None and not due.is_publishing:
+                self._start(due, 0.0)
 
     # --- Publishing -----------------------------------------------------------------------------------------------
 
@@ -117,24 +138,38 @@ class Wills:
             self._start(due, 0.0)
 
     def _start(self, due: _Due, wait_s: float) -> None:
+        if due.timer is not None:
+            due.timer.cancel()
         clock = self._partition.clock
         wait_s = max(wait_s, (due.due_ms - clock.wall_ms()) / 1000)
         due.timer = self._partition.timers.at(clock.monotonic_s() + wait_s, self._publish, due)
 
-    def _publish(self, due: _Due) -> None:
-        due.is_publishing = True
+    def _publish(self, due: _Due) -> int:
         row = next(self._rows.read(Kind.WILL, Will, due.address, due.key), None)
+        left_s = _STOPPED_S_MAX + (due.due_ms - self._partition.clock.wall_ms()) / 1000
         if row is None:
             self._on_published(due, None)
-        else:
+        elif self._is_stopped(due, row[2]) and left_s > 0 and not due.waiting:
+            self._start(due, left_s)
+        else:  # this also refuses a will that has waited in vain
+            due.is_publishing = True
+            self._partition.mailboxes.stops.forget(*due.stop)
             self._host.publish_will(row[2], due.address, partial(self._on_published, due))
+        return _WORK
+
+    def _is_stopped(self, due: _Due, will: Will) -> bool:
+        try:
+            needs = needs_of(will.packet)
+        except Mq9Error:
+            return False  # no grant helps a wrong address
+        return not self._partition.mailboxes.stops.permits(*due.stop, will.author, needs, partial(self._start, due, 0.0))
 
     def _on_published(self, due: _Due, failure: Mq9Error | None) -> None:
         if not self._is_known(due):
             return
         if failure is not None and failure.code in ("UNAVAILABLE", "STORAGE_FULL") and not due.waiting:
-            due.is_publishing = False
-            self._start(due, MQTT_RETRY_S)
+            due.is_publishing, due.pause_s = False, longer(due.pause_s)
+            self._start(due, due.pause_s)
             return
         if failure is None:
             self._host.wills += 1

@@ -21,6 +21,7 @@ from broker_node.protocols.mqtt.publishing import DeviceTerms, publish_will
 from broker_node.protocols.mqtt.sessions.session_client import ConnectedSession
 from broker_node.protocols.mqtt.sessions.session_copies import Copies, Publication
 from broker_node.protocols.mqtt.sessions.session_host import Done, SessionHost, Update
+from broker_node.protocols.mqtt.sessions.session_queue import is_only_live
 from broker_node.protocols.mqtt.sessions.session_rows import (
     NO_RESULT,
     Change,
@@ -35,12 +36,13 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
     Will,
     address_of,
 )
+from broker_node.protocols.mqtt.turns import MqttTurns, longer
 from broker_node.protocols.mqtt.wire.messages import flags_in
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
 from broker_node.pubsub.publisher import Terms
 from mq9.errors import Mq9Error, error
 from mq9.features import FEATURE_LEVEL, MQTT
-from mq9.limits import HEADERS_BYTES_MAX, MQTT_RETRY_S, MQTT_SESSION_EXPIRY_S_MAX
+from mq9.limits import MQTT_RETRY_S, MQTT_SESSION_EXPIRY_S_MAX
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:
@@ -106,7 +108,8 @@ class MqttSessions:
         self.host.brokers = _OneBroker(self.host)
         self.directory = self.host.directory
         self.directory.on_changed = partial(broker.publisher.use, self)
-        self.copies = broker.publisher.barrier = Copies(self.host, broker.hooks)
+        self.turns = broker.parts.add(MqttTurns(broker.clock, broker.hooks))
+        self.copies = broker.publisher.barrier = Copies(self.host, self.turns, broker.publisher.slowed)
         self.broker = broker
         self._numbers = itertools.count(1)
         self._connections: dict[bytes, list[ConnectedSession]] = {}  # by address; also those that wait for `Open`
@@ -210,37 +213,35 @@ class MqttSessions:
             self.broker.hooks.call_later(MQTT_RETRY_S, partial(self._probe, slot))
         self._unsaved_ends.setdefault(slot, []).append(change)
 
-    def _probe(self, slot: int) -> None:
+    def _probe(self, slot: int, pause_s: float = MQTT_RETRY_S) -> None:
         def on_replied(failure: Mq9Error | None, _: Result) -> None:
             if failure is None:
                 for change in self._unsaved_ends.pop(slot)[1:]:
-                    self.send(change, ignore_result)
+                    self.turns.add("", partial(self.send, change, ignore_result))
             elif not self.broker.is_closed:
-                self.broker.hooks.call_later(MQTT_RETRY_S, partial(self._probe, slot))
+                self.broker.hooks.call_later(pause_s, partial(self._probe, slot, longer(pause_s)))
 
         self.host.brokers.request(slot, self._unsaved_ends[slot][0], on_replied)
 
     # --- Publications ---------------------------------------------------------------------------------------------
 
-    def on_core_message(self, message: Message) -> int:
-        """A NATS client has published a message, and waits for no confirmation. Returns the number of its copies."""
-        qos = _qos_in(message) if self.directory.count else 0
-        return self.copies.add(Publication(message, qos, b"", ignore_result)) if qos else 0
-
     def wants(self, subject: bytes) -> bool:
         """With the next three methods, the sessions are a `Sink` of the publisher."""
-        return bool(self.directory.match(subject))
+        return self.directory.match(subject) is not None
 
     def take(self, client: Client, message: Message) -> bool:
-        return self.on_core_message(message) > 0
+        return self.take_run(client, [message])
 
     def take_run(self, client: Client, run: list[Message]) -> bool:
-        return self.wants(run[0].subject) and sum(map(self.on_core_message, run)) > 0
+        if not self.wants(run[0].subject):
+            return False
+        runs = itertools.groupby(run, _qos_in)
+        return sum(self.copies.add(Publication(client, list(same), qos, b"", ignore_result)) for qos, same in runs if qos) > 0
 
     def store(self, client: Client, message: Message, terms: Terms, done: Done | None) -> None:
         qos, sender = (terms.qos, terms.sender) if isinstance(terms, DeviceTerms) else (_qos_in(message), b"")
-        if qos:
-            self.copies.add(Publication(message, qos, sender, done or ignore_result, terms.once_id))
+        if qos and not is_only_live(message.reply, message.header):
+            self.copies.add(Publication(client, (message,), qos, sender, done or ignore_result, terms.once_id))
         elif done is not None:
             done(None)
 
@@ -249,8 +250,8 @@ class MqttSessions:
 
 
 def _qos_in(message: Message) -> int:
-    """Of a message from another protocol."""
-    return flags_in(message.header)[0] if len(message.header) <= HEADERS_BYTES_MAX else 0
+    """Of the copies of a message; 0: it has none."""
+    return 0 if is_only_live(message.reply, message.header) else flags_in(message.header)[0]
 
 
 def _on_checked(sessions: list[ConnectedSession], _: Mq9Error | None, result: Result) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from broker_node.protocols.mqtt.wire.packets import NO_PROPERTIES, MqttError, Properties, Reason
@@ -150,11 +151,19 @@ def write_properties(properties: Properties) -> bytes:
     parts: list[bytes] = []
     for number, (name, kind, _) in _PROPERTIES.items():
         value = getattr(properties, name)
-        if value is not None:
+        if value and name == "user":
+            parts.append(_write_all(number, value))
+        elif value is not None:
             for each in value if name in _REPEATED else (value,):
                 parts += (_ONE_BYTE[number], kind.write(each))
     section = b"".join(parts)
     return write_varint(len(section)) + section
+
+
+@lru_cache(maxsize=1)
+def _write_all(number: int, values: tuple[object, ...]) -> bytes:
+    """All subscribers of a message get the same user properties, which can be a thousand."""
+    return b"".join([_ONE_BYTE[number] + _PROPERTIES[number].kind.write(each) for each in values])
 
 
 class _Kind(NamedTuple):

@@ -8,13 +8,15 @@
     mqtt-expires-at        broker time in milliseconds
     mqtt-user              all user properties as JSON, only if their own headers cannot express them exactly
 
-NATS clients can write any header. So `packet_of` leaves out what would make a packet invalid.
+NATS clients can write any header. So `packet_of` leaves out what would make a packet invalid, or look like a header of
+the broker. With access control, `with_checked_response` follows.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import islice
 from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
@@ -23,8 +25,9 @@ import msgspec
 from broker_node.protocols.mqtt.wire.packets import NO_PROPERTIES, Properties, Publish
 from broker_node.protocols.mqtt.wire.topics import to_subject, to_topic
 from mq9.errors import error
-from mq9.limits import HEADERS_BYTES_MAX, TTL_S_MAX
+from mq9.limits import HEADERS_BYTES_MAX, MQTT_PACKET_ITEMS_MAX, TTL_S_MAX
 from mq9.nats.frames import Publish as Message
+from mq9.protocol import broker_headers
 from mq9.protocol.duration import header_milliseconds
 
 Pairs = tuple[tuple[str, str], ...]
@@ -37,6 +40,7 @@ _BARE: Final = {flags: lines + b"\r\n" for flags, lines in _FLAGS.items()}  # of
 _BARE_FLAGS: Final = {b"": (1, False)} | {header: flags for flags, header in _BARE.items()}
 _OWN_BYTES_MAX: Final = HEADERS_BYTES_MAX - 2048  # the rest is for the lines that a queue adds
 _FIELD_BYTES_MAX: Final = 65_535  # of a string in a packet
+_LINES_MAX: Final = MQTT_PACKET_ITEMS_MAX + 64  # all properties of a client, and the lines of the broker
 _SECONDS_MAX: Final = (1 << 32) - 1
 _KEPT: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 
@@ -48,6 +52,7 @@ _is_name: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+").fullmatch
 _has_control: Final = re.compile(r"[\x00-\x1f\x7f]").search
 _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ufdd0-\ufdef\ufffe\uffff]")  # clients may close the connection for these
 _is_time: Final = re.compile(rb"\d{1,15}").fullmatch
+_looks_like_option: Final = re.compile(r"(?i)[^!-~]*mq9-").match
 _RESERVED: Final = ("mqtt-", "nats-", "mq9-")
 _TOPIC_OPTIONS: Final = ("mq9-priority", "mq9-ttl")
 _PAIRS: Final = msgspec.json.Decoder(tuple[tuple[str, str], ...])
@@ -160,7 +165,7 @@ def packet_of(
     flags = _BARE_FLAGS.get(header)
     if flags is not None and not reply:
         return Publish(topic, payload, *flags)
-    lines = [(name, value.strip(b" \t")) for name, value in _LINES.findall(header)]
+    lines = [(line[1], line[2].strip(b" \t")) for line in islice(_LINES.finditer(header), _LINES_MAX)]
     values = {name.lower(): value for name, value in reversed(lines)}
     expiry_s = None
     if _is_time(expires_at := values.get(b"mqtt-expires-at", b"")):
@@ -177,6 +182,14 @@ def packet_of(
         user=_user_properties(lines, values.get(b"mqtt-user"), of_mailbox=of_mailbox),
     )
     return Publish(topic, payload, *flags_in(header), properties=properties)
+
+
+def with_checked_response(packet: Publish, reply: bytes) -> Publish:
+    """The grants of the publisher were checked for its reply subject, but not for a header. An inbox needs none."""
+    stated = packet.properties.response_topic
+    if stated is not None and not stated.startswith("_INBOX/"):
+        packet.properties = msgspec.structs.replace(packet.properties, response_topic=_response_topic(None, reply))
+    return packet
 
 
 def with_delivery(packet: Publish, qos: int, *, retain: bool, subscription_ids: Sequence[int] = ()) -> Publish:
@@ -202,12 +215,20 @@ def _response_topic(stated: bytes | None, reply: bytes) -> str | None:
 
 def _user_properties(lines: list[tuple[bytes, bytes]], exact: bytes | None, *, of_mailbox: bool) -> Pairs:
     pairs = _exact_pairs(exact) if exact is not None else None
-    return (pairs or ()) + tuple(
-        (_text(name), _text(value))
-        for name, value in lines
-        if max(len(name), len(value)) <= _FIELD_BYTES_MAX
-        and (of_mailbox if name[:4].lower() == b"mq9-" else pairs is None and name[:5].lower() != b"mqtt-")
-    )
+    found = [pair for pair in pairs or () if not _is_forged(pair[0], of_mailbox=of_mailbox)]
+    for name, value in lines:
+        if name[:4].lower() == b"mq9-":
+            is_shown = of_mailbox and name.isascii()  # `_text` leaves out wrong bytes, which can make it another name
+        else:
+            is_shown = pairs is None and name[:5].lower() != b"mqtt-" and not _is_forged(_text(name), of_mailbox=of_mailbox)
+        if is_shown and max(len(name), len(value)) <= _FIELD_BYTES_MAX:
+            found.append((_text(name), _text(value)))
+    return tuple(found)
+
+
+def _is_forged(name: str, *, of_mailbox: bool) -> bool:
+    """Whether a client could take this property of a sender for a header that the broker has written or checked."""
+    return bool(_looks_like_option(name) and (of_mailbox or broker_headers.LINES.match(f"\r\n{name}:".encode())))
 
 
 def _exact_pairs(text: bytes) -> Pairs | None:
@@ -215,4 +236,4 @@ def _exact_pairs(text: bytes) -> Pairs | None:
         pairs = _PAIRS.decode(text) if len(text) <= _FIELD_BYTES_MAX else None
     except (msgspec.DecodeError, UnicodeError):
         return None
-    return None if pairs is None or any("\0" in name + value for name, value in pairs) else pairs
+    return None if pairs is None or len(pairs) > _LINES_MAX or any("\0" in name + value for name, value in pairs) else pairs

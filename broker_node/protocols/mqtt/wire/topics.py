@@ -13,7 +13,7 @@ import re
 from typing import Final
 
 from broker_node.protocols.mqtt.wire.packets import MqttError, Reason
-from mq9.limits import MQTT_SUBJECT_BYTES_MAX
+from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_SUBJECT_BYTES_MAX
 
 MAILBOX_PREFIX: Final = "$mq9/"
 SHARE_PREFIX: Final = "$share/"
@@ -27,7 +27,7 @@ _LEVELS: Final = {token: level for level, token in _TOKENS.items()}
 _WILDCARDS: Final = {"+": "*", "#": ">"}
 _ESCAPED: Final = re.compile(r"/(?:[/_]|[0-9a-f]{2})")
 _SPECIAL_IN_TOPIC: Final = re.compile(r"[\x00-\x20\x7f.*>+#]|//|^/|/$")
-_SPECIAL_IN_SUBJECT: Final = re.compile(r"[/+#]")
+_SPECIAL_IN_SUBJECT: Final = re.compile(r"[\x00-\x20\x7f/+#]")
 
 
 def to_subject(topic: str) -> bytes:
@@ -46,7 +46,7 @@ def to_topic(subject: bytes) -> str | None:
         text = subject.decode()
     except UnicodeDecodeError:
         return None
-    if _SPECIAL_IN_SUBJECT.search(text) is None:
+    if _SPECIAL_IN_SUBJECT.search(text) is None and 0 < len(subject) <= CONTROL_LINE_BYTES_MAX:
         return text.replace(".", "/")
     topic = "/".join(map(_level, text.split(".")))
     try:
