@@ -103,11 +103,11 @@ class KafkaClient:
         self._tokens[group] = hashlib.sha256(b" ".join(tokens)).hexdigest() if tokens else ""
 
     def circle(self, group: str) -> str:
-        """Who can be in the same group: the clients of a user or, without access control, those with the same owner tokens.
+        """Who can be in the same group: the clients of a user or, without users, those with the same owner tokens.
 
         One member of a group sees the complete addresses of all topics, and assigns them to the others.
         """
-        return self.user or self._tokens.get(group, "")
+        return self.user if self.user and self.identity != ANONYMOUS else self._tokens.get(group, "")
 
     def may_read_audit(self) -> bool:
         """Whether the client may read the audit log. This needs access control, or the operator key."""

@@ -49,7 +49,7 @@ class RetainedReader:
         self._new: dict[str, Filter] = {}  # this and the next one: by pattern
         self._due: dict[str, _Search] = {}
         self._searches: list[_Search] = []  # the one whose turn it is comes first
-        self._found: Iterator[None] | None = None  # each step delivers one message of the page
+        self._found: Iterator[None] | None = None  # delivers a page in small steps, filter after filter
         self._is_busy = False
         self._newer: set[bytes] | None = None  # from the request for a page until it is delivered
         self._pause_s = 0.0
@@ -120,11 +120,16 @@ class RetainedReader:
         tree = Sublist(is_private=True)
         for sub in subs if page.messages else ():
             tree.add(sub)
+        found: dict[str, list[Message]] = {wanted.pattern: [] for wanted in subs.values()}
         for subject, header, payload in page.messages:
-            search.position = subject
+            message = Message(subject, b"", header, payload)
             for sub in tree.select(subject, bool).plain:
-                if self._due.get(subs[sub].pattern) is search and subject not in (self._newer or ()):
-                    self._deliver(subs[sub], Message(subject, b"", header, payload))
+                found[subs[sub].pattern].append(message)
+            yield
+        for wanted in search.filters:
+            for message in found[wanted.pattern]:
+                if self._due.get(wanted.pattern) is search and message.subject not in (self._newer or ()):
+                    self._deliver(wanted, message)
                 yield
         if search in self._searches:
             self._searches.remove(search)

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import pytest
+
 from broker_node.protocols.kafka.codec import Input, decode
 from broker_node.protocols.kafka.messages import ErrorCode, GroupProtocol, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse
 from tests.conftest import MakeServer
@@ -26,9 +30,13 @@ def _heartbeat(client: RawKafka, joined: JoinGroupResponse) -> int:
     return int.from_bytes(client.receive()[4:6], "big")
 
 
-def test_stranger_in_a_group_does_not_see_the_topics_of_others(start_server: MakeServer) -> None:
+@pytest.mark.parametrize("has_document", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_stranger_in_a_group_does_not_see_the_topics_of_others(
+    start_server: MakeServer, tmp_path: Path, has_document: bool
+) -> None:
     """The leader of a group gets the names of all topics, and a stranger can become the leader."""
-    address = start_server(kafka_port=0).kafka_address
+    (tmp_path / "access").write_text("anyone may send >\n")
+    address = start_server(kafka_port=0, access_file=str(tmp_path / "access") * has_document).kafka_address
     with RawKafka(address) as owner, RawKafka(address) as partner, RawKafka(address) as stranger:
         _join(owner, f"box~{TOKEN}")
         joined = _joined(owner)

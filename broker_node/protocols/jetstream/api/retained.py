@@ -53,7 +53,6 @@ _RETAIN: Final = RETAIN_PREFIX + RETAINED_STREAM.encode() + b".%d.%b"
 _READ: Final = READ_PREFIX + RETAINED_STREAM.encode()
 _PAGE: Final = msgspec.msgpack.Decoder(Page)
 _AFTER_ALL: Final = b"\xff"  # topics are UTF-8
-_SEEK_ROWS: Final = 8  # a new range of the index costs as much as so many rows
 _CODES_OF_NUMBERS: Final = {10002: "LIMIT_EXCEEDED", 10008: "UNAVAILABLE", 10023: "STORAGE_FULL", 10077: "LIMIT_EXCEEDED"}
 
 
@@ -145,8 +144,8 @@ def _send_page(request: Request, stream: Stream, asked: Read) -> Scan:
 def _candidates(stream: Stream, wanted: Filter, position: bytes) -> tuple[list[Head], bytes | None]:
     """The subjects that one step reads, and the position of the next step. It skips the branches in which nothing can match."""
     found: list[Head] = []
-    for count, start in enumerate(each for each in wanted.starts() if position < each + _AFTER_ALL):
-        if len(found) + count * _SEEK_ROWS >= STREAM_STEP_ROWS:
+    for start in (each for each in wanted.starts() if position < each + _AFTER_ALL):
+        if len(found) >= STREAM_STEP_ROWS:
             return found, start
         heads, following = stream.heads_from(Filter([start[:-1] if start.endswith(b"\0") else start + b">"]), position)
         found += heads
