@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -15,6 +16,7 @@ from broker_node.protocols.jetstream.streams.api_levels import check_required_le
 from broker_node.protocols.jetstream.streams.drafts import Draft, Publication, check_draft, is_duplicate
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.open_batches import Batch, BatchKey
+from broker_node.protocols.jetstream.streams.schedule_times import next_ms
 from broker_node.protocols.jetstream.streams.storing import stage_id
 from broker_node.protocols.jetstream.streams.stream_headers import number_in
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
@@ -93,6 +95,10 @@ def _append(stream: Stream, batch: Batch, publication: Publication) -> None:
         raise _too_large(f"{STREAM_BATCH_BYTES_MAX} bytes")
     if not stream.batches.grow(batch, size):
         raise JetStreamError(429, 10210, _TOO_MANY)
+    if b"Nats-Schedule" in options:  # the end of the batch has no time for a thousand cron expressions
+        now_ms = stream.partition.clock.real_ms()
+        with suppress(JetStreamError):  # the end of the batch reports it
+            publication = replace(publication, due_ms=next_ms(options, now_ms, now_ms))
     batch.publications.append(publication)
 
 
@@ -178,11 +184,12 @@ def _check_room(stream: Stream, drafts: list[Draft]) -> None:
 
 def _store(stream: Stream, drafts: list[Draft], done: Done) -> None:
     writer, first = stream.writer, stream.mailbox.last_id + 1
-    for draft in drafts:
-        writer.head(draft.message.reply)  # a damaged row raises its error before the first change
+    subjects = {draft.message.reply for draft in drafts}
+    lasts = {subject: writer.head(subject)[0] for subject in subjects}  # a damaged row raises its error before the first change
     with stream.mailbox.backend.commit.atomic():
         for draft in drafts:
-            stage_id(stream, draft.message, draft.options, writer.add(draft.message, writer.head(draft.message.reply)[0]))
+            seq = lasts[draft.message.reply] = writer.add(draft.message, lasts[draft.message.reply])
+            stage_id(stream, draft.message, draft.options, seq)
         stream.trimmer.run(_finish(stream, drafts, first), done)
     stream.trimmer.watch_age()
 

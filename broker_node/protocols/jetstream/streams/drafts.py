@@ -37,6 +37,7 @@ class Publication(msgspec.Struct, frozen=True):
     message: NewMessage
     options: Options
     sent_to: bytes  # the subject before a transform
+    due_ms: int = 0  # the first time of a schedule, if it is known already
 
 
 class Draft(msgspec.Struct, frozen=True):
@@ -64,7 +65,7 @@ def check_draft(stream: Stream, publication: Publication, earlier_total: int | N
         new = replace(new, payload=payload_of(total))
         check_message(stream, subject, new.header, new.payload, options)
     if new.header and b"nats-schedule" in new.header.lower():
-        due_ms = stream.scheduler.check(subject, new, options)
+        due_ms = stream.scheduler.check(publication)
     if options:
         if due_ms and b"Nats-Rollup" not in options:  # a schedule replaces the previous one of its subject
             new = replace(new, header=with_lines(new.header, b"Nats-Rollup: sub\r\n"))

@@ -18,8 +18,9 @@ from broker_node.access.stops import Activity
 from broker_node.base.timers import Timer
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.mailboxes import ignore_result
-from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin, admit
+from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.protocols.jetstream.streams.config import timestamp
+from broker_node.protocols.jetstream.streams.drafts import Publication
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.schedule_times import is_single, next_ms
 from broker_node.protocols.jetstream.streams.storing import Options, check_message, check_options, check_room, store
@@ -100,8 +101,9 @@ class Scheduler:
 
     # --- Publications ---------------------------------------------------------------------------------------------
 
-    def check(self, subject: bytes, message: NewMessage, options: Options) -> int:
+    def check(self, publication: Publication) -> int:
         """Check the headers about schedules. Returns the first time if the message is a schedule, otherwise 0."""
+        subject, message, options = publication.subject, publication.message, publication.options
         stream, access, author = self._stream, self._partition.mailboxes.access, message.author
         is_schedule, is_cancel = b"Nats-Schedule" in options, b"Nats-Scheduler" in options or b"Nats-Schedule-Next" in options
         if (is_schedule or is_cancel) and not stream.config.allow_msg_schedules:
@@ -117,7 +119,7 @@ class Scheduler:
         if not is_schedule:
             return 0
         now_ms = self._partition.clock.real_ms()
-        due_ms = next_ms(options, now_ms, now_ms)
+        due_ms = publication.due_ms or next_ms(options, now_ms, now_ms)
         self._check_orders(subject, options)
         if (refusal := access.refusal(author, self._needs(options))) is not None:
             raise error("FORBIDDEN", reason=refusal.reason)

@@ -181,6 +181,10 @@ class StreamWriter:
 
     def _seqs(self, subject: bytes, limit: int) -> Iterator[int]:
         changing = self.changing.get(subject)
+        if changing is not None and changing.durable[1] == 1 and not changing.removed:  # usual in a bucket; it needs no read
+            yield changing.durable[0]
+            yield from changing.added
+            return
         after = changing.floor if changing is not None else 0
         while seqs := self.stored_seqs(subject, after, limit):
             for seq in seqs:
