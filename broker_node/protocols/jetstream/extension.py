@@ -41,9 +41,9 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
         steps, republishing = Steps(broker.clock, broker.hooks), Steps(broker.clock, broker.hooks)
         directory = broker.parts.add(Directory(broker.hooks, broker.scans, steps))
         self.api = entrance = broker.parts.add(StreamEntrance(broker, directory, republishing))
-        outlet = Outlet(broker.core.sublist, broker.hooks, directory, entrance.store_own, entrance.on_message)
+        outlet = Outlet(broker.core.sublist, broker.hooks, entrance.on_message)
         self._host = broker.parts.add(
-            StreamHost(directory, outlet, entrance.republish, broker.core.has_subscribers, steps, republishing)
+            StreamHost(directory, outlet, entrance.publish_own, broker.core.has_subscribers, steps, republishing)
         )
         self._deliveries: RemoteDeliveries | None = None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from base64 import b64decode
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -13,11 +14,14 @@ from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.pubsub.publisher import Terms
 from mq9.access.policy import OPERATOR
 from mq9.nats.frames import Publish
+from tests.cli.conftest import Cli
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.later_situations import user
 from tests.protocols.jetstream.test_cluster import Brokers
 from tests.protocols.jetstream.test_copies import create, put, stored
 from tests.support.later import Scene, open_scene
+from tests.support.raw import RawClient
+from tests.support.server import HOST, ServerProcess
 
 OWN = "eve may manage, receive $js.S", "eve may publish, subscribe s.>"
 BATCHES = {"allow_atomic": True, "allow_batched": True}
@@ -190,3 +194,29 @@ def test_the_operator_can_do_everything(scene: Scene) -> None:
     for name in operator.api("STREAM.NAMES")["streams"]:
         assert operator.api(f"STREAM.DELETE.{name}")["success"]
     create(operator, "ALL", subjects=[">"], no_ack=True)
+
+
+def test_a_manager_sees_and_removes_consumers(scene: Scene) -> None:
+    create(user(scene), "S", subjects=["s.>"])
+    user(scene, "boss").api("CONSUMER.CREATE.S.C", {"stream_name": "S", "config": {"durable_name": "C"}})
+    for grant, code in (("send", 403), ("manage", None)):
+        scene.grant(f"eve may {grant} $js.S")
+        for call in ("NAMES.S", "LIST.S", "INFO.S.C", "DELETE.S.C"):
+            assert user(scene).api(f"CONSUMER.{call}").get("error", {}).get("code") == code
+
+
+@pytest.mark.slow
+def test_the_commands_of_the_operator_need_no_grant(tmp_path: Path) -> None:
+    (tmp_path / "access").write_text("anyone may manage $js.KV_b")
+    server = ServerProcess(tmp_path, access_file=str(tmp_path / "access"), token="t" * 16).start()
+    try:
+        with RawClient(HOST, server.port) as client:
+            client.connect(auth_token="t" * 16)
+            assert "error" not in client.call(b"$JS.API.STREAM.CREATE.KV_c", {"subjects": ["$KV.c.>"]})
+        cli = Cli(server.url.replace("//", f"//{'t' * 16}@"))
+        assert [each["name"] for each in cli.ok("bucket", "ls", "--json").json["buckets"]] == ["c"]
+        cli.ok("stream", "info", "KV_c")
+        cli.ok("query", "$js.KV_c")
+        cli.ok("stream", "rm", "KV_c")
+    finally:
+        server.stop()

@@ -30,7 +30,6 @@ def boss(request: pytest.FixtureRequest) -> Iterator[JsClient]:
 def short_turns(js: JsClient, calls_max: int = TURN_CALLS_MAX) -> Iterator[None]:
     with WorkCounter(js.broker.loop) as work:
         yield
-    print("WORK", work.most, work.total)
     assert work.most <= calls_max
 
 

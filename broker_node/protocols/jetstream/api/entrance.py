@@ -47,13 +47,8 @@ class StreamEntrance:
         grants.admit(request)
         self._broker.core.announce()  # the leader of the stream must know where the client expects its messages
 
-    def store_own(self, message: Publish, stream: bytes) -> None:
-        """Store a message of the broker itself, such as an advisory."""
-        if not self._broker.is_closed:
-            self.on_message(self.port, message, stream)
-
-    def republish(self, message: Publish, terms: Terms) -> None:
-        """Publish a message that a stream has stored."""
+    def publish_own(self, message: Publish, terms: Terms) -> None:
+        """Publish an advisory, or a message that a stream has stored."""
         if not self._broker.is_closed:
             self.port.publish(message, terms)
 

@@ -7,9 +7,10 @@ from typing import Final
 import msgspec
 
 from broker_node.access.control import ClientAccess
-from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX, JS_PREFIX, STREAM_PREFIX
+from broker_node.base.subjects import COMMAND_PREFIX, JS_PREFIX, STREAM_PREFIX
 from broker_node.commands.request import Permission, Request
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, RETAINED_STREAM, name_of
+from broker_node.protocols.jetstream.consumers.rights import delivery_needs
 from broker_node.protocols.jetstream.streams.config import StreamConfig, decoded, read_config
 from broker_node.protocols.jetstream.streams.errors import bad_request
 from broker_node.protocols.jetstream.streams.rights import needs_of
@@ -36,11 +37,11 @@ def admit(request: Request) -> None:
         if not (is_visible or access.decide(permission, request.argument).is_permitted):
             raise error("FORBIDDEN", reason=f"{access.author.name} may not {permission} {request.argument.decode()}")
     if name == "CONSUMER.MSG.NEXT" or (name == "ACK" and request.payload.startswith(ACK_AND_PULL)):
-        _check_target(access, request.reply_to)
+        _check_target(request, request.reply_to)
     elif name in {"CONSUMER.CREATE", "CONSUMER.DURABLE.CREATE"}:
         config = decoded(request.payload, _NewConsumer).config
         if config is not None and config.deliver_subject:
-            _check_target(access, config.deliver_subject.encode())
+            _check_target(request, config.deliver_subject.encode())
     elif name in {"STREAM.CREATE", "STREAM.UPDATE"} and access is not None:
         _check_stream(access, read_config(request.argument.removeprefix(STREAM_PREFIX).decode(), request.payload))
 
@@ -67,12 +68,11 @@ def _check_stream(access: ClientAccess, config: StreamConfig) -> None:
         raise error("FORBIDDEN", reason=f"{refusal.reason}, which the stream would do for this user")
 
 
-def _check_target(access: ClientAccess | None, to: bytes) -> None:
-    """A consumer sends messages in the name of the client. An inbox needs no grant, because only its client knows the name."""
+def _check_target(request: Request, to: bytes) -> None:
+    """A consumer sends messages in the name of the client."""
     if to.startswith((COMMAND_PREFIX, JS_PREFIX)):
         raise bad_request(f"a consumer cannot deliver to {to.decode(errors='replace')}, which is a subject of the broker")
-    if access is None or to.startswith(INBOX_PREFIX) or not is_valid_publication(to):  # nothing is sent to an invalid subject
+    if (access := request.client.access) is None or not is_valid_publication(to):  # nothing is sent to an invalid subject
         return
-    decision = access.decide("publish", to)
-    if not decision.is_permitted or decision.is_conditional:  # a consumer cannot keep to limits of size and rate
-        raise error("FORBIDDEN", reason=f"{access.author.name} may not publish {to.decode(errors='replace')} without conditions")
+    if (refusal := access.refusal(delivery_needs(request.argument, to))) is not None:
+        raise error("FORBIDDEN", reason=refusal.reason)

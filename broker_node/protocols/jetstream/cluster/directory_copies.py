@@ -187,7 +187,7 @@ class DirectoryCopies:
 
     def describe(self, names: list[str], done: Described, *, is_brief: bool) -> None:
         wanted, slots = set(names), self._directory.slots
-        by_slot = {slot: list(asked) for slot, known in slots.items() if (asked := known.streams.keys() & wanted)}
+        by_slot = {slot: list(own) for slot, known in slots.items() if (own := known.streams.keys() & wanted)}
         found: dict[str, Any] = {}
         missing: list[str] = []
 

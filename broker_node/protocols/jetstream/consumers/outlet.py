@@ -20,7 +20,6 @@ from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX, STREAM_PREFIX
 from broker_node.client import Client
 from broker_node.port import Port
 from broker_node.protocols.jetstream.consumers.moved_pulls import MOVED, next_request
-from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.pubsub.sublist import Match, Sublist, Subscription
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import has_wildcard
@@ -69,8 +68,6 @@ class Outlet:
         self,
         sublist: Sublist,
         hooks: LoopHooks,
-        directory: Directory,
-        store: Callable[[Publish, bytes], None],
         request: Callable[[Client, Publish], None],
         random_unit: Callable[[], float] = random.random,
     ) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker_node.protocols.jetstream.streams.copy_config import wrong_retention
-from broker_node.protocols.jetstream.streams.errors import JetStreamError, converted
+from broker_node.protocols.jetstream.streams.errors import converted
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.clock import stored_ms
 from mq9.errors import Mq9Error
@@ -89,9 +89,7 @@ def _part(stream: Stream, read: Read) -> Part:
         raise stream.closed_error()
     if stream.config.retention != "limits":
         raise wrong_retention(stream.name, stream.config.retention)
-    if read.consumer and read.consumer not in stream.consumers.by_name:
-        raise JetStreamError(404, 10014, "consumer not found")
-    wanted = stream.consumers.by_name[read.consumer].filter if read.consumer else Filter(read.patterns)
+    wanted = stream.consumers.find(read.consumer).filter if read.consumer else Filter(read.patterns)
     last, position = stream.last_seq, read.position if read.created_ms == _created_ms(stream) else 0
     if not read.created_ms or read.created_ms == _created_ms(stream):  # a new origin has other sequences
         position = max(position, read.start_seq - 1)

@@ -20,7 +20,7 @@ class StreamHost:
 
     directory: Directory
     outlet: Outlet  # for the messages of consumers
-    publish: Callable[[Publish, Terms], None]  # for republished messages
+    publish: Callable[[Publish, Terms], None]  # for republished messages and advisories
     has_subscribers: Callable[[bytes], bool]  # also on other brokers
     steps: Steps
     republishing: Steps  # these cannot wait without a limit, because they hold their messages

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Generator, Hashable, Iterable, Sequence
 from typing import Final
 
+from broker_node.protocols.jetstream.streams.subjects import PatternSet
 from broker_node.pubsub.sublist import Sublist, Subscription
 
 _STEP_NODES: Final = 1000  # about 1 ms
@@ -54,13 +55,6 @@ class Patterns:
                 return 0
         return self.at_end(found, len(tokens), tokens[-1])
 
-    def including(self, pattern: bytes) -> int:
-        """Those that include all subjects of this pattern."""
-        found, tokens = self.all, pattern.split(b".")
-        for position, token in enumerate(tokens):
-            found &= self._open_at(position) if token == b">" else self.tokens[position].get(token, 0) | self.wild_at(position)
-        return self.at_end(found, len(tokens), tokens[-1])
-
 
 def first_overlap(patterns: Sequence[bytes]) -> tuple[bytes, bytes] | None:
     """The first two of these patterns that have a subject in common."""
@@ -73,7 +67,7 @@ def first_overlap(patterns: Sequence[bytes]) -> tuple[bytes, bytes] | None:
 
 def has_included(patterns: Sequence[bytes]) -> bool:
     """Whether one of these patterns includes all subjects of another one."""
-    index = Patterns(patterns)
+    index = PatternSet(patterns)
     return any(index.including(pattern).bit_count() > 1 for pattern in patterns)
 
 
