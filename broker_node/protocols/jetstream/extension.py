@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, ClassVar, Final
 
+from broker_node.base.steps import Steps
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.clients.base_session import AnySession
@@ -18,9 +19,9 @@ from broker_node.protocols.jetstream.streams import copy_reads
 from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from broker_node.protocols.jetstream.streams.steps import Steps
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.server_extension import JoinedPage, Measure, ServerExtension
+from mq9.limits import STREAM_BATCH_BYTES_MAX
 
 if TYPE_CHECKING:
     from broker_node.cluster.routing.mailbox_router import MailboxRouter
@@ -38,7 +39,7 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker)
-        steps, republishing = Steps(broker.clock, broker.hooks), Steps(broker.clock, broker.hooks)
+        steps, republishing = (Steps(broker.clock, broker.hooks, STREAM_BATCH_BYTES_MAX) for _ in range(2))
         directory = broker.parts.add(Directory(broker.hooks, broker.scans, steps))
         self.api = entrance = broker.parts.add(StreamEntrance(broker, directory, republishing))
         outlet = Outlet(broker.core.sublist, broker.hooks, entrance.on_message)

@@ -53,7 +53,7 @@ def header_of(js: JsClient, stream: str, seq: int) -> bytes:
     return b64decode(js.api(f"STREAM.MSG.GET.{stream}", {"seq": seq})["message"].get("hdrs", ""))
 
 
-def test_a_stream_stores_only_the_subjects_that_its_author_may_still_read(scene: Scene) -> None:
+def test_a_stream_leaves_out_a_lost_subject(scene: Scene) -> None:
     create(user(scene), "S", subjects=["s.>"], **BATCHES)
     scene.grant(*OWN, "eve never subscribe s.pay")
     boss = user(scene, "boss")
@@ -158,7 +158,7 @@ def test_each_user_has_a_share_of_the_schedules(scene: Scene) -> None:
     assert not any(each.used for each in places)
 
 
-def test_requests_at_the_same_time_keep_to_the_share_of_the_directory(scene: Scene) -> None:
+def test_claims_count_in_the_share(scene: Scene) -> None:
     sizes, boss = [each.broker.parts[Directory].sizes for each in scene.brokers], user(scene, "boss")
     for each in sizes:
         each.limit = 1000
@@ -172,7 +172,7 @@ def test_requests_at_the_same_time_keep_to_the_share_of_the_directory(scene: Sce
     assert not any(each.used for each in sizes)
 
 
-def test_fast_batches_of_one_user_do_not_slow_down_another(scene: Scene) -> None:
+def test_each_user_has_a_share_of_the_flow(scene: Scene) -> None:
     eve, boss = user(scene), user(scene, "boss")
     create(boss, "S", subjects=["s.>"], **BATCHES)
     replies = boss.listen("_INBOX.boss.>")

@@ -68,7 +68,7 @@ def test_many_sources(boss: JsClient) -> None:
     assert messages(boss, "ALL") == 10
 
 
-def test_a_source_without_its_origin_pauses_longer_each_time(js: JsClient) -> None:
+def test_a_source_pauses_longer_each_time(js: JsClient) -> None:
     create(js, "C", sources=[{"name": "O"}])
     partition = js.broker.broker.partition
     js.broker.advance(100)

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, invalid_json
-from broker_node.protocols.jetstream.streams.overlaps import Patterns, first_overlap
-from broker_node.protocols.jetstream.streams.subjects import is_valid, matches, overlap
+from broker_node.protocols.jetstream.streams.overlaps import first_overlap
+from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_valid, matches, overlap
 from broker_node.protocols.jetstream.streams.transform import Transform
 from mq9 import limits
 from mq9.json_depth import shallow
@@ -34,7 +34,7 @@ _OMITTED_IF_EMPTY: Final = (
     "metadata", "republish", "subject_transform", "subjects", "mirror", "sources", "allow_atomic", "allow_batched",
     "allow_msg_counter", "allow_msg_schedules",
 )  # fmt: skip
-_RESERVED: Final = Patterns((b"$JS.>", b"$JSC.>", b"$NRG.>", b"$SYS.>", b"$mq9.>"))
+_RESERVED: Final = PatternSet((b"$JS.>", b"$JSC.>", b"$NRG.>", b"$SYS.>", b"$mq9.>"))
 _EVENTS: Final = (b"$JS.EVENT.>", b"$SYS.ACCOUNT.>")
 
 

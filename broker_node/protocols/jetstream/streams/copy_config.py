@@ -9,8 +9,8 @@ import msgspec
 
 from broker_node.protocols.jetstream.streams.config import NOT_IN_NAMES, Source, StreamConfig
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from broker_node.protocols.jetstream.streams.overlaps import Patterns, first_overlap, has_included
-from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
+from broker_node.protocols.jetstream.streams.overlaps import first_overlap, has_included
+from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_literal, is_valid
 from mq9.errors import Mq9Error
 from mq9.limits import (
     STREAM_CONFIG_BYTES_MAX,
@@ -151,7 +151,7 @@ class OriginCheck:
 
     def _check(self, infos: dict[str, Any]) -> Iterator[int]:
         names: set[str] = set()
-        own, size_bytes = Patterns(self._config.patterns), 0
+        own, size_bytes = PatternSet(self._config.patterns), 0
         for info in infos.values():
             if (size_bytes := size_bytes + len(info)) > STREAM_CONFIG_BYTES_MAX:
                 size_bytes = len(info)
@@ -166,7 +166,7 @@ class OriginCheck:
             names.update([source.name for source in origin.origins])
         self._follow(names)
 
-    def _is_cycle(self, source: Source, own: Patterns) -> bool:
+    def _is_cycle(self, source: Source, own: PatternSet) -> bool:
         """Streams can be sources of each other if their filters exclude the messages that would return."""
         if source.name != self._config.name:
             return False

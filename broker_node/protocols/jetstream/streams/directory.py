@@ -15,9 +15,10 @@ import msgspec
 
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.scans import Fail, Scan, ScanQueue
+from broker_node.base.steps import Steps
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from broker_node.protocols.jetstream.streams.overlaps import Patterns, SubjectOwners
-from broker_node.protocols.jetstream.streams.steps import Steps
+from broker_node.protocols.jetstream.streams.overlaps import SubjectOwners
+from broker_node.protocols.jetstream.streams.subjects import PatternSet
 from broker_node.pubsub.sublist import without_wildcards
 from broker_node.storage.commit import Commit
 from mq9.errors import Mq9Error, error
@@ -102,7 +103,7 @@ class Directory:
 
     def names(self, patterns: Sequence[bytes] = ()) -> Generator[int, None, set[str]]:
         """A scan whose result is all streams, or those that have a subject in common with one of the patterns."""
-        return (yield from self._subjects.search(Patterns(patterns))) if patterns else set(self._charges)
+        return (yield from self._subjects.search(PatternSet(patterns))) if patterns else set(self._charges)
 
     def watch(self, name: str, then: Callable[[], None]) -> bool:
         """Call `then` when the stream is created; it must call `unwatch`. False: the stream exists."""
@@ -166,7 +167,7 @@ class Directory:
 
         In this order, it also finds a claim that becomes a stream meanwhile.
         """
-        name, wanted = claim[0], Patterns(claim[1])
+        name, wanted = claim[0], PatternSet(claim[1])
         rivals = yield from self.claims.search(wanted)
         return rivals - {name}, (yield from self._subjects.search(wanted)) - {name}
 

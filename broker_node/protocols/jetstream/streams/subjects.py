@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import accumulate
+from operator import or_
 from typing import Final
 
 _WILDCARDS: Final = (b"*", b">")
@@ -54,7 +56,7 @@ def literal_start(pattern: bytes) -> bytes:
 class PatternSet:
     """Compares a subject with hundreds of valid patterns in one step for each token. Each pattern is one bit of a number."""
 
-    __slots__ = ("_by_length", "_columns")
+    __slots__ = ("_by_length", "_columns", "_open")
 
     def __init__(self, patterns: Iterable[bytes]) -> None:
         self._columns: list[dict[bytes, int]] = []  # for each position: the patterns by their token
@@ -65,6 +67,7 @@ class PatternSet:
             self._by_length[len(tokens)] = self._by_length.get(len(tokens), 0) | 1 << number
             for column, token in zip(self._columns, tokens, strict=False):
                 column[token] = column.get(token, 0) | 1 << number
+        self._open = list(accumulate([column[b">"] for column in self._columns], or_)) or [0]  # with `>` here or earlier
 
     def including(self, subject: bytes) -> int:
         """The patterns for which `matches` is true."""
@@ -75,6 +78,37 @@ class PatternSet:
             if not left or token == b">":
                 return found
         return found | left & self._by_length.get(len(tokens), 0)
+
+    def overlapping(self, pattern: bytes, among: int = -1) -> int:
+        """The patterns for which `overlap` is true."""
+        tokens = pattern.split(b".")
+        for position, token in enumerate(tokens):
+            if not (among := self.after(among, position, token)):
+                return 0
+        return self.at_end(among, len(tokens), tokens[-1])
+
+    def after(self, found: int, position: int, token: bytes) -> int:
+        """One step of `overlapping`: those of `found` that agree with this token."""
+        if token not in _WILDCARDS:
+            return found & (self.tokens_at(position).get(token, 0) | self.wild_at(position))
+        if not position:
+            return found & sum(self._by_length.values())
+        return found & (~self._by_length.get(position, 0) | self._open_at(position))
+
+    def at_end(self, found: int, count: int, last: bytes) -> int:
+        """The last step of `overlapping`, after `count` tokens."""
+        return found if last == b">" else found & (self._by_length.get(count, 0) | self._open_at(count - 1))
+
+    def tokens_at(self, position: int) -> dict[bytes, int]:
+        """The patterns by their token at this position."""
+        return self._columns[position] if position < len(self._columns) else {}
+
+    def wild_at(self, position: int) -> int:
+        """The patterns that accept every token at this position."""
+        return self._open_at(position) | self.tokens_at(position).get(b"*", 0)
+
+    def _open_at(self, position: int) -> int:
+        return self._open[position if position < len(self._open) else -1]
 
 
 class Filter:

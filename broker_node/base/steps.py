@@ -1,17 +1,18 @@
-"""The work that streams do without a request. One commit can cause thousands of steps, so they take turns with the clients."""
+"""Work without a request. One event can cause thousands of steps, so they take turns with the clients."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial
+from math import inf
 
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.clock import Clock
-from mq9.limits import SCANS_S, STREAM_BATCH_BYTES_MAX
+from mq9.limits import SCANS_S
 from mq9.shares import Shares, TurnQueue
 
-log = logging.getLogger("mq9.streams")
+log = logging.getLogger("mq9.steps")
 
 Call = Callable[[], object]
 
@@ -19,8 +20,8 @@ Call = Callable[[], object]
 class Steps:
     """In one iteration of the event loop, they have SCANS_S together. Accounts alternate, and each keeps its order."""
 
-    def __init__(self, clock: Clock, hooks: LoopHooks) -> None:
-        self.held_bytes = Shares(STREAM_BATCH_BYTES_MAX)  # of waiting steps. Above the limit, the clients wait for the steps
+    def __init__(self, clock: Clock, hooks: LoopHooks, held_bytes_max: float = inf) -> None:
+        self.held_bytes = Shares(held_bytes_max)  # of waiting steps. Above the limit, the clients wait for the steps
         self._now_s = clock.monotonic_s
         self._hooks = hooks
         self._waiting: TurnQueue[tuple[Call, str, int]] = TurnQueue()
@@ -52,8 +53,8 @@ class Steps:
         start_s, self._is_running = self._now_s(), True
         try:
             call()
-        except Exception:  # a bug in one stream must not stop the others
-            log.exception("a bug in a step of a stream")
+        except Exception:  # a bug in one step must not stop the others
+            log.exception("a bug in a step")
         self._is_running = False
         self._spent_s += self._now_s() - start_s
         self._plan_turn()
