@@ -126,7 +126,7 @@ class Changes:
     def _round(self, seq_before: int) -> _Round:
         if not self.is_behind:
             self.is_behind, self._passed_seq = True, seq_before
-            finish_later(self._stream.partition, self._run())
+            finish_later(self._stream, self._run())
         if self._next is None:
             self._next = _Round()
         return self._next

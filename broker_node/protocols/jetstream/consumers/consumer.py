@@ -88,7 +88,7 @@ class Consumer:
         old, self.config, self.head = self.config, config, head
         self._pause_ms = parse_time_ms(config.pause_until)
         if config.deliver_subject != old.deliver_subject:
-            finish(self.partition, self.sender.close(is_deleted=False))
+            finish(self.stream, self.sender.close(is_deleted=False))
             self.sender = Push(self)
         elif isinstance(self.sender, Push):
             self.sender.use_author()
@@ -127,7 +127,7 @@ class Consumer:
                 self._fill_s = self.now_s() + _RETRY_S
                 self._run_at(self._fill_s)
             if isinstance(failure, StorageError):
-                finish(self.partition, self._end_waiting(failure))
+                finish(self.stream, self._end_waiting(failure))
 
         self.partition.mailboxes.scans.run(-1 - self.head.number, self._fill(backlog), on_failed, self.head.account)
 
@@ -159,7 +159,7 @@ class Consumer:
         self.active_s = self.now_s()
         if self.config.deliver_policy in ("last", "last_per_subject") and not self.unacked.consumer_seq:
             self.unacked.after = backlog.first() - 1 if backlog.count else self.owner.changes.last_seq
-        finish(self.partition, self._end_waiting(None))
+        finish(self.stream, self._end_waiting(None))
         self.owner.cleaner.run_soon()
         self.wake()
 
@@ -375,7 +375,7 @@ class Consumer:
             self._finish(first := self.unacked.up_to(max(seqs), _STEP_ACKS))
             if len(first) == _STEP_ACKS:
                 self._acked_seq = max(seqs)
-                finish_later(self.partition, self._finish_rest())
+                finish_later(self.stream, self._finish_rest())
 
     def _finish_rest(self) -> Steps:
         try:

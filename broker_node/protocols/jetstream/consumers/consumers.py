@@ -68,7 +68,7 @@ class Consumers:
         self._removing = 0  # consumers whose removal is not durable yet
         self._is_damaged = False  # it is unknown which messages a consumer needs
         stream.listeners.append(self)
-        finish(stream.partition, self._open())
+        finish(stream, self._open())
 
     def __len__(self) -> int:
         return len(self.by_name) + len(self._unloaded)
@@ -145,7 +145,7 @@ class Consumers:
 
     def _close(self, consumer: Consumer, *, is_deleted: bool) -> None:
         self._discard(consumer)
-        finish(self.stream.partition, consumer.close(is_deleted=is_deleted))
+        finish(self.stream, consumer.close(is_deleted=is_deleted))
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
@@ -361,7 +361,7 @@ class Consumers:
         steps = self._close_all(is_deleted=is_deleted)
         while is_stopping and advance(steps):
             pass
-        finish(self.stream.partition, steps)
+        finish(self.stream, steps)
 
     def _close_all(self, *, is_deleted: bool) -> Steps:
         for consumer in list(self.by_name.values()):

@@ -6,19 +6,17 @@ from collections.abc import Generator
 from typing import TYPE_CHECKING, Final
 
 from broker_node.base.timers import RUN_MAX
-from mq9.errors import Mq9Error
 from mq9.shares import TurnQueue
 
 if TYPE_CHECKING:
     from broker_node.partition import Partition
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
+    from broker_node.protocols.jetstream.streams.stream import Stream
 
 Steps = Generator[int, None, None]  # yields its work, as a number of rows that take as long to read
 
 STEP_S: Final = 0.003  # then a consumer sends no further message, and no further consumer begins
 _STEP_ROWS: Final = 200
-_ACCOUNT: Final = "$consumers"  # no user has this name. Among the scans, all work of `finish_later` counts as one user
-_RETRY_S: Final = 0.1  # while the broker has too many scans
 
 
 def advance(steps: Steps) -> bool:
@@ -37,22 +35,16 @@ def as_scan(steps: Steps) -> Steps:
         yield _STEP_ROWS
 
 
-def finish(partition: Partition, steps: Steps) -> None:
+def finish(stream: Stream, steps: Steps) -> None:
     """Do small work at once, and the rest of large work in turns."""
     if advance(steps):
-        finish_later(partition, steps)
+        finish_later(stream, steps)
 
 
-def finish_later(partition: Partition, steps: Steps) -> None:
-    """Do work in turns with the scans of the broker. It continues after the partition has closed."""
-
-    def begin() -> None:
-        partition.mailboxes.scans.run(id(steps), as_scan(steps), on_refused, _ACCOUNT)
-
-    def on_refused(_: Mq9Error) -> None:
-        partition.hooks.call_later(_RETRY_S, begin)
-
-    partition.hooks.call_soon(begin)
+def finish_later(stream: Stream, steps: Steps) -> None:
+    """Do work in turns with that of other streams. It continues after the stream has closed."""
+    turns, account = stream.host.steps, stream.account
+    turns.run_later(account, lambda: turns.run_all(account, as_scan(steps)))
 
 
 class Turns:
