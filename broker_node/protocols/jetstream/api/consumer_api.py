@@ -26,7 +26,7 @@ from broker_node.protocols.jetstream.consumers.consumer_config import (
 from broker_node.protocols.jetstream.consumers.consumers import Consumers
 from broker_node.protocols.jetstream.consumers.pull import Pull, status
 from broker_node.protocols.jetstream.consumers.push import Push
-from broker_node.protocols.jetstream.consumers.turns import Steps, advance, as_scan
+from broker_node.protocols.jetstream.consumers.turns import Work, advance, as_scan
 from broker_node.protocols.jetstream.streams.config import decoded
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.host import StreamHost
@@ -78,10 +78,10 @@ def _consumers(request: Request, call: Call) -> Consumers:
     return request.partition.parts[Streams].find(call.stream).consumers
 
 
-def _run(request: Request, consumers: Consumers, steps: Steps, then: Callable[[], None]) -> None:
+def _run(request: Request, consumers: Consumers, steps: Work, then: Callable[[], None]) -> None:
     """Run the steps, at once if they are few, and call `then` directly after the last one."""
 
-    def rest(last: Callable[[], None]) -> Steps:
+    def rest(last: Callable[[], None]) -> Work:
         yield from as_scan(steps)
         last()
 
@@ -260,7 +260,7 @@ def on_list(request: Request, call: Call) -> None:
     )
 
 
-def _list(consumers: Consumers, offset: int, body: dict[str, Any]) -> Steps:
+def _list(consumers: Consumers, offset: int, body: dict[str, Any]) -> Work:
     page: list[dict[str, Any]] = []
     body.update(total=len(consumers), offset=min(offset, len(consumers)), limit=_LIST_PAGE, consumers=page)
     size = 0

@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Final
 
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from broker_node.protocols.jetstream.consumers.turns import Steps
+from broker_node.protocols.jetstream.consumers.turns import Work
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, subject_key, tier_range
@@ -22,7 +22,7 @@ _SEQ_BYTES: Final = 8
 _SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
 
 
-def fill_all(backlog: Sequences, stream: Stream, wanted: Filter, after: int) -> Steps:
+def fill_all(backlog: Sequences, stream: Stream, wanted: Filter, after: int) -> Work:
     """Add the messages after a sequence that match the filter."""
     after, last = max(after, stream.first_seq - 1), stream.last_seq
     if after >= last:
@@ -52,7 +52,7 @@ def _fill_from_index(backlog: Sequences, stream: Stream, wanted: Filter, after: 
     return True
 
 
-def fill_last(backlog: Sequences, stream: Stream, wanted: Filter, between: tuple[int, int], *, per_subject: bool) -> Steps:
+def fill_last(backlog: Sequences, stream: Stream, wanted: Filter, between: tuple[int, int], *, per_subject: bool) -> Work:
     """Add the last matching message in the range (after, last], or that of each subject."""
     after, last = between
     if not per_subject and wanted.is_all and stream.read(last) is not None:

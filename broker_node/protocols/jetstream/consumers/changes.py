@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.protocols.jetstream.consumers.filter_tree import Node
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from broker_node.protocols.jetstream.consumers.turns import Steps, finish_later
+from broker_node.protocols.jetstream.consumers.turns import Work, finish_later
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
@@ -133,7 +133,7 @@ class Changes:
 
     # --- Rounds ---------------------------------------------------------------------------------------------------
 
-    def _run(self) -> Steps:
+    def _run(self) -> Work:
         try:
             while (current := self._next) is not None:
                 self._next, last_seq = None, self._stream.last_seq
@@ -149,7 +149,7 @@ class Changes:
             self.is_behind = False
             self._owner.cleaner.run_soon()
 
-    def _search(self, current: _Round) -> Steps:
+    def _search(self, current: _Round) -> Work:
         owner = self._owner
         while current.by_subject:
             subject, change = current.by_subject.popitem()
@@ -161,12 +161,12 @@ class Changes:
                 owner.cleaner.unneeded.update(change.added)
             yield 1
 
-    def _refill(self) -> Steps:
+    def _refill(self) -> Work:
         for consumer in list(self._owner.by_name.values()):
             consumer.refill()
             yield 2
 
-    def _pass_on(self, current: _Round) -> Steps:
+    def _pass_on(self, current: _Round) -> Work:
         parts: defaultdict[Consumer, list[_Change]] = defaultdict(list)
         while current.by_filter:
             node, change = current.by_filter.popitem()

@@ -11,7 +11,7 @@ from broker_node.protocols.jetstream.consumers.backlog import fill_all
 from broker_node.protocols.jetstream.consumers.changes import FEW_CONSUMERS
 from broker_node.protocols.jetstream.consumers.filter_tree import Node
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from broker_node.protocols.jetstream.consumers.turns import Steps, advance
+from broker_node.protocols.jetstream.consumers.turns import Work, advance
 from broker_node.protocols.jetstream.streams.subjects import ALL
 from mq9.errors import Mq9Error
 from mq9.limits import SCAN_ROW_BYTES, STREAM_REMOVED_ROWS, STREAM_STEP_ROWS
@@ -30,8 +30,8 @@ class Cleaner:
         self._owner, self._stream = owner, owner.stream
         self.numbers: list[int] = []  # of removed consumers that still have rows
         self.unneeded = Sequences()  # messages that may be removed if no consumer needs them
-        self._search: Steps | None = None  # for such messages
-        self._step: Steps | None = None  # an unfinished one
+        self._search: Work | None = None  # for such messages
+        self._step: Work | None = None  # an unfinished one
         self._timer: Timer | None = None
         self._is_committing = False
 
@@ -59,7 +59,7 @@ class Cleaner:
         """Whether it is known which consumers need the messages up to this one. `run_soon` follows when that changes."""
         return self._stream.config.retention != "interest" or (self._owner.knows_needs and seq <= self._owner.changes.last_seq)
 
-    def _remove_unneeded(self, seqs: list[int]) -> Steps:
+    def _remove_unneeded(self, seqs: list[int]) -> Work:
         owner, left = self._owner, set(seqs)
         if self._stream.config.retention == "interest":
             additions = owner.tree.additions
@@ -75,7 +75,7 @@ class Cleaner:
             self._stream.remove(sorted(left))
             owner.store.commit.then(self._on_released, left)
 
-    def _ask_by_filter(self, left: set[int]) -> Steps:
+    def _ask_by_filter(self, left: set[int]) -> Work:
         """Discard the messages that a consumer needs."""
         by_subject: defaultdict[bytes, set[int]] = defaultdict(set)
         for seq in left:
@@ -113,7 +113,7 @@ class Cleaner:
                 self.run_soon()
         return STREAM_REMOVED_ROWS
 
-    def _clean(self) -> Steps:
+    def _clean(self) -> Work:
         store, is_ready = self._owner.store, self._can_decide(self.unneeded.first())
         if not self.numbers and not is_ready:
             return
@@ -136,7 +136,7 @@ class Cleaner:
         self.run_soon(_RETRY_S if failure is not None else 0.0)
 
 
-def _ask(consumers: list[Consumer], seqs: set[int], left: set[int]) -> Steps:
+def _ask(consumers: list[Consumer], seqs: set[int], left: set[int]) -> Work:
     """Discard from `left` those of the messages that one of the consumers needs."""
     for consumer in consumers:
         if not (seqs := seqs & left):

@@ -19,9 +19,9 @@ from broker_node.protocols.jetstream.consumers.consumer_store import Head
 from broker_node.protocols.jetstream.consumers.delivery_runs import deliver_run
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.push import Push
-from broker_node.protocols.jetstream.consumers.rights import Permit
+from broker_node.protocols.jetstream.consumers.rights import DeliveryPermit
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from broker_node.protocols.jetstream.consumers.turns import STEP_S, Steps, finish, finish_later
+from broker_node.protocols.jetstream.consumers.turns import STEP_S, Work, finish, finish_later
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from broker_node.protocols.jetstream.streams.advisories import advise
 from broker_node.protocols.jetstream.streams.subjects import Filter
@@ -59,7 +59,7 @@ class Consumer:
         self.backlog = Sequences()
         self.is_filled = False
         self.is_closed = False
-        self.stopped: dict[Permit, str] = {}  # the deliveries that lack a right, with the reasons
+        self.stopped: dict[DeliveryPermit, str] = {}  # the deliveries that lack a right, with the reasons
         self.active_s = self.now_s()  # when a client last used the consumer
         self.sender: Push | Pull = Push(self) if config.deliver_subject else Pull(self)
         self._ack_subject = f"$JS.ACK.{self.stream.name}.{self.name}.".encode().replace(b"%", b"%%") + b"%d.%d.%d.%d.%d"
@@ -98,7 +98,7 @@ class Consumer:
         self.active_s = self.now_s()
         self.wake()
 
-    def close(self, *, is_deleted: bool) -> Steps:
+    def close(self, *, is_deleted: bool) -> Work:
         """End all work, and tell the clients that wait."""
         self.is_closed = True
         if self._timer is not None:
@@ -141,7 +141,7 @@ class Consumer:
         else:
             self._on_searched(None, backlog)
 
-    def _fill_steps(self) -> Steps:
+    def _fill_steps(self) -> Work:
         after, last, policy = self.unacked.after, self.head.last_seq, self.config.deliver_policy
         if policy in ("last", "last_per_subject") and after < last:
             yield from fill_last(self.backlog, self.stream, self.filter, (after, last), per_subject=policy != "last")
@@ -172,18 +172,21 @@ class Consumer:
         else:
             self._waiting.append(done)
 
-    def _end_waiting(self, failure: Mq9Error | None) -> Steps:
+    def _end_waiting(self, failure: Mq9Error | None) -> Work:
         waiting, self._waiting = self._waiting, []
         for done in waiting:
             done(failure)
             yield _REPLY_ROWS
 
-    def follow(self, added: Sequences, removed: Sequences) -> Steps:
+    def follow(self, added: Sequences, removed: Sequences) -> Work:
         """Apply the changes of a round."""
         unacked = self.unacked
         self.backlog.update(added, max(unacked.after, self._searched_seq))
-        self.backlog.subtract(removed)
         self.on_stored()
+        if not removed.count:
+            yield 1 + added.blocks
+            return
+        self.backlog.subtract(removed)
         yield 1 + added.blocks + removed.blocks
         for seq in removed if removed.count <= len(unacked) else [*unacked.open, *unacked.exhausted]:
             if seq in removed:
@@ -377,7 +380,7 @@ class Consumer:
                 self._acked_seq = max(seqs)
                 finish_later(self.stream, self._finish_rest())
 
-    def _finish_rest(self) -> Steps:
+    def _finish_rest(self) -> Work:
         try:
             while not self.is_closed and (seqs := self.unacked.up_to(self._acked_seq, _STEP_ACKS)):
                 self._finish(seqs)

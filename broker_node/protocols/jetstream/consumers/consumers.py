@@ -28,7 +28,7 @@ from broker_node.protocols.jetstream.consumers.filter_tree import FilterTree
 from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.resumption import resume_after
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs
-from broker_node.protocols.jetstream.consumers.turns import Steps, Turns, advance, finish
+from broker_node.protocols.jetstream.consumers.turns import Turns, Work, advance, finish
 from broker_node.protocols.jetstream.consumers.unacked import Unacked
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from mq9.access.principal import Author
@@ -93,7 +93,7 @@ class Consumers:
         """The bodies of CONSUMER.INFO for all consumers."""
         return [self.find(name).info() for name in self.names()]
 
-    def _open(self) -> Steps:
+    def _open(self) -> Work:
         try:
             self._unloaded, self._headless = dict.fromkeys(self.store.names()), set(self.store.numbers())
         except StorageError as failure:
@@ -103,7 +103,7 @@ class Consumers:
             self.cleaner.numbers += self._headless
         self.cleaner.search()
 
-    def _load_rest(self) -> Steps:
+    def _load_rest(self) -> Work:
         while self._unloaded:
             name, _ = self._unloaded.popitem()
             self._load(name)
@@ -149,7 +149,7 @@ class Consumers:
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
-    def check(self, config: ConsumerConfig) -> Steps:
+    def check(self, config: ConsumerConfig) -> Work:
         """Raise an error if the configuration does not fit the stream. `create` or `update` must follow the last step at once."""
         yield from self._load_rest()
         additions = -1
@@ -363,7 +363,7 @@ class Consumers:
             pass
         finish(self.stream, steps)
 
-    def _close_all(self, *, is_deleted: bool) -> Steps:
+    def _close_all(self, *, is_deleted: bool) -> Work:
         for consumer in list(self.by_name.values()):
             self._discard(consumer)
             yield from consumer.close(is_deleted=is_deleted)

@@ -19,8 +19,8 @@ from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS,
 from broker_node.protocols.jetstream.consumers.moved_pulls import moved_status
 from broker_node.protocols.jetstream.consumers.priorities import WRONG_PIN, Claim, Priorities
 from broker_node.protocols.jetstream.consumers.push import HEARTBEAT
-from broker_node.protocols.jetstream.consumers.rights import PULL_REQUEST, Permit
-from broker_node.protocols.jetstream.consumers.turns import Steps
+from broker_node.protocols.jetstream.consumers.rights import PULL_REQUEST, DeliveryPermit
+from broker_node.protocols.jetstream.consumers.turns import Work
 from mq9.access.principal import Author
 from mq9.json_depth import shallow
 from mq9.limits import CONSUMER_WAITING_MAX
@@ -73,7 +73,7 @@ class _Request:
     claim: Claim
     body: _Body
     account: str
-    permit: Permit | None
+    permit: DeliveryPermit | None
     is_served: bool = False  # the consumer has the messages that were stored before the request
     has_messages: bool = False
     timer: Timer | None = None
@@ -120,7 +120,7 @@ class Pull:
         """Whether a request waits for its client to return."""
         return bool(self._absent)
 
-    def close(self, *, is_deleted: bool) -> Steps:
+    def close(self, *, is_deleted: bool) -> Work:
         while self._absent or self._requests:
             if self._absent:
                 request = next(iter(self._absent.values()))
@@ -181,7 +181,9 @@ class Pull:
             claim=claim if consumer.config.priority_groups else Claim("", 0, 0, 0, ""),
             body=body,
             account=account,
-            permit=None if author is None else Permit(consumer, PULL_REQUEST, f"{consumer.name} {next(_numbers)}", author, to),
+            permit=None
+            if author is None
+            else DeliveryPermit(consumer, PULL_REQUEST, f"{consumer.name} {next(_numbers)}", author, to),
         )
         self.priorities.on_request(claim, now_s)
         if to in self._absent:  # the client has returned, and asks again by itself

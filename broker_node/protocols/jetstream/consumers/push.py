@@ -7,8 +7,8 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS
-from broker_node.protocols.jetstream.consumers.rights import PUSH_CONSUMER, Permit
-from broker_node.protocols.jetstream.consumers.turns import Steps
+from broker_node.protocols.jetstream.consumers.rights import PUSH_CONSUMER, DeliveryPermit
+from broker_node.protocols.jetstream.consumers.turns import Work
 from mq9.limits import CONSUMER_FLOW_BYTES
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class Push:
         self.is_wanted = False
         self._is_refused = False  # no subscriber may read the stream
         self._is_stopped = False  # the author lacks a right
-        self._permit: Permit | None = None
+        self._permit: DeliveryPermit | None = None
         self._delivered_s = consumer.now_s()
         self._sent_s = 0.0  # of the latest message or heartbeat
         self._rate_s = 0.0  # the rate limit permits the next message at this time
@@ -48,12 +48,12 @@ class Push:
         consumer, author = self._consumer, self._consumer.head.author
         if self._permit is not None:
             self._permit.close()
-        self._permit = None if author is None else Permit(consumer, PUSH_CONSUMER, consumer.name, author, self._to)
+        self._permit = None if author is None else DeliveryPermit(consumer, PUSH_CONSUMER, consumer.name, author, self._to)
 
     def check_rights(self) -> bool:
         return self._permit is None or self._permit.check()
 
-    def close(self, *, is_deleted: bool) -> Steps:
+    def close(self, *, is_deleted: bool) -> Work:
         self._outlet.unwatch(self._to, self._consumer.wake)
         if is_deleted and self._consumer.config.idle_heartbeat and self.check_rights():  # other clients do not expect a status
             self._outlet.send(self._to, self._to, b"", _DELETED, b"")

@@ -22,7 +22,7 @@ def delivery_needs(address: bytes, to: bytes) -> list[Need]:
     return [to_read] if to.startswith(INBOX_PREFIX) else [to_read, Need("publish", to, is_unconditional=True)]
 
 
-class Permit:
+class DeliveryPermit:
     """Whether a consumer may deliver to one subject for one user."""
 
     __slots__ = ("_consumer", "_key", "_needs", "_stops", "author")

@@ -13,13 +13,13 @@ if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
     from broker_node.protocols.jetstream.streams.stream import Stream
 
-Steps = Generator[int, None, None]  # yields its work, as a number of rows that take as long to read
+Work = Generator[int, None, None]  # yields its work, as a number of rows that take as long to read
 
 STEP_S: Final = 0.003  # then a consumer sends no further message, and no further consumer begins
 _STEP_ROWS: Final = 200
 
 
-def advance(steps: Steps) -> bool:
+def advance(steps: Work) -> bool:
     """Work for about a millisecond. Returns whether more is left."""
     rows = 0
     for each in steps:
@@ -29,19 +29,19 @@ def advance(steps: Steps) -> bool:
     return False
 
 
-def as_scan(steps: Steps) -> Steps:
+def as_scan(steps: Work) -> Work:
     """The same work in larger steps."""
     while advance(steps):
         yield _STEP_ROWS
 
 
-def finish(stream: Stream, steps: Steps) -> None:
+def finish(stream: Stream, steps: Work) -> None:
     """Do small work at once, and the rest of large work in turns."""
     if advance(steps):
         finish_later(stream, steps)
 
 
-def finish_later(stream: Stream, steps: Steps) -> None:
+def finish_later(stream: Stream, steps: Work) -> None:
     """Do work in turns with that of other streams. It continues after the stream has closed."""
     turns, account = stream.host.steps, stream.account
     turns.run_later(account, lambda: turns.run_all(account, as_scan(steps)))

@@ -157,7 +157,7 @@ def test_consumers_of_users_alternate(world: World) -> None:
 
 
 @LARGE
-def test_interest_stream_asks_only_the_consumers_of_a_message(world: World) -> None:
+def test_interest_stream_asks_only_matching_consumers(world: World) -> None:
     js = world.js()
     make_stream(js, retention="interest")
     for number in range(300):
@@ -215,7 +215,7 @@ def test_many_requests_end_together(world: World, end: str) -> None:
 
 
 @LARGE
-def test_one_ack_for_many_messages_is_confirmed_when_all_are_durable(world: World) -> None:
+def test_large_ack_is_confirmed_when_it_is_durable(world: World) -> None:
     js = world.js()
     make_stream(js, "a " * 12_000)
     got = js.listen("out")

@@ -99,7 +99,7 @@ def test_reader_leaves_waiting_requests_to_others(world: World) -> None:
     assert statuses(requests[3]) == ["409 Exceeded MaxWaiting"]
 
 
-def test_push_consumer_continues_when_its_subscriber_gets_the_grant(js: JsClient) -> None:
+def test_push_continues_when_its_subscriber_gets_the_grant(js: JsClient) -> None:
     world = World(js.broker)
     world.grant()
     make_stream(js, "a")
