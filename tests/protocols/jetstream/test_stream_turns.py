@@ -116,3 +116,7 @@ def test_many_schedules_load_and_run_in_steps(js: JsClient) -> None:
     with short_turns(js):
         js.broker.advance(3)
     assert messages(js, "S") == 1000 + 999
+
+
+def test_a_request_with_too_many_values_is_not_decoded(js: JsClient) -> None:
+    assert js.api("STREAM.NAMES", {"x": [[]] * 20_000})["error"]["err_code"] == 10025

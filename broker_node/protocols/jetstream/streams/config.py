@@ -24,6 +24,7 @@ _T = TypeVar("_T")
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _WINDOW_NS: Final = 120 * SECOND_NS
 _DURATION_NS_MIN: Final = 100 * MILLISECOND_NS
+_VALUES_MAX: Final = 32_768  # in one request, because each takes time to decode
 _REPLICAS_MAX: Final = 5
 _FIRST_SEQ_MAX: Final = 1 << 62
 NOT_IN_NAMES: Final = frozenset(".*>/\\~ \x7f" + "".join(map(chr, range(32))))
@@ -177,10 +178,16 @@ def milliseconds(time: datetime) -> int:
     return max(-((_EPOCH - time) // timedelta(milliseconds=1)), 1)
 
 
+def _bounded(payload: bytes) -> bytes:
+    if len(payload) > _VALUES_MAX and sum(map(payload.count, b"[{,")) > _VALUES_MAX:
+        raise invalid_json(f"more than {_VALUES_MAX} values")
+    return shallow(payload.strip() or b"{}")
+
+
 def decoded(payload: bytes, kind: type[_T]) -> _T:
     """The JSON of a request; an empty one is an object without fields. Raises 10025."""
     try:
-        return msgspec.json.decode(shallow(payload.strip() or b"{}"), type=kind)
+        return msgspec.json.decode(_bounded(payload), type=kind)
     except (msgspec.DecodeError, UnicodeError) as failure:
         raise invalid_json(failure) from None
 
@@ -188,7 +195,7 @@ def decoded(payload: bytes, kind: type[_T]) -> _T:
 def fields_in(payload: bytes) -> dict[str, Any]:
     """The fields of a request that are not empty: JetStream treats null, 0, false and "" as a missing field. Raises 10025."""
     try:
-        fields = msgspec.json.decode(shallow(payload.strip() or b"{}"), type=dict[str, Any] | None)
+        fields = msgspec.json.decode(_bounded(payload), type=dict[str, Any] | None)
     except (msgspec.MsgspecError, UnicodeError) as failure:
         raise invalid_json(failure) from None
     return {name: value for name, value in (fields or {}).items() if value}

@@ -67,7 +67,8 @@ class PatternSet:
             self._by_length[len(tokens)] = self._by_length.get(len(tokens), 0) | 1 << number
             for column, token in zip(self._columns, tokens, strict=False):
                 column[token] = column.get(token, 0) | 1 << number
-        self._open = list(accumulate([column[b">"] for column in self._columns], or_)) or [0]  # with `>` here or earlier
+        # For each position: the patterns with `>` here or earlier.
+        self._open: list[int] = list(accumulate([column[b">"] for column in self._columns], or_)) or [0]
 
     def including(self, subject: bytes) -> int:
         """The patterns for which `matches` is true."""
