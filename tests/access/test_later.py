@@ -25,7 +25,7 @@ def scene(request: pytest.FixtureRequest, situation: Situation) -> Iterator[Scen
         yield scene
 
 
-def _lines(situation: Situation, without: str = "") -> list[str]:
+def lines_of(situation: Situation, without: str = "") -> list[str]:
     return [f"eve may {grant}" for grant in (*situation.needs, *situation.other_grants) if grant != without]
 
 
@@ -38,7 +38,7 @@ def _check_stop(scene: Scene, situation: Situation, running: Running, reason: st
     assert not running.acts(), reason
     assert any(reason in each for each in _reasons(scene, situation)), reason
     assert reason in str(running.shown())
-    scene.grant(*_lines(situation))
+    scene.grant(*lines_of(situation))
     assert running.acts(), reason
     assert not _reasons(scene, situation)
     assert reason not in str(running.shown())
@@ -46,13 +46,13 @@ def _check_stop(scene: Scene, situation: Situation, running: Running, reason: st
 
 @each_situation
 def test_stops_says_why_and_continues(scene: Scene, situation: Situation) -> None:
-    scene.grant(*_lines(situation))
+    scene.grant(*lines_of(situation))
     running = situation.set_up(scene)
     assert running.acts()
     for need in situation.needs:
-        scene.grant(*_lines(situation, without=need))
+        scene.grant(*lines_of(situation, without=need))
         _check_stop(scene, situation, running, f"eve may not {need.split()[0]} ")
-    scene.grant(*_lines(situation), *(f"anyone may {need}" for need in situation.needs), has_eve=False)
+    scene.grant(*lines_of(situation), *(f"anyone may {need}" for need in situation.needs), has_eve=False)
     _check_stop(scene, situation, running, "the user eve was removed")
 
 
@@ -61,6 +61,6 @@ def test_stops_says_why_and_continues(scene: Scene, situation: Situation) -> Non
     [pytest.param(each, need, id=f"{each.set_up.__name__.strip('_')}-{need}") for each in SITUATIONS for need in each.needs],
 )
 def test_cannot_be_set_up_without_a_right(scene: Scene, situation: Situation, need: str) -> None:
-    scene.grant(*_lines(situation, without=need))
+    scene.grant(*lines_of(situation, without=need))
     with pytest.raises(AssertionError):
         situation.set_up(scene)
