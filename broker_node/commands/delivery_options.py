@@ -8,6 +8,7 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition
+from broker_node.mailbox.writing.dead_letters import needs_of
 from mq9 import limits
 from mq9.errors import error
 from mq9.features import ATTEMPT_LIMITS, FAIR_KEYS
@@ -26,8 +27,10 @@ _RANGES: Final = {
 }
 
 
-def with_options(definition: Definition, request: Request, body: DeliveryOptions) -> Definition:
-    """The definition with the options that the request contains. Raises INVALID_REQUEST, INVALID_ADDRESS or UNAVAILABLE."""
+def with_options(
+    definition: Definition, request: Request, body: DeliveryOptions, address: bytes, *, is_owner: bool
+) -> Definition:
+    """The definition with the options that the request contains. `is_owner`: it has the owner token. Raises an Mq9Error."""
     _check(request, body)
     changes: dict[str, Any] = {
         "max_deliver": body.max_deliver,
@@ -42,7 +45,11 @@ def with_options(definition: Definition, request: Request, body: DeliveryOptions
         changes["retry_delay_ms"] = tuple(map(milliseconds, body.retry_delay))
     if body.dead_letter is not None:
         changes |= {"dead_letter": public_address(body.dead_letter), "author": request.author if body.dead_letter else None}
-    return msgspec.structs.replace(definition, **changes)
+        changes["is_by_grant"] = not is_owner
+    definition = msgspec.structs.replace(definition, **changes)
+    if body.dead_letter and (refusal := request.broker.access.refusal(request.author, needs_of(address, definition))):
+        raise error("FORBIDDEN", reason=f"{refusal.reason}, which dead_letter needs")
+    return definition
 
 
 def _check(request: Request, body: DeliveryOptions) -> None:

@@ -28,7 +28,7 @@ from mq9.errors import Mq9Error
 from mq9.protocol.address import public_address, split_token
 from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.priority import NAMES, WORDS, tier_of
-from mq9.protocol.requests import DeliveryOptions, create_decoder, decode, sends_decoder, update_decoder
+from mq9.protocol.requests import create_decoder, decode, sends_decoder
 
 
 def authorize(request: Request, *, is_known: bool = False) -> None:
@@ -41,8 +41,6 @@ def authorize(request: Request, *, is_known: bool = False) -> None:
     if access is not None:
         if not is_known:
             _admit_command(request, access)
-        if request.command.name == "MAILBOX.UPDATE":
-            _check_dead_letter(access, decode(update_decoder, request.payload))
         if request.header and request.command.permission is Permission.SEND and needs_grants(request.header):
             address, route = address_in(request.command.scope, request.argument), request.broker.route(request.subject)
             check_send(access, address, request.header, len(request.payload), is_owner=bool(route.owner_hash))
@@ -121,20 +119,13 @@ def _object(request: Request) -> bytes:
 
 
 def _admit_create(request: Request, access: ClientAccess) -> None:
-    """Check a CREATE. Messages that are not processed go to the dead-letter mailbox, so it needs a grant too."""
+    """Check a CREATE. delivery_options.py decides about its dead letters."""
     body = decode(create_decoder, request.payload)
     where = request.command.grant_object if body.name is None else public_address(body.name).encode()
     if access.decide(Permission.MANAGE, where).is_permitted:
         request.owner_hash = None  # a grant replaces the owner token
     elif not (body.name and body.agent and _is_own_address(access, where.decode(), body.agent)):
         raise access.forbidden(Permission.MANAGE, where)
-    _check_dead_letter(access, body)
-
-
-def _check_dead_letter(access: ClientAccess, body: DeliveryOptions) -> None:
-    dead_letter = public_address(body.dead_letter or "").encode()
-    if dead_letter and not access.decide(Permission.SEND, dead_letter).is_permitted:  # the broker does not verify its owner token
-        raise access.forbidden(Permission.SEND, dead_letter)
 
 
 def _manages_mailbox(request: Request, access: ClientAccess) -> bool:

@@ -23,7 +23,8 @@ from mq9.protocol.headers import with_task
 from mq9.protocol.replies import BASE64, TEXT
 from mq9.protocol.requests import SendItem
 
-_is_header: Final = re.compile(r"[!-9;-~]+: [^\r\n]*").fullmatch
+_is_name: Final = re.compile(r"[!-9;-~]+").fullmatch
+_has_line_end: Final = re.compile(r"[\r\n]").search
 
 
 def commit_with_sends(
@@ -37,7 +38,7 @@ def commit_with_sends(
 ) -> None:
     """Commit a change together with the messages that its request sends. `done` also gets the ids of the tasks that they open.
 
-    `acknowledged`: the id of a message that can be a dead letter with a context. Raises INVALID_REQUEST, INVALID_HEADER or
+    `acknowledged`: the id of a message that can be a dead letter that returns. Raises INVALID_REQUEST, INVALID_HEADER or
     POLICY_VIOLATION.
     """
     request_id = request.request_id()
@@ -50,8 +51,8 @@ def commit_with_sends(
 
     def commit(sends: list[NewMessage]) -> None:
         transfers = tuple([transfer for each in sends for transfer in _with_copy(request, mailbox, each)])
-        if acknowledged and b"mq9-context" in request.payload:
-            transfers = request.partition.sends.keep_context(mailbox, acknowledged, transfers)
+        if acknowledged and (b"mq9-context" in request.payload or b"mq9-schedule" in request.payload):
+            transfers = request.partition.sends.keep_headers(mailbox, acknowledged, transfers)
         tasks: list[str] = []
 
         def apply(finish: Done) -> None:
@@ -85,12 +86,16 @@ def _with_copy(request: Request, mailbox: Mailbox, message: NewMessage) -> list[
 
 
 def _offer(request: Request, mailbox: Mailbox, item: SendItem) -> Offer:
+    if _has_line_end(item.to):  # a message for a quarantine has the address in a header, and nobody looks for this mailbox
+        raise error("INVALID_ADDRESS", reason="an address in sends contains a line end")
     address, author = split_token(item.to.encode())[0], request.author
     offer = Offer(SENDS, mailbox, address, headers_block(item.headers), b"", item_payload(item), author, request)
     options = prepare(request.partition.mailboxes, offer)
     if options.task:
         task = new_secret()
-        offer.opening = TaskOpening(task, options.session, options.alternatives, options.start_within_ms, author=author)
+        offer.opening = TaskOpening(
+            task, options.session, options.alternatives, options.start_within_ms, author=author, is_by_grant=True
+        )
         offer.header = with_task(without_delay(offer.header) if options.delay_ms else offer.header, task)
     return offer
 
@@ -117,7 +122,7 @@ def headers_block(headers: dict[str, str] | None) -> bytes:
     if not headers:
         return b""
     lines = [f"{name}: {value}" for name, value in headers.items()]
-    if not all(map(_is_header, lines)):
+    if not all(map(_is_name, headers)) or any(map(_has_line_end, headers.values())):
         raise error("INVALID_REQUEST", reason="a header in sends contains an invalid character")
     header = "\r\n".join(["NATS/1.0", *lines, "", ""]).encode()
     if len(header) > HEADERS_BYTES_MAX:

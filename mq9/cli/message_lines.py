@@ -19,7 +19,7 @@ _SESSION: Final = "mq9-session"
 _COPY_MARKS: Final = frozenset(("mq9-to", "mq9-dead-letter-from"))
 _NOT_FOR_COPIES: Final = frozenset(("mq9-attempt-timeout", "mq9-max-deliver", "mq9-retry-delay", _SESSION))
 # The other headers of mq9 are fields of the line, or only the broker may write them.
-OPTION_HEADERS: Final = _NOT_FOR_COPIES | {"mq9-type", SEALED, OBJECT, "mq9-fair-key", "mq9-storage", "mq9-schedule", "mq9-due"}
+OPTION_HEADERS: Final = _NOT_FOR_COPIES | {"mq9-type", SEALED, OBJECT, "mq9-fair-key", "mq9-storage"}
 
 
 class _Line(msgspec.Struct):

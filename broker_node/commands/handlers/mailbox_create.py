@@ -56,15 +56,19 @@ def _create(request: Request, body: CreateRequest, address: bytes, token: bytes,
         check_public_address(address) if body.public else check_address(address, partition.settings.naming)
     is_new = mailbox is None or mailbox.definition.is_provisional
 
+    def definition() -> Definition:
+        is_owner = bool(token) and hmac.compare_digest(hash_token(token), owner_hash)
+        return with_options(_definition(request, body, owner_hash), request, body, address, is_owner=is_owner)
+
     def on_durable(failure: Mq9Error | None) -> None:
         assert mailbox is not None
         request.finish(failure, _reply(request, mailbox, token, is_new=is_new))
 
     if mailbox is None:
         account = request.account if partition.has_accounts() else NO_ACCOUNT
-        mailbox = partition.mailboxes.create(address, _definition(request, body, owner_hash), on_durable, account)
+        mailbox = partition.mailboxes.create(address, definition(), on_durable, account)
     elif is_new:
-        partition.mailboxes.redefine(mailbox, _definition(request, body, owner_hash), on_durable)
+        partition.mailboxes.redefine(mailbox, definition(), on_durable)
     elif not (body.exist_ok or request.is_v1) or (agent and mailbox.definition.agent not in ("", agent)):
         raise error("MAILBOX_EXISTS", name=address.decode())
     elif agent and not mailbox.definition.agent:
@@ -121,7 +125,7 @@ def _definition(request: Request, body: CreateRequest, owner_hash: bytes) -> Def
         raise error("INVALID_REQUEST", reason=f"task_keep must be 0 to {limits.TTL_S_MAX} seconds")
     _check_retention(body)
     now_ms = partition.clock.wall_ms()
-    definition = Definition(
+    return Definition(
         mailbox=0,
         created_ms=now_ms,
         ttl_s=ttl_s,
@@ -136,7 +140,6 @@ def _definition(request: Request, body: CreateRequest, owner_hash: bytes) -> Def
         group_keep_s=body.group_keep or 0,
         agent=_agent(body),
     )
-    return with_options(definition, request, body)
 
 
 def _agent(body: CreateRequest) -> str:

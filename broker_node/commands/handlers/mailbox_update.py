@@ -15,13 +15,14 @@ def handle(request: Request) -> None:
     partition, mailbox = request.partition, request.mailbox()
     body = decode(update_decoder, request.payload)
     _check_unchanged(mailbox, body)
-    definition = with_options(mailbox.definition, request, body)
+    definition = with_options(mailbox.definition, request, body, mailbox.address, is_owner=bool(request.owner_hash))
 
     def on_durable(failure: Mq9Error | None) -> None:
         if failure is not None:
             request.fail(failure)
             return
         partition.fetcher.wake(mailbox)  # a higher limit can permit deliveries
+        partition.dead_letters.on_updated(mailbox)
         mailbox_info.reply(request, mailbox)
 
     partition.mailboxes.update(mailbox, definition, on_durable)

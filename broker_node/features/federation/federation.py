@@ -76,7 +76,12 @@ class Federation:
         self.is_closed = False
         self.settings = parse_peers(settings.cluster_name, settings.peers, settings.peer_key)
         self.peers = {
-            name: Peer(name, settings.peer_max_bytes, "connecting" if setting.endpoints else "it has not dialed this cluster")
+            name: Peer(
+                name,
+                settings.peer_max_bytes,
+                "connecting" if setting.endpoints else "it has not dialed this cluster",
+                broker.hooks,
+            )
             for name, setting in self.settings.items()
         }
         self._broker = broker
@@ -150,7 +155,7 @@ class Federation:
     def _find_peer(self, name: bytes) -> Peer:
         text = name.decode()
         if text not in self.peers and text not in self._former:
-            self._former[text] = Peer(text, 0, "it is not in --peers")
+            self._former[text] = Peer(text, 0, "it is not in --peers", self._broker.hooks)
         return self.peers.get(text) or self._former[text]
 
     def _ship(self, shipment: Shipment, done: Answered) -> None:

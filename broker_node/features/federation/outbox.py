@@ -10,6 +10,9 @@
 Each mailbox has a queue, with at most one parcel on its way. The next parcel waits for the commit, because the peer remembers
 only the refusals of one parcel.
 
+A message leaves only while its sender has the grant. Otherwise its queue stops. A queue cannot skip a number, so if it has messages
+of other users, this one is refused instead.
+
 After `mq9 restore --merge`, a mailbox can have a queue from each slot of the former cluster. They keep their numbers, so that the
 peer recognizes what it has. The queue for new messages waits until these *former* queues have ended.
 """
@@ -25,6 +28,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker_node.access.control import Need
+from broker_node.access.stops import Activity
 from broker_node.base.timers import Timer
 from broker_node.features.federation.addresses import check_name, leaving_header
 from broker_node.features.federation.origins import REFUSED
@@ -47,10 +52,13 @@ from mq9.protocol.headers import SendOptions, dead_letter_header, with_lines
 
 log = logging.getLogger("mq9.peers")
 
+PARCELS: Final = Activity("messages for a peer")
 _FEW: Final = 16  # messages in a parcel after the peer has taken none
 _FORMER_S: Final = 0.2  # between two looks whether the former queues of a mailbox have ended
 _ROWS: Final = 1000  # in one read of many
 _EXPIRED: Final = "TIMEOUT: the peer has not confirmed the message within --peer-keep-s"
+_REFUSED_TOGETHER: Final = 100  # in one turn
+_ADDRESS: Final = re.compile(r"\$peers\.\S+")  # the status of a peer names no mailbox
 _has_tags: Final = re.compile(rb"(?i)\r\nmq9-tags[ \t]*:").search
 _queues: Final = msgspec.msgpack.Decoder(QueueRow)
 _messages: Final = msgspec.msgpack.Decoder(Waiting)
@@ -185,7 +193,8 @@ class Outbox:
         account = transfer.account or source.definition.account
         key = queue_key(self.backend, address)
         queue = self.queues.get(key) or self._open(key, QueueRow(address, sizes={account: 0}))
-        queue.add(self._last, Waiting(self._stream, now_ms, expires_ms, account, sender, address, header, transfer.payload))
+        message = Waiting(self._stream, now_ms, expires_ms, account, sender, address, header, transfer.payload, transfer.author)
+        queue.add(self._last, message)
 
 
 class _Queue:
@@ -209,7 +218,9 @@ class _Queue:
         self._failures = 0
         self._timer: Timer | None = None
         self._is_busy = False
+        self._is_stopped = False
         self._is_closed = False
+        self._needs = (Need("send", row.address),)
         peer.backlogs.add(self)
         self._charge(1)
 
@@ -233,6 +244,7 @@ class _Queue:
     def close(self) -> None:
         self._is_closed = True
         self._cancel_timer()
+        self._end_stop()
         self._charge(-1)
         self._peer.backlogs.discard(self)
         self._outbox.on_closed(self._key, self._row.address)
@@ -256,7 +268,7 @@ class _Queue:
             self._committed = number
         else:
             self._count(account, size, -1)
-        if not self._is_busy and self._timer is None:
+        if self._is_stopped or (not self._is_busy and self._timer is None):
             self.wake()
 
     # --- Waiting --------------------------------------------------------------------------------------------------
@@ -264,6 +276,7 @@ class _Queue:
     def wake(self, delay_s: float = 0.0) -> None:
         """Continue after the delay, and not before the whole commit has returned."""
         self._is_busy = True
+        self._end_stop()
         self._set_timer(delay_s)
 
     def _set_timer(self, delay_s: float) -> None:
@@ -278,6 +291,7 @@ class _Queue:
     def _continue(self) -> None:
         """Remove what has expired, and wait for a turn."""
         self._timer, self._is_busy = None, False
+        self._end_stop()
         rows = self._read(1 if self._peer.is_connected else _FEW * _FEW)
         if rows:
             ends_ms = min(self._ends_ms(each.message) for each in rows)
@@ -319,14 +333,44 @@ class _Queue:
                 log.error("a message for the peer %s is damaged and lost; run `mq9 verify`", self._peer.name)
                 self._partition.mailboxes.counters.transfers_dropped += 1
             elif not 0 < message.expires_ms <= now_ms:
-                reasons[number] = _EXPIRED + ("; it may have arrived" if number <= self._sent else "")
+                reasons[number] = _EXPIRED + self._doubt(number)
         self._remove(rows, reasons, is_expired=True)
+
+    def _doubt(self, number: int) -> str:
+        return "; it may have arrived" if number <= self._sent else ""
 
     def _retry(self, obstacle: str) -> None:
         self._failures += 1
         shown = obstacle.partition(":")[0] if obstacle.startswith("MAILBOX_") else obstacle  # this text names the mailbox
         self.obstacle = f"a mailbox waits: {shown}"
         self.wake(min(2.0 ** min(self._failures - 1, 10), PEER_RETRY_S_MAX))
+
+    # --- Grants ---------------------------------------------------------------------------------------------------
+
+    def _permitted(self, rows: list[_Row]) -> list[_Row]:
+        """The rows, if all their senders have the grant. Otherwise none, and the queue continues by itself."""
+        messages, mailboxes = {each.number: each.message for each in rows if each.message}, self._partition.mailboxes
+        authors = {each.author for each in messages.values()}
+        reasons = {each: refusal.reason for each in authors if (refusal := mailboxes.access.refusal(each, self._needs))}
+        if not reasons:
+            return rows
+        refused = [each for each in rows if messages[each.number].author in reasons][:_REFUSED_TOGETHER]
+        first = messages[refused[0].number]
+        if len(self._row.sizes) > 1:
+            texts = {number: f"FORBIDDEN: {reasons[messages[number].author]}{self._doubt(number)}" for number, _, _ in refused}
+            self._remove(refused, texts)
+        elif mailboxes.stops.permits(PARCELS, self._row.address, "", first.author, self._needs, self.wake):
+            self.wake()  # a `never` line has just expired
+        else:
+            self._is_stopped = True
+            self.obstacle = "a mailbox waits: " + _ADDRESS.sub("to it", reasons[first.author])
+            self._set_timer((self._ends_ms(first) - self._partition.clock.wall_ms()) / 1000)
+        return []
+
+    def _end_stop(self) -> None:
+        if self._is_stopped:
+            self._is_stopped, self.obstacle = False, ""
+            self._partition.mailboxes.stops.forget(PARCELS, self._row.address, "")
 
     # --- Sending --------------------------------------------------------------------------------------------------
 
@@ -338,7 +382,7 @@ class _Queue:
         if self._key not in self._outbox.former.get(self._row.address, (self._key,)):
             self.wake(_FORMER_S)
             return
-        rows, letters, stream = self._read(self._limit), [], None
+        rows, letters, stream = self._permitted(self._read(self._limit)), [], None
         now_ms = self._partition.clock.wall_ms()
         for number, _, message in rows:
             if message is None or stream not in (None, message.stream):
@@ -431,7 +475,7 @@ class _Queue:
 def _dead_letter(source: Mailbox, address: bytes, message: Waiting, reason: str) -> Offer:
     """`mq9 dlq redrive` sends it again."""
     sent = stored_options(message.header)
-    lines = f"mq9-dead-letter-error: {reason}\r\nmq9-dead-letter-sender: {message.sender}\r\n".encode()
+    lines = f"mq9-dead-letter-error: {one_line(reason)}\r\nmq9-dead-letter-sender: {message.sender}\r\n".encode()
     header = dead_letter_header(message.header, message.address, "refused", 0, 0, lines)
     options = SendOptions(sent.tier, tags=sent.tags)
     return Offer(REFUSED, source, address, header, b"", message.payload, options=options, account=message.account)

@@ -6,10 +6,11 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
-from typing import Protocol
+from typing import Final, Protocol
 
 import msgspec
 
+from broker_node.base.loop_hooks import LoopHooks
 from broker_node.features.federation.link import Link
 from broker_node.features.federation.wire import Answered, Call
 from mq9.errors import Mq9Error, error
@@ -18,6 +19,8 @@ from mq9.peer_status import PeerStatus
 from mq9.shares import Shares, TurnQueue
 
 log = logging.getLogger("mq9.peers")
+
+_PARCELS_PER_TURN: Final = 8  # of the event loop; each can have a thousand messages
 
 
 class Backlog(Protocol):
@@ -36,7 +39,7 @@ class Backlog(Protocol):
 class Peer:
     """Sends calls over a link of this broker, or else through another broker that has one."""
 
-    def __init__(self, name: str, bytes_max: int, problem: str) -> None:
+    def __init__(self, name: str, bytes_max: int, problem: str, hooks: LoopHooks) -> None:
         self.name = name
         self.links: list[Link] = []
         self.relay: Callable[[Call, Answered], None] | None = None
@@ -49,7 +52,8 @@ class Peer:
         self._in_turns: set[Backlog] = set()
         self._parcels_bytes = 0  # on their way
         self._calls = Shares(PEER_CALLS_BYTES_MAX)
-        self._is_pumping = False
+        self._hooks = hooks
+        self._given = 0  # turns in this turn of the event loop
 
     @property
     def is_connected(self) -> bool:
@@ -127,16 +131,17 @@ class Peer:
 
     def pump(self) -> None:
         """Give turns while there is room."""
-        if self._is_pumping:
-            return
-        self._is_pumping = True
-        try:
-            while self._turns and self.is_connected and self._parcels_bytes < PARCELS_BYTES_MAX:
-                backlog = self._turns.take()
-                self._in_turns.discard(backlog)
-                backlog.on_turn()
-        finally:
-            self._is_pumping = False
+        while self._turns and self.is_connected and self._parcels_bytes < PARCELS_BYTES_MAX and self._given < _PARCELS_PER_TURN:
+            if not self._given:
+                self._hooks.call_soon(self._on_next_turn)
+            self._given += 1
+            backlog = self._turns.take()
+            self._in_turns.discard(backlog)
+            backlog.on_turn()
+
+    def _on_next_turn(self) -> None:
+        self._given = 0
+        self.pump()
 
     def send_parcel(self, call: Call, done: Answered) -> None:
         size = len(call.body) + PEER_CALL_BYTES

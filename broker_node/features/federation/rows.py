@@ -21,6 +21,7 @@ from broker_node.mailbox.model import EMPTY_STATE, Definition, Mailbox, StorageB
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import SEQUENCE_BITS, mailbox_id, pack_u64, slot_of
 from broker_node.storage.records import seal
+from mq9.access.principal import Author
 from mq9.limits import SLOTS
 
 _START: Final = struct.Struct(">HB")
@@ -56,6 +57,7 @@ class Waiting(msgspec.Struct, array_like=True, frozen=True, gc=False):
     address: bytes  # for the repair of a damaged QUEUE row
     header: bytes
     payload: bytes
+    author: Author | None = None  # None: no access control, or an earlier release
 
 
 class Mark(msgspec.Struct, array_like=True):

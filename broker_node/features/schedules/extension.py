@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
+from broker_node.broker import Broker
 from broker_node.commands.request import Command, Permission, Repeat, Scope
 from broker_node.extension import Extension
-from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_set, store
+from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_set
+from broker_node.features.schedules.places import SchedulePlaces
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.partition import Partition
 from broker_node.storage.interface import Table
@@ -22,9 +24,14 @@ class ScheduleExtension(Extension):
         (b"SCHEDULE", b"REMOVE"): Command(schedule_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
     }
 
+    def __init__(self, broker: Broker) -> None:
+        super().__init__(broker)
+        self._places = broker.parts.add(SchedulePlaces())
+
     def open(self, partition: Partition) -> Schedules:
-        partition.reclaimer.before_deletion[Table.SCHEDULE] = store.stage_removal
-        return Schedules(partition.writer, partition.sends)
+        schedules = Schedules(partition.writer, partition.sends, self._places)
+        partition.reclaimer.before_deletion[Table.SCHEDULE] = schedules.store.stage_removal
+        return schedules
 
 
 EXTENSION: Final = ScheduleExtension

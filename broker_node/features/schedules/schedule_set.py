@@ -20,7 +20,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.admission import Offer, Origin, admit, invalid_header
 from mq9.clock import Clock
 from mq9.errors import error
-from mq9.features import QUARTZ_DAYS
+from mq9.features import COUNTED_USERS, QUARTZ_DAYS
 from mq9.limits import HEADERS_BYTES_MAX, SCHEDULE_AHEAD_S_MAX, SCHEDULE_EVERY_S_MIN, SCHEDULE_NAME_BYTES_MAX
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.replies import success
@@ -81,7 +81,8 @@ def handle(request: Request) -> None:
     missed = _POLICIES.get((body.missed or "once").lower())
     if missed is None:
         raise error("INVALID_REQUEST", reason="missed must be once, all or skip")
-    wanted = Schedule(_parse_times(body, clock), (body.cron or "").strip(), missed)
+    account = request.account.name if request.partition.feature_level >= COUNTED_USERS else ""
+    wanted = Schedule(_parse_times(body, clock), (body.cron or "").strip(), missed, account=account)
     if body.cron and is_extended(wanted.times.cron):
         request.partition.check_level(QUARTZ_DAYS, "years, and days such as 15W and L-2,")
     message = _admit_message(request, mailbox, body.message or MessageItem())

@@ -1,7 +1,7 @@
 """Schedules: a mailbox stores a message at given times. docs/schedules.md has the rules.
 
 A run stages the message and the next time of its schedule in one atomic block. So each time runs once, whichever broker leads the
-slot. The partition has one timer, for the earliest entry of all its queues (schedule_store.py). When it fires, a *round* runs
+slot. The partition has one timer, for the earliest entry of all its queues (store.py). When it fires, a *round* runs
 some entries, in turns with the scans of clients. The next round begins when this one is durable.
 """
 
@@ -13,9 +13,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker_node.access.stops import Activity
 from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
 from broker_node.extension import PartitionPart
+from broker_node.features.schedules.places import OwnTimers, SchedulePlaces
 from broker_node.features.schedules.store import (
     Queue,
     Schedule,
@@ -27,7 +29,7 @@ from broker_node.features.schedules.store import (
     unpack_entry,
 )
 from broker_node.mailbox.audit_log import AuditEvent, name_of
-from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
 from broker_node.mailbox.model import NEVER_MS, Mailbox, StorageBackend
 from broker_node.mailbox.writing.admission import ALL_USES, Offer, Origin, admit
 from broker_node.mailbox.writing.sends import Sends
@@ -36,13 +38,22 @@ from broker_node.storage.interface import Table
 from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.limits import SCAN_ROW_BYTES, SCHEDULE_CATCH_UP_MAX, SCHEDULE_LATE_S, SCHEDULE_RETRY_S_MAX, SCHEDULES_PER_MAILBOX_MAX
+from mq9.limits import (
+    SCAN_ROW_BYTES,
+    SCHEDULE_CATCH_UP_MAX,
+    SCHEDULE_LATE_S,
+    SCHEDULE_RETRY_S_MAX,
+    SCHEDULES_MAX,
+    SCHEDULES_PER_MAILBOX_MAX,
+)
 from mq9.protocol.headers import with_lines
+from mq9.shares import share_of_one
 
 log = logging.getLogger("mq9.schedules")
 
 _LATE_MS: Final = SCHEDULE_LATE_S * 1000
 _RETRY_MS: Final = 1000
+_OVERTAKE_MS: Final = 250  # a schedule with a timer of its own waits so long for its round
 _WAIT_MS_MAX: Final = 1000  # the timer uses the monotonic clock, and somebody may correct the other clocks meanwhile
 _ENTRIES_PER_QUEUE: Final = 64  # in one round
 _ROUND_BYTES_MAX: Final = 4 * 1024 * 1024  # no further run is staged before the commit
@@ -50,6 +61,7 @@ _RUN_BYTES: Final = 4096  # a run counts as so many bytes more than its message,
 _ROWS_PER_RUN: Final = 25  # a scan reads this many rows in the time of one run
 _FIRST_OWNER: Final = -(1 << 20)  # of the scans; neither connections nor the reclaimer have these ids
 
+RUNS: Final = Activity("schedule")
 # SCHEDULE.SET has decided about the options.
 RUN: Final = Origin(name="a run of a schedule", permits=ALL_USES, grant="send", policy="again", is_clean=True)
 
@@ -57,12 +69,14 @@ RUN: Final = Origin(name="a run of a schedule", permits=ALL_USES, grant="send", 
 class Schedules(PartitionPart):
     """The schedules of one partition. Its methods stage changes; the caller waits for their commit."""
 
-    def __init__(self, writer: MessageWriter, sends: Sends) -> None:
+    def __init__(self, writer: MessageWriter, sends: Sends, places: SchedulePlaces) -> None:
         self._writer = writer
         self._sends = sends
         self._mailboxes: Mailboxes = writer.mailboxes
         self._clock = self._mailboxes.clock
-        self.store = ScheduleStore(self._mailboxes, self._on_queued)
+        self._places = places.schedules
+        self._own_timers = OwnTimers(places.timers, self._mailboxes.timers)
+        self.store = ScheduleStore(self._mailboxes, self._places, self._on_changed)
         self._owner = _FIRST_OWNER - (self._mailboxes.durable.slot or 0)
         self._earliest: dict[Queue, int] = {}  # no entry of the queue is earlier. Empty queues are missing
         self._timer: Timer | None = None
@@ -79,19 +93,26 @@ class Schedules(PartitionPart):
             self._report(failure)
         self._start_timer()
 
+    def start(self) -> None:
+        self._mailboxes.scans.run(self._owner, self.store.count_stored(), self._report)
+
     def close(self) -> None:
         """Run nothing any more."""
         self._is_closed = True
         self._mailboxes.scans.drop(self._owner)
+        self._own_timers.close()
+        self.store.close()
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
     def set(self, mailbox: Mailbox, name: bytes, wanted: Schedule, message: ScheduledMessage) -> tuple[Schedule, bool]:
         """Create or replace a schedule. Returns it, and whether it is new. Raises an Mq9Error before any change."""
         old, times = self.store.find(mailbox, name), wanted.times
-        if old is None and self.store.count(mailbox) >= SCHEDULES_PER_MAILBOX_MAX:
-            raise error("LIMIT_EXCEEDED", reason=f"{SCHEDULES_PER_MAILBOX_MAX} schedules of one mailbox")
-        new = replace(old or wanted, text=wanted.text, missed=wanted.missed)
+        if old is None or old.account != wanted.account:
+            self._check_places(mailbox, wanted.account, is_new=old is None)
+        new = replace(old or wanted, text=wanted.text, missed=wanted.missed, account=wanted.account)
+        if self._mailboxes.stops.reason(RUNS, mailbox.address, name.decode()):  # the new author has the rights
+            new = replace(new, retry_ms=0, problem="")
         if old is None or old.times != times:
             new = replace(new, times=times, next_ms=0, retry_ms=0, late_runs=0, problem="")
             new = replace(new, next_ms=times.at_ms or self._from_now(mailbox, new))
@@ -100,7 +121,16 @@ class Schedules(PartitionPart):
         if (growth := self.store.message_growth(mailbox, name, message)) > 0:
             self._writer.check_room(mailbox, growth)
         self.store.change(mailbox, name, old, new, message)
+        self._mailboxes.stops.forget(RUNS, mailbox.address, name.decode())
         return new, old is None
+
+    def _check_places(self, mailbox: Mailbox, account: str, *, is_new: bool) -> None:
+        """Raise LIMIT_EXCEEDED unless the user may have one more schedule."""
+        count, own = self.store.count(mailbox), self.store.count(mailbox, account)
+        if is_new and own >= (share_of_one(SCHEDULES_PER_MAILBOX_MAX, count - own) if account else SCHEDULES_PER_MAILBOX_MAX):
+            raise error("LIMIT_EXCEEDED", reason=f"{count} schedules of one mailbox, of which each user has a share")
+        if account and not self._places.has_room(account):
+            raise error("LIMIT_EXCEEDED", reason=f"{SCHEDULES_MAX} schedules on one broker, or the share of one user")
 
     def pause(self, mailbox: Mailbox, name: bytes, *, is_paused: bool) -> Schedule:
         """Pause or resume a schedule. The times in a pause do not run. Raises SCHEDULE_NOT_FOUND."""
@@ -111,11 +141,13 @@ class Schedules(PartitionPart):
         if not is_paused and 0 < old.next_ms <= self._now_ms(mailbox, old):
             new = replace(new, next_ms=self._from_now(mailbox, old))
         self.store.change(mailbox, name, old, new)
+        self._mailboxes.stops.forget(RUNS, mailbox.address, name.decode())
         return new
 
     def remove(self, mailbox: Mailbox, name: bytes) -> None:
         """Remove a schedule. Its messages stay. Raises SCHEDULE_NOT_FOUND."""
         self.store.change(mailbox, name, self._find(mailbox, name), None)
+        self._mailboxes.stops.forget(RUNS, mailbox.address, name.decode())
 
     def _find(self, mailbox: Mailbox, name: bytes) -> Schedule:
         schedule = self.store.find(mailbox, name)
@@ -133,10 +165,26 @@ class Schedules(PartitionPart):
 
     # --- The timer ------------------------------------------------------------------------------------------------
 
-    def _on_queued(self, queue: Queue, time_ms: int) -> None:
+    def _on_changed(self, backend: StorageBackend, mailbox_id: int, name: bytes, schedule: Schedule | None) -> None:
+        self._own_timers.cancel(mailbox_id, name)
+        if schedule is None or not (time_ms := schedule.wake_ms) or self._is_closed:
+            return
+        queue = queue_of(backend, mailbox_id, schedule.times)
+        wait_ms = time_ms - queue.now_ms(self._clock)
         if time_ms < self._earliest.get(queue, NEVER_MS):
             self._earliest[queue] = time_ms
-            self._wake_in(time_ms - queue.now_ms(self._clock))
+            self._wake_in(wait_ms)
+        late_s = self._clock.monotonic_s() + (max(wait_ms, 0) + _OVERTAKE_MS) / 1000
+        self._own_timers.start(
+            mailbox_id, name, schedule.account, late_s, partial(self._overtake, queue, mailbox_id, name, schedule)
+        )
+
+    def _overtake(self, queue: Queue, mailbox_id: int, name: bytes, schedule: Schedule) -> int:
+        """No round has reached the schedule in time. If only one user has schedules, they keep their order."""
+        if self._places.has_others(schedule.account):
+            self._on_entry(queue, entry_key(queue.backend, mailbox_id, name, schedule))
+            queue.backend.commit.then(ignore_result)
+        return _ROWS_PER_RUN
 
     def _read_earliest(self, queue: Queue) -> None:
         if keys := queue.keys(NEVER_MS, 1):
@@ -239,6 +287,7 @@ class Schedules(PartitionPart):
     def _run(self, mailbox: Mailbox, name: bytes, schedule: Schedule, now_ms: int) -> tuple[Schedule, int]:
         """Run or skip one time. Returns the schedule after that, and the size of its message."""
         times, due_ms = schedule.times, schedule.next_ms
+        failed_ms = due_ms if schedule.retry_ms else NEVER_MS
         catches_up = schedule.missed == "all" and schedule.late_runs < SCHEDULE_CATCH_UP_MAX
         if now_ms - due_ms > _LATE_MS and not catches_up:
             due_ms = times.latest(due_ms, now_ms)
@@ -248,7 +297,7 @@ class Schedules(PartitionPart):
         if not is_skipped:
             schedule, size_bytes = self._attempt(mailbox, name, replace(schedule, next_ms=due_ms))
             if schedule.problem:  # the time stays due, and the pauses between the attempts double
-                pause_ms = min(max(now_ms - due_ms, _RETRY_MS), SCHEDULE_RETRY_S_MAX * 1000)
+                pause_ms = min(max(now_ms - min(due_ms, failed_ms), _RETRY_MS), SCHEDULE_RETRY_S_MAX * 1000)
                 return replace(schedule, retry_ms=now_ms + pause_ms), size_bytes
         next_ms = times.after(due_ms, due_ms)
         late_runs = schedule.late_runs + 1 if 0 < next_ms <= now_ms else 0
@@ -280,6 +329,10 @@ class Schedules(PartitionPart):
 
     def _store(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int) -> None:
         """Stage the message as if its author had sent it now. Raises an Mq9Error before any change."""
+        if message.author is not None:
+            stops, resume = self._mailboxes.stops, partial(self._resume, mailbox.address, name)
+            if not stops.permits(RUNS, mailbox.address, name.decode(), message.author, message.needs(mailbox), resume):
+                raise error("FORBIDDEN", reason=stops.reason(RUNS, mailbox.address, name.decode()))
         offer = Offer(RUN, mailbox, mailbox.address, message.header, b"", message.payload, message.author)
         offer.is_owner = message.is_owner
         new = admit(self._mailboxes, offer)
@@ -288,6 +341,12 @@ class Schedules(PartitionPart):
         self._sends.send(mailbox, replace(new, header=header), lambda failure, _: results.append(failure))
         if results and results[0] is not None:
             raise results[0]
+
+    def _resume(self, address: bytes, name: bytes) -> None:
+        """The author has its rights again: end the pause before the next attempt."""
+        mailbox = self._mailboxes.lookup(address)
+        if mailbox is not None and (old := self.store.find(mailbox, name)) is not None:
+            self.store.change(mailbox, name, old, replace(old, retry_ms=0, problem=""))
 
     def _add_event(self, mailbox: Mailbox, event: AuditEvent) -> None:
         audit = self._mailboxes.audit

@@ -3,6 +3,7 @@
     mailbox u64 | 0                                      the number of schedules of the mailbox
     mailbox u64 | 1 | name                               Schedule: its times and its position. Each run writes it
     mailbox u64 | 2 | name                               ScheduledMessage
+    mailbox u64 | 3 | account                            how many of the schedules this user has set
     slot u16, 0 | clock u8 | time_ms u64 | mailbox u64 | name      empty: the schedule needs attention at this time
 
 The rows of the last kind are the *queues*: one for each slot and clock. No mailbox has the sequence 0. The queues show what is
@@ -18,7 +19,9 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from broker_node.access.control import Need
 from broker_node.base.cron import Cron
+from broker_node.base.scans import Scan
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.storage.interface import Table
@@ -27,10 +30,11 @@ from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Author
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError, error
+from mq9.shares import Shares
 
 Missed = Literal["once", "all", "skip"]
 
-_COUNT, _SCHEDULE, _MESSAGE = b"\0", b"\1", b"\2"
+_COUNT, _SCHEDULE, _MESSAGE, _ACCOUNT = b"\0", b"\1", b"\2", b"\3"
 _PREFIX_BYTES: Final = 9  # of all keys
 _ENTRY: Final = struct.Struct(">QQ")  # time_ms and mailbox in the key of a queue
 
@@ -76,6 +80,7 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
     runs: int = 0
     late_runs: int = 0  # since `next_ms` was last in the future
     problem: str = ""
+    account: str = ""  # whose share it takes; empty: the operator, or an earlier release, has set it
 
     @property
     def wake_ms(self) -> int:
@@ -90,6 +95,10 @@ class ScheduledMessage(msgspec.Struct, array_like=True, frozen=True):
     payload: bytes
     author: Author | None = None  # the client that has set the schedule; None: no access control
     is_owner: bool = False  # it had the owner token, and needs no grant
+
+    def needs(self, mailbox: Mailbox) -> list[Need]:
+        """The rights of SCHEDULE.SET. A run reads nothing, because it cannot have a session or a context."""
+        return [Need(operation, mailbox.address, self.is_owner) for operation in ("send", "manage")]
 
 
 class Queue(NamedTuple):
@@ -118,6 +127,9 @@ class Entry(NamedTuple):
     mailbox: int
     name: bytes
 
+
+# Gets the mailbox id, the name and the new value of a schedule whose change is durable.
+OnChanged = Callable[[StorageBackend, int, bytes, Schedule | None], None]
 
 _schedules: Final = msgspec.msgpack.Decoder(Schedule)
 _messages: Final = msgspec.msgpack.Decoder(ScheduledMessage)
@@ -152,34 +164,33 @@ def stored_queues(backend: StorageBackend) -> Iterator[Queue]:
         start = slot_range(slot)[1]
 
 
-def stage_removal(backend: StorageBackend, key: bytes) -> None:
-    """The reclaimer deletes this row of a removed mailbox: delete its row in the queue too."""
-    row = backend.store.get(Table.SCHEDULE, key) if key[8:_PREFIX_BYTES] == _SCHEDULE else None
-    if row is not None:
-        with suppress(StorageError):  # the entry is deleted when its time has come
-            if entry := entry_key(backend, unpack_u64(key[:8]), key[_PREFIX_BYTES:], _schedules.decode(unseal(key, row))):
-                backend.commit.batch.delete(Table.SCHEDULE, entry)
+def _count_key(mailbox: Mailbox, account: str) -> bytes:
+    return pack_u64(mailbox.id) + (_ACCOUNT + account.encode() if account else _COUNT)
 
 
 class ScheduleStore:
     """Reads and stages the rows of the schedules of one partition. They count as bytes of their mailboxes."""
 
-    def __init__(self, mailboxes: Mailboxes, on_queued: Callable[[Queue, int], None]) -> None:
-        """`on_queued` gets the time of each new entry of a queue when it is durable."""
+    def __init__(self, mailboxes: Mailboxes, places: Shares, on_changed: OnChanged) -> None:
+        """`places`: the schedules of the broker."""
         self._mailboxes = mailboxes
-        self._on_queued = on_queued
+        self._places = places
+        self._on_changed = on_changed
+        self._counted: dict[bytes, int] = {}  # by the key of an account: what `places` contains
+        self._sums: dict[str, int] = {}  # the same by account
+        self._is_closed = False
         self._staged: dict[bytes, list[bytes | None]] = {}  # by key: the values whose commit has not returned, the oldest first
 
     def find(self, mailbox: Mailbox, name: bytes) -> Schedule | None:
         """The schedule with its staged changes."""
         key = pack_u64(mailbox.id) + _SCHEDULE + name
-        payload = self._payload(mailbox, key, self._row(mailbox, key))
+        payload = self._payload(mailbox, key, self._row(mailbox.backend, key))
         return _schedules.decode(payload) if payload is not None else None
 
     def message(self, mailbox: Mailbox, name: bytes) -> ScheduledMessage:
         """The message of a schedule that exists. Raises DATA_DAMAGED."""
         key = pack_u64(mailbox.id) + _MESSAGE + name
-        payload = self._payload(mailbox, key, self._row(mailbox, key))
+        payload = self._payload(mailbox, key, self._row(mailbox.backend, key))
         if payload is None:
             raise error("DATA_DAMAGED", reason="the message of the schedule cannot be read; set the schedule again")
         return _messages.decode(payload)
@@ -187,12 +198,12 @@ class ScheduleStore:
     def message_growth(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage) -> int:
         """How many more bytes the mailbox has with this message for the schedule."""
         key = pack_u64(mailbox.id) + _MESSAGE + name
-        return len(seal(key, msgspec.msgpack.encode(message))) - len(self._row(mailbox, key) or b"")
+        return len(seal(key, msgspec.msgpack.encode(message))) - len(self._row(mailbox.backend, key) or b"")
 
-    def count(self, mailbox: Mailbox) -> int:
-        """The number of schedules."""
-        key = pack_u64(mailbox.id) + _COUNT
-        payload = self._payload(mailbox, key, self._row(mailbox, key))
+    def count(self, mailbox: Mailbox, account: str = "") -> int:
+        """The number of schedules: all, or those of one user."""
+        key = _count_key(mailbox, account)
+        payload = self._payload(mailbox, key, self._row(mailbox.backend, key))
         return unpack_u64(payload) if payload is not None else 0
 
     def page(self, mailbox: Mailbox, after: bytes, limit: int) -> list[tuple[bytes, Schedule | None]]:
@@ -210,16 +221,18 @@ class ScheduleStore:
         payloads = {prefix + _SCHEDULE + name: msgspec.msgpack.encode(new) if new is not None else None}
         if message is not None or new is None:
             payloads[prefix + _MESSAGE + name] = msgspec.msgpack.encode(message) if message is not None else None
-        if old is None or new is None:
-            count = self.count(mailbox) + (1 if old is None else -1)
-            payloads[prefix + _COUNT] = pack_u64(count) if count > 0 else None
+        had, has = ({"", each.account} if each is not None else set() for each in (old, new))
+        for account in had ^ has:
+            count = self.count(mailbox, account) + (1 if account in has else -1)
+            payloads[_count_key(mailbox, account)] = pack_u64(count) if count > 0 else None
         rows = {key: seal(key, payload) if payload is not None else None for key, payload in payloads.items()}
-        before = {key: self._row(mailbox, key) for key in rows}
+        before = {key: self._row(mailbox.backend, key) for key in rows}
         changed = [key for key, row in rows.items() if row != before[key]]
         if not changed:
             return
         for key in changed:
             self._staged.setdefault(key, []).append(rows[key])
+            self._recount(backend, key)
             mailbox.size_bytes += len(rows[key] or b"") - len(before[key] or b"")
         batch = backend.commit.batch
         batch.update({Table.SCHEDULE: {key: rows[key] for key in changed}})
@@ -229,20 +242,65 @@ class ScheduleStore:
             batch.put(Table.SCHEDULE, entry, seal(entry, b""))
         if not mailbox.is_state_dirty:
             backend.mark_dirty(mailbox)
-        mailbox.after_commit(self._on_committed, mailbox, changed, new)
+        mailbox.after_commit(self._on_committed, mailbox, changed, name, new)
 
-    def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, keys: list[bytes], new: Schedule | None) -> None:
+    def _on_committed(
+        self, failure: Mq9Error | None, mailbox: Mailbox, keys: list[bytes], name: bytes, new: Schedule | None
+    ) -> None:
         for key in keys:
             values = self._staged[key]
             del values[0]
             if not values:
                 del self._staged[key]
-        if failure is None and new is not None and new.wake_ms:
-            self._on_queued(queue_of(mailbox.backend, mailbox.id, new.times), new.wake_ms)
+            if failure is not None:
+                self._recount(mailbox.backend, key)
+        if failure is None:
+            self._on_changed(mailbox.backend, mailbox.id, name, new)
 
-    def _row(self, mailbox: Mailbox, key: bytes) -> bytes | None:
+    def stage_removal(self, backend: StorageBackend, key: bytes) -> None:
+        """The reclaimer deletes this row of a removed mailbox: delete its row in the queue too, and return its places."""
+        mailbox_id, kind, name = unpack_u64(key[:8]), key[8:_PREFIX_BYTES], key[_PREFIX_BYTES:]
+        if kind == _ACCOUNT:
+            backend.commit.then(lambda _: self._recount(backend, key))
+        elif kind == _SCHEDULE and (row := backend.store.get(Table.SCHEDULE, key)) is not None:
+            self._on_changed(backend, mailbox_id, name, None)
+            with suppress(StorageError):  # the entry is deleted when its time has come
+                if entry := entry_key(backend, mailbox_id, name, _schedules.decode(unseal(key, row))):
+                    backend.commit.batch.delete(Table.SCHEDULE, entry)
+
+    def count_stored(self) -> Scan:
+        """Add the schedules on the disk to the places of the broker."""
+        backend = self._mailboxes.durable
+        start, stop = slot_range(backend.slot)
+        while keys := backend.store.keys(Table.SCHEDULE, start, stop, 1):
+            self._recount(backend, keys[0])
+            start = max(keys[0] + b"\0", keys[0][:8] + _ACCOUNT)
+            yield 2
+
+    def _recount(self, backend: StorageBackend, key: bytes) -> None:
+        """If this is the row of an account, use its latest value for the places of the broker."""
+        if key[8:_PREFIX_BYTES] != _ACCOUNT or self._is_closed:
+            return
+        count = 0
+        with suppress(StorageError):  # a request reports the damage
+            row = self._row(backend, key)
+            count = unpack_u64(unseal(key, row)) if row is not None else 0
+        account, more = key[_PREFIX_BYTES:].decode(errors="replace"), count - self._counted.pop(key, 0)
+        self._places.add(account, more)
+        if total := self._sums.pop(account, 0) + more:
+            self._sums[account] = total
+        if count:
+            self._counted[key] = count
+
+    def close(self) -> None:
+        """Return the places."""
+        for account, count in self._sums.items():
+            self._places.add(account, -count)
+        self._is_closed = True
+
+    def _row(self, backend: StorageBackend, key: bytes) -> bytes | None:
         staged = self._staged.get(key)
-        return staged[-1] if staged else mailbox.backend.store.get(Table.SCHEDULE, key)
+        return staged[-1] if staged else backend.store.get(Table.SCHEDULE, key)
 
     def _payload(self, mailbox: Mailbox, key: bytes, row: bytes | None) -> bytes | None:
         """A damaged row counts as missing, so that a client can replace it. Raises DATA_DAMAGED if another broker has a copy."""

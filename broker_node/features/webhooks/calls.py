@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from broker_node.base.loop_hooks import LoopHooks
 from mq9.limits import WEBHOOK_CALLS_MAX, WEBHOOK_CALLS_PER_USER_MAX, WEBHOOKS_MAX
 from mq9.networks import Networks
 from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from mq9.http_post import Outcome
+
+_BEGUN_PER_TURN: Final = 4  # each examines all groups of its mailbox again, and thousands may not be needed any more
 
 
 class Call(NamedTuple):
@@ -41,13 +44,15 @@ class Sender(Protocol):
 class WebhookCalls:
     """What the webhooks of a broker share."""
 
-    def __init__(self, allowed: Networks, sender: Sender) -> None:
+    def __init__(self, allowed: Networks, sender: Sender, hooks: LoopHooks) -> None:
         self.allowed = allowed  # networks that calls may reach although they are not public
         self.sender = sender
         self.webhooks = Shares(WEBHOOKS_MAX)
         self.observed: set[object] = set()  # webhooks whose mailboxes a timer examines regularly
         self._running = Shares(WEBHOOK_CALLS_MAX)
         self._waiting: dict[str, deque[MakeCall]] = {}  # by account; the next turn is first
+        self._hooks = hooks
+        self._begun = 0  # in this turn of the event loop
 
     def add(self, account: str, make: MakeCall) -> None:
         """Make a call when this account has its turn."""
@@ -55,10 +60,13 @@ class WebhookCalls:
         self._begin_next()
 
     def _begin_next(self) -> None:
-        while self._running.used < WEBHOOK_CALLS_MAX:
+        while self._running.used < WEBHOOK_CALLS_MAX and self._begun < _BEGUN_PER_TURN:
             account = next((each for each in self._waiting if self._running.of(each) < WEBHOOK_CALLS_PER_USER_MAX), None)
             if account is None:
                 return
+            if not self._begun:
+                self._hooks.call_soon(self._on_next_turn)
+            self._begun += 1
             waiting = self._waiting.pop(account)
             make = waiting.popleft()
             if waiting:
@@ -67,6 +75,10 @@ class WebhookCalls:
             if call is not None:
                 self._running.add(account)
                 self.sender.send(call._replace(done=partial(self._on_ended, account, call.done)))
+
+    def _on_next_turn(self) -> None:
+        self._begun = 0
+        self._begin_next()
 
     def _on_ended(self, account: str, done: Callable[[Outcome], None], outcome: Outcome) -> None:
         self._running.add(account, -1)

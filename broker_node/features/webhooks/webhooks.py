@@ -1,16 +1,18 @@
 """The webhooks of a partition: stores them, and decides when a mailbox calls. Decision 0049 has the reasons.
 
-Each webhook is in one of three states:
+Each webhook is in one of four states:
 
     idle      no work waits, and no worker has messages. The next commit of the mailbox starts the timer
     timed     a timer examines the mailbox (waiting_work.py): after a commit, after a pause, or regularly while workers are busy
     calling   the call waits for its turn, or runs (broker_node/features/webhooks). Its end starts the timer
+    stopped   its author lacks a right, whose return starts the timer
 """
 
 from __future__ import annotations
 
 import logging
 import secrets
+from collections import Counter
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -19,6 +21,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from broker_node.access.control import Need
+from broker_node.access.stops import Activity
 from broker_node.base.timers import Timer
 from broker_node.extension import PartitionPart
 from broker_node.features.webhooks.calls import Call, WebhookCalls
@@ -41,11 +45,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.webhooks")
 
+CALLS: Final = Activity("webhook")
 EVENT_TYPE: Final = "mailbox.work_waiting"
 SETTLE_S: Final = 0.1  # from a commit to the examination: the messages of this time cause one call, or a worker takes them
 OBSERVE_S: Final = 1.0  # between the examinations of a mailbox whose workers are busy
 _EXAMINE_S: Final = 0.001  # the pauses are at least so long for each group or observed mailbox, which limits the work
 _EXAMINE_WORK: Final = 10  # an examination takes as long as a timer for this many messages
+_LOADED_TOGETHER: Final = 100  # when the partition opens
 _GROUPS_NAMED: Final = 20  # in one call
 _JITTER: Final = 0.1  # a pause is up to this share longer, so that the calls of many mailboxes spread
 
@@ -104,12 +110,31 @@ class Webhooks(PartitionPart):
         self._clock = self._mailboxes.clock
         self._watches: dict[int, _Watch] = {}  # by mailbox id
         self._is_closed = False
+        self._loaded: set[int] | None = set()  # the mailboxes whose rows were read; None: all
+        self._load_from(slot_range(self._mailboxes.durable.slot)[0])
+
+    def _load_from(self, start: bytes) -> int:
+        """Read the next rows, and the others in later turns."""
         durable = self._mailboxes.durable
         try:
-            for key in durable.store.keys(Table.WEBHOOK, *slot_range(durable.slot), 1 << 30):
-                self._load(durable, unpack_u64(key))
+            keys = durable.store.keys(Table.WEBHOOK, start, slot_range(durable.slot)[1], _LOADED_TOGETHER)
+            for key in keys:
+                self._watch_of(unpack_u64(key))
         except StorageError as failure:
             self._report(failure)
+            keys = []
+        if len(keys) == _LOADED_TOGETHER:
+            self._mailboxes.timers.at(self._clock.monotonic_s(), self._load_from, keys[-1] + b"\0")
+        else:
+            self._loaded = None
+        return len(keys)
+
+    def _watch_of(self, mailbox_id: int) -> _Watch | None:
+        """A request can need a webhook that `_load_from` has not reached."""
+        if self._loaded is not None and mailbox_id not in self._loaded:
+            self._loaded.add(mailbox_id)
+            self._load(self._mailboxes.durable, mailbox_id)
+        return self._watches.get(mailbox_id)
 
     def _load(self, backend: StorageBackend, mailbox_id: int) -> None:
         """Use the webhook that the store has, or none."""
@@ -144,16 +169,18 @@ class Webhooks(PartitionPart):
             self._mailboxes.before_commit = None
 
     def close(self) -> None:
-        """Make no more calls."""
+        """Make no more calls. The timers end with the partition."""
         self._is_closed = True
-        for mailbox_id in list(self._watches):
-            self._forget(mailbox_id)
+        for account, count in Counter([watch.webhook.account for watch in self._watches.values()]).items():
+            self.calls.webhooks.add(account, -count)
+        self.calls.observed.difference_update(self._watches.values())
+        self._watches.clear()
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
     def describe(self, mailbox: Mailbox) -> dict[str, Any]:
         """The webhook for clients that manage the mailbox, with its secret. Raises WEBHOOK_NOT_FOUND."""
-        watch = self._watches.get(mailbox.id)
+        watch = self._watch_of(mailbox.id)
         if watch is None:
             raise error("WEBHOOK_NOT_FOUND")
         webhook = watch.webhook
@@ -163,12 +190,12 @@ class Webhooks(PartitionPart):
             "calls": webhook.calls,
             "failures": webhook.failures,
             "last_ms": shown_ms(self._clock, webhook.last_ms),
-            "problem": webhook.problem,
+            "problem": self._mailboxes.stops.reason(CALLS, mailbox.address, "") or webhook.problem,
         }
 
     def set(self, mailbox: Mailbox, webhook: Webhook) -> None:
         """Stage a webhook. Without a key, it gets the present one or a new one. Raises STORAGE_FULL or LIMIT_EXCEEDED."""
-        watch = self._watches.get(mailbox.id)
+        watch = self._watch_of(mailbox.id)
         backend = mailbox.backend
         if not (backend.is_writable and backend.has_room(mailbox.definition.account, len(webhook.url))):
             raise error("STORAGE_FULL")
@@ -186,15 +213,17 @@ class Webhooks(PartitionPart):
                 watch.earliest_s = min(watch.earliest_s, self._clock.monotonic_s() + WEBHOOK_GAP_S)
             self._forget(mailbox.id)
             watch.webhook, watch.timer = webhook, None
+        self._mailboxes.stops.forget(CALLS, mailbox.address, "")
         self._add(watch)
         self._stage(watch)
         backend.commit.then(self._on_changed, mailbox)
 
     def remove(self, mailbox: Mailbox, done: Done) -> None:
         """Remove the webhook, and call `done` when that is durable. Raises WEBHOOK_NOT_FOUND."""
-        if mailbox.id not in self._watches:
+        if self._watch_of(mailbox.id) is None:
             raise error("WEBHOOK_NOT_FOUND")
         self._forget(mailbox.id)
+        self._mailboxes.stops.forget(CALLS, mailbox.address, "")
         mailbox.backend.commit.batch.delete(Table.WEBHOOK, pack_u64(mailbox.id))
         mailbox.backend.commit.then(self._on_changed, mailbox)
         mailbox.backend.commit.then(done)
@@ -264,11 +293,16 @@ class Webhooks(PartitionPart):
             mailbox = self._mailboxes.by_mailbox_id(watch.backend, watch.mailbox_id)
             if mailbox is None:  # it was removed before the partition opened
                 self._forget(watch.mailbox_id)
-            elif mailbox.expires_ms > self._clock.wall_ms():
+            elif mailbox.expires_ms > self._clock.wall_ms() and self._is_permitted(watch, mailbox):
                 return mailbox, find_work(mailbox, self._groups, self._fair)
         except StorageError as failure:
             self._report(failure)
         return None
+
+    def _is_permitted(self, watch: _Watch, mailbox: Mailbox) -> bool:
+        """A call contains no message. It tells what MAILBOX.INFO does, and needs the same right."""
+        needs, resume = [Need("manage", mailbox.address, watch.webhook.is_by_owner)], partial(self._examine_in, watch, SETTLE_S)
+        return self._mailboxes.stops.permits(CALLS, mailbox.address, "", watch.webhook.author, needs, resume)
 
     # --- Calling --------------------------------------------------------------------------------------------------
 
@@ -285,9 +319,6 @@ class Webhooks(PartitionPart):
         if watch.is_new(work):
             watch.pause_s, watch.event = 0.0, None
         watch.called_for = work.waiting
-        if not self._mailboxes.access.may_manage_later(webhook.author, mailbox.address, is_owner=webhook.is_by_owner):
-            self._end_call(watch, "the user that has set the webhook may not manage the mailbox any more")
-            return None
         call_id, body = watch.event = watch.event or ("msg_" + secrets.token_hex(16), self._body(mailbox, work))
         headers = signed_headers(webhook.key, call_id, self._clock.real_ms() // 1000, body)
         return Call(webhook.url, headers, body, partial(self._on_called, watch, webhook))
@@ -310,7 +341,7 @@ class Webhooks(PartitionPart):
         advice = "; there are no more calls until the webhook is set again" if webhook.is_gone else ""
         self._end_call(watch, outcome.problem + advice, outcome.retry_after_s)
 
-    def _end_call(self, watch: _Watch, problem: str, retry_after_s: float = 0.0) -> None:
+    def _end_call(self, watch: _Watch, problem: str, retry_after_s: float) -> None:
         """Record the outcome, and begin the pause."""
         webhook, counters, now_s = watch.webhook, self._mailboxes.counters, self._clock.monotonic_s()
         if problem and not webhook.problem:

@@ -54,6 +54,7 @@ class StoredDelivery(msgspec.Struct, array_like=True):
     replaced: bytes | None = None  # the message is gone, and had this digest of a fair key; see replaced.py
     lease: StoredLease | None = None
     index: int = 0  # in that lease, for a cumulative ACK
+    dead: str = ""  # the reason why it is a dead letter, which waits for its move
 
 
 class Lease(msgspec.Struct, eq=False, weakref=True):

@@ -52,6 +52,8 @@ class KeyPlaces:
         delivered.sort(key=_position)
         for delivery in sorted(delivered, key=_is_at_worker, reverse=True):
             row = stored.get(delivery.msg_id)
+            if row is not None and row.dead:
+                continue
             digest = (row and row.replaced) or digest_of(mailbox, delivery.tier, delivery.msg_id)
             if digest and (_is_at_worker(delivery) or not self.is_full(digest)):
                 self._hold(delivery.msg_id, digest)

@@ -110,6 +110,7 @@ class Leases:
     """The leases of one partition."""
 
     on_overdue: Callable[[Mailbox, Group, list[Delivery]], None]  # ends attempts at their time limit; the AckProcessor sets it
+    on_waiting_letter: Callable[[Mailbox, Group, Delivery], None]  # gets those that are loaded; `DeadLetters` sets it
     on_missed: Callable[[Mailbox, Lease], None]  # the worker has not reported in time; the Fetcher sets it
 
     def __init__(self, groups: GroupStore, wake: Callable[[Mailbox], None], events: LeaseEvents) -> None:
@@ -464,12 +465,18 @@ class Leases:
         stored = group.stored.get(delivery.msg_id)
         if stored is None:
             stored = group.stored[delivery.msg_id] = StoredDelivery(delivery.tier, delivery.count)
-        stored.count, stored.fence, stored.due_ms, stored.lease = delivery.count, fence, due_ms, None
+        stored.count, stored.fence, stored.due_ms, stored.lease, stored.dead = delivery.count, fence, due_ms, None, ""
         stored.request = delivery.lease.request if fence and delivery.lease is not None else b""
         if reason:
             stored.attempts = [*stored.attempts[1 - ATTEMPTS_KEPT :], (self.mailboxes.clock.wall_ms(), reason)]
         _put(mailbox, group, delivery.msg_id, stored)
         return stored
+
+    def store_dead(self, mailbox: Mailbox, group: Group, delivery: Delivery, reason: str) -> None:
+        """`store` for a dead letter that waits for its move."""
+        stored = self.store(mailbox, group, delivery)
+        stored.dead = reason
+        _put(mailbox, group, delivery.msg_id, stored)
 
     def store_leased(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
         """`store` for a message that a worker has, so that its lease can continue after a restart."""
@@ -506,6 +513,9 @@ class Leases:
             delivery.count = stored.count
             if stored.fence or (stored.lease and stored.lease.until_ms > now_ms):
                 leased.setdefault(stored.lease or stored.fence, []).append(delivery)
+            elif stored.dead:
+                group.delay([delivery])
+                self.on_waiting_letter(mailbox, group, delivery)
             elif stored.due_ms > now_ms:
                 self.delay(mailbox, group, [delivery], (stored.due_ms - now_ms) / 1000)
             else:

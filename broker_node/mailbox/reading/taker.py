@@ -25,6 +25,7 @@ from mq9.protocol.message import Fetched, StoredMessage
 
 MAX_DELIVER: Final = "max_deliver"  # the reason in a dead letter
 _CHUNK: Final = 128  # deliveries of a group that are examined together
+_DEAD_LETTER_ROWS: Final = 20  # a scan reads this many rows in the time of one move
 _STAGED_RETRY_S: Final = 0.05  # longer than most commits
 
 
@@ -141,7 +142,7 @@ class Taker:
         elif not has_tags(message, batch.params.tags):
             batch.rows_skipped += 1 + len(message.payload) // SCAN_ROW_BYTES
         elif max_deliver and delivery.count >= max_deliver:
-            batch.rows_skipped += 1
+            batch.rows_skipped += _DEAD_LETTER_ROWS
             self.events.on_dead_letter(mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER)
         else:
             self.counters.redeliveries += delivery.count > 0

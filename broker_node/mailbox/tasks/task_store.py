@@ -23,6 +23,7 @@ import msgspec
 from broker_node.mailbox.mailboxes import Done, Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.tasks.task_options import TaskOptions
+from broker_node.mailbox.tasks.task_rights import forget_stops
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
     ExpiryKind,
@@ -169,6 +170,7 @@ class TaskStore:
         self._counters = mailboxes.counters
         self._outputs = mailboxes.outputs
         self._objects = mailboxes.large_objects
+        self._stops = mailboxes.stops
         self._on_event = on_event
         self._recent: dict[tuple[int, bytes], Task] = {}  # by mailbox id and task; the store has the same heads
         self._recent_max = _RECENT_MAX if mailboxes.durable.slot is None else _RECENT_IN_SLOT_MAX
@@ -360,6 +362,8 @@ class TaskStore:
             target = pack_u64(mailbox.id) + task.id
             batch.delete(Table.EXPIRY, expiry_key(mailbox.backend.expiry_slot, task.head.due_ms, ExpiryKind.TASK, target))
         self._outputs.drop(mailbox, task.id)
+        if task.head.opening.author is not None:
+            forget_stops(self._stops, mailbox, task.head.opening.author)
         if task.head.delay_id:
             batch.delete(Table.DELAY_ID, delay_id_key(mailbox.id, task.head.delay_id))
         self.resize(mailbox, -task.head.size)

@@ -32,6 +32,7 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
 from broker_node.mailbox.tasks.task_options import TaskOptions, options_in
+from broker_node.mailbox.tasks.task_rights import COPIES, MOVES, may_pass_on
 from broker_node.mailbox.tasks.task_store import ENDED, Task, TaskEvent, TaskHead, TaskState, TaskStore, result_key
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.mailbox.writing.admission import NEXT_AGENT, TASK_SESSION, Offer, admit
@@ -74,6 +75,7 @@ class Tasks:
         self._fetcher = writer.fetcher
         self._clock = writer.mailboxes.clock
         self._objects = writer.mailboxes.large_objects
+        self._stops = writer.mailboxes.stops
         self._transfers = transfers
         self.delays = transfers.delay_queue
         self.delays.on_task_due = self._on_promoted
@@ -99,8 +101,12 @@ class Tasks:
             self._writer.retention.on_released(mailbox)
         if task.head.delayed_ms and event.state in ENDED:
             self._remove_delayed(mailbox, task)
-        if task.head.opening.session:
+        if task.head.opening.session and self.may_copy(mailbox, task):
             self._copy_event(mailbox, task, event, result)
+
+    def may_copy(self, mailbox: Mailbox, task: Task) -> bool:
+        """Whether the session of the task gets its events and messages now."""
+        return may_pass_on(self._stops, COPIES, mailbox, task.head.opening, task.head.opening.session)
 
     def _withdraw(self, mailbox: Mailbox, group: Group, task: Task) -> None:
         """Acknowledge the messages of a task that has ended. A later one that is READY stays: a FETCH may be examining it."""
@@ -477,7 +483,10 @@ class Tasks:
         """Give the task to the next agent, if its mailbox can take messages."""
         address = task.head.opening.alternatives[0]
         done = partial(self._on_next_checked, mailbox, task.id, task.head.generation)
-        self._transfers.check(mailbox, (address,), done)
+        if may_pass_on(self._stops, MOVES, mailbox, task.head.opening, address):
+            self._transfers.check(mailbox, (address,), done)
+        else:
+            done(error("FORBIDDEN", reason="the caller lacks a grant"))
 
     def _on_next_checked(self, mailbox: Mailbox, task_id: bytes, generation: int, failure: Mq9Error | None) -> None:
         task = None if self._transfers.is_closed or mailbox.is_removed else self.store.find(mailbox, task_id)
@@ -485,7 +494,9 @@ class Tasks:
             return  # it has changed, or `on_due` tries again
         head = task.head
         address, *others = head.opening.alternatives
-        opening = msgspec.structs.replace(head.opening, alternatives=tuple(others), generation=head.generation + 1)
+        opening = msgspec.structs.replace(
+            head.opening, alternatives=tuple(others), generation=head.generation + 1, is_by_grant=True
+        )
         offers = self._messages_for(address, mailbox, task, opening) if failure is None else []
         try:  # The conditions that count messages have counted these when the task was opened.
             transfers = [admit(self._writer.mailboxes, each).transfer() for each in offers]

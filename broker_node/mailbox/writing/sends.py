@@ -23,6 +23,7 @@ from broker_node.mailbox.context.session_turns import SessionTurns, Turn, TurnKe
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.tasks.task_options import inherit
+from broker_node.mailbox.tasks.task_rights import is_by_grant
 from broker_node.mailbox.tasks.task_store import TaskState
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.admission import (
@@ -51,12 +52,14 @@ from mq9.protocol.headers import (
     header_dict,
     task_in,
     with_context,
+    with_lines,
     with_task,
     without_lines,
 )
 from mq9.protocol.priority import NORMAL
 
 _DELAY_LINES: Final = re.compile(rb"(?i)\r\nmq9-delay[ \t]*:[^\r\n]*")
+_RUN_LINES: Final = re.compile(rb"(?<=\r\n)mq9-(?:schedule|due): [^\r\n]*\r\n")
 # What `Sends.open_task` can handle.
 is_simple_task: Final = has_only(
     "task", "start_within_ms", "tier", "tags", "idempotency_id", "needs_cleaning", "capability", "storage", "attempts"
@@ -261,14 +264,15 @@ class Sends:
         if session:
             copy = admit(self._mailboxes, copy_for_session(SESSION_COPY, mailbox, message, session, lines)).transfer()
             self._transfers.stage(mailbox, self._transfers.hold(mailbox, copy))
-        if task is not None and task.head.opening.session not in (b"", session):
+        if task is not None and task.head.opening.session not in (b"", session) and self._tasks.may_copy(mailbox, task):
             opening = task.head.opening
             offer = copy_for_session(TASK_SESSION, mailbox, message, opening.session, lines)
             self._transfers.stage_later(replace(offer, author=opening.author))
         if task is not None:
             fields.update(task=task_id.decode(), generation=self._tasks.add_message(mailbox, task, options.tier, msg_id))
         elif is_new:
-            opening = TaskOpening(task_id, session, options.alternatives, options.start_within_ms, author=message.author)
+            has_grant = is_by_grant(self._mailboxes.access, message.author, mailbox)
+            opening = TaskOpening(task_id, session, options.alternatives, options.start_within_ms, 0, message.author, has_grant)
             if options.task_group:
                 generation = self._tasks.open_member(mailbox, opening, options, msg_id, send.refusal)
             else:
@@ -326,19 +330,22 @@ class Sends:
 
     # --- ACK and TASK.UPDATE --------------------------------------------------------------------------------------
 
-    def keep_context(self, mailbox: Mailbox, msg_id: int, sends: tuple[Transfer, ...]) -> tuple[Transfer, ...]:
-        """A client acknowledges a message. If it returns this dead letter unchanged to its origin, it keeps its context."""
+    def keep_headers(self, mailbox: Mailbox, msg_id: int, sends: tuple[Transfer, ...]) -> tuple[Transfer, ...]:
+        """If an ACK returns this dead letter unchanged to its origin, it keeps its context, mq9-schedule and mq9-due."""
         now_ms = self._mailboxes.clock.wall_ms()
         tiers = range(TIERS if 0 < msg_id <= mailbox.visible_id else 0)
         letter = next(filter(None, (self._writer.fetcher.reader.read(mailbox, tier, msg_id, now_ms) for tier in tiers)), None)
-        context = context_in(letter.header) if letter is not None else b""
-        if letter is None or not context:
+        if letter is None:
             return sends
         origin = header_dict(letter.header).get("mq9-dead-letter-from", "").encode()
+        context, lines = context_in(letter.header), b"".join(_RUN_LINES.findall(letter.header))
+        if not (context or lines):
+            return sends
         same = origin, letter.payload, stored_options(letter.header).session
         for index, each in enumerate(sends):
             if (each.address, each.payload, stored_options(each.header).session) == same:
-                returned = replace(each, header=with_context(each.header, context))
+                header = with_context(each.header, context) if context else with_lines(each.header, lines)  # a run has no context
+                returned = replace(each, header=header)
                 return (*sends[:index], returned, *sends[index + 1 :])
         return sends
 

@@ -61,7 +61,8 @@ log = logging.getLogger("mq9.transfers")
 CHECK: Final = b"$mq9.IN.TRANSFER.CHECK"
 STORE: Final = b"$mq9.IN.TRANSFER.STORE"
 
-_RETRY_S: Final = 1.0
+_RETRY_S: Final = 1.0  # each further pause is longer by this time
+_RETRY_S_MAX: Final = 5.0
 _TIME_SHIFT: Final = 20  # a slot cannot send 2**20 messages in a millisecond
 
 # Called with an error or the payload of the reply.
@@ -119,7 +120,7 @@ class _Queue:
     accounts: dict[int, str] = field(default_factory=dict)  # the payer of each number; none for those of an earlier leader
     delivered: int = 0  # the other slot has stored the messages up to this number
     is_active: bool = False  # a request is on its way, or a timer will send one
-    is_failing: bool = False  # the last request failed: the next one contains only one message
+    failures: int = 0  # of the last requests; then the next one contains only one message
     watches: list[tuple[int, Done]] = field(default_factory=list)  # each waits until the message with this number is delivered
 
     def notify(self, failure: Mq9Error | None, number: int) -> None:
@@ -471,7 +472,7 @@ class Transfers:
         start, stop = (
             transfer_key(backend.slot, Direction.OUT, queue.slot, number + 1) for number in (queue.delivered, queue.committed)
         )
-        limit = 1 if queue.is_failing else TRANSFER_MESSAGES_MAX
+        limit = 1 if queue.failures else TRANSFER_MESSAGES_MAX
         rows = backend.store.scan(Table.TRANSFER, start, stop, limit, TRANSFER_BYTES_MAX)
         if self.is_closed or not rows:
             queue.is_active = False
@@ -495,7 +496,7 @@ class Transfers:
         if failure is not None:
             self._retry_later(queue, failure)
             return
-        queue.is_failing = False
+        queue.failures = 0
         queue.delivered = unpack_transfer_key(keys[-1])[3]
         for row_key in keys:
             queue.end(unpack_transfer_key(row_key)[3])
@@ -505,10 +506,11 @@ class Transfers:
         self._send(queue)
 
     def _retry_later(self, queue: _Queue, failure: Mq9Error) -> None:
-        if not queue.is_failing:
-            queue.is_failing = True
+        queue.failures += 1
+        if queue.failures == 1:
             log.warning("messages from slot %s to slot %d wait, will retry: %s", self._slot, queue.slot, failure.code)
-        self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s() + _RETRY_S, self._send, queue)
+        pause_s = min(queue.failures * _RETRY_S, _RETRY_S_MAX)
+        self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s() + pause_s, self._send, queue)
         queue.notify(error("UNAVAILABLE", reason="earlier messages have not reached the session yet, retry"), queue.last)
 
     def _is_intact_elsewhere(self, failure: StorageError) -> bool:

@@ -162,8 +162,7 @@ class Schedules(Workload):
         self._end_s = time.time()
         if self.context.is_sabotaged:
             for address in self._schedules:
-                first = (await self.read(address))[0]
-                await self.clients.us[0].send(address, "tick", headers={"mq9-due": first.headers["mq9-due"]})
+                await self.clients.us[0].delete(address, (await self.read(address))[1].msg_id)
 
     async def check(self, verdict: Verdict) -> None:
         for address in self._schedules:

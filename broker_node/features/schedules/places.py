@@ -1,0 +1,44 @@
+"""The share of each user in the schedules of a broker: in their number, and in the time for their runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from broker_node.base.timers import Timer, TimerHeap
+from mq9.limits import SCHEDULES_MAX
+from mq9.shares import Shares
+
+_TIMERS_PER_USER_MAX: Final = 100  # their runs take about 10 ms
+
+
+class SchedulePlaces:
+    """What the partitions of a broker share."""
+
+    def __init__(self) -> None:
+        self.schedules = Shares(SCHEDULES_MAX)
+        self.timers = Shares(SCHEDULES_MAX)
+
+
+class OwnTimers:
+    """Some schedules of each user have a timer, so that they need not wait in a queue behind thousands of another user."""
+
+    def __init__(self, places: Shares, heap: TimerHeap) -> None:
+        self._places, self._heap = places, heap
+        self._timers: dict[tuple[int, bytes], tuple[str, Timer]] = {}  # by mailbox id and name, with the account
+
+    def start(self, mailbox_id: int, name: bytes, account: str, deadline_s: float, run: Callable[[], int]) -> None:
+        """Give a timer to a schedule that has none, if its user has one left."""
+        if self._places.of(account) < _TIMERS_PER_USER_MAX:
+            self._places.add(account)
+            self._timers[mailbox_id, name] = account, self._heap.at(deadline_s, run)
+
+    def cancel(self, mailbox_id: int, name: bytes) -> None:
+        """The schedule has run, has changed or was removed."""
+        if (found := self._timers.pop((mailbox_id, name), None)) is not None:
+            self._places.add(found[0], -1)
+            found[1].cancel()
+
+    def close(self) -> None:
+        for schedule in list(self._timers):
+            self.cancel(*schedule)

@@ -1,0 +1,35 @@
+"""What the caller of a task needs when the broker later copies the task to its session, or gives it to another agent."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker_node.access.control import AccessControl, Need
+from broker_node.access.stops import Activity, Stops
+from broker_node.mailbox.model import Mailbox, TaskOpening
+from mq9.access.principal import Author
+
+COPIES: Final = Activity("session of a task")
+MOVES: Final = Activity("next agent of a task")
+
+
+def is_by_grant(access: AccessControl, author: Author | None, mailbox: Mailbox) -> bool:
+    """For the `TaskOpening` of a SEND. A client that has passed the gate without a grant has used the owner token."""
+    return author is not None and not (mailbox.definition.owner_hash and access.refusal(author, [Need("send", mailbox.address)]))
+
+
+def may_pass_on(stops: Stops, activity: Activity, mailbox: Mailbox, opening: TaskOpening, to: bytes) -> bool:
+    """Whether the caller may still read the task, as with TASK.GET, and send to the other mailbox.
+
+    All tasks of one user in a mailbox have one stop, because the id of a task is a secret.
+    """
+    if opening.author is None:
+        return True
+    needs = Need("send", mailbox.address, is_owner=not opening.is_by_grant), Need("send", to)
+    return stops.permits(activity, mailbox.address, opening.author.name, opening.author, needs)
+
+
+def forget_stops(stops: Stops, mailbox: Mailbox, author: Author) -> None:
+    """A task of this user is deleted. If it has more, their next event finds the stop again."""
+    for activity in (COPIES, MOVES):
+        stops.forget(activity, mailbox.address, author.name)
