@@ -18,6 +18,7 @@ from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.storage.object_rows import Link, object_digest
 from mq9.errors import Mq9Error, error
 from mq9.features import OBJECTS, SNAPSHOT_OBJECTS
+from mq9.json_depth import shallow
 from mq9.limits import OBJECT_PARTS_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.policy.checks import is_sealed_message, is_sealed_value
 from mq9.protocol.headers import object_in
@@ -65,8 +66,8 @@ def parse_named(request: Request, value: bytes) -> Named:
 def _check_reference(request: Request, named: Named, link: Link, value: bytes) -> None:
     """Raise INVALID_REQUEST unless this JSON is a reference to the object."""
     try:
-        reference = _values.decode(value).reference
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as failure:
+        reference = _values.decode(shallow(value)).reference
+    except (msgspec.MsgspecError, UnicodeDecodeError) as failure:
         reason = f'with mq9-object, the content is {{"$object":{{id, mailbox, size, parts, sha256}}}}: {str(failure)[:200]}'
         raise error("INVALID_REQUEST", reason=reason) from None
     names = request.broker.access.names

@@ -23,6 +23,7 @@ from broker_node.commands.handlers import (
     mailbox_list,
     mailbox_ls,
     mailbox_msg,
+    mailbox_purge,
     mailbox_remove,
     mailbox_update,
     msg_ack,
@@ -65,6 +66,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"MAILBOX", b"UPDATE"): Command(mailbox_update.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"MAILBOX", b"LS"): Command(mailbox_ls.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS),
     (b"MAILBOX", b"REMOVE"): Command(mailbox_remove.handle, _S.ADDRESS, _P.MANAGE),
+    (b"MAILBOX", b"PURGE"): Command(mailbox_purge.handle, _S.ADDRESS, _P.MANAGE),
     (b"GROUP", b"REMOVE"): Command(group_remove.handle, _S.ADDRESS, _P.RECEIVE),
     (b"MSG", b"SEND"): Command(
         msg_send.handle, _S.ADDRESS, _P.SEND, repeat=_R.WITH_ID, durations="send_seconds", run=msg_send.SendRun

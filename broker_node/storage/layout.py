@@ -104,6 +104,7 @@ class TaskGroupRow(IntEnum):
     END = 2
     NAME = 3
     QUESTION = 4
+    UNUSED = 5  # see mailbox/writing/unused.py
 
 
 class Direction(IntEnum):

@@ -61,6 +61,7 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     hold: int = 0  # identifies the link at the head
     is_kept: bool = False  # a task that has not ended needs the object of this message
     is_orphan: bool = False  # only this task: the message was removed
+    account: str | None = None  # whose share an upload takes: see unused.py
 
     @property
     def counted_bytes(self) -> int:

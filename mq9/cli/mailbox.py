@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 app = click.Group(help="Create, change, list, describe and remove mailboxes.")
 
 _OPTIONAL: Final = ("session", "storage")  # options of a message that need a grant, or a mailbox on a disk
+_PURGED: Final = ("uploads", "empty_task_groups", "idle_task_groups", "delayed")
 _PERIODS_S: Final = {"s": 1, "sec": 1, "second": 1, "m": 60, "min": 60, "minute": 60, "h": 3600, "hour": 3600}
 
 
@@ -179,6 +180,28 @@ def _describe(mailbox: MailboxInfo, *, as_json: bool) -> None:
         output.line("")
         rows = [(group.name, group.lag, group.unacked, output.time_text(group.used_at)) for group in mailbox.groups]
         output.table(("GROUP", "LAG", "UNACKED", "LAST USED"), rows)
+    if mailbox.unused:
+        output.line("")
+        unused = [(each.user or "-", each.uploads, each.task_groups, output.size_text(each.bytes)) for each in mailbox.unused]
+        output.table(("USER", "UNUSED UPLOADS", "EMPTY TASK GROUPS", "SIZE"), unused)
+    if mailbox.stopped:
+        output.line("")
+        stopped = [(each.kind, each.name or "-", output.Problem(each.reason)) for each in mailbox.stopped]
+        output.table(("STOPPED", "NAME", "REASON"), stopped)
+
+
+@command(app, "purge")
+async def purge(
+    session: MailboxSession,
+    address: Annotated[str, argument("Address of the mailbox.")],
+    what: Annotated[tuple[str, ...], option(type=click.Choice(_PURGED), help="Remove this instead; can be repeated.")] = (),
+    of: Annotated[str | None, option(metavar="USER", help="Only those of this user, as `mq9 mailbox info` names it.")] = None,
+) -> None:
+    """Remove unused uploads and empty task groups, and print their numbers. Readable messages stay."""
+    async with session.open(address) as client:
+        removed = await client.mailbox_purge(address, *what, user=of)
+    text = ", ".join(f"{count} {kind.replace('_', ' ')}" for kind, count in removed.items())
+    output.result({"removed": removed}, f"removed {text}", as_json=session.json)
 
 
 @command(app, "rm")

@@ -5,12 +5,19 @@ With a grant, operators find the address of a mailbox from the id that the monit
 
 from __future__ import annotations
 
+from typing import Final
+
 from broker_node.base.scans import Scan
 from broker_node.commands.handlers.mailbox_remove import find
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.description import describe, describing_rows
+from broker_node.mailbox.writing.unused import read_unused
+from mq9.protocol.address import HIDDEN
 from mq9.protocol.replies import success
+
+_USERS_READ: Final = 1000
+_USERS_SHOWN: Final = 20
 
 
 def handle(request: Request) -> None:
@@ -30,10 +37,22 @@ def reply(request: Request, mailbox: Mailbox) -> None:
         is_owner = bool(request.owner_hash) or not mailbox.definition.public  # everybody knows the name of a public mailbox
         fields = describe(mailbox, partition.groups, partition.clock, for_owner=is_owner)
         fields |= partition.fields_of(mailbox)
-        if is_owner and (stopped := partition.mailboxes.stops.describe(mailbox.address)):
+        may_see_users = is_owner or request.owner_hash is None  # with a grant
+        if unused := _unused(mailbox, with_names=may_see_users):
+            fields["unused"] = unused
+        if may_see_users and (stopped := partition.mailboxes.stops.describe(mailbox.address)):
             fields["stopped"] = stopped
         address = request.address if mailbox.address == request.argument else mailbox.name
         request.respond(success(**{**fields, "mail_address": address}))
         yield describing_rows(mailbox)
 
     partition.run_scan(request, mailbox, scan())
+
+
+def _unused(mailbox: Mailbox, *, with_names: bool) -> list[dict[str, object]]:
+    """The users with the most bytes in unused uploads and empty task groups."""
+    users = sorted(read_unused(mailbox, _USERS_READ).items(), key=lambda each: -each[1].size)
+    return [
+        {"user": name if with_names else HIDDEN, "bytes": each.size, "uploads": each.uploads, "task_groups": each.task_groups}
+        for name, each in users[:_USERS_SHOWN]
+    ]

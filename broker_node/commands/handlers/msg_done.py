@@ -22,6 +22,7 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.tasks.task_store import TaskState
 from broker_node.mailbox.tasks.tasks import TaskUpdate
 from mq9.errors import Forbidden, Mq9Error, error
+from mq9.json_depth import shallow
 from mq9.limits import DELAY_S_MAX, JSON_BODY_BYTES_MAX
 from mq9.protocol.headers import header_dict
 from mq9.protocol.reason import short_reason
@@ -89,8 +90,8 @@ def _outcome(payload: bytes) -> tuple[Outcome, float | None, str]:
     if outcome is not Outcome.RETRY or not rest:
         return outcome, None, ""
     try:
-        delay_s = _nak_options.decode(rest).delay / 1e9
-    except (msgspec.MsgspecError, RecursionError):
+        delay_s = _nak_options.decode(shallow(rest)).delay / 1e9
+    except (msgspec.MsgspecError, UnicodeDecodeError):
         raise error("INVALID_REQUEST", reason='after -NAK, only {"delay": nanoseconds} is possible') from None
     if not 0 <= delay_s <= DELAY_S_MAX:
         raise error("INVALID_REQUEST", reason=f"delay must be 0 to {DELAY_S_MAX} seconds")
@@ -128,8 +129,8 @@ def _result(request: Request) -> bytes:
     kind = "json" if "mq9-object" in headers else headers.get("mq9-type", "")  # then mq9-type describes the object
     if kind == "json" or (kind != "text" and payload[:1] in (b"{", b"[")):
         try:
-            return msgspec.json.encode(msgspec.json.decode(payload))
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            return msgspec.json.encode(msgspec.json.decode(shallow(payload)))
+        except (msgspec.MsgspecError, UnicodeDecodeError):
             pass  # it is a text
     try:
         return msgspec.json.encode(payload.decode())

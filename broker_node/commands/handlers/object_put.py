@@ -30,9 +30,10 @@ def handle(request: Request) -> None:
     with backend.commit.atomic():
         if stored is None:
             _check_room(request, mailbox, head)
+            account = partition.retention.check_share(mailbox, request.account.name, len(data))
             if head is not None and objects.head(backend, digest) is None:  # to make room, the broker deletes expired data
                 raise error("OBJECT_NOT_FOUND", reason="its earlier parts have expired")
-            objects.put(mailbox, digest, part, data)
+            objects.put(mailbox, digest, part, data, account)
         backend.commit.then(request.finish)
 
 

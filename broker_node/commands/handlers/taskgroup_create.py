@@ -30,5 +30,5 @@ def handle(request: Request) -> None:
         raise error("INVALID_REQUEST", reason=f"a task group has 1 to {TASK_GROUP_TASKS_MAX} tasks (count)")
     mailbox = request.mailbox()
     request.partition.check_level(TASK_GROUPS, "task groups")
-    group, is_duplicate = request.partition.tasks.groups.create(mailbox, request.request_id(), count)
+    group, is_duplicate = request.partition.tasks.groups.create(mailbox, request.request_id(), count, request.account.name)
     mailbox.backend.commit.then(request.finish, success(group=group.decode(), duplicate=is_duplicate))

@@ -10,8 +10,8 @@
 Each mailbox has a queue, with at most one parcel on its way. The next parcel waits for the commit, because the peer remembers
 only the refusals of one parcel.
 
-A message leaves only while its sender has the grant. Otherwise its queue stops. A queue cannot skip a number, so if it has messages
-of other users, this one is refused instead.
+A message leaves only while its sender has the grant. Otherwise its queue stops. A queue cannot skip a number, so if it has
+messages of other users, this one is refused instead.
 
 After `mq9 restore --merge`, a mailbox can have a queue from each slot of the former cluster. They keep their numbers, so that the
 peer recognizes what it has. The queue for new messages waits until these *former* queues have ended.
@@ -57,7 +57,7 @@ _FEW: Final = 16  # messages in a parcel after the peer has taken none
 _FORMER_S: Final = 0.2  # between two looks whether the former queues of a mailbox have ended
 _ROWS: Final = 1000  # in one read of many
 _EXPIRED: Final = "TIMEOUT: the peer has not confirmed the message within --peer-keep-s"
-_REFUSED_TOGETHER: Final = 100  # in one turn
+_REFUSED_TOGETHER: Final = 100  # in one commit
 _ADDRESS: Final = re.compile(r"\$peers\.\S+")  # the status of a peer names no mailbox
 _has_tags: Final = re.compile(rb"(?i)\r\nmq9-tags[ \t]*:").search
 _queues: Final = msgspec.msgpack.Decoder(QueueRow)
@@ -354,7 +354,7 @@ class _Queue:
         reasons = {each: refusal.reason for each in authors if (refusal := mailboxes.access.refusal(each, self._needs))}
         if not reasons:
             return rows
-        refused = [each for each in rows if messages[each.number].author in reasons][:_REFUSED_TOGETHER]
+        refused = [each for each in rows if messages[each.number].author in reasons]
         first = messages[refused[0].number]
         if len(self._row.sizes) > 1:
             texts = {number: f"FORBIDDEN: {reasons[messages[number].author]}{self._doubt(number)}" for number, _, _ in refused}
@@ -424,7 +424,12 @@ class _Queue:
         """Delete rows. Those with a reason move to the mailbox for refused messages, in the same commit."""
         self._is_busy = True
         source, refused = stand_in(self._backend, self._row.address), (b"refused." + self._peer.name.encode(),)
-        transfers = self._partition.transfers
+        transfers, then = self._partition.transfers, partial(self._retry, obstacle) if obstacle else partial(self.wake)
+        if len(reasons) > _REFUSED_TOGETHER:
+            rows, later = rows[:_REFUSED_TOGETHER], rows[_REFUSED_TOGETHER:]
+            of_later = {number: text for number, text in reasons.items() if number > rows[-1].number}
+            reasons = {number: text for number, text in reasons.items() if number not in of_later}
+            then = partial(self._remove, later, of_later, obstacle=obstacle, is_expired=is_expired)
 
         def stage(failure: Mq9Error | None) -> None:
             if self._is_closed:
@@ -440,7 +445,7 @@ class _Queue:
                     self._backend.commit.batch.delete(Table.PEER, self._prefix + pack_u64(number))
                     self._count(message.account if message else "", size if message else 0, -1)
                 stage_row(self._backend, self._key, self._row)
-                self._backend.commit.then(self._on_removed, rows, len(reasons), obstacle, is_expired)
+                self._backend.commit.then(self._on_removed, rows, len(reasons), then, is_expired)
 
         def on_created(failure: Mq9Error | None) -> None:
             if failure is None and not self._is_closed:
@@ -454,22 +459,21 @@ class _Queue:
         else:
             stage(None)
 
-    def _on_removed(self, failure: Mq9Error | None, rows: list[_Row], refused: int, obstacle: str, is_expired: bool) -> None:
+    def _on_removed(
+        self, failure: Mq9Error | None, rows: list[_Row], refused: int, then: Callable[[], None], is_expired: bool
+    ) -> None:
         if self._is_closed:
             return
         counts = self._peer.counts
         if failure is not None:
             for _, size, message in rows:
                 self._count(message.account if message else "", size if message else 0, 1)
-            obstacle = describe(failure)
+            then = partial(self._retry, describe(failure))
         elif is_expired:
             counts.refused, counts.expired = counts.refused + refused, counts.expired + len(rows) - refused
         else:
             counts.refused, counts.sent = counts.refused + refused, counts.sent + len(rows) - refused
-        if obstacle:
-            self._retry(obstacle)
-        else:
-            self.wake()
+        then()
 
 
 def _dead_letter(source: Mailbox, address: bytes, message: Waiting, reason: str) -> Offer:

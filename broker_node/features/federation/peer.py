@@ -20,7 +20,7 @@ from mq9.shares import Shares, TurnQueue
 
 log = logging.getLogger("mq9.peers")
 
-_PARCELS_PER_TURN: Final = 8  # of the event loop; each can have a thousand messages
+_PARCELS_PER_TURN: Final = 8  # of the event loop; a large one counts as several
 
 
 class Backlog(Protocol):
@@ -146,6 +146,7 @@ class Peer:
     def send_parcel(self, call: Call, done: Answered) -> None:
         size = len(call.body) + PEER_CALL_BYTES
         self._parcels_bytes += size
+        self._given += len(call.body) // PEER_CALL_BYTES
         self.call(call, partial(self._on_receipt, size, done))
 
     def _on_receipt(self, size: int, done: Answered, failure: Mq9Error | None, body: bytes) -> None:

@@ -8,6 +8,7 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 
 from mq9.errors import Mq9Error, error, from_reply
+from mq9.json_depth import REPLY_DEPTH_MAX, shallow
 from mq9.limits import PARCEL_MESSAGES_MAX, PRINCIPAL_CHARS_MAX
 
 T = TypeVar("T")
@@ -82,7 +83,7 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True):
 def read(decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], data: bytes) -> T:
     """Decode what a peer has sent. Raises INVALID_REQUEST."""
     try:
-        return decoder.decode(data)
+        return decoder.decode(shallow(bytes(data), REPLY_DEPTH_MAX) if isinstance(decoder, msgspec.json.Decoder) else data)
     except (ValueError, RecursionError) as failure:  # also the errors of msgspec, and invalid UTF-8
         raise error("INVALID_REQUEST", reason=f"the data of a peer cannot be read: {one_line(str(failure))}") from None
 

@@ -22,6 +22,7 @@ from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.task_store import ASKING, ENDED, Task, TaskEvent, TaskState, TaskStore, keep_ms
 from broker_node.mailbox.writing.staged_rows import Rows, is_staged, read_row, stage_rows
+from broker_node.mailbox.writing.unused import count_unused
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, TaskGroupRow, expiry_key, pack_u64, task_key
@@ -53,6 +54,7 @@ class GroupHead(msgspec.Struct, array_like=True):
     due_ms: int = 0  # the time in the EXPIRY row; 0: there is none
     questions: int = 0  # the number of the latest question
     listed: int = 0  # tasks from this index on can have a question without a row, from an earlier release
+    account: str | None = None  # that has created it; while it has no task, it counts in unused.py
 
     @property
     def has_ended(self) -> bool:
@@ -164,7 +166,7 @@ class TaskGroups:
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
-    def create(self, mailbox: Mailbox, request_id: bytes, count: int) -> tuple[bytes, bool]:
+    def create(self, mailbox: Mailbox, request_id: bytes, count: int, account: str) -> tuple[bytes, bool]:
         """Stage a new group, unless one has this idempotency id. Returns the group, and whether it has existed."""
         name = blake2b(request_id, digest_size=16).hexdigest().encode() if request_id else b""
         name_key = task_key(mailbox.id, name, TaskGroupRow.NAME)
@@ -176,11 +178,22 @@ class TaskGroups:
                 raise error("INVALID_REQUEST", reason=f"the task group with this mq9-msg-id has {known} tasks, and not {count}")
             return group, True
         self._writer.check_room(mailbox, _HEAD_BYTES)
-        group = new_secret()
-        self._tasks.resize(mailbox, _HEAD_BYTES)
-        head = GroupHead(count, name, listed=count if self._lists_questions else 0)
-        self._stage(mailbox, group, head, {(Table.TASK_GROUP, name_key): seal(name_key, group)} if name else {})
+        counted = self._writer.retention.check_share(mailbox, account, _HEAD_BYTES)
+        group, head = new_secret(), GroupHead(count, name, listed=count if self._lists_questions else 0, account=counted)
+        with mailbox.backend.commit.atomic():
+            self._tasks.resize(mailbox, _HEAD_BYTES)
+            _count_if_empty(mailbox, head, 1)
+            self._stage(mailbox, group, head, {(Table.TASK_GROUP, name_key): seal(name_key, group)} if name else {})
         return group, False
+
+    def remove_idle(self, mailbox: Mailbox, group: bytes, account: str | None, *, with_tasks: bool) -> bool:
+        """Let a group of this account expire now, in an atomic block, if it is empty; `with_tasks` also if these have ended."""
+        head = self.find(mailbox, group) if self.is_durable(mailbox, group) else None
+        if head is None or head.sent > (head.ends if with_tasks else 0) or account not in (None, head.account):
+            return False
+        self._put(mailbox, group, head, {}, 0)
+        self._delete_next(mailbox, group, head, self._clock.wall_ms())
+        return True
 
     def add(self, mailbox: Mailbox, group: bytes, index: int, member: Member) -> None:
         """Stage the place of a new task, in the atomic block of its first event."""
@@ -243,6 +256,7 @@ class TaskGroups:
         if head is None:
             return
         if previous is None:
+            _count_if_empty(mailbox, head, -1)
             head.sent += 1
         elif head.states[previous] > 1:
             head.states[previous] -= 1
@@ -303,6 +317,7 @@ class TaskGroups:
         """Delete some tasks of an expired group, and after the last one the group."""
         rows: Rows = {}
         if not head.is_expired:
+            _count_if_empty(mailbox, head, -1)
             head.is_expired, head.position = True, 0
             if head.name:
                 rows[Table.TASK_GROUP, task_key(mailbox.id, head.name, TaskGroupRow.NAME)] = None
@@ -322,7 +337,7 @@ class TaskGroups:
             self._tasks.resize(mailbox, -_HEAD_BYTES)
             stage_rows(mailbox, rows | {(Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD)): None})
         mailbox.backend.commit.then(self._on_news, mailbox, group)
-        return used + 1
+        return used + _ROWS_PER_TASK
 
     def _next_members(self, mailbox: Mailbox, group: bytes, index: int, limit: int) -> Iterator[tuple[int, Member | None]]:
         """The durable tasks from this index on, with their indexes. None: the row is damaged."""
@@ -369,6 +384,11 @@ class TaskGroups:
         key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
         rows[Table.TASK_GROUP, key] = seal(key, _encode(head))
         stage_rows(mailbox, rows)
+
+
+def _count_if_empty(mailbox: Mailbox, head: GroupHead, sign: int) -> None:
+    if not head.sent:
+        count_unused(mailbox, head.account, sign * _HEAD_BYTES, task_groups=sign)
 
 
 def _read_head(mailbox: Mailbox, group: bytes) -> GroupHead | None:

@@ -5,7 +5,7 @@ dead-letter mailbox, the message is moved there. One commit contains the copy, t
 and, if no other group may need the message, its removal from the old mailbox.
 The dead letter of a task is a copy of its first message.
 
-A letter that cannot move now *waits*: its group has not acknowledged it, so it stays, and no worker gets it. Its DELIVERY row says so.
+A letter that cannot move now *waits*: it stays unacknowledged, and no worker gets it. Its DELIVERY row says so.
 """
 
 from __future__ import annotations

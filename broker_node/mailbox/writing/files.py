@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker_node.mailbox.model import Mailbox, StorageBackend
+from broker_node.mailbox.writing.unused import count_unused
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, expiry_key, pack_u64
 from broker_node.storage.object_rows import (
@@ -44,6 +45,7 @@ from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import OBJECT_PARTS_MAX, OBJECT_UNUSED_S, POLICY_SEARCH_BYTES_MAX, RECLAIM_PER_TICK
 
+ROWS_PER_LINK: Final = 8  # that the end of a link changes
 _PARTS_PER_STEP: Final = 64  # that the reclaimer deletes with one commit: 32 MiB
 _SEARCHED_PARTS_MAX: Final = 256  # that are read for the content policy
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -84,8 +86,8 @@ class LargeObjects:
         """The bytes of a part, or None."""
         return _read(backend, part_key(head.mailbox, head.number, part))
 
-    def put(self, mailbox: Mailbox, digest: bytes, part: int, data: bytes) -> None:
-        """Stage a new part of an object that is not closed."""
+    def put(self, mailbox: Mailbox, digest: bytes, part: int, data: bytes, account: str | None) -> None:
+        """Stage a new part of an object that is not closed. The upload counts for the account of its latest part."""
         backend = mailbox.backend
         head = self.head(backend, digest)
         if head is None:
@@ -94,7 +96,7 @@ class LargeObjects:
         head.size += len(data)
         head.parts += 1
         head.end = max(head.end, part + 1)
-        self._set_link(mailbox, _upload_key(mailbox, digest), Link(head.address, digest, head.size, head.parts))
+        self._set_link(mailbox, _upload_key(mailbox, digest), Link(head.address, digest, head.size, head.parts, account=account))
         _write(backend, part_key(head.mailbox, head.number, part), data)
         _set_head(backend, digest, head, self._clock.wall_ms() + OBJECT_UNUSED_S * 1000)
 
@@ -129,6 +131,14 @@ class LargeObjects:
             reason = f"mq9-object names {parts} parts, and the mailbox has {head.parts}, with numbers up to {head.end - 1}"
             raise error("OBJECT_NOT_FOUND", reason=reason)
         return link
+
+    def remove_upload(self, mailbox: Mailbox, digest: bytes, account: str | None) -> bool:
+        """False: a message has it or is on its way, or it is not of this account."""
+        head, link = self._intact_head(mailbox.backend, digest), self.link(mailbox, _upload_key(mailbox, digest))
+        if link is None or (head is not None and head.is_closed) or account not in (None, link.account):
+            return False
+        self.release(mailbox, _upload_key(mailbox, digest))
+        return True
 
     def close(self, mailbox: Mailbox, link: Link) -> None:
         """A message for this upload is on its way: it gets no more parts, and more time."""
@@ -176,6 +186,10 @@ class LargeObjects:
         old = self.link(mailbox, key)
         mailbox.has_links = True
         mailbox.size_bytes += (link.counted_bytes if link else 0) - (old.counted_bytes if old else 0)
+        if key[8] == ObjectRow.UPLOAD:
+            for each, sign in ((old, -1), (link, 1)):
+                if each is not None:
+                    count_unused(mailbox, each.account, sign * each.counted_bytes, uploads=sign)
         if not mailbox.is_state_dirty:
             mailbox.backend.mark_dirty(mailbox)
         _write(mailbox.backend, key, None if link is None else _encode(link))
@@ -251,15 +265,15 @@ class LargeObjects:
         return len(keys) * RECLAIM_PER_TICK // _PARTS_PER_STEP
 
     def release_all(self, backend: StorageBackend, mailbox_id: int, limit: int) -> int:
-        """End up to `limit` links of a removed mailbox. Returns their number."""
-        keys = backend.store.keys(Table.OBJECT, *link_range(mailbox_id), limit)
+        """End the next links of a removed mailbox. `limit` and the result are numbers of rows."""
+        keys = backend.store.keys(Table.OBJECT, *link_range(mailbox_id), -(-limit // ROWS_PER_LINK))
         for key in keys:
             payload = self._read_intact(backend, key)
             with backend.commit.atomic():
                 _write(backend, key, None)
                 if payload is not None:
                     self.send_hold(backend, decode_link(payload), -1)
-        return len(keys)
+        return len(keys) * ROWS_PER_LINK
 
 
 def _upload_key(mailbox: Mailbox, digest: bytes) -> bytes:

@@ -20,6 +20,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.deleter import MessageDeleter
+from broker_node.mailbox.writing.files import ROWS_PER_LINK
 from broker_node.mailbox.writing.retention import Retention
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
@@ -241,8 +242,8 @@ class Reclaimer:
                 return self.tasks.groups.on_due(mailbox, key[8:])
             if kind == ExpiryKind.UPLOAD:
                 self.mailboxes.large_objects.on_upload_due(mailbox, key[8:])
-            else:
-                self.tasks.delays.on_expiry(mailbox, unpack_u64(key[8:]))
+                return ROWS_PER_LINK
+            self.tasks.delays.on_expiry(mailbox, unpack_u64(key[8:]))
         elif kind == ExpiryKind.PARTS:
             return self.mailboxes.large_objects.delete_parts(backend, key)
         return 0

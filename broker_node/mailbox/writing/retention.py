@@ -31,10 +31,13 @@ from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, StorageBackend
 from broker_node.mailbox.reading.group import Group, TierCursor
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.writing.deleter import MessageDeleter
+from broker_node.mailbox.writing.unused import read_unused, unused_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, mailbox_range, slot_range, tier_range, unpack_u64
 from broker_node.storage.records import MessageHead, unpack_head
 from mq9.errors import StorageError, error
+from mq9.features import COUNTED_USERS
+from mq9.limits import ACCOUNT_SHARE
 from mq9.protocol.headers import TASK_START, is_for_archive, task_in
 
 _SPARE: Final = 16  # the reclaimer keeps a sixteenth of a mailbox free
@@ -45,6 +48,7 @@ _REST: Final = 9  # searches that find nothing take a tenth of the time
 _FRUITLESS_MAX: Final = 2  # steps of one SEND that may find nothing; then the client must retry
 _ROUND_S: Final = 5.0  # between two searches of all mailboxes, while the disk or an account is full
 _MAILBOXES_PER_TURN: Final = 16  # that such a search examines together
+_PURGE: Final = "the owner removes them with MAILBOX.PURGE or `mq9 mailbox purge`"
 _MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as this many messages
 
 
@@ -69,7 +73,7 @@ class Retention:
 
     # --- For a SEND -----------------------------------------------------------------------------------------------
 
-    def make_room(self, mailbox: Mailbox, messages: int, size: int) -> None:
+    def make_room(self, mailbox: Mailbox, messages: int, size: int, advice: str = "") -> None:
         """Make room for so many more messages and bytes.
 
         Raises MAILBOX_FULL if acknowledged and expired messages do not have enough, or UNAVAILABLE if that is not known yet.
@@ -89,7 +93,20 @@ class Retention:
             mailbox.backend.crowded[mailbox] = None
             raise error("UNAVAILABLE", reason=f"mailbox {mailbox.name} is full, and old messages are being removed; retry")
         limit = f"{self._bytes_max} bytes" if mailbox.size_bytes + size > self._bytes_max else f"{self._messages_max} messages"
-        raise error("MAILBOX_FULL", name=mailbox.name, reason=f"{limit}. {self._advice(mailbox)}")
+        raise error(
+            "MAILBOX_FULL", name=mailbox.name, reason=f"{limit}. {advice or self._unused_note(mailbox) + self._advice(mailbox)}"
+        )
+
+    def check_share(self, mailbox: Mailbox, account: str, size: int) -> str | None:
+        """`make_room` for more unused bytes of a user, and for what its share leaves. Returns the account for `count_unused`."""
+        if self._mailboxes.owner.feature_level < COUNTED_USERS:
+            return None
+        own = unused_of(mailbox, account).size
+        needed = int((own + size) / ACCOUNT_SHARE) - own
+        if account and mailbox.size_bytes + needed > self._bytes_max:
+            advice = f"The unused uploads and empty task groups of {account} have their share ({own} bytes); {_PURGE}"
+            self.make_room(mailbox, 0, needed, advice if own else "")
+        return account
 
     def prepare(self, mailbox: Mailbox, messages: int) -> int:
         """A run of so many messages arrives in a mailbox without much room: remove about as many. Returns their number."""
@@ -126,6 +143,14 @@ class Retention:
             if fruitless > _FRUITLESS_MAX:
                 break
         return not self._may_sweep(mailbox)
+
+    @staticmethod
+    def _unused_note(mailbox: Mailbox) -> str:
+        """What fills the mailbox, although no reader sees it."""
+        kinds = ["unused uploads or empty task groups"] if read_unused(mailbox, 1) else []
+        if mailbox.delayed:
+            kinds.append("delayed messages")
+        return f"It has {', and '.join(kinds)}; {_PURGE}. " if kinds else ""
 
     def _advice(self, mailbox: Mailbox) -> str:
         """What the client or an operator can do."""

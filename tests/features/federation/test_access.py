@@ -12,6 +12,7 @@ from broker_node.features.federation.wire import STORE, Call, Letter, Parcel, Re
 from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error
 from mq9.testing.broker import header_block
+from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import SLOTS
 from tests.features.federation.conftest import MakeSite
 from tests.features.federation.test_messages import ack_with_sends
@@ -177,3 +178,37 @@ def test_audit_logs_of_both_clusters(make_site: MakeSite) -> None:
 
     assert ("planner", "MSG.SEND", "orders.in@eu", "ok") in events(us)
     assert {("us", "TRANSFER", "orders.in", "ok"), ("us", "PEER.STORE", "secret", "FORBIDDEN")} <= events(eu)
+
+
+def test_peer_needs_no_user_line(us: Site, eu: Site, wire: Wire) -> None:
+    eu.load(f"user anna key={'a' * 16}:{'0' * 64}", "us may send orders.>")
+    us.operator.send("orders.in@eu", b"x")
+    wire.run(1)
+    assert eu.payloads("orders.in") == ["x"]
+
+
+def test_sender_without_its_grant_stops_no_other_user(us: Site, eu: Site) -> None:
+    us.load("anyone may send $peers.eu.>")
+    us.user("eve").send("orders.in@eu", b"of eve")
+    us.load("bob may send $peers.eu.>")
+    wire = Wire(us, eu)
+    wire.run(3)
+    assert (us.status().waiting_messages, us.status().problem) == (1, "a mailbox waits: eve may not send to it")
+    us.user("bob").send("orders.in@eu", b"of bob")
+    wire.run(2)
+    assert (eu.payloads("orders.in"), us.payloads("refused.eu"), us.status().problem) == (["of bob"], ["of eve"], "")
+    assert "eve may not send" in us.messages("refused.eu")[0]["headers"]["mq9-dead-letter-error"]
+
+
+@pytest.mark.slow
+def test_refusals_of_a_parcel_take_turns(us: Site, eu: Site) -> None:
+    us.operator.send_run("orders.none@eu", [(b"", b"x")] * 1200)
+    wire = Wire(us, eu)
+    us.loop.advance(2)
+    wire.move(0)
+    eu.loop.run()
+    with WorkCounter(us.loop) as work:
+        wire.move(1)
+        us.loop.advance(2)
+    assert work.most <= TURN_CALLS_MAX
+    assert us.operator.command("MAILBOX.INFO.refused.eu")["messages"] == us.status().refused == 1200

@@ -10,6 +10,7 @@ import pytest
 
 from mq9.http_post import Outcome
 from mq9.limits import WEBHOOK_GAP_S, WEBHOOK_PAUSE_S
+from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.features.webhooks.site import FAILED, NETWORKS, RecordingSender, ack, fetch
 from tests.support.receiver import Receiver
@@ -96,8 +97,13 @@ class Run:
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
 def test_calls_follow_the_work(seed: int, receiver: Receiver) -> None:
     run = Run(seed, receiver.url)
-    for _ in range(500):
+    for _ in range(480):
         run.act()
         run.wait()
+    with WorkCounter(run.cluster.loop) as work:  # only at the end, because it is slow
+        for _ in range(20):
+            run.act()
+            run.wait()
+    assert work.most <= TURN_CALLS_MAX
     assert run.calls > 20
     run.cluster.close()

@@ -1,0 +1,61 @@
+"""Counts for each user what fills a mailbox without a message or a task: unused uploads, and empty task groups (decision 0053).
+
+Each user has a row in TASK_GROUP, under the empty id of a group. It changes in the commit of what it counts.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import TaskGroupRow, task_key, task_range
+from broker_node.storage.records import seal, unseal
+from mq9.errors import StorageError
+
+
+class Unused(msgspec.Struct, array_like=True, frozen=True):
+    """What one user has in one mailbox. Stored as a msgpack array: append fields with defaults."""
+
+    size: int = 0
+    uploads: int = 0
+    task_groups: int = 0
+
+
+_rows: Final = msgspec.msgpack.Decoder(Unused)
+
+
+def unused_of(mailbox: Mailbox, account: str) -> Unused:
+    """With the latest changes, also if they are not durable."""
+    key = _key(mailbox, account)
+    return _decode(key, read_row(mailbox, Table.TASK_GROUP, key))
+
+
+def count_unused(mailbox: Mailbox, account: str | None, size: int, *, uploads: int = 0, task_groups: int = 0) -> None:
+    """Stage a change, in an atomic block. None: an earlier release has stored these things, or could still change them."""
+    if account is None or mailbox.is_removed:
+        return
+    key, old = _key(mailbox, account), unused_of(mailbox, account)
+    new = Unused(old.size + size, old.uploads + uploads, old.task_groups + task_groups)
+    stage_rows(mailbox, {(Table.TASK_GROUP, key): seal(key, msgspec.msgpack.encode(new)) if new.size > 0 else None})
+
+
+def read_unused(mailbox: Mailbox, limit: int) -> dict[str, Unused]:
+    """The durable numbers of the first accounts."""
+    start = _key(mailbox, "")
+    rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, task_range(mailbox.id, b"")[1], limit)
+    return {key[len(start) :].decode(errors="replace"): _decode(key, row) for key, row in rows}
+
+
+def _key(mailbox: Mailbox, account: str) -> bytes:
+    return task_key(mailbox.id, b"", TaskGroupRow.UNUSED) + account.encode()
+
+
+def _decode(key: bytes, row: bytes | None) -> Unused:
+    try:
+        return Unused() if row is None else _rows.decode(unseal(key, row))
+    except StorageError:  # no reason to fail in the middle of a change: the user has more room than it should
+        return Unused()

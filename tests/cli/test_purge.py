@@ -1,0 +1,17 @@
+"""An owner sees and removes what fills a mailbox."""
+
+from __future__ import annotations
+
+import mq9
+from tests.cli.conftest import Cli
+
+
+def test_info_shows_what_purge_removes(cli: Cli, box: str) -> None:
+    with mq9.connect_sync(cli.url) as client:
+        client.command("TASKGROUP.CREATE", box, fields={"count": 1})
+        client.send(box, "later", delay_s=3600)
+        assert "EMPTY TASK GROUPS" in cli.ok("mailbox", "info", box).out
+        assert cli.ok("mailbox", "purge", box, "--of", "nobody").out == "removed 0 uploads, 0 empty task groups\n"
+        assert client.mailbox_purge(box) == {"uploads": 0, "empty_task_groups": 1}
+        assert cli.ok("mailbox", "purge", box, "--what", "delayed", "--json").json == {"removed": {"delayed": 1}}
+        assert client.mailbox_info(box).bytes == 0

@@ -1,0 +1,35 @@
+"""Messages that wait for a peer, for tests/access/test_later.py."""
+
+from __future__ import annotations
+
+from broker_node.features.federation.outbox import PARCELS
+from tests.features.federation.world import Site, Wire
+from tests.mailbox.scenes import good
+from tests.support.later import Running, Scene, Situation
+
+
+class _Here(Site):
+    def __init__(self, scene: Scene) -> None:
+        self.name, self.nodes = "us", list(scene.brokers)
+
+
+def _outbox(scene: Scene) -> Running:
+    """The other mailbox has room for one message at a time."""
+    for _ in range(8):
+        good(scene.client().send("box@eu", b"x"))
+    eu = Site("eu", "us", max_mailbox_messages=1)
+    scene.exits.callback(eu.close)
+    eu.create("box")
+    wire = Wire(_Here(scene), eu)
+    scene.exits.callback(wire.cut)
+
+    def acts() -> bool:
+        for message in eu.messages("box"):
+            good(eu.operator.command(f"MSG.DELETE.box.{message['msg_id']}"))
+        wire.run(4)
+        return bool(eu.messages("box"))
+
+    return Running(acts, lambda: scene.host.client().command("PEER.STATUS"))
+
+
+SITUATIONS = [Situation(PARCELS, _outbox, ("send $peers.eu.box",), settings={"cluster_name": "us", "peers": "eu"})]

@@ -1,0 +1,27 @@
+"""Schedules, for tests/access/test_later.py."""
+
+from __future__ import annotations
+
+from broker_node.features.schedules.schedules import RUNS
+from tests.mailbox.scenes import good
+from tests.support.later import Running, Scene, Situation
+
+
+def _schedule(scene: Scene, address: str = "box") -> Running:
+    boss = scene.client("boss")
+    good(boss.command("MAILBOX.CREATE", {"name": address}))
+    good(scene.client().command(f"SCHEDULE.SET.{address}", {"every": 1}))
+
+    def acts() -> bool:
+        before = boss.command("MAILBOX.INFO.box")["messages"]
+        scene.host.advance(1.1)
+        return boss.command("MAILBOX.INFO.box")["messages"] > before
+
+    return Running(acts, lambda: boss.command("SCHEDULE.LIST.box"))
+
+
+def _schedule_of_an_owner(scene: Scene) -> Running:
+    return _schedule(scene, "box~" + "t" * 26)
+
+
+SITUATIONS = [Situation(RUNS, _schedule, ("send box", "manage box")), Situation(RUNS, _schedule_of_an_owner, ())]

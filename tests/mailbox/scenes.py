@@ -1,0 +1,67 @@
+"""Users on one server, or on the broker of a cluster that does not lead their mailboxes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Self
+
+import pytest
+
+from mq9.testing.broker import InProcessClient
+from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
+from tests.mailbox.unreliable import OneBroker
+from tests.support.later import Scene
+
+on_both = pytest.mark.parametrize("is_cluster", [False, True], ids=["server", "cluster"])
+
+
+def good(reply: dict[str, Any]) -> dict[str, Any]:
+    assert reply["error"] == ""
+    return reply
+
+
+class Office(Scene):
+    """It has the mailbox `box`, and at first eve may use all mailboxes."""
+
+    def __init__(self, is_cluster: bool = False, **settings: Any) -> None:
+        self.system = InProcessCluster(**settings) if is_cluster else OneBroker(**settings)
+        super().__init__(*(self.system.brokers.values() if is_cluster else [self.system]))
+        self.restart()
+        self.grant("eve may send, receive, manage >", "eve may manage $mailboxes")
+        good(self.boss.command("MAILBOX.CREATE", {"name": "box"}))
+
+    @property
+    def eve(self) -> InProcessClient:
+        return self.client()
+
+    @property
+    def boss(self) -> InProcessClient:
+        return self.client("boss")
+
+    def restart(self) -> None:
+        """In a cluster, all slots move to the broker of the clients, and new clients use the other one."""
+        if isinstance(self.system, InProcessCluster):
+            for slot in range(SLOTS):
+                self.system.move(slot, self.host.node)
+            self.host = next(each for each in self.brokers if each is not self.host)
+        else:
+            policy = self.host.broker.access.policy
+            self.host.restart()
+            self.host.broker.access.load(policy and policy.text)
+
+    def info(self, address: str = "box") -> dict[str, Any]:
+        return self.boss.command(f"MAILBOX.INFO.{address}")
+
+    @contextmanager
+    def short_turns(self) -> Iterator[None]:
+        with WorkCounter(self.host.loop) as work:
+            yield
+        assert work.most <= TURN_CALLS_MAX
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.system.close()
