@@ -18,7 +18,7 @@ on_both = pytest.mark.parametrize("is_cluster", [False, True], ids=["server", "c
 
 
 def good(reply: dict[str, Any]) -> dict[str, Any]:
-    assert reply["error"] == ""
+    assert reply["error"] == "", reply
     return reply
 
 
@@ -58,7 +58,7 @@ class Office(Scene):
     def short_turns(self) -> Iterator[None]:
         with WorkCounter(self.host.loop) as work:
             yield
-        assert work.most <= TURN_CALLS_MAX
+        assert work.most <= TURN_CALLS_MAX, work.most
 
     def __enter__(self) -> Self:
         return self

@@ -28,6 +28,7 @@ from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.reading.leases import FAILURES_PER_TURN
 from broker_node.mailbox.reading.taker import MAX_DELIVER
 from broker_node.mailbox.writing.replaced import end_replaced, is_replaced
 from broker_node.storage.interface import Table
@@ -239,7 +240,7 @@ class AckProcessor:
 
     def _return(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack, done: Done) -> None:
         """Deliver the messages again, or move those that were delivered too often."""
-        is_changed = False
+        is_changed, moved = False, 0
         for delivery in deliveries:
             definition = definition_for(mailbox, group, delivery.msg_id)
             is_stored = bool(ack.reason or ack.fence or ack.has_time or delivery.msg_id in group.stored)
@@ -253,7 +254,13 @@ class AckProcessor:
                 due_ms = self.mailboxes.clock.wall_ms() + round(delay_s * 1000) if delay_s else 0
                 reason = "" if ack.outcome is Outcome.RELEASE else ack.reason or ack.outcome.value
                 self.fetcher.leases.store(mailbox, group, delivery, due_ms=due_ms, reason=reason)
-            if is_dead:
+            if is_dead and moved >= FAILURES_PER_TURN and definition.dead_letter:
+                group.delay([delivery])
+                delivery.lease = None
+                self.fetcher.leases.store_dead(mailbox, group, delivery, _reason_of(ack))
+                self.fetcher.leases.on_waiting_letter(mailbox, group, delivery)
+            elif is_dead:
+                moved += 1
                 self._move(mailbox, group, delivery, ack)
             else:
                 self.nack(mailbox, group, [delivery], delay_s)
@@ -288,7 +295,7 @@ class AckProcessor:
             GroupStore.stage_changes(mailbox, group, group.untrack(delivery.msg_id))
             return
         item = Fetched(delivery.tier, delivery.msg_id, message, delivery.count)
-        self.fetcher.events.on_dead_letter(mailbox, group, delivery, item, DEAD if ack.outcome is Outcome.DEAD else MAX_DELIVER)
+        self.fetcher.events.on_dead_letter(mailbox, group, delivery, item, _reason_of(ack))
 
     def _on_loaded(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, failure: Mq9Error | None) -> None:
         """An archived message is in memory, unless there is a failure. Then the group gets it again."""
@@ -306,6 +313,11 @@ class AckProcessor:
         else:
             group.nack(deliveries)
             self.fetcher.wake(mailbox)
+
+
+def _reason_of(ack: Ack) -> str:
+    """For a dead letter."""
+    return DEAD if ack.outcome is Outcome.DEAD else MAX_DELIVER
 
 
 def _is_unknown(delivery: Delivery, mode: str) -> bool:

@@ -71,6 +71,7 @@ EXPIRED: Final = "the lease expired"
 DISCONNECTED: Final = "the worker disconnected"
 STORE_AFTER_S: Final = 1.0  # after a crash, a worker may have lost the messages that it got in this time
 
+FAILURES_PER_TURN: Final = 200  # dead letters of one ACK, and time limits of one lease; the others follow
 _SAME_TIME_S: Final = 0.01  # times that differ less are one: the two clocks are read a moment apart, and one of them is rounded
 _GROUPS_EXAMINED: Final = 8  # most connections use fewer groups; see `_GroupsOf`
 _stored: Final = msgspec.msgpack.Decoder(StoredDelivery)
@@ -110,7 +111,7 @@ class Leases:
     """The leases of one partition."""
 
     on_overdue: Callable[[Mailbox, Group, list[Delivery]], None]  # ends attempts at their time limit; the AckProcessor sets it
-    on_waiting_letter: Callable[[Mailbox, Group, Delivery], None]  # gets those that are loaded; `DeadLetters` sets it
+    on_waiting_letter: Callable[[Mailbox, Group, Delivery], None]  # moves it in a later turn; `DeadLetters` sets it
     on_missed: Callable[[Mailbox, Lease], None]  # the worker has not reported in time; the Fetcher sets it
 
     def __init__(self, groups: GroupStore, wake: Callable[[Mailbox], None], events: LeaseEvents) -> None:
@@ -292,7 +293,7 @@ class Leases:
         overdue: list[Delivery] = []
         for delivery in [each for each in lease.deliveries if each.state == LEASED and each.lease is lease]:
             ends_ms = end_of_attempt_ms(group, delivery.msg_id)
-            if 0 < ends_ms <= due_ms:
+            if 0 < ends_ms <= due_ms and len(overdue) < FAILURES_PER_TURN:
                 group.stored[delivery.msg_id].ends_ms = min(ends_ms, now_ms)
                 overdue.append(delivery)
             else:

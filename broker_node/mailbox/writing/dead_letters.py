@@ -100,6 +100,7 @@ class DeadLetters:
         delivery.lease = None  # its last worker is too late
         if not self._is_permitted(mailbox):
             self._wait(mailbox, group, delivery, reason, ends_task=original is item)  # only its task keeps an earlier message
+            self._enqueue(mailbox, group, delivery)
             return
         header = dead_letter_header(
             message.header, mailbox.address, reason, item.deliveries, msg_id, _history(group, item, self.mailboxes.clock)
@@ -140,6 +141,7 @@ class DeadLetters:
             # Not the text of the failure: it contains the address of the dead-letter mailbox.
             log.warning("a dead letter of mailbox id %d cannot be moved, will retry: %s", mailbox.id, failure.code)
             self._wait(mailbox, group, delivery, reason, ends_task=False)
+            self._enqueue(mailbox, group, delivery, has_failed=True)
             return
         with mailbox.backend.commit.atomic():
             if failure is None:
@@ -200,12 +202,11 @@ class DeadLetters:
                 self._fetcher.leases.store_dead(mailbox, group, delivery, reason)
                 mailbox.after_ack_commit(ignore_result)
         group.on_ended([delivery.msg_id])
-        self._enqueue(mailbox, group, delivery)
 
-    def _enqueue(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
+    def _enqueue(self, mailbox: Mailbox, group: Group, delivery: Delivery, *, has_failed: bool = False) -> None:
         if mailbox.waiting_letters is None:
             mailbox.waiting_letters = WaitingLetters()
-            self._plan(mailbox, has_failed=self._is_permitted(mailbox))
+            self._plan(mailbox, has_failed=has_failed)
         mailbox.waiting_letters.groups[delivery] = group
 
     def _plan(self, mailbox: Mailbox, *, has_failed: bool = False) -> None:

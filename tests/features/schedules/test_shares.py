@@ -37,8 +37,7 @@ def test_share_of_the_broker(is_cluster: bool) -> None:
         assert not any(each.schedules.used or each.timers.used for each in places)
 
 
-@pytest.mark.slow
-@on_both
+@pytest.mark.parametrize("is_cluster", [pytest.param(False, marks=pytest.mark.long), pytest.param(True, marks=pytest.mark.slow)])
 def test_share_of_a_mailbox(is_cluster: bool) -> None:
     with Office(is_cluster) as office:
         fill(office, 9999, every=60)
@@ -75,6 +74,15 @@ def test_run_overtakes_those_of_another_user(is_cluster: bool) -> None:
 def test_expression_without_a_time_is_cheap(body: dict[str, str]) -> None:
     with Office() as office, office.short_turns():
         assert office.eve.command("SCHEDULE.SET.box", body)["code"] == "INVALID_REQUEST"
+
+
+def test_search_for_the_latest_missed_time_is_cheap() -> None:
+    with Office() as office:
+        fill(office, 1, cron="58,59 58,59 * " + "1-31/1," * 32 + "1W * *")
+        office.host.clock.advance(30 * 86_400)
+        with office.short_turns():
+            office.host.advance(1)
+        assert office.info()["messages"] == 1
 
 
 def test_pauses_stay_long_and_end_with_the_grant() -> None:

@@ -62,7 +62,7 @@ def test_what_is_used_stays(is_cluster: bool) -> None:
         eve = office.eve
         file = File().put(eve)
         good(file.send(eve))
-        task = good(eve.send("box", b"job", task="new", task_group=f"{group(eve)['group']} 0"))["task"]
+        task = good(eve.send("box", b"job", task="new", task_group=f"{group(eve)['group']}.0"))["task"]
         assert "unused" not in office.info()
         assert [purge(office, each) for each in ("uploads", "empty_task_groups", "idle_task_groups", "delayed")] == [0] * 4
         assert file.exists(eve)

@@ -49,18 +49,22 @@ def test_owner_token_replaces_the_right_to_read(is_cluster: bool) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("by_fetch", [False, True])
-def test_many_letters_take_turns(by_fetch: bool) -> None:
+@pytest.mark.parametrize("cause", ["ACK", "disconnect", "time limit"])
+def test_many_letters_take_turns(cause: str) -> None:
     with Office() as office:
         eve, fetch = office.eve, {"group_name": "g", "deliver": "earliest", "config": {"num_msgs": 1000, "max_wait_ms": 0}}
-        good(eve.command("MAILBOX.UPDATE.box", {"dead_letter": "dead", "max_deliver": 1}))
+        good(
+            eve.command(
+                "MAILBOX.UPDATE.box", {"dead_letter": "dead", "max_deliver": 1, "attempt_timeout": int(cause == "time limit")}
+            )
+        )
         eve.send_run("box", [(b"", b"x")] * 1000)
         ids = [each["msg_id"] for each in eve.command("MSG.FETCH.box", fetch)["messages"]]
         with office.short_turns():
-            if by_fetch:
+            if cause == "disconnect":
                 eve.close()
                 office.eve.command("MSG.FETCH.box", fetch)
-            else:
+            elif cause == "ACK":
                 good(eve.command("MSG.ACK.box", {"group_name": "g", "msg_ids": ids, "mode": "single", "outcome": "dead"}))
             office.host.advance(2)
         assert office.info("dead")["messages"] == 1000
