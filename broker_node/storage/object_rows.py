@@ -52,7 +52,7 @@ class ObjectHead(msgspec.Struct, array_like=True):
 
 
 class Link(msgspec.Struct, array_like=True, frozen=True):
-    """What keeps an object for one owner. Stored as a msgpack array: append fields with defaults."""
+    """What keeps an object for one owner. Stored as a msgpack array: append fields with defaults, after those of `UploadLink`."""
 
     address: bytes
     digest: bytes
@@ -61,7 +61,6 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     hold: int = 0  # identifies the link at the head
     is_kept: bool = False  # a task that has not ended needs the object of this message
     is_orphan: bool = False  # only this task: the message was removed
-    account: str | None = None  # whose share an upload takes: see unused.py
 
     @property
     def counted_bytes(self) -> int:
@@ -69,8 +68,15 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
         return self.size + _HEAD_BYTES + self.parts * _PART_BYTES
 
 
+class UploadLink(Link, frozen=True):
+    """The link of an upload."""
+
+    account: str | None = None  # whose share it takes: see unused.py
+
+
 decode_head: Final = msgspec.msgpack.Decoder(ObjectHead).decode
 decode_link: Final = msgspec.msgpack.Decoder(Link).decode
+decode_upload: Final = msgspec.msgpack.Decoder(UploadLink).decode
 
 
 def object_digest(address: bytes, object_id: bytes) -> bytes:

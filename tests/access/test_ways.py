@@ -350,6 +350,7 @@ def test_groups_of_who_has_created_the_mailbox(site: Site) -> None:
     for group, arrives in (("workers", True), ("others", False), ("", False)):
         control.load(OWN + key.format("workers") + "group:workers may send target")
         site.eve.access = control.access_of(Identity(Principal("eve", frozenset({"workers"})), "key", ""), "192.0.2.1")
+        site.arrived()  # the letter that has waited for this grant
         box = site.own_box(dead_letter="target")
         site.eve.send(box, b"bad")
         bad = site.fetch(box)

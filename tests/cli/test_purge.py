@@ -7,7 +7,7 @@ from tests.cli.conftest import Cli
 
 
 def test_info_shows_what_purge_removes(cli: Cli, box: str) -> None:
-    with mq9.connect_sync(cli.url) as client:
+    with mq9.connect_sync(cli.env["MQ9_URL"]) as client:
         client.command("TASKGROUP.CREATE", box, fields={"count": 1})
         client.send(box, "later", delay_s=3600)
         assert "EMPTY TASK GROUPS" in cli.ok("mailbox", "info", box).out

@@ -91,10 +91,10 @@ def handle(request: Request) -> None:
     if request.event is not None:
         request.event.detail = body.what or ""
     start = max(kind.start, bytes.fromhex(body.after or ""))
-    request.partition.run_scan(request, mailbox, _purge(request, kind, start, body.user or None))
+    request.partition.run_scan(request, mailbox, _purge(request, mailbox, kind, start, body.user or None))
 
 
-def _purge(request: Request, kind: _Kind, start: bytes, user: str | None) -> Scan:
+def _purge(request: Request, mailbox: Mailbox, kind: _Kind, start: bytes, user: str | None) -> Scan:
     results: list[Mq9Error | None] = []  # of the commit of each removal
     for _ in range(_PAGE):
         yield _ROWS_PER_REMOVAL

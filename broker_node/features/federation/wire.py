@@ -90,7 +90,8 @@ def read(decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], data: by
 
 def one_line(text: str) -> str:
     """A text of a peer for a header, a log or a terminal."""
-    return "".join(char if char.isprintable() else " " for char in text[:_TEXT_CHARS_MAX]).strip()
+    text = text[:_TEXT_CHARS_MAX]
+    return (text if text.isprintable() else "".join(char if char.isprintable() else " " for char in text)).strip()
 
 
 def error_of_peer(code: str, text: str) -> Mq9Error:

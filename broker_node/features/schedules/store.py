@@ -30,6 +30,7 @@ from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Author
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError, error
+from mq9.protocol.headers import is_for_archive
 from mq9.shares import Shares
 
 Missed = Literal["once", "all", "skip"]
@@ -97,8 +98,9 @@ class ScheduledMessage(msgspec.Struct, array_like=True, frozen=True):
     is_owner: bool = False  # it had the owner token, and needs no grant
 
     def needs(self, mailbox: Mailbox) -> list[Need]:
-        """The rights of SCHEDULE.SET. A run reads nothing, because it cannot have a session or a context."""
-        return [Need(operation, mailbox.address, self.is_owner) for operation in ("send", "manage")]
+        """The rights of the same SEND. A run reads nothing, because it cannot have a session or a context."""
+        operations = ("send", "manage") if is_for_archive(self.header) else ("send",)
+        return [Need(operation, mailbox.address, self.is_owner) for operation in operations]
 
 
 class Queue(NamedTuple):

@@ -31,8 +31,10 @@ from broker_node.storage.object_rows import (
     Link,
     ObjectHead,
     ObjectRow,
+    UploadLink,
     decode_head,
     decode_link,
+    decode_upload,
     head_key,
     hold_key,
     link_key,
@@ -96,7 +98,8 @@ class LargeObjects:
         head.size += len(data)
         head.parts += 1
         head.end = max(head.end, part + 1)
-        self._set_link(mailbox, _upload_key(mailbox, digest), Link(head.address, digest, head.size, head.parts, account=account))
+        link = UploadLink(head.address, digest, head.size, head.parts, account=account)
+        self._set_link(mailbox, _upload_key(mailbox, digest), link)
         _write(backend, part_key(head.mailbox, head.number, part), data)
         _set_head(backend, digest, head, self._clock.wall_ms() + OBJECT_UNUSED_S * 1000)
 
@@ -134,11 +137,15 @@ class LargeObjects:
 
     def remove_upload(self, mailbox: Mailbox, digest: bytes, account: str | None) -> bool:
         """False: a message has it or is on its way, or it is not of this account."""
-        head, link = self._intact_head(mailbox.backend, digest), self.link(mailbox, _upload_key(mailbox, digest))
+        head, link = self._intact_head(mailbox.backend, digest), self._upload(mailbox, _upload_key(mailbox, digest))
         if link is None or (head is not None and head.is_closed) or account not in (None, link.account):
             return False
         self.release(mailbox, _upload_key(mailbox, digest))
         return True
+
+    def _upload(self, mailbox: Mailbox, key: bytes) -> UploadLink | None:
+        payload = self._read_intact(mailbox.backend, key)
+        return None if payload is None else decode_upload(payload)
 
     def close(self, mailbox: Mailbox, link: Link) -> None:
         """A message for this upload is on its way: it gets no more parts, and more time."""
@@ -187,8 +194,8 @@ class LargeObjects:
         mailbox.has_links = True
         mailbox.size_bytes += (link.counted_bytes if link else 0) - (old.counted_bytes if old else 0)
         if key[8] == ObjectRow.UPLOAD:
-            for each, sign in ((old, -1), (link, 1)):
-                if each is not None:
+            for each, sign in ((self._upload(mailbox, key), -1), (link, 1)):
+                if isinstance(each, UploadLink):
                     count_unused(mailbox, each.account, sign * each.counted_bytes, uploads=sign)
         if not mailbox.is_state_dirty:
             mailbox.backend.mark_dirty(mailbox)

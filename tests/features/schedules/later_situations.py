@@ -7,10 +7,10 @@ from tests.mailbox.scenes import good
 from tests.support.later import Running, Scene, Situation
 
 
-def _schedule(scene: Scene, address: str = "box") -> Running:
+def _schedule(scene: Scene, address: str = "box", storage: str = "disk") -> Running:
     boss = scene.client("boss")
     good(boss.command("MAILBOX.CREATE", {"name": address}))
-    good(scene.client().command(f"SCHEDULE.SET.{address}", {"every": 1}))
+    good(scene.client().command(f"SCHEDULE.SET.{address}", {"every": 1, "message": {"headers": {"mq9-storage": storage}}}))
 
     def acts() -> bool:
         before = boss.command("MAILBOX.INFO.box")["messages"]
@@ -24,4 +24,12 @@ def _schedule_of_an_owner(scene: Scene) -> Running:
     return _schedule(scene, "box~" + "t" * 26)
 
 
-SITUATIONS = [Situation(RUNS, _schedule, ("send box", "manage box")), Situation(RUNS, _schedule_of_an_owner, ())]
+def _schedule_for_the_archive(scene: Scene) -> Running:
+    return _schedule(scene, storage="archive")
+
+
+SITUATIONS = [
+    Situation(RUNS, _schedule, ("send box",), ("manage box",)),
+    Situation(RUNS, _schedule_for_the_archive, ("send box", "manage box")),
+    Situation(RUNS, _schedule_of_an_owner, ()),
+]
