@@ -278,24 +278,6 @@ class CommandClient:
             elif not attempts.responses_lost:  # otherwise that attempt has removed it
                 raise
 
-    async def mailbox_purge(
-        self, mail_address: str, *what: str, user: str | None = None, timeout_s: float | None = None
-    ) -> dict[str, int]:
-        """Remove what fills a mailbox, of all users or of one. Returns the number for each kind. Raises NotFound.
-
-        The kinds are "uploads" that no message uses and "empty_task_groups" (the default is both), "idle_task_groups" with the
-        results of their tasks, and "delayed" messages. `timeout_s` is the deadline of each request.
-        """
-        removed = dict.fromkeys(what or ("uploads", "empty_task_groups"), 0)
-        for kind in removed:
-            after = None
-            while after != "":
-                fields = {"what": kind, "user": user, "after": after}
-                reply = await self.command("MAILBOX.PURGE", mail_address, fields=fields, timeout_s=timeout_s)
-                removed[kind] += reply["removed"]
-                after = reply["next"]
-        return removed
-
     @finds_agent
     async def group_remove(self, mail_address: str, group_name: str, *, timeout_s: float | None = None) -> None:
         """Remove an unused consumer group. The mailbox then stores no messages for it any more. Raises NotFound."""

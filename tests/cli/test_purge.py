@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import pytest
+
 import mq9
 from tests.cli.conftest import Cli
 
 
-def test_info_shows_what_purge_removes(cli: Cli, box: str) -> None:
-    with mq9.connect_sync(cli.env["MQ9_URL"]) as client:
-        client.command("TASKGROUP.CREATE", box, fields={"count": 1})
-        client.send(box, "later", delay_s=3600)
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_info_shows_what_purge_removes(cli: Cli, box: str) -> None:
+    async with mq9.connect(cli.env["MQ9_URL"]) as client:
+        await client.command("TASKGROUP.CREATE", box, fields={"count": 1})
+        await client.send(box, "later", delay_s=3600)
         assert "EMPTY TASK GROUPS" in cli.ok("mailbox", "info", box).out
         assert cli.ok("mailbox", "purge", box, "--of", "nobody").out == "removed 0 uploads, 0 empty task groups\n"
-        assert client.mailbox_purge(box) == {"uploads": 0, "empty_task_groups": 1}
+        assert await client.mailbox_purge(box) == {"uploads": 0, "empty_task_groups": 1}
         assert cli.ok("mailbox", "purge", box, "--what", "delayed", "--json").json == {"removed": {"delayed": 1}}
-        assert client.mailbox_info(box).bytes == 0
+        assert (await client.mailbox_info(box)).bytes == 0

@@ -36,6 +36,7 @@ from broker_node.storage.layout import message_key, tier_range
 from broker_node.storage.records import message_size
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, NotLoaded
+from mq9.features import TASKS
 from mq9.protocol.headers import SendOptions, dead_letter_header, task_in
 from mq9.protocol.message import Fetched
 
@@ -140,6 +141,9 @@ class DeadLetters:
         if failure is not None and must_wait:
             # Not the text of the failure: it contains the address of the dead-letter mailbox.
             log.warning("a dead letter of mailbox id %d cannot be moved, will retry: %s", mailbox.id, failure.code)
+            if self.mailboxes.owner.feature_level < TASKS:  # there are no DELIVERY rows, so a later FETCH tries again
+                self._fetcher.leases.delay(mailbox, group, [delivery], _RETRY_S)
+                return
             self._wait(mailbox, group, delivery, reason, ends_task=False)
             self._enqueue(mailbox, group, delivery, has_failed=True)
             return
