@@ -174,20 +174,21 @@ def _describe(mailbox: MailboxInfo, *, as_json: bool) -> None:
         "retry delay": ", ".join(f"{each:.10g} s" for each in mailbox.retry_delay_s) or "-",
         "attempt timeout": f"{mailbox.attempt_timeout_s:.10g} s" if mailbox.attempt_timeout_s else "-",
         "key limit": mailbox.key_limit or "-", "rate limit": f"{mailbox.rate_limit:g}/s" if mailbox.rate_limit else "-",
-        "overtake limit": mailbox.overtake_limit or "-",
+        "overtake limit": mailbox.overtake_limit or "-", **_problems(mailbox),
     })  # fmt: skip
     if mailbox.groups:
         output.line("")
         rows = [(group.name, group.lag, group.unacked, output.time_text(group.used_at)) for group in mailbox.groups]
         output.table(("GROUP", "LAG", "UNACKED", "LAST USED"), rows)
-    if mailbox.unused:
-        output.line("")
-        unused = [(each.user or "-", each.uploads, each.task_groups, output.size_text(each.bytes)) for each in mailbox.unused]
-        output.table(("USER", "UNUSED UPLOADS", "EMPTY TASK GROUPS", "SIZE"), unused)
-    if mailbox.stopped:
-        output.line("")
-        stopped = [(each.kind, each.name or "-", output.Problem(each.reason)) for each in mailbox.stopped]
-        output.table(("STOPPED", "NAME", "REASON"), stopped)
+
+
+def _problems(mailbox: MailboxInfo) -> dict[str, str]:
+    """They are fields and no tables, because in a pipe their rows would look like those of groups."""
+    return {
+        f"unused of {each.user or 'the operator'}": f"{output.size_text(each.bytes)} in {each.uploads} uploads and "
+        f"{each.task_groups} empty task groups"
+        for each in mailbox.unused
+    } | {f"stopped {each.kind} {each.name}".rstrip(): each.reason for each in mailbox.stopped}
 
 
 @command(app, "purge")
