@@ -223,11 +223,11 @@ DIRECT_WILDCARDS_MAX: Final = 32  # patterns with wildcards in `multi_last`; eac
 # --- Consumers of streams -------------------------------------------------------------------------------------
 
 CONSUMERS_MAX: Final = 50_000  # of a broker; each watch of a bucket is one, and takes about 4 kB
-STREAM_CONSUMERS_MAX: Final = 10_000  # of one stream: each message is compared with their filters
+STREAM_CONSUMERS_MAX: Final = 10_000  # of one stream: one message can concern all of them
 CONSUMER_UNACKED_MAX: Final = 65_536  # messages that one consumer has delivered, whatever `max_ack_pending` says
 CONSUMER_WAITING_MAX: Final = 4096  # open requests of one consumer, whatever `max_waiting` says
-CONSUMER_ITEMS_MAX: Final = 2_000_000  # unacknowledged messages, open requests and blocks of backlogs in a broker: 500 MB
-CONSUMER_FILTERS_MAX: Final = 256  # of one consumer; each is compared with all others
+CONSUMER_ITEMS_MAX: Final = 2_000_000  # unacknowledged messages, requests, tokens of filters and blocks of backlogs: 500 MB
+CONSUMER_FILTERS_MAX: Final = 256  # of one consumer: they enter the tree of filters in one turn
 CONSUMER_CONFIG_BYTES_MAX: Final = 16 * 1024  # the configuration of a consumer as JSON; it stays in memory
 CONSUMER_SAVE_S: Final = 0.02  # a crash repeats the deliveries of this time; acknowledgements within it need no row
 CONSUMER_FLOW_BYTES: Final = 2 * 1024 * 1024  # that a consumer with flow control sends without an answer, as in nats-server

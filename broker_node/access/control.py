@@ -313,12 +313,6 @@ class AccessControl:
         if not (is_counted or access.is_message_permitted(decision, size_bytes)):
             raise error("LIMIT_EXCEEDED", reason="messages in one second")
 
-    def may_manage_later(self, author: Author | None, where: bytes, *, is_owner: bool) -> bool:
-        """Whether the author of an earlier request may still manage the mailbox. `is_owner`: it had the owner token."""
-        if author is None or self.policy is None:
-            return True
-        return self._access_of_author(self.policy, author).decide("manage", where, is_owner=is_owner).is_permitted
-
     def refusal(self, author: Author | None, needs: Iterable[Need]) -> Refusal | None:
         """Why the author of an earlier request lacks one of these rights now; None if it has all. See stops.py."""
         return None if author is None or self.policy is None else self._access_of_author(self.policy, author).refusal(needs)

@@ -63,7 +63,8 @@ OF_REQUESTS: Final[Holdings] = {
     "Link": "queued_bytes",
     "PeerLinks": "_hellos",
     # JetStream
-    "Consumer": "_waiting",
+    "Changes": "waiting",
+    "Consumer": "_waiting _unconfirmed",
     "Consumers": "_removing",
     "Outlet": "_due",
     "Steps": "_waiting held_bytes",
@@ -123,6 +124,7 @@ OF_PARTITIONS: Final[Holdings] = {
     "Histories": "memory",
     "LiveOutputs": "memory _entries",
     "SessionHost": "filter_bytes",
+    "SchedulePlaces": "schedules timers",
     "WebhookCalls": "webhooks",
     "Waits": "_shares _of_connection _feeds _feeds_of _watches",
 }
