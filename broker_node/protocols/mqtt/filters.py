@@ -197,7 +197,7 @@ class Filters:
                 self._subscriptions.restore(self._session.filters[pattern])
         change.stored += change.accepted.values()
         if portion := next(change.portions, None):
-            self._turns.add(self._account, partial(self._subscribe, change, portion))
+            self._turns.run_later(self._account, partial(self._subscribe, change, portion))
         else:
             self._confirm(change)
 
@@ -241,7 +241,7 @@ class Filters:
         for pattern in patterns:
             self._remove(pattern)
         if portion := next(parts, None):
-            self._turns.add(self._account, partial(self._unsubscribe, portion, parts, reply))
+            self._turns.run_later(self._account, partial(self._unsubscribe, portion, parts, reply))
         else:
             self._link.send(reply)
             self._link.resume()

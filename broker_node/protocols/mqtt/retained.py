@@ -114,7 +114,7 @@ class RetainedReader:
                 break
         else:
             self._found, self._newer, self._pause_s = None, None, 0.0
-        self._broker.parts[MqttTurns].add(self._client.account.name, self._continue)
+        self._broker.parts[MqttTurns].run_later(self._client.account.name, self._continue)
 
     def _deliveries(self, search: _Search, subs: dict[Subscription, Filter], page: Page) -> Iterator[None]:
         tree = Sublist(is_private=True)

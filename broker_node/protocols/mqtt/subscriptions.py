@@ -210,7 +210,7 @@ class Subscriptions:
             return message
         while len(self.own) > len(self._broker.fanout.waiting):
             self.own.popitem(last=False)
-        header = bytes(memoryview(message.header))
+        header = bytes(memoryview(message.header))  # a new object, because the header is never empty: it has the QoS
         self.own[id(header)] = header
         return Message(message.subject, message.reply, header, message.payload)
 

@@ -7,10 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from mq9.testing.broker import InProcessBroker
-from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
+from tests.cluster.in_process_cluster import SLOTS, ClusterBroker
 from tests.protocols.mqtt.raw import Dial, RawDevice
-from tests.support.later import Scene
+from tests.support.later import Scene, open_scene
 from tests.support.server import ServerProcess
 
 _numbers = itertools.count()
@@ -46,20 +45,11 @@ def dial() -> Iterator[Dial]:
         device.close()
 
 
-class _Cluster(InProcessCluster):
-    has_interest = True
-
-
 @pytest.fixture(params=["server", "cluster"])
 def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
     """Brokers in this process, without access control until `grant`. In the cluster, the host leads no slot."""
-    system: InProcessBroker | _Cluster
-    if request.param == "server":
-        system = InProcessBroker(embedding="none")
-        yield Scene(system)
-    else:
-        system = _Cluster()
-        for slot in range(SLOTS):
-            system.move(slot, "b")
-        yield Scene(system["a"], system["b"])
-    system.close()
+    with open_scene("a" if request.param == "cluster" else "server") as opened:
+        if isinstance(opened.host, ClusterBroker):
+            for slot in range(SLOTS):
+                opened.host.cluster.move(slot, "b")
+        yield opened

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -33,7 +34,7 @@ class Site(Cluster):
         self.connect("b")
         assert self.device.subscribe("commands", qos=2) == [2]
 
-    def connect(self, name: str, **properties: int) -> None:
+    def connect(self, name: str, **properties: Any) -> None:
         """The former connection stays open, until its broker ends it."""
         self.is_accepted = False  # the CONNACK has arrived
         self.device = SimulatedDevice(self[name], self.client_id, is_clean=False, **properties)

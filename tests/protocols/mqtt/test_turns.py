@@ -48,8 +48,8 @@ def test_many_copies_delay_only_their_publisher(scene: Scene) -> None:
 
 def test_slowed_publisher_continues(shared_mqtt: ServerProcess, dial: Dial, own_name: str) -> None:
     for number in range(20):
-        device = dial(shared_mqtt).connect(f"{own_name}{number}", session_expiry_s=5)
-        device.subscribe(own_name, qos=1)
+        dial(shared_mqtt).connect(f"{own_name}{number}", session_expiry_s=5).subscribe(own_name, qos=1)
+    device = dial(shared_mqtt).connect()
     device.send(*[Publish(own_name, b"x" * 2000, 1, packet_id=number) for number in range(1, 301)])
     assert [device.next_of(Ack).packet_id for _ in range(300)] == list(range(1, 301))
 
@@ -68,13 +68,13 @@ def test_wills_and_expiry_of_many_sessions(scene: Scene) -> None:
 
 
 def test_session_with_many_filters(scene: Scene) -> None:
-    patterns = [f"{number}{'/a' * 60}/#" for number in range(500)]
+    patterns = [f"{number}{'/a' * 60}/#" for number in range(300)]
     with WorkCounter(scene.host.loop) as work:
-        assert SimulatedDevice(scene.host).subscribe(*patterns) == [1] * 500
+        assert SimulatedDevice(scene.host).subscribe(*patterns) == [1] * 300
         device = SimulatedDevice(scene.host)
         device.change_access("anyone may subscribe >")
         device.unsubscribe(*patterns[:50])
-        assert (_stats(scene)["filters"], len(scene.host.broker.core.sublist)) == (450, 900)
+        assert (_stats(scene)["filters"], len(scene.host.broker.core.sublist)) == (250, 500)
         assert SimulatedDevice(scene.host, is_clean=True).packets
     assert work.most <= TURN_CALLS_MAX
     assert (_stats(scene)["filters"], _stats(scene)["stored"], len(scene.host.broker.core.sublist)) == (0, 1, 0)

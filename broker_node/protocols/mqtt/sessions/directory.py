@@ -144,7 +144,7 @@ class SessionBrokers:
         request = _requests.decode(body)
         run = partial(self._host.served[slot].run, request, lambda failure, result: done(failure, _encode(result)))
         if isinstance(request, Store):  # the batches of all slots can arrive together
-            self._sessions.turns.add("", run)
+            self._sessions.turns.run_later("", run)
         else:
             run()
 

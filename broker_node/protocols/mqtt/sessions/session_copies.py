@@ -64,15 +64,15 @@ class _Part:
 
     outcome: _Outcome
     queues: list[tuple[bytes, int]]
-    sent: int = 0
+    next_copy: int = 0
+    next_queue: int = 0
 
 
 _Lane = dict[str, deque[_Part]]  # by account; the next turn is first
 
 
-def _size_of(message: Message | Copy) -> int:
-    header = message.lines if isinstance(message, Copy) else message.header
-    return _COPY_BYTES + len(header) + len(message.payload)
+def _size_of(copy: Copy) -> int:
+    return _COPY_BYTES + len(copy.lines) + len(copy.payload)
 
 
 class Copies:
@@ -97,7 +97,7 @@ class Copies:
 
     def hold(self, message: Message, then: Done) -> None:
         """Call `then` when the broker knows them, or with an error if that takes too long. The calls keep their order."""
-        self._held.append((_size_of(message), then))
+        self._held.append((_COPY_BYTES + len(message.header) + len(message.payload), then))
         self.waiting_bytes += self._held[-1][0]
         if len(self._held) == 1:
             self._host.brokers.when_current(self._release)
@@ -112,7 +112,7 @@ class Copies:
         """Send a copy to each session with a matching filter. Returns their number."""
         host, client, subject = self._host, publication.client, publication.messages[0].subject
         targets = host.directory.match(subject, publication.sender) if host.directory.count else None
-        if targets is None or to_topic(subject) is None:
+        if targets is None or (not publication.sender and to_topic(subject) is None):
             publication.done(None)
             return 0
         now_ms, by_slot, count = host.clock.wall_ms(), targets.by_slot(publication.qos), len(targets.routes)
@@ -124,7 +124,7 @@ class Copies:
         for slot, queues in by_slot.items():
             if slot not in self._lanes:
                 self._lanes[slot] = defaultdict(deque)
-                self._turns.add(client.account.name, partial(self._send, slot))
+                self._turns.run_later(client.account.name, partial(self._send, slot))
             self._lanes[slot][client.account.name].append(_Part(outcome, queues))
         return count
 
@@ -147,12 +147,16 @@ class Copies:
         while lane and room > 0 and room_bytes > 0:
             parts = lane.pop(account := next(iter(lane)))
             part = parts[0]
-            index, start = divmod(part.sent, len(part.queues))
-            size_bytes = _size_of(copy := part.outcome.copies[index])
-            queues = part.queues[start : start + min(room, room_bytes // size_bytes + 1)]
-            batch.append((part.outcome.number, replace(copy, queues=queues)))
-            room, room_bytes, part.sent = room - len(queues), room_bytes - size_bytes * len(queues), part.sent + len(queues)
-            if part.sent == len(part.queues) * len(part.outcome.copies):
+            copy = part.outcome.copies[part.next_copy]
+            size_bytes = _size_of(copy)
+            count = min(left := len(part.queues) - part.next_queue, room, room_bytes // size_bytes + 1)
+            batch.append((part.outcome.number, replace(copy, queues=part.queues[part.next_queue : part.next_queue + count])))
+            room, room_bytes = room - count, room_bytes - size_bytes * count
+            if count < left:
+                part.next_queue += count
+            elif copy is not part.outcome.copies[-1]:
+                part.next_copy, part.next_queue = part.next_copy + 1, 0
+            else:
                 finished.append(parts.popleft())
             if parts:
                 lane[account] = parts
@@ -166,7 +170,7 @@ class Copies:
             parts += itertools.chain(*lane.values())
             lane.clear()
         if lane:
-            self._turns.add(next(iter(lane)), partial(self._send, slot))
+            self._turns.run_later(next(iter(lane)), partial(self._send, slot))
         else:
             del self._lanes[slot]
         for part in parts:

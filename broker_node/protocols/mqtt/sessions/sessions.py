@@ -217,7 +217,7 @@ class MqttSessions:
         def on_replied(failure: Mq9Error | None, _: Result) -> None:
             if failure is None:
                 for change in self._unsaved_ends.pop(slot)[1:]:
-                    self.turns.add("", partial(self.send, change, ignore_result))
+                    self.turns.run_later("", partial(self.send, change, ignore_result))
             elif not self.broker.is_closed:
                 self.broker.hooks.call_later(pause_s, partial(self._probe, slot, longer(pause_s)))
 
