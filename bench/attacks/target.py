@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import ssl
+import struct
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -89,4 +90,6 @@ def no_attack(_: Target) -> Iterator[None]:
 
 
 def join_request(group: str, session_ms: int) -> JoinGroupRequest:
-    return JoinGroupRequest(group, session_ms, session_ms, "", None, "consumer", [GroupProtocol("range", b"")])
+    """For a topic that does not exist. Otherwise the first member of a group waits for others."""
+    subscription = struct.pack(">hih7si", 0, 1, 7, b"missing", 0)
+    return JoinGroupRequest(group, session_ms, session_ms, "", None, "consumer", [GroupProtocol("range", subscription)])

@@ -24,8 +24,8 @@ BY_WAY = {
     "origins.PARCEL": "peer", "publish.PUBLICATION": "JetStream", "scheduler.RUN": "schedule of a stream",
 }  # fmt: skip
 BY_ACTIVITY = {
-    "admission.TASK_SESSION": "session of a task", "origins.TO_PEER": "messages for a peer", "session_queue.QUEUE": "MQTT session",
-    "copy_writer.COPY": "source",
+    "admission.TASK_SESSION": "session of a task", "origins.TO_PEER": "messages for a peer",
+    "session_queue.QUEUE": "MQTT session", "copy_writer.COPY": "source",
 }  # fmt: skip
 WITHOUT_OWN_GRANT = {
     "admission.BROKER": "has no content of a client",

@@ -71,7 +71,7 @@ OF_REQUESTS: Final[Holdings] = {
     "StreamReader": "watchers",
     "Trimmer": "waiting",
     # MQTT
-    "Copies": "waiting_bytes _lanes _held",
+    "Copies": "waiting_bytes _lanes _held _work",
     "SessionBrokers": "_updates _on_told _readings _on_current",
     "MqttSessions": "_unsaved_ends",
     # Federation
