@@ -42,3 +42,7 @@ def test_a_result_is_never_a_pattern_or_invalid() -> None:
 def test_a_wrong_function_is_refused(function: str) -> None:
     with pytest.raises(ValueError, match=r"function|number|wildcard"):
         Transform(b"*", b"{{%b}}" % function.encode())
+
+
+def test_result_has_no_vertical_tab() -> None:
+    assert Transform(b"a", b"x\v7").apply(b"a") == b""

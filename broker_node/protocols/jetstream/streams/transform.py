@@ -120,4 +120,5 @@ class Transform:
         tokens = subject.split(b".")
         result = b".".join([part.make(tokens) for part in self._parts])
         is_wrong = not is_valid(result) or (not is_literal(result) and is_literal(subject))  # a piece of a token can be `*`
+        is_wrong = is_wrong or b"\v" in result  # a destination can have it, but clients read it as a space
         return b"" if is_wrong or len(result) > _RESULT_BYTES_MAX or result.startswith(_OF_BROKER) else result
