@@ -148,7 +148,7 @@ def test_zones() -> None:
 
 
 @pytest.mark.parametrize("years", ["*", "1970-2199"])
-def test_search_for_a_day_that_never_comes_takes_a_part_of_one_turn(years: str) -> None:
+def test_impossible_day_takes_little_work(years: str) -> None:
     days = ",".join(f"{day}W,L-{day + 8}" for day in range(1, 23))
     cron = Cron(parse_cron(f"0 0 0 */31,{days} * mon#5 {years}"), "UTC")
     with WorkCounter(ManualLoop(ManualClock())) as work:

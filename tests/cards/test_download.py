@@ -63,7 +63,7 @@ SPECIAL = """
 """
 
 
-def test_imports_and_webhooks_agree_with_the_registries_at_the_ends_of_each_block() -> None:
+def test_imports_and_webhooks_agree_with_iana() -> None:
     """It only calls the functions that decide. Push notifications of A2A use that of webhooks."""
     blocks = [ipaddress.ip_network(each) for each in SPECIAL.split()]
     for block in blocks:
