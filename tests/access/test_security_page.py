@@ -18,7 +18,7 @@ def _tests() -> Iterator[str]:
     """The names that `-k` compares, of the tests that `make test` runs."""
     for path in (ROOT / "tests").rglob("test_*.py"):
         for decorators, name in _TEST.findall(path.read_text()):
-            if "slow" not in decorators:
+            if "@pytest.mark.slow" not in decorators:
                 yield f"{path.name}::{name}"
 
 
