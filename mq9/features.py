@@ -48,6 +48,8 @@ Add the level to the list below, and compare the level of the cluster with it wh
    REPLACED_FILES: the file of a replaced message stays for its running attempt. Brokers of level 3 would never release it.
 5. WITHOUT_STORAGE: a broker can have no disk, and sends its audit events to another one. Older meta nodes would give it slots.
    COUNTED_USERS: rows count the schedules, uploads and empty task groups of each user. Brokers of level 4 would not update them.
+   PURGED_RANGES: the rows of purged messages stay for a while. Brokers of level 4 would read them.
+   MQTT_FILTER_COPIES: the queue of a session has retained messages. Brokers of level 4 would send them without their flag.
 """
 
 from __future__ import annotations
@@ -94,3 +96,5 @@ QUARTZ_DAYS: Final = 4
 REPLACED_FILES: Final = 4
 WITHOUT_STORAGE: Final = 5
 COUNTED_USERS: Final = 5
+PURGED_RANGES: Final = 5
+MQTT_FILTER_COPIES: Final = 5

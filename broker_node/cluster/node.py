@@ -33,6 +33,7 @@ from broker_node.cluster.routing import audit_relay
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.transport.link import Link
 from broker_node.cluster.transport.peers import VERSION, VERSION_MIN, PeerLinks
+from broker_node.cluster.view import ReplicaState
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.pause import Pauses
 from mq9.errors import Mq9Error, error
@@ -366,6 +367,10 @@ class ClusterNode:
     def epoch(self, slot: int) -> int:
         known = self.session.slots.get(slot)
         return known.epoch if known is not None else 0
+
+    def replicas(self, slot: int) -> list[ReplicaState]:
+        leader = self.replicator.leaders.get(slot)
+        return [] if leader is None else leader.replica_states()
 
     def link(self, node: str) -> Link | None:
         link = self.peers.link(node)

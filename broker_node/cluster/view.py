@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -34,6 +34,16 @@ class PeerLink(Protocol):
         """Write what is queued now, and not when the iteration of the event loop ends."""
 
 
+class ReplicaState(NamedTuple):
+    """What the leader of a slot knows of another replica."""
+
+    node: str
+    is_in_sync: bool
+    is_reachable: bool
+    lag: int  # committed entries that it lacks
+    behind_s: float
+
+
 class ClusterView(Protocol):
     """The newest state of the cluster that this broker has received."""
 
@@ -61,6 +71,9 @@ class ClusterView(Protocol):
 
     def epoch(self, slot: int) -> int:
         """The epoch of the leader."""
+
+    def replicas(self, slot: int) -> list[ReplicaState]:
+        """The other replicas of a slot that this broker leads."""
 
     def link(self, node: str) -> PeerLink | None:
         """The link that this broker opened to another one, if it is up."""

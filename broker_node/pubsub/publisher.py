@@ -119,12 +119,13 @@ class Publisher:
             for sink in self.sinks:
                 sink.store(client, message, terms, None)
         elif self.barrier is None or self.barrier.is_current:
-            self._store(client, message, terms, terms.done, None)
+            self.store(client, message, terms, terms.done, None)
         else:
-            self.barrier.hold(message, partial(self._store, client, message, terms, terms.done))
+            self.barrier.hold(message, partial(self.store, client, message, terms, terms.done))
         return count, has_reply
 
-    def _store(self, client: Client, message: Publish, terms: Terms, done: Done, failure: Mq9Error | None) -> None:
+    def store(self, client: Client, message: Publish, terms: Terms, done: Done, failure: Mq9Error | None) -> None:
+        """Pass a message only to the sinks. `failure`: of the barrier."""
         if failure is not None or not self.sinks:
             done(failure)
             return

@@ -87,6 +87,10 @@ class CoreRouter:
         """Whether a client on any broker has subscribed to this valid subject."""
         return self.sublist.match(subject) is not NO_MATCH
 
+    def queue_groups(self, subject: bytes) -> set[bytes]:
+        """The queue groups with a member for this subject, on any broker."""
+        return {members[0].queue for members in (self.sublist.match(subject) or NO_MATCH).queues}
+
     def takes_run(self, subject: bytes) -> bool:
         """Whether `publish_run` can deliver consecutive messages with this subject: to a few subscriptions, which all stay."""
         match = self.sublist.match(subject)

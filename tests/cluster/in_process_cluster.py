@@ -13,6 +13,7 @@ from typing import Any
 from broker_node.broker import Broker
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
+from broker_node.cluster.view import ReplicaState
 from broker_node.installed import FullBroker
 from broker_node.partition import Partition
 from broker_node.storage.commit import GroupCommit
@@ -129,6 +130,9 @@ class ClusterBroker(InProcessBroker):
 
     def epoch(self, slot: int) -> int:
         return self.known.get(slot, ("", 0))[1]
+
+    def replicas(self, slot: int) -> list[ReplicaState]:
+        return []
 
     def link(self, node: str) -> MemoryLink | None:
         return self.links.link(node)

@@ -76,6 +76,9 @@ class ClusterRouter(CoreRouter):
     def has_subscribers(self, subject: bytes) -> bool:
         return super().has_subscribers(subject) or self.interest.match(subject) is not NO_MATCH
 
+    def queue_groups(self, subject: bytes) -> set[bytes]:
+        return super().queue_groups(subject) | {members[0].queue for members in (self.interest.match(subject) or NO_MATCH).queues}
+
     def takes_run(self, subject: bytes) -> bool:
         """`publish_run` delivers only to subscribers of this broker."""
         return super().takes_run(subject) and self.interest.match(subject) is NO_MATCH

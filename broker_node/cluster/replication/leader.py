@@ -50,6 +50,7 @@ from broker_node.cluster.replication.slot_log import (
     unpack_history,
 )
 from broker_node.cluster.replication.snapshot import SnapshotTransfer
+from broker_node.cluster.view import ReplicaState
 from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
 from mq9.errors import StorageError
@@ -584,6 +585,15 @@ class Leader:
             self.damage = failure
             if not self.has_intact_replica():
                 log.error("slot %d is damaged here (%s), and no other broker has an intact copy", self.slot, failure.text)
+
+    def replica_states(self) -> list[ReplicaState]:
+        """For monitoring."""
+        states = []
+        for each in self.replicas.values():
+            lag, is_reachable = max(self.committed - each.match_offset, 0), each.state is not State.UNREACHABLE
+            behind_s = self.host.now_s() - each.behind_since_s if lag or not is_reachable else 0.0
+            states.append(ReplicaState(each.node, each.is_in_sync, is_reachable, lag, behind_s))
+        return states
 
     def has_intact_replica(self) -> bool:
         """Whether a member of the in-sync set has stored an entry of this epoch, and so all before it.
