@@ -72,6 +72,8 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("-l", dest="log")
     parser.add_argument("-sd", "--store_dir")
     parser.add_argument("-c", dest="config")
+    parser.add_argument("--user")
+    parser.add_argument("--pass", dest="password")
     parser.add_argument("--pid", type=int)
     parser.add_argument("--ports_file_dir")
     parser.add_argument("--max_payload", type=_size)
@@ -113,7 +115,7 @@ def _run_broker(link: socket.socket, scratch: Path) -> NoReturn:
         given = _parse(json.loads(message))
         data_dir = str(Path(given.store_dir or scratch / str(os.getpid())) / "mq9")
         flags = {"port": max(0, given.port), "monitor_port": given.monitor_port, "data_dir": data_dir, "embedding": "none"}
-        settings = resolve({**flags, "max_payload": given.max_payload}, {}, "")
+        settings = resolve({**flags, "max_payload": given.max_payload, "user": given.user, "password": given.password}, {}, "")
         logs.configure("warning", settings.log_format)
         os._exit(program.run("mq9", lambda: Server(settings, SystemClock()), partial(_announce, given), new_event_loop))
     except Exception:  # noqa: BLE001  # the forked process must not return to the loop of its parent

@@ -99,13 +99,13 @@ class ErrorSchedule:
         self._latest: dict[str, tuple[float, int]] = {}  # network -> time and credentials of its latest error; oldest first
 
     def take_turn(self, network: str, credentials: int, now: float) -> bool:
-        """Whether a client may get the error now. Clients that sent the same credentials get it together.
+        """Whether a client may get the error now. The credentials of the latest error get it at once: they are no new guess.
 
         `credentials` is a hash, and `now` the time of this round of checks.
         """
         latest = self._latest.get(network)
         if latest is not None and now - latest[0] < AUTH_ERROR_INTERVAL_S:
-            return latest == (now, credentials)
+            return latest[1] == credentials
         self._latest.pop(network, None)
         if len(self._latest) >= AUTH_ERROR_NETWORKS_MAX:
             del self._latest[next(iter(self._latest))]

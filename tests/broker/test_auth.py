@@ -173,6 +173,12 @@ def test_ipv6_addresses_count_as_their_64_network(address: str, network: str) ->
     assert network_of(address) == network
 
 
+def test_repeated_wrong_credentials_do_not_wait_and_delay_nobody() -> None:
+    schedule = ErrorSchedule()
+    attempts = (1, 0.0), (1, 0.3), (2, 0.3), (1, 1.9), (2, 2.0)
+    assert [schedule.take_turn("network", *each) for each in attempts] == [True, True, False, True, True]
+
+
 def test_size_of_the_error_schedule_is_limited() -> None:
     schedule = ErrorSchedule()
     assert all(schedule.take_turn(f"network {number}", 1, 0.0) for number in range(AUTH_ERROR_NETWORKS_MAX + 100))

@@ -171,14 +171,14 @@ class TopicRequests:
         try:
             topic = self._topics.open(client, name, number)
             end = topic.next_offset
-            if not 0 <= offset <= end or topic.is_removed(offset):
+            if not 0 <= offset <= end:
                 return FetchedPartition(number, ErrorCode.OFFSET_OUT_OF_RANGE, end, end)
             content = b""
             if offset == end:
                 waiting.append((topic, offset))
             elif bytes_left > 0:
                 records, read_offset = await topic.read(offset, QUERY_MESSAGES_MAX, min(bytes_left, wanted.bytes_max))
-                if not (records and records[0].offset == offset) and topic.is_removed(offset):  # while the read waited
+                if not (records and records[0].offset == offset) and topic.is_removed(offset):
                     return FetchedPartition(number, ErrorCode.OFFSET_OUT_OF_RANGE, end, end)
                 if records:
                     content = encode_batch(records)

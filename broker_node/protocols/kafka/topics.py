@@ -11,6 +11,7 @@ Ids of messages that were deleted or have expired are missing, as in a compacted
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
@@ -46,7 +47,7 @@ class Topic(Protocol):
         """The offset of the next new record."""
 
     def is_removed(self, offset: int) -> bool:
-        """Whether records from `offset` on were removed to make room, and the topic begins later."""
+        """Whether records from `offset` on were removed by a limit, and the topic begins later. 0 means its beginning."""
 
     async def read(self, offset: int, limit: int, bytes_max: int) -> tuple[list[Record], int]:
         """The records from `offset` on, and the offset behind the last one that was examined."""
@@ -83,7 +84,9 @@ class MailboxTopic:
         return self._mailbox.visible_id + 1
 
     def is_removed(self, offset: int) -> bool:
-        return 0 < offset <= self._mailbox.definition.removed_id and offset < self.first_offset
+        definition = self._mailbox.definition
+        may_be_lost = not _is_compacted(definition.stream) if definition.stream else offset <= definition.removed_id
+        return may_be_lost and 0 < offset < self.first_offset
 
     async def read(self, offset: int, limit: int, bytes_max: int) -> tuple[list[Record], int]:
         found: list[Fetched] = []
@@ -117,6 +120,13 @@ class MailboxTopic:
         self._partition.fetcher.on_disconnected(owner)
 
 
+def _is_compacted(stream: str) -> bool:
+    """Whether the only limit of this configuration replaces messages with newer ones. Then a reader must not reset its offset."""
+    config = json.loads(stream)
+    has_others = config["retention"] != "limits" or any(config[name] > 0 for name in ("max_msgs", "max_bytes", "max_age"))
+    return config["max_msgs_per_subject"] > 0 and not has_others
+
+
 def _message_record(item: Fetched, is_stream: bool) -> Record:
     message = item.message
     headers = [(name, value.encode()) for name, value in header_dict(message.header).items()] if message.header else ()
@@ -141,7 +151,7 @@ class AuditTopic:
         return self._audit.next_offset
 
     def is_removed(self, offset: int) -> bool:
-        return False  # `read` continues with the oldest event
+        return 0 < offset < self.first_offset
 
     async def read(self, offset: int, limit: int, bytes_max: int) -> tuple[list[Record], int]:
         events = self._audit.read(max(offset, self._audit.first_offset), limit, bytes_max)

@@ -13,8 +13,8 @@ from tests.support.server import ServerProcess
 LIMIT = 32
 
 
-def fetch(kafka: RawKafka, offset: int) -> ErrorCode:
-    kafka.send(FetchRequest(-1, 0, 0, 1 << 20, 0, [FetchTopic("box", [FetchPartition(0, offset, 1 << 20)])]), 4)
+def fetch(kafka: RawKafka, offset: int, topic: str = "box") -> ErrorCode:
+    kafka.send(FetchRequest(-1, 0, 0, 1 << 20, 0, [FetchTopic(topic, [FetchPartition(0, offset, 1 << 20)])]), 4)
     reply: FetchResponse = decode(FetchResponse, 4, Input(kafka.receive()[4:]))
     return ErrorCode(reply.topics[0].partitions[0].error)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import itemgetter
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -20,8 +19,10 @@ from broker_node.protocols.jetstream.streams.subjects import is_valid
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_LIST_PAGE_MAX, STREAM_NAMES_PAGE_MAX, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 
+_USAGE: Final = ("memory", "storage", "consumers", "reserved_memory", "reserved_storage")  # earlier releases send three
 
-class _Query(msgspec.Struct):
+
+class _Query(msgspec.Struct, forbid_unknown_fields=True):
     offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] | None = None
     subject: str | None = None  # only streams that store one of these subjects
 
@@ -92,10 +93,9 @@ def _info(request: Request, _: Call) -> None:
     def reply(usages: dict[str, Any], missing: list[str]) -> None:
         limits = dict.fromkeys(("max_memory", "max_storage", "max_streams", "max_consumers", "max_ack_pending"), -1)
         limits |= {"memory_max_stream_bytes": -1, "storage_max_stream_bytes": -1, "max_bytes_required": False}
-        memory, storage, consumers = (sum(map(itemgetter(column), usages.values())) for column in range(3))
-        used = {"memory": memory, "storage": storage, "reserved_memory": 0, "reserved_storage": 0}
+        used = {name: sum(sum(usage[at : at + 1]) for usage in usages.values()) for at, name in enumerate(_USAGE)}
         api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}  # without this request
-        respond(request, {**used, "streams": len(usages) + len(missing), "consumers": consumers, "limits": limits, "api": api})
+        respond(request, {**used, "streams": len(usages) + len(missing), "limits": limits, "api": api})
 
     _with_names(request, None, lambda names: directory.describe(names, request.account.name, reply, is_brief=True))
 

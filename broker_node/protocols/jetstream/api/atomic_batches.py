@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -12,12 +13,14 @@ from msgspec.structs import replace
 
 from broker_node.access.control import Need
 from broker_node.mailbox.mailboxes import Done
+from broker_node.protocols.jetstream.api.wide_conditions import after_search
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
+from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT, pattern_in
 from broker_node.protocols.jetstream.streams.drafts import Draft, Publication, check_draft, is_duplicate
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.open_batches import Batch, BatchKey
 from broker_node.protocols.jetstream.streams.schedule_times import next_ms
-from broker_node.protocols.jetstream.streams.storing import stage_id
+from broker_node.protocols.jetstream.streams.storing import check_message, stage_id
 from broker_node.protocols.jetstream.streams.stream_headers import number_in
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
@@ -59,6 +62,12 @@ def add(request: Request, stream: Stream, publication: Publication) -> None:
         last = batch.publications[-1]
         header = with_lines(last.message.header, b"Nats-Batch-Commit: 1\r\n")
         batch.publications[-1] = replace(last, message=replace(last.message, header=header))
+    patterns = {pattern_in(each.options) for each in batch.publications if OTHER_SUBJECT in each.options} - {b""}
+    after_search(request, stream, patterns, partial(_commit, request, stream, batch), batch.size_bytes)
+
+
+def _commit(request: Request, stream: Stream, batch: Batch) -> None:
+    check_message(stream, b"", b"", b"", {})  # the stream can be sealed during a search
     drafts = _check(stream, batch.publications)
     body = {"stream": stream.name, "seq": stream.mailbox.last_id + len(drafts), "batch": batch.name, "count": len(drafts)}
     reply = msgspec.json.encode(body if drafts[-1].total is None else body | {"val": str(drafts[-1].total)})
@@ -118,7 +127,7 @@ def _check(stream: Stream, publications: list[Publication]) -> list[Draft]:
     drafts: list[Draft] = []
     totals: dict[bytes, int | None] = {}  # for each subject so far
     ids: set[bytes] = set()
-    has_pattern, author = False, publications[0].message.author
+    author = publications[0].message.author
     if author is not None:  # the grants can have changed since the first message
         needs = [Need("publish", subject) for subject in {each.sent_to for each in publications}]
         if (refusal := stream.partition.mailboxes.access.refusal(author, needs)) is not None:
@@ -131,11 +140,6 @@ def _check(stream: Stream, publications: list[Publication]) -> list[Draft]:
             if msg_id in ids or is_duplicate(stream, options):
                 raise JetStreamError(400, 10201, "atomic publish batch contains duplicate message id")
             ids.add(msg_id)
-        other = options.get(b"Nats-Expected-Last-Subject-Sequence-Subject", b"")
-        if b"*" in other or b">" in other:  # each one can read thousands of subjects
-            if has_pattern:
-                raise JetStreamError(400, 10003, "only one condition of a batch can have wildcards")
-            has_pattern = True
         _check_place(publication, totals)
         drafts.append(check_draft(stream, publication, totals.get(subject)))
         totals[subject] = drafts[-1].total

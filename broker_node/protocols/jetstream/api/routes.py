@@ -16,6 +16,7 @@ from broker_node.commands.request import Command, Repeat, Request, Route, Scope
 from broker_node.protocols.jetstream.api import account_api, consumer_api, retained, stream_api
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
+from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, converted
 from mq9.errors import Mq9Error
@@ -60,6 +61,8 @@ def _run(name: str, request: Request) -> None:
         raise bad_request(f"mq9 does not support {request.subject.decode(errors='replace')}{hint}")
     if request.header and name != "PUBLISH":
         check_required_level(request.header)
+    elif request.header and OTHER_SUBJECT in request.header:
+        handler = stream_api.publish_after_search
     if name == "STREAM.CREATE":
         request.partition.check_level(JETSTREAM, "streams")
     handler(request, parse(request.subject))

@@ -11,13 +11,17 @@ import msgspec
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.protocols.jetstream.api.calls import Call, respond
+from broker_node.protocols.jetstream.api.fast_batches import REPLY_END
 from broker_node.protocols.jetstream.api.publish import publish
 from broker_node.protocols.jetstream.api.stream_gets import filter_of, get_directly, get_message, run_scan
+from broker_node.protocols.jetstream.api.wide_conditions import after_search
+from broker_node.protocols.jetstream.streams.conditions import pattern_in
 from broker_node.protocols.jetstream.streams.config import Sequence, StreamConfig, fields_in, parse_config, typed
 from broker_node.protocols.jetstream.streams.copy_config import OriginCheck, check_copies
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, invalid_json, stream_not_found
 from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.stream_headers import options_in
 from broker_node.protocols.jetstream.streams.stream_trimmer import Purge
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
@@ -29,20 +33,21 @@ from mq9.limits import (
 )
 
 
-class _Info(msgspec.Struct):
+class _Info(msgspec.Struct, forbid_unknown_fields=True):
     subjects_filter: str = ""
     deleted_details: bool = False
     offset: Sequence = 0
 
 
-class _Purge(msgspec.Struct, forbid_unknown_fields=True):  # with a misspelled filter, it would remove everything
+class _Purge(msgspec.Struct, forbid_unknown_fields=True):
     filter: str = ""
     seq: Sequence = 0
     keep: Sequence = 0
 
 
-class _Delete(msgspec.Struct):
+class _Delete(msgspec.Struct, forbid_unknown_fields=True):
     seq: Sequence = 0
+    no_erase: bool = False  # the store never overwrites a message
 
 
 def _with_config(request: Request, call: Call, then: Callable[[StreamConfig], None]) -> None:
@@ -183,6 +188,16 @@ def _delete_message(request: Request, call: Call) -> None:
     if stream.writer.find(seq) is None:
         raise JetStreamError(400, 10043, f"sequence {seq} not found")
     stream.remove((seq,), partial(_finish, request, lambda: {"success": True}))
+
+
+def publish_after_search(request: Request, call: Call) -> None:
+    """`publish` for a message whose condition names a subject. The messages of a batch must keep their order."""
+    options = options_in(request.header)
+    if not (pattern := pattern_in(options)) or b"Nats-Batch-Id" in options or request.reply_to.endswith(REPLY_END):
+        publish(request, call)
+    else:
+        stream = request.partition.parts[Streams].find(call.stream)
+        after_search(request, stream, [pattern], partial(publish, request, call), request.size)
 
 
 HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = {

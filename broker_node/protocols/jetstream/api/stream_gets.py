@@ -40,7 +40,7 @@ _RUN_BYTES: Final = 256 * 1024  # of the replies to a run; then the session chec
 _LINES_BYTES: Final = 256  # about the headers that a reply adds to a message
 
 
-class Get(msgspec.Struct):
+class Get(msgspec.Struct, forbid_unknown_fields=True):
     """The body of both requests. Only DIRECT.GET has batches."""
 
     seq: Sequence = 0
@@ -64,7 +64,8 @@ class Get(msgspec.Struct):
         """Whether it has fields that exclude each other."""
         others = self.seq or self.start_time or self.next_by_subj or self.batch or self.multi_last
         pairs = (self.seq, self.start_time), (self.next_by_subj, self.multi_last), (self.up_to_seq, self.up_to_time)
-        return any(all(pair) for pair in (*pairs, (self.last_by_subj, others)))
+        has_end = self.up_to_seq or self.up_to_time
+        return any(all(pair) for pair in (*pairs, (self.last_by_subj, others), (has_end, not self.multi_last)))
 
 
 def filter_of(*patterns: str) -> Filter:
@@ -263,7 +264,8 @@ def _send_last_ones(request: Request, stream: Stream, get: Get) -> Scan:
         if len(seqs) > DIRECT_SUBJECTS_MAX:
             raise _status(413, "Too Many Results")
         yield len(heads) + 1
-    seqs = sorted(seq for seq in seqs if seq >= get.seq)
+    first = _first_seq(stream, get)
+    seqs = sorted(seq for seq in seqs if seq >= first)
     batch = _Batch(request, stream, get, len(seqs))
     for seq in seqs:
         if batch.room and (message := stream.read(seq)) is not None:

@@ -39,7 +39,7 @@ _RESERVED: Final = PatternSet((b"$JS.>", b"$JSC.>", b"$NRG.>", b"$SYS.>", b"$mq9
 _EVENTS: Final = (b"$JS.EVENT.>", b"$SYS.ACCOUNT.>")
 
 
-class Mapping(msgspec.Struct, omit_defaults=True):
+class Mapping(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """A subject that matches `src` becomes `dest`."""
 
     src: str = ""
@@ -56,14 +56,14 @@ class Republish(Mapping):
     headers_only: bool = False
 
 
-class SourceConsumer(msgspec.Struct):
+class SourceConsumer(msgspec.Struct, forbid_unknown_fields=True):
     """A consumer of the origin. Only its filter applies."""
 
     name: str = ""
     deliver_subject: str = ""
 
 
-class Source(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):  # with a misspelled filter, it would copy all
+class Source(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """Which messages of another stream, the origin, a stream copies. copy_config.py has the rules."""
 
     name: str = ""
@@ -98,6 +98,17 @@ class Source(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):  #
     def identity(self) -> bytes:
         """What distinguishes the sources of a stream. Its hash is on disk."""
         return b"%b %b %b" % (self.name.encode(), self.mapping_text, self.consumer.name.encode() if self.consumer else b"")
+
+
+class _ConsumerLimits(msgspec.Struct, forbid_unknown_fields=True):
+    inactive_threshold: Number = 0
+    max_ack_pending: Number = 0
+
+
+class _Placement(msgspec.Struct, forbid_unknown_fields=True):
+    cluster: str | None = None
+    tags: list[str] | None = None
+    preferred: str | None = None
 
 
 class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
@@ -227,6 +238,8 @@ def read_config(name: str, payload: bytes) -> StreamConfig:
     is_pedantic = bool(fields.pop("pedantic", False))
     _require(*((field in fields, f"mq9 does not support {field}") for field in _UNSUPPORTED))
     config = typed(fields, StreamConfig)
+    typed(config.consumer_limits, _ConsumerLimits)  # both stay dictionaries, because stored ones can have any field
+    _require((typed(config.placement, _Placement).preferred, "preferred server not permitted in placement"))
     config.name = config.name or name
     if config.name != name:
         raise JetStreamError(400, 10056, "stream name in subject does not match request")

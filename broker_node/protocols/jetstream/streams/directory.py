@@ -132,7 +132,7 @@ class Directory:
             self.others.refresh(done)
 
     def describe(self, names: list[str], account: str, done: Described, *, is_brief: bool) -> None:
-        """Get the body of STREAM.INFO for each stream as JSON, or briefly: `Stream.usage`."""
+        """Get the body of STREAM.INFO for each stream as JSON, or briefly: `Stream.usage`, and the reserved bytes."""
         if self.others is None:
             self.served[0].describe(names, account, lambda found: done(found, []), lambda _: done({}, names), is_brief=is_brief)
         else:

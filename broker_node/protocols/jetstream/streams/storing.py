@@ -10,14 +10,15 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT, last_staged
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, SECOND_NS
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.stream_headers import number_in, ttl_in
 from broker_node.protocols.jetstream.streams.stream_trimmer import Purge
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
-from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, is_literal, is_valid
+from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, is_literal
 from mq9.errors import Mq9Error, error
-from mq9.limits import STREAM_CONDITION_STEPS_MAX, STREAM_HEADER_BYTES_MAX, STREAM_PURGES_MAX, STREAM_SUBJECT_BYTES_MAX
+from mq9.limits import STREAM_HEADER_BYTES_MAX, STREAM_PURGES_MAX, STREAM_SUBJECT_BYTES_MAX
 from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:
@@ -49,9 +50,9 @@ def check_message(stream: Stream, subject: bytes, header: bytes, payload: bytes,
 def check_options(stream: Stream, subject: bytes, options: Options) -> int:
     """Check the conditions. Returns the time to live in seconds."""
     config, writer = stream.config, stream.writer
-    other = options.get(b"Nats-Expected-Last-Subject-Sequence-Subject")
+    other = options.get(OTHER_SUBJECT)
     if (expected := options.get(b"Nats-Expected-Last-Subject-Sequence")) is not None:
-        _check_sequence(expected, writer.head(subject)[0] if other is None else _last_staged(stream, other))
+        _check_sequence(expected, writer.head(subject)[0] if other is None else last_staged(stream, other))
     elif other is not None:
         raise JetStreamError(400, 10193, "missing sequence for expected last sequence per subject")
     if (expected := options.get(b"Nats-Expected-Last-Sequence")) is not None:
@@ -78,22 +79,6 @@ def check_options(stream: Stream, subject: bytes, options: Options) -> int:
 def _check_sequence(expected: bytes, last: int) -> None:
     if number_in(expected) != last:
         raise JetStreamError(400, 10071, f"wrong last sequence: {last}")
-
-
-def _last_staged(stream: Stream, pattern: bytes) -> int:
-    """The last sequence that matches, in the staged state. A condition must be decided at once, so it has only a few steps."""
-    writer = stream.writer
-    if not is_valid(pattern) or len(pattern) > STREAM_SUBJECT_BYTES_MAX:
-        raise JetStreamError(400, 10003, "invalid subject in Nats-Expected-Last-Subject-Sequence-Subject")
-    if is_literal(pattern):
-        return writer.head(pattern)[0]
-    wanted = Filter((pattern,))
-    last = max((each.last for subject, each in writer.changing.items() if wanted.matches(subject)), default=0)
-    for steps, heads in enumerate(stream.heads(wanted)):
-        if steps >= STREAM_CONDITION_STEPS_MAX:
-            raise JetStreamError(400, 10003, "Nats-Expected-Last-Subject-Sequence-Subject includes too many subjects")
-        last = max([last, *(head.last for head in heads if head.subject not in writer.changing)])
-    return last
 
 
 def check_room(stream: Stream, message: StoredMessage, rollup: bytes) -> None:

@@ -42,6 +42,7 @@ class Streams(PartitionPart):
         self.host = host
         self.directory = SlotDirectory(host.directory, partition.slot, partition.durable.commit, self._description)
         self.streams: dict[str, Stream] = {}
+        self.last_matches: dict[Stream, dict[bytes, int]] = {}  # see wide_conditions.py
 
     def start(self) -> None:
         """Open the stored streams."""
@@ -76,7 +77,10 @@ class Streams(PartitionPart):
     def _description(self, name: str, is_brief: bool) -> object:
         if (stream := self.streams.get(name)) is None:
             return None
-        return stream.usage() if is_brief else msgspec.Raw(msgspec.json.encode(stream.info()))
+        if not is_brief:
+            return msgspec.Raw(msgspec.json.encode(stream.info()))
+        reserved, is_memory = max(stream.config.max_bytes, 0), stream.config.storage == "memory"
+        return *stream.usage(), reserved * is_memory, reserved * (not is_memory)
 
     def has_moving_clients(self) -> bool:
         return any(stream.consumers.has_absent_clients() for stream in self.streams.values())
