@@ -38,6 +38,13 @@ def test_misspelled_fields_are_refused(js: JsClient) -> None:
     assert js.api("STREAM.MSG.DELETE.S", {"seq": 1, "no_erase": True})["success"]
 
 
+def test_pedantic_request_gets_no_corrections(js: JsClient) -> None:
+    implicit = {"subjects": ["a.>"], "subject_transform": {"src": "a.>", "dest": "b.>"}, "republish": {"src": ">", "dest": ">"}}
+    for fields in ({"max_age": 10**9}, {"republish": {"dest": "b.>"}}, implicit):
+        assert js.api("STREAM.CREATE.S", {**fields, "pedantic": True})["error"]["err_code"] == 10157
+    assert create(js, "S", **implicit)["config"]["republish"] == {"src": "b.>", "dest": "b.>"}
+
+
 def test_account_shows_reserved_bytes(js: JsClient) -> None:
     create(js, "A", max_bytes=100)
     create(js, "B", max_bytes=20, storage="memory")

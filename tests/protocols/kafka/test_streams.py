@@ -27,6 +27,7 @@ def test_reader_learns_that_a_limit_has_overtaken_it(shared_kafka: ServerProcess
         client.call(f"$JS.API.STREAM.CREATE.{name}".encode(), config)
         assert [client.call(name.encode(), b"m")["seq"] for _ in range(3)] == [1, 2, 3]
     client.call(b"$JS.API.STREAM.PURGE.purged", {"keep": 1})
+    client.close()
     with RawKafka(shared_kafka.kafka_address) as kafka:
         assert [fetch(kafka, 2, f"$js.{name}") for name in configs] == [lost, lost, lost, fine]
         assert {fetch(kafka, offset, f"$js.{name}") for name in configs for offset in (0, 3, 4)} == {fine}

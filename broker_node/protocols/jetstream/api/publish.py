@@ -36,7 +36,7 @@ def publish(request: Request, call: Call) -> None:
     if not stream.accepted.matches(subject):
         raise stream_not_found()
     if not stream.may_store(subject):  # the publisher gets what it would get without the stream
-        if reply != ALWAYS_ANSWERED and request.broker.parts[StreamHost].has_subscribers(subject):
+        if reply not in (ALWAYS_ANSWERED, REPUBLISHED) and request.broker.parts[StreamHost].has_subscribers(subject):
             request.reply_to = b""
         raise stream_not_found()
     if stream.transform is not None:
@@ -47,7 +47,7 @@ def publish(request: Request, call: Call) -> None:
     offer = Offer(origin, stream.mailbox, request.argument, header, b"", request.payload, request.author, request)
     message = admit(request.partition.mailboxes, offer)
     header = message.header
-    if stream.config.no_ack and reply != ALWAYS_ANSWERED:
+    if stream.config.no_ack and reply not in (ALWAYS_ANSWERED, REPUBLISHED):
         request.reply_to = b""  # the empty reply still ends a forwarded request
     options = options_in(header) if header else _NO_OPTIONS
     publication = Publication(subject, message, options, call.rest)

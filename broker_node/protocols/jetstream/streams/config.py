@@ -269,14 +269,31 @@ def parse_config(name: str, payload: bytes, *, is_clustered: bool) -> StreamConf
     return config
 
 
+def _forbid_correction(is_needed: object, reason: str) -> None:
+    if is_needed:
+        raise JetStreamError(400, 10157, f"pedantic mode: {reason}")
+
+
+def _set_republish_defaults(config: StreamConfig, republish: Republish, *, is_pedantic: bool) -> None:
+    """From `>` to `>` is no cycle if a transform changes all subjects of the stream."""
+    _forbid_correction(is_pedantic and not republish.src, "republish source can not be empty")
+    republish.src, transform = republish.src or ">", config.subject_transform
+    if republish.src == republish.dest == ">" and transform is not None and config.subjects == [transform.src]:
+        _forbid_correction(is_pedantic, "implicit republish based on subject transform")
+        republish.src = republish.dest = transform.dest
+
+
 def _set_defaults(config: StreamConfig, *, is_pedantic: bool) -> None:
     for field in _UNLIMITED:
-        if getattr(config, field) < -1 and is_pedantic:
-            raise JetStreamError(400, 10157, f"pedantic mode: {field} must be set to -1")
+        _forbid_correction(is_pedantic and getattr(config, field) < -1, f"{field} must be set to -1")
         setattr(config, field, max(getattr(config, field), -1))
     if not config.origins:
         config.subjects = config.subjects or [config.name]
+        is_shortened = not config.duplicate_window and 0 < config.max_age < _WINDOW_NS
+        _forbid_correction(is_pedantic and is_shortened, "duplicate window cannot be bigger than max age")
         config.duplicate_window = config.duplicate_window or min(config.max_age or _WINDOW_NS, _WINDOW_NS)
+    if config.republish is not None:
+        _set_republish_defaults(config, config.republish, is_pedantic=is_pedantic)
     config.metadata = {key: value for key, value in config.metadata.items() if not key.startswith("_nats.")}
     config.consumer_limits = {key: value for key, value in config.consumer_limits.items() if value}
     if config.persist_mode == "default":
@@ -357,7 +374,6 @@ def republished_pattern(republish: Republish) -> bytes:
 
 
 def _check_republish(config: StreamConfig, republish: Republish) -> None:
-    republish.src = republish.src or ">"
     pattern = republished_pattern(republish)
     if any(overlap(pattern, subject) for subject in config.patterns):
         raise _invalid("stream configuration for republish destination forms a cycle")

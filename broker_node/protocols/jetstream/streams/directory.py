@@ -84,6 +84,7 @@ class Directory:
         self.served: dict[int, SlotDirectory] = {}  # the slots of this broker
         self.has_subjects = False
         self.on_changed: Callable[[bool], None] = lambda _: None  # gets `has_subjects`
+        self.on_subject: Callable[[bytes], None] = lambda _: None  # a stream has got this subject
         self.requests = 0  # of clients of this broker, to the API
         self.errors = 0  # of requests to the API
         self.sizes = Shares(STREAM_DIRECTORY_BYTES_MAX)  # of all streams, and of the claims of this broker
@@ -96,6 +97,11 @@ class Directory:
         """The name of the stream that stores publications to this subject; empty if there is none."""
         match = self._subjects.match(subject) or self._subjects.match(without_wildcards(subject))
         return match.plain[-1].sid if match is not None and match.plain else b""
+
+    def has_literal(self, subject: bytes) -> bool:
+        """Whether a stream names this subject without a wildcard."""
+        match = self._subjects.match(subject)
+        return match is not None and any(each.subject == subject for each in match.plain)
 
     def account_of(self, name: str) -> str:
         """The account that has created a stream."""
@@ -161,6 +167,8 @@ class Directory:
                 self.steps.run_all(account, self._call_watchers(name))
         self.has_subjects = bool(self._subjects)
         self.on_changed(self.has_subjects)
+        for subject in subjects or ():
+            self.on_subject(subject)
 
     def competitors(self, claim: Claim) -> Generator[int, None, tuple[set[str], set[str]]]:
         """A scan whose result is the other streams that are about to get one of the subjects, and those that have one.

@@ -45,7 +45,7 @@ class Republisher:
 
     def _send(self, step: Step) -> None:
         stream, message, name = self._stream, step.message, self._stream.name.encode()
-        to, passed = self._transform.apply(message.reply), b" ".join(_PASSED.findall(message.header)).split()
+        to, passed = self._transform.apply(message.reply), passed_in(message.header)
         if not to or not self._is_permitted(to):
             return
         more = b"Nats-Last-Sequence: %d\r\n" % step.previous
@@ -62,6 +62,11 @@ class Republisher:
 def memory_of(message: Publish) -> int:
     """The bytes of a message that waits for its turn."""
     return _WAITING_BYTES + len(message.subject) + len(message.header) + len(message.payload)
+
+
+def passed_in(header: bytes) -> list[bytes]:
+    """The streams that have passed a message on."""
+    return b" ".join(_PASSED.findall(header)).split()
 
 
 def for_next_stream(header: bytes, path: Sequence[bytes]) -> bytes:
