@@ -1141,6 +1141,82 @@ static PyObject *read_heads(PyObject *module, PyObject *arguments) {
     return heads;
 }
 
+/* --- Consumers --------------------------------------------------------------------------------------------------- */
+
+#define ACK_NUMBERS 5
+
+static PyObject *new_ack_subject(PyObject *start, const uint64_t numbers[ACK_NUMBERS]) {
+    char text[ACK_NUMBERS * 21], *at = text;
+    for (int i = 0; i < ACK_NUMBERS; i++) at = put_text(put_decimal(at, numbers[i]), ".");
+    PyObject *subject = PyBytes_FromStringAndSize(NULL, PyBytes_GET_SIZE(start) + (at - 1 - text));
+    if (subject) put_bytes(put_span(PyBytes_AS_STRING(subject), start), text, at - 1 - text);
+    return subject;
+}
+
+static PyObject *delivery_parts(PyObject *module, PyObject *arguments) {
+    PyObject *messages, *seqs, *start, *lists[4];
+    unsigned long long before, pending, shift_ms;
+    if (!PyArg_ParseTuple(arguments, "O!O!S(KKK)", &PyList_Type, &messages, &PyList_Type, &seqs, &start, &before, &pending, &shift_ms))
+        return NULL;
+    Py_ssize_t count = PyList_GET_SIZE(messages), size = 0;
+    if (PyList_GET_SIZE(seqs) != count) return PyErr_Format(PyExc_ValueError, "the lists have different lengths");
+    for (int part = 0; part < 4; part++) lists[part] = PyList_New(count);
+    PyObject *parts = new_tuple(&PyTuple_Type, lists, 4);
+    for (Py_ssize_t i = 0; parts && i < count; i++) {
+        PyObject *message = PyList_GET_ITEM(messages, i), *header, *payload;
+        if (!PyTuple_Check(message) || PyTuple_GET_SIZE(message) != STORED_FIELDS || !PyBytes_Check(header = PyTuple_GET_ITEM(message, 2)) ||
+            !PyBytes_Check(payload = PyTuple_GET_ITEM(message, 6))) {
+            Py_DECREF(parts);
+            return PyErr_Format(PyExc_TypeError, "a message must be a StoredMessage");
+        }
+        uint64_t time_ms = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(message, 0)) + shift_ms;
+        uint64_t numbers[ACK_NUMBERS] = {1, PyLong_AsUnsignedLongLong(PyList_GET_ITEM(seqs, i)), ++before, time_ms * 1000000, --pending};
+        PyList_SET_ITEM(lists[0], i, Py_NewRef(PyTuple_GET_ITEM(message, 5)));
+        PyList_SET_ITEM(lists[1], i, new_ack_subject(start, numbers));
+        PyList_SET_ITEM(lists[2], i, Py_NewRef(header));
+        PyList_SET_ITEM(lists[3], i, Py_NewRef(payload));
+        size += PyBytes_GET_SIZE(header) + PyBytes_GET_SIZE(payload);
+        if (PyErr_Occurred()) Py_CLEAR(parts);
+    }
+    return parts ? Py_BuildValue("Nn", parts, size) : NULL;
+}
+
+/* Reads the second of the numbers that follow `start`. Returns 0 if the subject has another form. */
+static int read_acked_seq(PyObject *subject, PyObject *start, uint64_t *seq) {
+    Py_ssize_t size = PyBytes_GET_SIZE(start), dots = 0, digits = 0;
+    if (PyBytes_GET_SIZE(subject) < size || memcmp(PyBytes_AS_STRING(subject), PyBytes_AS_STRING(start), (size_t)size)) return 0;
+    for (*seq = 0; size < PyBytes_GET_SIZE(subject); size++) {
+        char byte = PyBytes_AS_STRING(subject)[size];
+        if (byte == '.') dots++;
+        else if (dots == 1 && (byte < '0' || byte > '9' || ++digits > 19)) return 0;
+        else if (dots == 1) *seq = *seq * 10 + (uint64_t)(byte - '0');
+    }
+    return digits && dots == ACK_NUMBERS - 1;
+}
+
+static PyObject *read_acks(PyObject *module, PyObject *arguments) {
+    PyObject *run, *start, *fields[3];
+    unsigned long long last;
+    uint64_t seq;
+    if (!PyArg_ParseTuple(arguments, "O!SK", &PyList_Type, &run, &start, &last)) return NULL;
+    PyObject *seqs = PyList_New(0);
+    for (Py_ssize_t i = 0; seqs && i < PyList_GET_SIZE(run); i++) {
+        if (read_fields(PyList_GET_ITEM(run, i), fields)) {
+            Py_DECREF(seqs);
+            return NULL;
+        }
+        PyObject *subject = SLOT(publish_slots, PyList_GET_ITEM(run, i), 3);
+        Py_ssize_t size = PyBytes_GET_SIZE(fields[2]);
+        int is_plain = !PyBytes_GET_SIZE(fields[1]) && (!size || (size == 4 && !memcmp(PyBytes_AS_STRING(fields[2]), "+ACK", 4)));
+        for (int field = 0; field < 3; field++) Py_DECREF(fields[field]);
+        if (!is_plain || !PyBytes_Check(subject) || !read_acked_seq(subject, start, &seq) || seq > last) break;
+        PyObject *number = PyLong_FromUnsignedLongLong(seq);
+        if (!number || PyList_Append(seqs, number)) Py_CLEAR(seqs);
+        Py_XDECREF(number);
+    }
+    return seqs;
+}
+
 /* --- The rows of replicated slots -------------------------------------------------------------------------------- */
 
 #define NUMBER_BYTES_MAX 9 /* of a number in msgpack, and of the head of an array, a map or bytes */
@@ -1269,6 +1345,8 @@ static PyMethodDef functions[] = {
     {"pack_stream_rows", pack_stream_rows, METH_VARARGS, NULL},
     {"pack_heads", pack_heads, METH_VARARGS, NULL},
     {"read_heads", read_heads, METH_VARARGS, NULL},
+    {"delivery_parts", delivery_parts, METH_VARARGS, NULL},
+    {"read_acks", read_acks, METH_VARARGS, NULL},
     {"pack_slot_row", pack_slot_row, METH_VARARGS, NULL},
     {"stage_entry", stage_entry, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},

@@ -27,6 +27,7 @@ Box = TypeVar("Box")  # a mailbox
 _PUBLISH: Final = re.compile(
     rb"(H?)PUB ([!-~\x80-\xff]{1,1024}+) (?:([!-~\x80-\xff]{1,1024}+) )?([0-9]{1,9}+)(?: ([0-9]{1,9}+))?\r\n"
 ).match
+_ACK_NUMBERS: Final = re.compile(rb"[^.]*\.([0-9]{1,19})(?:\.[^.]*){3}").fullmatch
 _HEADER_START: Final = b"NATS/1.0"
 _HEADER_END: Final = b"\r\n\r\n"
 _SEND: Final = b"$mq9.AI.MSG.SEND."
@@ -313,6 +314,36 @@ def read_heads(keys: list[bytes], rows: list[bytes | None]) -> list[tuple[int, i
             break
         heads.append(_PAIR.unpack(body))
     return heads
+
+
+# --- Consumers: see decision 0051 -------------------------------------------------------------------------------------
+
+
+def delivery_parts(
+    messages: list[StoredMessage], seqs: list[int], start: bytes, numbers: tuple[int, int, int]
+) -> tuple[Parts, int]:
+    """The first deliveries of messages, and the size of their headers and payloads. Their reply subjects begin with `start`.
+
+    `numbers`: the consumer sequence and the pending messages before them, and what turns a stored time into a shown one.
+    """
+    before, pending, shift_ms = numbers
+    replies = [
+        b"%b1.%d.%d.%d.%d" % (start, seq, before + count, (each.create_ms + shift_ms) * 1_000_000, pending - count)
+        for count, (seq, each) in enumerate(zip(seqs, messages, strict=True), 1)
+    ]
+    blocks, payloads = [each.header for each in messages], [each.payload for each in messages]
+    return ([each.reply for each in messages], replies, blocks, payloads), sum(map(len, blocks + payloads))
+
+
+def read_acks(run: list[Publish], start: bytes, last: int) -> list[int]:
+    """The sequences, up to `last`, in the first messages that only say +ACK to a reply subject that begins with `start`."""
+    seqs = []
+    for each in run:
+        found = each.subject.startswith(start) and _ACK_NUMBERS(each.subject, len(start))
+        if not found or each.header or each.payload not in (b"+ACK", b"") or int(found[1]) > last:
+            break
+        seqs.append(int(found[1]))
+    return seqs
 
 
 # --- The rows of replicated slots: see broker_node/cluster/replication/slot_log.py ------------------------------------

@@ -196,6 +196,17 @@ stored = st.builds(
 )  # fmt: skip
 
 
+def test_c_writes_and_reads_the_same_reply_subjects_of_consumers() -> None:
+    run = [StoredMessage(1 << 41, 0, header, b"", b"", b"a.b", b"xy") for header in (b"", HEADER)]
+    arguments = run, [7, 1 << 62], b"S.%d.", (3, 2, -5)
+    assert c_loops.delivery_parts(*arguments) == python_loops.delivery_parts(*arguments)
+    good = Publish(b"S.1.7.3.4.5", b"", b"", b"")
+    subjects = b"S T.1.7.3.4.5 S.1.8.3.4.5 S.1..3.4.5 S.1.x.3.4.5 S.1.7.3.4 S.1.7.3.4.5.6 S..0... S.1.%d.3.4.5" % (1 << 64)
+    others = [Publish(good.subject, b"", *parts) for parts in ((HEADER, b""), (b"", b"-NAK"), (b"", b"+ACK "))]
+    for each in others + [Publish(subject, b"r", b"", b"+ACK") for subject in subjects.split()]:
+        assert c_loops.read_acks([good, each, good], b"S.", 7) == python_loops.read_acks([good, each, good], b"S.", 7)
+
+
 @given(st.lists(stored, max_size=5), st.integers(0, 8), st.data())
 def test_c_reads_the_same_messages(run: list[StoredMessage], damaged: int, data: st.DataObject) -> None:
     """Up to the first one that is damaged, has expired or belongs to a task."""

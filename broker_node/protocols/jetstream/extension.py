@@ -44,7 +44,9 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
         self.api = entrance = broker.parts.add(StreamEntrance(broker, directory, republishing))
         outlet = Outlet(broker.core.sublist, broker.hooks, entrance.on_message)
         self._host = broker.parts.add(
-            StreamHost(directory, outlet, entrance.publish_own, broker.core.has_subscribers, steps, republishing)
+            StreamHost(
+                directory, outlet, entrance.publish_own, broker.core.has_subscribers, entrance.is_wanted, steps, republishing
+            )
         )
         self._deliveries: RemoteDeliveries | None = None
 

@@ -54,6 +54,7 @@ def test_all_forms_of_create_and_their_defaults(js: JsClient) -> None:
     assert js.api("CONSUMER.LIST.S", {"offset": 1})["consumers"][0]["config"] == {
         "name": "y", "durable_name": "y", "deliver_policy": "all", "ack_policy": "all", "ack_wait": 30 * SECOND,
         "max_deliver": -1, "replay_policy": "instant", "max_waiting": 512, "max_ack_pending": 1000, "num_replicas": 0,
+        "metadata": {"_nats.level": "4", "_nats.req.level": "0"},
     }  # fmt: skip
     assert create(js)["error"]["err_code"] == 10026
     assert js.api("STREAM.INFO.S")["state"]["consumer_count"] == 3
@@ -95,11 +96,11 @@ def test_changes_on_a_full_disk_have_no_effect() -> None:
     for call, body in (
         ("DELETE.S.C", {}),
         ("RESET.S.C", {"seq": 9}),
-        ("CREATE.S.C", {"config": {"ack_policy": "explicit", "filter_subject": "s.b"}}),
-        ("CREATE.S.D", {"config": {"durable_name": "D"}}),
+        ("CREATE.S.C", {"stream_name": "S", "config": {"ack_policy": "explicit", "filter_subject": "s.b"}}),
+        ("CREATE.S.D", {"stream_name": "S", "config": {"durable_name": "D"}}),
     ):
         with world.full_disk():
-            assert js.api(f"CONSUMER.{call}", {"stream_name": "S", **body})["error"]["err_code"] == 10023
+            assert js.api(f"CONSUMER.{call}", body)["error"]["err_code"] == 10023
         assert (js.api("CONSUMER.NAMES.S")["consumers"], info(js)["num_pending"], stored(js)) == (["C"], 1, 1)
     world.close()
 
@@ -110,7 +111,7 @@ def test_a_removed_consumer_leaves_no_rows(js: JsClient) -> None:
     pull(js, batch=700)
     js.broker.advance(1)
     assert len(js.broker.broker.store.keys(Table.CONSUMER, b"", b"\xff" * 9, 1000)) == 702
-    js.broker.advance(10)
+    js.broker.advance(40)
     assert js.broker.broker.store.keys(Table.CONSUMER, b"", b"\xff" * 9, 1000) == []
     assert info(js)["error"]["err_code"] == 10014
 

@@ -45,7 +45,7 @@ def test_requests_take_turns_until_they_expire(js: JsClient) -> None:
         ({"expires": 3 * SECOND}, 0, "409 Exceeded MaxRequestExpires of 2s"),
         ({"max_bytes": 101}, 0, "409 Exceeded MaxRequestMaxBytes of 100"),
         ({"expires": SECOND, "idle_heartbeat": SECOND}, 0, "400 Bad Request - heartbeat value too large"),
-        ({"batch": "many"}, 0, "400 Bad Request - the body is not a pull request in JSON"),
+        ({"batch": "many"}, 0, "400 Bad Request - invalid JSON: Expected `int | null`, got `str` - at `$.batch`"),
         ({"min_pending": 3}, 0, "400 Bad Request - Not a Overflow Priority consumer"),
     ],
 )

@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 import random
-import re
 from typing import Final
 
 import msgspec
 
+from broker_node.base.loops import read_acks
 from broker_node.commands.request import Request
 from broker_node.protocols.jetstream.api.calls import Call
-from broker_node.protocols.jetstream.consumers.consumer import Consumer
+from broker_node.protocols.jetstream.consumers.consumer import TERMINATED, Consumer
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, Number
-from broker_node.protocols.jetstream.consumers.pull import Pull
+from broker_node.protocols.jetstream.consumers.pull import Pull, status
 from broker_node.protocols.jetstream.consumers.resumption import is_undone
 from broker_node.protocols.jetstream.streams.errors import bad_request
+from broker_node.protocols.jetstream.streams.stream_headers import duration_in, number_in
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.json_depth import shallow
 from mq9.nats.frames import Publish
 
 _NUMBERS: Final = 5  # deliveries, stream sequence, consumer sequence, time, pending
-_PLAIN: Final = (b"+ACK", b"")
-_DURATION_BYTES_MAX: Final = 64
 _REASON_BYTES_MAX: Final = 1024
-_UNITS_S: Final = {b"ns": 1e-9, b"us": 1e-6, "µs".encode(): 1e-6, b"ms": 1e-3, b"s": 1.0, b"m": 60.0, b"h": 3600.0}
-_DURATION_PART: Final = re.compile(rb"([0-9]{1,10}(?:\.[0-9]{1,9})?)(ns|us|\xc2\xb5s|ms|s|m|h)")
 
 
 class _Nak(msgspec.Struct):
@@ -46,66 +43,65 @@ def on_ack(request: Request, call: Call) -> None:
         raise bad_request("the consumer has not delivered this message")  # or a crash or a restore has erased the delivery
     consumer.active_s = consumer.now_s()
     if not payload or payload.startswith((b"+ACK", b"+OK", b"+NXT")):
-        _acknowledge(consumer, seq)
+        _acknowledge(consumer, seq, numbers)
     elif payload.startswith(b"-NAK"):
+        if seq in consumer.unacked.open:
+            consumer.advise("ADVISORY.CONSUMER.MSG_NAKED", "advisory.v1.nak", **_delivery(numbers))
         consumer.postpone(seq, _delay_s(payload[4:].strip()))
     elif payload.startswith(b"+WPI"):
         consumer.postpone(seq, None)
     elif payload.startswith(b"+TERM"):
-        _terminate(consumer, seq, payload[5:_REASON_BYTES_MAX].strip().decode("utf-8", "replace"))
+        reason = payload[5:_REASON_BYTES_MAX].strip().decode("utf-8", "replace")
+        if consumer.acknowledge(seq) is not None:
+            consumer.advise(*TERMINATED, **_delivery(numbers), **{"reason": reason} if reason else {})
     else:
         raise bad_request("an acknowledgement is +ACK, -NAK, +WPI, +TERM or +NXT")
     if not request.reply_to:
         return
-    if payload.startswith(b"+NXT") and isinstance(consumer.sender, Pull):
-        consumer.sender.add(request.reply_to, payload[4:], request.account.name, request.author)
+    if payload.startswith(b"+NXT"):
+        pull_from(consumer, request, payload[4:])
         request.end()
     else:
         consumer.save(lambda failure: request.finish(failure, b""))
 
 
+def pull_from(consumer: Consumer, request: Request, body: bytes) -> None:
+    """Ask for messages in the name of the client."""
+    to = request.reply_to
+    if to and isinstance(consumer.sender, Pull):
+        consumer.sender.add(to, body, request.account.name, request.author)
+    elif to:
+        consumer.stream.host.outlet.send(to, to, b"", status("409 Consumer is push based"), b"")
+
+
 def plain_seqs(consumer: Consumer, start: bytes, run: list[Publish]) -> list[int]:
     """The sequences in the first messages that are valid, only say +ACK, and whose subjects begin with `start`."""
-    config, seqs, after = consumer.config, [], consumer.unacked.after
+    config = consumer.config
     if config.sample_freq or config.ack_policy == "none" or (config.ack_policy == "all" and consumer.owner.removes_acked):
         return []
-    is_restored = consumer.stream.mailbox.definition.restore is not None
-    for message in run:
-        tokens = message.subject.split(b".")
-        if (
-            message.payload not in _PLAIN
-            or message.header
-            or len(tokens) != 4 + _NUMBERS
-            or not message.subject.startswith(start)
-        ):
-            break
-        if not tokens[5].isdigit() or len(tokens[5]) > 20 or (seq := int(tokens[5])) > after:
-            break
-        if is_restored and is_undone(consumer.stream, seq, tokens[7]):
-            break
-        seqs.append(seq)
+    seqs = read_acks(run, start, consumer.unacked.after)
+    for count, seq in enumerate(seqs) if consumer.stream.mailbox.definition.restore is not None else ():
+        if is_undone(consumer.stream, seq, run[count].subject.split(b".")[7]):
+            return seqs[:count]
     return seqs
 
 
-def _acknowledge(consumer: Consumer, seq: int) -> None:
+def _acknowledge(consumer: Consumer, seq: int, numbers: list[bytes]) -> None:
     message, config = consumer.acknowledge(seq), consumer.config
     if config.sample_freq and message is not None and 100 * random.random() < int(config.sample_freq.removesuffix("%")):
-        time_s = consumer.now_s() - message.due_s + config.ack_wait_s(message.deliveries)
-        fields = {"consumer_seq": message.consumer_seq, "stream_seq": seq, "deliveries": message.deliveries}
-        consumer.advise("METRIC.CONSUMER.ACK", "metric.v1.consumer_ack", ack_time=round(max(time_s, 0) * SECOND_NS), **fields)
+        time_ns = round(max(consumer.now_s() - message.sent_s, 0) * SECOND_NS)
+        consumer.advise("METRIC.CONSUMER.ACK", "metric.v1.consumer_ack", ack_time=time_ns, **_delivery(numbers))
 
 
-def _terminate(consumer: Consumer, seq: int, reason: str) -> None:
-    message = consumer.acknowledge(seq)
-    if message is not None:
-        fields = {"consumer_seq": message.consumer_seq, "stream_seq": seq, "deliveries": message.deliveries, "reason": reason}
-        consumer.advise("ADVISORY.CONSUMER.MSG_TERMINATED", "advisory.v1.terminated", **fields)
+def _delivery(numbers: list[bytes]) -> dict[str, int]:
+    """The fields with which an advisory names the delivery that has this reply subject."""
+    return dict(zip(("deliveries", "stream_seq", "consumer_seq"), map(number_in, numbers), strict=False))
 
 
 def _delay_s(text: bytes) -> float:
     """The delay of a -NAK: `{"delay": nanoseconds}`, or a text such as `1m30s`. Without a valid one, there is no delay."""
     if not text.startswith(b"{"):
-        return sum(float(number) * _UNITS_S[unit] for number, unit in _DURATION_PART.findall(text[:_DURATION_BYTES_MAX]))
+        return min(duration_in(text) or 0.0, (1 << 63) / SECOND_NS)
     try:
         return min(max(msgspec.json.decode(shallow(text), type=_Nak).delay, 0), 1 << 63) / SECOND_NS
     except (msgspec.DecodeError, UnicodeDecodeError):

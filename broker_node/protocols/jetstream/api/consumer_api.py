@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from broker_node.commands.request import Request
-from broker_node.protocols.jetstream.api.acks import on_ack
+from broker_node.protocols.jetstream.api.acks import on_ack, pull_from
 from broker_node.protocols.jetstream.api.calls import Call, respond
 from broker_node.protocols.jetstream.api.stream_gets import run_scan
 from broker_node.protocols.jetstream.consumers.consumer import Consumer
@@ -22,14 +22,14 @@ from broker_node.protocols.jetstream.consumers.consumer_config import (
     enforce,
     parse_config,
     parse_time_ms,
+    read_body,
 )
 from broker_node.protocols.jetstream.consumers.consumers import Consumers
-from broker_node.protocols.jetstream.consumers.pull import Pull, status
+from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.consumers.push import Push
 from broker_node.protocols.jetstream.consumers.turns import Work, advance, as_scan
-from broker_node.protocols.jetstream.streams.config import decoded
+from broker_node.protocols.jetstream.streams.config import fields_in
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.errors import Mq9Error
 from mq9.limits import CONSUMER_WAITING_MAX
@@ -38,7 +38,6 @@ _NAMES_PAGE: Final = 1024  # as in nats-server
 _LIST_PAGE: Final = 256
 _PAGE_BYTES: Final = 512 * 1024  # of configurations, so that a page fits into one message
 _INFO_ROWS: Final = 10  # to describe a consumer takes as long as to read so many rows
-_NO_TIME: Final = "0001-01-01T00:00:00Z"
 
 
 class _Create(msgspec.Struct):
@@ -76,6 +75,11 @@ class _Unpin(msgspec.Struct):
 
 def _consumers(request: Request, call: Call) -> Consumers:
     return request.partition.parts[Streams].find(call.stream).consumers
+
+
+def _check_empty(request: Request) -> None:
+    if request.payload and fields_in(request.payload):
+        raise JetStreamError(400, 10038, "expected an empty request payload")
 
 
 def _run(request: Request, consumers: Consumers, steps: Work, then: Callable[[], None]) -> None:
@@ -139,7 +143,7 @@ def _respond_with_info(request: Request, consumer: Consumer, failure: Mq9Error |
 
 def on_create(request: Request, call: Call) -> None:
     """Create a consumer, or change it."""
-    body = decoded(request.payload, _Create)
+    body = read_body(request.payload, _Create)
     if body.stream_name != call.stream:
         raise JetStreamError(400, 10056, "stream name in subject does not match request")
     if body.config is None:
@@ -183,12 +187,14 @@ def _subject_rules(call: Call, durable: str, filter_subject: str, *, has_filters
 
 def on_info(request: Request, call: Call) -> None:
     """The configuration and the state."""
+    _check_empty(request)
     consumers = _consumers(request, call)
     _when_current(request, consumers, partial(_respond_with_info, request, consumers.find(call.consumer)))
 
 
 def on_delete(request: Request, call: Call) -> None:
     """Remove a consumer. Its open requests end."""
+    _check_empty(request)
     consumers = _consumers(request, call)
     consumers.remove(
         consumers.find(call.consumer), lambda failure: request.fail(failure) if failure else respond(request, {"success": True})
@@ -197,7 +203,7 @@ def on_delete(request: Request, call: Call) -> None:
 
 def on_pause(request: Request, call: Call) -> None:
     """Deliver nothing until a time. Without a time, continue now."""
-    until = decoded(request.payload, _Pause).pause_until or ""
+    until = read_body(request.payload, _Pause).pause_until or ""
     consumers = _consumers(request, call)
     consumer = consumers.find(call.consumer)
     consumers.check_control(consumer, request.author)
@@ -206,9 +212,7 @@ def on_pause(request: Request, call: Call) -> None:
         if failure is not None:
             request.fail(failure)
         else:
-            body = {"paused": False, "pause_until": until or _NO_TIME}
-            consumer.advise("ADVISORY.CONSUMER.PAUSE", "advisory.v1.consumer_pause", **body | {"paused": consumer.pause_s() > 0})
-            respond(request, body | consumer.pause_info())
+            respond(request, consumer.pause_state() | consumer.pause_info())
 
     config = msgspec.structs.replace(consumer.config, pause_until=until if parse_time_ms(until) else "")
     consumers.update(consumer, config, consumer.head.author, done)
@@ -216,7 +220,7 @@ def on_pause(request: Request, call: Call) -> None:
 
 def on_reset(request: Request, call: Call) -> None:
     """Begin again at a sequence; by default at the first message that is not acknowledged."""
-    seq, consumers = decoded(request.payload, _Reset).seq, _consumers(request, call)
+    seq, consumers = read_body(request.payload, _Reset).seq, _consumers(request, call)
     old = consumers.find(call.consumer)
     consumers.check_control(old, request.author)
     config = old.config
@@ -229,7 +233,7 @@ def on_reset(request: Request, call: Call) -> None:
         ):
             if is_broken:
                 raise JetStreamError(400, 10204, f"invalid reset: {reason}")
-    start = seq or next(iter(old.unacked.open), old.unacked.after + 1)
+    start = seq or old.unacked.floor()[1] + 1
     consumer: Consumer = consumers.reset(
         old, start, lambda failure: _respond_with_info(request, consumer, failure, reset_seq=start)
     )
@@ -237,7 +241,7 @@ def on_reset(request: Request, call: Call) -> None:
 
 def on_unpin(request: Request, call: Call) -> None:
     """Let the consumer choose its pinned client again."""
-    group, consumer = decoded(request.payload, _Unpin).group, _consumers(request, call).find(call.consumer)
+    group, consumer = read_body(request.payload, _Unpin).group, _consumers(request, call).find(call.consumer)
     if group not in consumer.config.priority_groups or not isinstance(consumer.sender, Pull):
         raise JetStreamError(400, 10160, "Provided priority group does not exist for this consumer")
     consumer.sender.priorities.unpin("admin")
@@ -246,14 +250,14 @@ def on_unpin(request: Request, call: Call) -> None:
 
 def on_names(request: Request, call: Call) -> None:
     """One page of names."""
-    offset, names = decoded(request.payload, _Page).offset or 0, _consumers(request, call).names()
+    offset, names = read_body(request.payload, _Page).offset or 0, _consumers(request, call).names()
     page = names[offset : offset + _NAMES_PAGE]
     respond(request, {"total": len(names), "offset": min(offset, len(names)), "limit": _NAMES_PAGE, "consumers": page})
 
 
 def on_list(request: Request, call: Call) -> None:
     """One page of consumers, each as in CONSUMER.INFO."""
-    offset, consumers = decoded(request.payload, _Page).offset or 0, _consumers(request, call)
+    offset, consumers = read_body(request.payload, _Page).offset or 0, _consumers(request, call)
     body: dict[str, Any] = {}
     _when_current(
         request, consumers, lambda: _run(request, consumers, _list(consumers, offset, body), partial(respond, request, body))
@@ -275,11 +279,7 @@ def _list(consumers: Consumers, offset: int, body: dict[str, Any]) -> Work:
 
 def on_next(request: Request, call: Call) -> None:
     """Ask a pull consumer for messages. They, and every status, go to the subscriptions to the reply subject."""
-    sender, to = _consumers(request, call).find(call.consumer).sender, request.reply_to
-    if to and isinstance(sender, Pull):
-        sender.add(to, request.payload, request.account.name, request.author)
-    elif to:
-        request.partition.parts[StreamHost].outlet.send(to, to, b"", status("409 Consumer is push based"), b"")
+    pull_from(_consumers(request, call).find(call.consumer), request, request.payload)
 
 
 def on_flow_answer(request: Request, call: Call) -> None:

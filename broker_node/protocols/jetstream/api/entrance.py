@@ -52,6 +52,11 @@ class StreamEntrance:
         if not self._broker.is_closed:
             self.port.publish(message, terms)
 
+    def is_wanted(self, subject: bytes) -> bool:
+        """Whether `publish_own` may have a receiver."""
+        broker = self._broker
+        return broker.core.has_subscribers(subject) or any(sink.wants(subject) for sink in broker.publisher.sinks)
+
     def _store_republished(self, message: Publish, stream: bytes) -> None:
         if not self._broker.is_closed:
             route = routes.publication_route(stream, message.subject, message.header)

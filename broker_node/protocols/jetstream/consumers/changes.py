@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from broker_node.protocols.jetstream.consumers.filter_tree import Node
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.consumers.turns import Work, finish_later
+from broker_node.protocols.jetstream.streams.subjects import Filter
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
@@ -48,6 +49,8 @@ class _Round:
     def __init__(self) -> None:
         self.by_filter: defaultdict[Node, _Change] = defaultdict(_Change)
         self.by_subject: defaultdict[bytes, _Change] = defaultdict(_Change)  # their filters are not known yet
+        self.trimmed = self.purged = 0  # a limit, or a purge, has removed all messages up to this sequence
+        self.purges: set[bytes] = set()  # the filters of those that have ended
         self.is_incomplete = False  # there were too many subjects: all consumers must search their backlogs again
         self.waiting: list[Callable[[], None]] = []
 
@@ -59,6 +62,7 @@ class Changes:
         self._owner, self._stream = owner, owner.stream
         self._next: _Round | None = None
         self._passed_seq = 0
+        self.purged = 0  # the stream has no message up to this sequence, but the store may have their rows
         self.is_behind = False  # some consumer may lack a change
         self.waiting = 0  # calls of `then`
 
@@ -109,6 +113,17 @@ class Changes:
             for consumer in self._owner.by_name.values():
                 consumer.on_removed(seq)
 
+    def on_purged(self, last: int, *, is_trimmed: bool) -> None:
+        if not self._owner.by_name:
+            self.purged = last
+        elif is_trimmed:
+            self._round(self._stream.last_seq).trimmed = last
+        else:
+            self._round(self._stream.last_seq).purged = last
+
+    def after_purge(self, pattern: bytes) -> None:
+        self._round(self._stream.last_seq).purges.add(pattern)
+
     def _changes_of(self, subject: bytes, seq_before: int) -> list[_Change]:
         """Where the next round keeps the changes of a subject."""
         if self._next is None or not self._next.by_subject:
@@ -139,6 +154,10 @@ class Changes:
                 self._next, last_seq = None, self._stream.last_seq
                 yield from self._search(current)
                 yield from self._refill() if current.is_incomplete else self._pass_on(current)
+                for last in sorted({current.trimmed, current.purged} - {0}):
+                    yield from self._drop_until(last, is_reported=last == current.trimmed)
+                for pattern in current.purges:
+                    yield from self._skip_purged(pattern, last_seq)
                 self._passed_seq = last_seq
                 self._owner.cleaner.run_soon()
                 for call in current.waiting:
@@ -160,6 +179,23 @@ class Changes:
             if self._stream.config.retention == "interest":
                 owner.cleaner.unneeded.update(change.added)
             yield 1
+
+    def _drop_until(self, last: int, *, is_reported: bool) -> Work:
+        self.purged = max(self.purged, last)
+        for consumer in list(self._owner.by_name.values()):
+            yield from consumer.drop_until(last, is_reported=is_reported)
+
+    def _skip_purged(self, pattern: bytes, last_seq: int) -> Work:
+        """A consumer continues at the first message of the stream, or of the purged subjects if it has no others."""
+        if self._stream.is_closed:
+            return
+        before_first, purged = min(self._stream.first_seq - 1, last_seq), Filter([pattern or b">"])
+        for node in self._owner.tree.overlapping(pattern or b">"):
+            yield 1
+            for consumer in list(node.consumers):
+                filters = consumer.config.filters
+                consumer.skip_purged(last_seq if pattern and filters and all(map(purged.matches, filters)) else before_first)
+                yield 2 + len(filters)
 
     def _refill(self) -> Work:
         for consumer in list(self._owner.by_name.values()):

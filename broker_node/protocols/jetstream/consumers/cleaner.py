@@ -30,6 +30,7 @@ class Cleaner:
         self._owner, self._stream = owner, owner.stream
         self.numbers: list[int] = []  # of removed consumers that still have rows
         self.unneeded = Sequences()  # messages that may be removed if no consumer needs them
+        self.asks_by_filter = False  # a consumer may have delivered messages that its filter does not include any more
         self._search: Work | None = None  # for such messages
         self._step: Work | None = None  # an unfinished one
         self._timer: Timer | None = None
@@ -63,7 +64,7 @@ class Cleaner:
         owner, left = self._owner, set(seqs)
         if self._stream.config.retention == "interest":
             additions = owner.tree.additions
-            if len(owner.by_name) > FEW_CONSUMERS:
+            if len(owner.by_name) > FEW_CONSUMERS or self.asks_by_filter:
                 yield from self._ask_by_filter(left)
             else:
                 for consumer in owner.by_name.values():

@@ -35,11 +35,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.jetstream")
 
+TERMINATED: Final = "ADVISORY.CONSUMER.MSG_TERMINATED", "advisory.v1.terminated"
+
+_NO_TIME: Final = "0001-01-01T00:00:00Z"
 _STEP_MESSAGES: Final = 256
 _STEP_BYTES: Final = 1024 * 1024
 _STEP_DEADLINES: Final = 256
 _STEP_ACKS: Final = 1024  # more than the default of `max_ack_pending`
 _REPLY_ROWS: Final = 20
+_REMOVAL_ROWS: Final = 4  # with its advisory
 _RETRY_S: Final = 1.0  # after a failure of the store, or while the broker has too many scans or unacknowledged messages
 _WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
 
@@ -62,11 +66,12 @@ class Consumer:
         self.stopped: dict[DeliveryPermit, str] = {}  # the deliveries that lack a right, with the reasons
         self.active_s = self.now_s()  # when a client last used the consumer
         self.sender: Push | Pull = Push(self) if config.deliver_subject else Pull(self)
-        self._ack_subject = f"$JS.ACK.{self.stream.name}.{self.name}.".encode().replace(b"%", b"%%") + b"%d.%d.%d.%d.%d"
+        self.ack_start = f"$JS.ACK.{self.stream.name}.{self.name}.".encode()  # of the reply subjects
         self._has_acks = config.ack_policy != "none"
         may_move = self.partition.slot is not None and self.stream.mailbox.backend.is_writable
         self.has_rows = is_loaded or config.is_stored or may_move  # the next leader continues every consumer
         self._pause_ms = parse_time_ms(config.pause_until)
+        self._was_paused = False  # in the latest step
         self._fill_s = inf  # when to start the search for the backlog
         self._searched_seq = 0  # the search finds the messages up to this sequence
         self._is_awake = False  # it waits for its turn
@@ -86,25 +91,45 @@ class Consumer:
         if isinstance(self.sender, Pull) and config.priority_policy != self.config.priority_policy:
             self.sender.priorities.unpin("admin")
         old, self.config, self.head = self.config, config, head
-        self._pause_ms = parse_time_ms(config.pause_until)
-        if config.deliver_subject != old.deliver_subject:
+        if config.pause_until != old.pause_until:
+            self._pause_ms, self._was_paused = parse_time_ms(config.pause_until), False
+        has_moved = config.deliver_subject != old.deliver_subject
+        if has_moved or (config.ack_wait, config.backoff) != (old.ack_wait, old.backoff):
+            finish(self.stream, self._renew_deadlines(are_lost=has_moved))
+        if has_moved:
             finish(self.stream, self.sender.close(is_deleted=False))
             self.sender = Push(self)
         elif isinstance(self.sender, Push):
-            self.sender.use_author()
+            self.sender.on_configured()
         if config.filters != old.filters:
             self.filter = Filter(config.filters)
             self.refill()
         self.active_s = self.now_s()
         self.wake()
 
-    def close(self, *, is_deleted: bool) -> Work:
-        """End all work, and tell the clients that wait."""
+    def _renew_deadlines(self, *, are_lost: bool) -> Work:
+        """Apply the configuration to the messages that are out. `are_lost`: their subscriber has gone."""
+        unacked, start_s = self.unacked, self.now_s()
+        for seq in list(unacked.open):
+            message = unacked.open.get(seq)
+            if message is not None and message.sent_s <= start_s and seq not in unacked.due:
+                if are_lost:
+                    unacked.postpone(seq, start_s)
+                else:
+                    unacked.postpone(seq, message.sent_s + self.config.ack_wait_s(message.deliveries), message.sent_s)
+                self._save_soon()
+                self.wake()
+            yield 2
+
+    def close(self, *, is_deleted: bool, successor: Consumer | None = None) -> Work:
+        """End all work, and tell the clients that wait. A `successor` continues the pull requests."""
         self.is_closed = True
         if self._timer is not None:
             self._timer.cancel()
         self.owner.unfilled.discard(self)
         self.owner.items.add(self.head.account, -self._items)
+        if successor is not None and isinstance(self.sender, Pull):
+            yield from self.sender.hand_over(successor)
         yield from self.sender.close(is_deleted=is_deleted)
         yield from self._end_waiting(None)
 
@@ -155,6 +180,7 @@ class Consumer:
         if self.is_closed or backlog is not self.backlog:
             return
         self.is_filled = True
+        finish(self.stream, self.drop_until(self.owner.changes.purged, is_reported=False))  # the search can find their rows
         self.owner.unfilled.discard(self)
         self.active_s = self.now_s()
         if self.config.deliver_policy in ("last", "last_per_subject") and not self.unacked.consumer_seq:
@@ -189,8 +215,9 @@ class Consumer:
         self.backlog.subtract(removed)
         yield 1 + added.blocks + removed.blocks
         for seq in removed if removed.count <= len(unacked) else [*unacked.open, *unacked.exhausted]:
-            if seq in removed:
+            if seq in removed and unacked.get(seq) is not None:
                 self.on_removed(seq)
+                yield _REMOVAL_ROWS
             yield 1
 
     def on_stored(self) -> None:
@@ -200,13 +227,36 @@ class Consumer:
         elif not self._is_awake:
             self.wake()
 
-    def on_removed(self, seq: int) -> None:
+    def on_removed(self, seq: int, *, is_reported: bool = True) -> None:
         """The stream does not have this message any more."""
         if seq > self.unacked.after:
             self.backlog.discard(seq)
-        elif self.unacked.finish(seq) is not None:
+        elif (message := self.unacked.get(seq)) is not None:
+            if is_reported and seq in self.unacked.open:
+                fields = {"consumer_seq": seq + message.offset, "stream_seq": seq, "deliveries": message.deliveries}
+                self.advise(*TERMINATED, **fields, reason="Unacknowledged message was deleted")
+            self.unacked.finish([seq])
             self._save_soon()
             self.wake()
+
+    def drop_until(self, last: int, *, is_reported: bool) -> Work:
+        """`on_removed` for all messages up to a sequence."""
+        blocks = self.backlog.blocks
+        self.backlog.discard_until(last)
+        self._count_items()
+        yield 1 + (blocks - self.backlog.blocks) // 4
+        for seq in self.unacked.up_to(last, len(self.unacked)):
+            self.on_removed(seq, is_reported=is_reported)
+            yield _REMOVAL_ROWS
+
+    def skip_purged(self, last: int) -> None:
+        """Advance the position and the floor up to a sequence, but past no message that the consumer needs."""
+        unacked = self.unacked
+        if self.is_filled:
+            last = min(last, next(iter(unacked.open), self.backlog.first() or last + 1) - 1)
+            if last > unacked.floor()[1]:
+                unacked.skip_to(last)
+                self._save_soon()
 
     def _on_missing(self, seq: int) -> None:
         self._awaits_removal = False
@@ -261,11 +311,15 @@ class Consumer:
         work = 0
         if self._fill_s <= now_s:
             self._start_filling()
-        for seq, deliveries in self.unacked.expire(now_s, self.config.max_deliver, _STEP_DEADLINES):
-            self._save_soon()
-            self.advise("ADVISORY.CONSUMER.MAX_DELIVERIES", "advisory.v1.max_deliver", stream_seq=seq, deliveries=deliveries)
+        if self.unacked.next_deadline_s() <= now_s:
+            work = len(expired := self.unacked.expire(now_s, _STEP_DEADLINES))
+            for seq in expired:
+                self._end_if_exhausted(seq)
         self.sender.begin()
         pause_s = self.pause_s()
+        if self._was_paused and not pause_s:
+            self.advise_pause()
+        self._was_paused = pause_s > 0
         next_s = now_s + pause_s if pause_s else inf
         if self.is_filled and not pause_s and not self._awaits_removal:
             sent = self.unacked.consumer_seq
@@ -275,19 +329,35 @@ class Consumer:
                 self._save_soon()
                 work += sent
         next_s = min(next_s, self.sender.tick(now_s), self.unacked.next_deadline_s())
-        if self._save_s <= now_s:
-            self.save()
+        if self._save_s <= now_s or (len(self.unacked.changed) >= _STEP_ACKS and self._save_s <= now_s + CONSUMER_SAVE_S):
+            self.save(is_complete=True)
         self._count_items()
-        if threshold_s := self.config.inactive_threshold / SECOND_NS:
-            if not self.is_filled or self.sender.has_client():
-                self.active_s = now_s
-            elif pause_s:
-                self.active_s = now_s + pause_s
-            elif self.active_s + threshold_s <= now_s:
-                self.owner.remove(self)
-            next_s = min(next_s, max(self.active_s + threshold_s, now_s + CONSUMER_SAVE_S))
+        if self.config.inactive_threshold:
+            next_s = min(next_s, self._remove_if_inactive(now_s, pause_s))
         self._run_at(min(next_s, self._save_s, self._fill_s))
         return work
+
+    def _end_if_exhausted(self, seq: int) -> bool:
+        """Returns whether a due message has reached `max_deliver`."""
+        if not 0 < self.config.max_deliver <= self.unacked.open[seq].deliveries:
+            return False
+        deliveries = self.unacked.exhaust(seq)
+        self._save_soon()
+        self.advise("ADVISORY.CONSUMER.MAX_DELIVERIES", "advisory.v1.max_deliver", stream_seq=seq, deliveries=deliveries)
+        return True
+
+    def _remove_if_inactive(self, now_s: float, pause_s: float) -> float:
+        """A worker that pulls is active while it may be working on a message. Returns when to look again."""
+        threshold_s = self.config.inactive_threshold / SECOND_NS
+        if not self.is_filled or self.sender.has_client():
+            self.active_s = now_s
+        elif pause_s:
+            self.active_s = now_s + pause_s
+        elif self.active_s + threshold_s <= now_s:
+            if isinstance(self.sender, Pull) and (end_s := self.unacked.last_deadline_s() + threshold_s) > now_s:
+                return min(end_s, now_s + max(threshold_s, _RETRY_S))  # the worker can finish earlier
+            self.owner.remove(self)
+        return max(self.active_s + threshold_s, now_s + CONSUMER_SAVE_S)
 
     def _count_items(self) -> None:
         items = len(self.unacked) + self.backlog.blocks
@@ -308,7 +378,7 @@ class Consumer:
         limit = min(limit, CONSUMER_UNACKED_MAX) if limit > 0 else CONSUMER_UNACKED_MAX
         is_crowded = self._has_acks and not self.owner.items.has_room(self.head.account, _STEP_MESSAGES)
         room = min(_STEP_MESSAGES, (1 if is_crowded else limit) - len(unacked.open))
-        count, size = deliver_run(self, self._ack_subject, room, _STEP_BYTES, now_s)
+        count, size = deliver_run(self, room, _STEP_BYTES, now_s)
         for step in range(_STEP_MESSAGES - count):
             if size >= _STEP_BYTES or (step and self.now_s() >= now_s + STEP_S):
                 break
@@ -320,6 +390,8 @@ class Consumer:
                 return now_s + _RETRY_S if is_crowded and self.backlog.count else inf
             if not sender.is_ready(now_s):
                 return inf
+            if seq <= unacked.after and self._end_if_exhausted(seq):  # an update has lowered `max_deliver`
+                continue
             message = self.stream.read(seq)
             if message is None:  # it is damaged, or removed. Then its successor must be in the backlog first
                 self._awaits_removal = True
@@ -335,20 +407,37 @@ class Consumer:
         is_new = seq > unacked.after
         deliveries = 1 if is_new else unacked.open[seq].deliveries + 1
         created_ns = (message.create_ms + self.partition.clock.shift_ms) * 1_000_000
-        reply = self._ack_subject % (deliveries, seq, unacked.consumer_seq + 1, created_ns, self.backlog.count - is_new)
+        reply = b"%b%d.%d.%d.%d.%d" % (
+            self.ack_start,
+            deliveries,
+            seq,
+            unacked.consumer_seq + 1,
+            created_ns,
+            self.backlog.count - is_new,
+        )
         header, payload = message.header, message.payload
         if self.config.headers_only:
             header, payload = (header[:-2] or b"NATS/1.0\r\n") + b"Nats-Msg-Size: %d\r\n\r\n" % len(payload), b""
         if not self.sender.send(message.reply, reply, header, payload, now_s):
             return
-        unacked.consumer_seq += 1
         if is_new:
-            unacked.after = seq
             self.backlog.discard(seq)
-        if self._has_acks:
-            unacked.on_delivered(seq, now_s + self.config.ack_wait_s(deliveries))
-        elif self.owner.removes_acked:
-            self.owner.cleaner.release_soon((seq,))
+            self.on_delivered([seq], now_s)
+        else:
+            unacked.on_redelivered(seq, now_s, self.config.ack_wait_s(deliveries))
+
+    def on_delivered(self, seqs: list[int], now_s: float) -> None:
+        """These messages were sent for the first time, in ascending order."""
+        unacked, wait_s = self.unacked, self.config.ack_wait_s(1)
+        if not self._has_acks:
+            unacked.after, unacked.consumer_seq = seqs[-1], unacked.consumer_seq + len(seqs)
+            if self.owner.removes_acked:
+                self.owner.cleaner.release_soon(seqs)
+        elif seqs[-1] - seqs[0] < len(seqs):
+            unacked.on_delivered(seqs[0], seqs[-1], now_s, wait_s)
+        else:
+            for seq in seqs:
+                unacked.on_delivered(seq, seq, now_s, wait_s)
 
     @property
     def is_blocked(self) -> bool:
@@ -364,7 +453,7 @@ class Consumer:
 
     def acknowledge(self, seq: int) -> Delivered | None:
         """A client has finished a message; with `ack_policy: all`, also the earlier ones. Returns it, if it was unfinished."""
-        message = self.unacked.open.get(seq) or self.unacked.exhausted.get(seq)
+        message = self.unacked.get(seq)
         self.acknowledge_all([seq])
         return message
 
@@ -397,7 +486,7 @@ class Consumer:
             yield _REPLY_ROWS
 
     def _finish(self, seqs: list[int]) -> None:
-        finished = self.unacked.finish_all(seqs)
+        finished = self.unacked.finish(seqs)
         self._acked_ms = self.partition.clock.wall_ms()
         if finished and self.owner.removes_acked:
             with self.owner.store.commit.atomic():
@@ -412,8 +501,9 @@ class Consumer:
         """Deliver a message again after this time. None: the client is still working, and gets its whole time again."""
         message = self.unacked.open.get(seq)
         if message is not None:
-            due_s = self.now_s() + (self.config.ack_wait_s(message.deliveries) if delay_s is None else delay_s)
-            self.unacked.postpone(seq, due_s)
+            now_s = self.now_s()
+            due_s = now_s + (self.config.ack_wait_s(message.deliveries) if delay_s is None else delay_s)
+            self.unacked.postpone(seq, due_s, now_s if delay_s is None else inf)
             self._save_soon()
             self._run_at(due_s)
 
@@ -422,6 +512,9 @@ class Consumer:
         advise(
             self.partition, f"{event}.{self.stream.name}.{self.name}", kind, stream=self.stream.name, consumer=self.name, **fields
         )
+
+    def advise_pause(self) -> None:
+        self.advise("ADVISORY.CONSUMER.PAUSE", "advisory.v1.consumer_pause", **self.pause_state())
 
     # --- Rows -----------------------------------------------------------------------------------------------------
 
@@ -437,22 +530,23 @@ class Consumer:
         """Whether all changes are staged or durable."""
         return self._save_s == inf
 
-    def save(self, done: Done | None = None) -> None:
-        """Stage the position and the changed rows. `done` runs when they are durable, with all earlier changes."""
+    def save(self, done: Done | None = None, *, is_complete: bool = False) -> None:
+        """Stage the answers of clients; if `is_complete`, also the latest deliveries. `done` runs when they are durable."""
         if self._acked_seq and done is not None:
             self._unconfirmed.append(done)
             return
         store, unacked = self.owner.store, self.unacked
+        changed = unacked.take_changes(is_complete=is_complete)
         if self.has_rows:
-            store.stage_state(self.head.number, unacked)
-        changed, unacked.changed, self._save_s = unacked.changed, {}, inf
+            store.stage_state(self.head.number, unacked, changed)
+        if unacked.saved == unacked.after:
+            self._save_s = inf
         if self.has_rows or done is not None:
             store.commit.then(self._on_saved, changed, done)
 
-    def _on_saved(self, failure: Mq9Error | None, changed: dict[int, Delivered | None], done: Done | None) -> None:
+    def _on_saved(self, failure: Mq9Error | None, changed: set[int], done: Done | None) -> None:
         if failure is not None:  # the next position must not be stored without these rows
-            unacked = self.unacked
-            unacked.changed |= {seq: unacked.open.get(seq) or unacked.exhausted.get(seq) for seq in changed}
+            self.unacked.changed |= changed
             self._save_soon(_RETRY_S)
         if done is not None:
             done(failure)
@@ -482,9 +576,14 @@ class Consumer:
             "num_pending": self.backlog.count,
             "ts": self._time(),
         }
+        if self.partition.slot is not None:
+            info["cluster"] = {"leader": self.partition.settings.node_id}
         if has_client and self.config.deliver_subject:
             info["push_bound"] = True
         return info | self.pause_info() | (self.sender.priorities.info() if isinstance(self.sender, Pull) else {})
+
+    def pause_state(self) -> dict[str, Any]:
+        return {"paused": self.pause_s() > 0, "pause_until": self.config.pause_until or _NO_TIME}
 
     def pause_info(self) -> dict[str, Any]:
         """The fields of a consumer that is paused."""

@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 from string import ascii_letters, digits
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 
-from broker_node.protocols.jetstream.streams.config import typed
+from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
+from broker_node.protocols.jetstream.streams.config import decoded, typed
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, invalid_json
 from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_literal, is_valid
 from mq9.limits import CONSUMER_CONFIG_BYTES_MAX, CONSUMER_FILTERS_MAX
 
 Number = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+Body = TypeVar("Body", bound=msgspec.Struct)
 Rule = tuple[object, int, str]  # whether it is broken, the error code, and its description
 
 SECOND_NS: Final = 1_000_000_000
@@ -102,7 +104,25 @@ class ConsumerConfig(msgspec.Struct, omit_defaults=True):
     def shown(self) -> dict[str, Any]:
         """As in a reply: with the fields that clients require."""
         always = {"deliver_policy": "all", "ack_policy": "none", "replay_policy": "instant", "num_replicas": 0}
-        return always | dict(msgspec.to_builtins(self))
+        levels = {"_nats.req.level": "1" if self.pause_until or self.priority_groups else "0", "_nats.level": str(API_LEVEL)}
+        return always | dict(msgspec.to_builtins(self)) | {"metadata": self.metadata | levels}
+
+
+def read_body(payload: bytes, kind: type[Body]) -> Body:
+    """The JSON of a request. Raises 10025."""
+    return _strictly_typed(decoded(payload, dict[str, Any]), kind)
+
+
+def _strictly_typed(fields: dict[str, Any], kind: type[Body]) -> Body:
+    """An unknown field must be empty: then it asks for nothing."""
+    known = {}
+    for name, value in fields.items():
+        if name not in kind.__struct_fields__:
+            if value:
+                raise invalid_json(f'unknown field "{name[:40]}"')
+        elif value is not None:
+            known[name] = value
+    return typed(known, kind)
 
 
 def parse_time_ms(text: str) -> int:
@@ -120,7 +140,7 @@ def parse_time_ms(text: str) -> int:
 
 def parse_config(fields: dict[str, Any], stream_limits: dict[str, int], *, is_pedantic: bool = False) -> ConsumerConfig:
     """The configuration with its defaults. `stream_limits`: the field `consumer_limits` of the stream."""
-    config = typed({name: value for name, value in fields.items() if value is not None}, ConsumerConfig)
+    config = _strictly_typed(fields, ConsumerConfig)
     if is_pedantic:
         enforce((is_broken, 10157, f"pedantic mode: {reason}") for is_broken, reason in _corrections(config, stream_limits))
     for name in _NOT_NEGATIVE:

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import StorageBackend
+from broker_node.protocols.jetstream.consumers.consumer_config import ConsumerConfig
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from broker_node.storage.interface import Table
 from broker_node.storage.records import seal, unseal
@@ -70,17 +71,21 @@ class ConsumerStore:
         start, stop = _KIND.pack(self._id, _Kind.POSITION), _KIND.pack(self._id, _Kind.DELIVERED)
         return [_POSITION.unpack(key)[2] for key in self._store.keys(Table.CONSUMER, start, stop, _ALL)]
 
-    def load(self, number: int) -> Unacked:
+    def load(self, number: int, config: ConsumerConfig) -> Unacked:
         """The position of a consumer, and its unfinished messages."""
         key = _POSITION.pack(self._id, _Kind.POSITION, number)
-        after, consumer_seq, *_ = msgspec.msgpack.decode(unseal(key, self._store.get(Table.CONSUMER, key) or b""))
+        after, consumer_seq, *more = msgspec.msgpack.decode(unseal(key, self._store.get(Table.CONSUMER, key) or b""))
         unacked = Unacked(after)
-        unacked.consumer_seq = consumer_seq
+        unacked.consumer_seq, unacked.settled = consumer_seq, (more[0], more[1]) if more else (-1, 0)
         now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
         for key, value in self._store.scan(Table.CONSUMER, *self._delivered_range(number), _ALL):
-            consumer_seq, deliveries, due_ms, *_ = msgspec.msgpack.decode(unseal(key, value))
+            consumer_seq, deliveries, due_ms, *more = msgspec.msgpack.decode(unseal(key, value))
             due_s = now_s + (due_ms - now_ms) / 1000 if due_ms else inf
-            unacked.restore(_DELIVERED.unpack(key)[3], Delivered(consumer_seq, deliveries, due_s, has_row=True))
+            seq, wait_s = _DELIVERED.unpack(key)[3], config.ack_wait_s(deliveries)
+            sent_s = due_s - wait_s if not more else now_s + (more[0] - now_ms) / 1000 if more[0] else inf
+            unacked.restore(
+                Delivered(due_s if sent_s == inf else sent_s + wait_s, seq, seq, consumer_seq - seq, deliveries, sent_s)
+            )
         return unacked
 
     def _delivered_range(self, number: int) -> tuple[bytes, bytes]:
@@ -94,20 +99,20 @@ class ConsumerStore:
         else:
             self.commit.batch.put(Table.CONSUMER, key, seal(key, _encode(head)))
 
-    def stage_state(self, number: int, unacked: Unacked) -> None:
-        """Write the position, and the rows in `unacked.changed`."""
+    def stage_state(self, number: int, unacked: Unacked, changed: set[int]) -> None:
+        """Write the position, and the rows of these messages."""
         batch = self.commit.batch
         key = _POSITION.pack(self._id, _Kind.POSITION, number)
-        batch.put(Table.CONSUMER, key, seal(key, _encode((unacked.after, unacked.consumer_seq))))
+        batch.put(Table.CONSUMER, key, seal(key, _encode((unacked.saved, unacked.consumer_seq, *unacked.settled))))
         now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
-        for seq, message in unacked.changed.items():
+        for seq in changed:
             key = _DELIVERED.pack(self._id, _Kind.DELIVERED, number, seq)
-            if message is None:
+            if (message := unacked.get(seq)) is None:
                 batch.delete(Table.CONSUMER, key)
                 continue
-            message.has_row = True
             due_ms = 0 if message.due_s == inf else max(1, now_ms + round((message.due_s - now_s) * 1000))
-            batch.put(Table.CONSUMER, key, seal(key, _encode((message.consumer_seq, message.deliveries, due_ms))))
+            sent_ms = 0 if message.sent_s == inf else now_ms + round((message.sent_s - now_s) * 1000)
+            batch.put(Table.CONSUMER, key, seal(key, _encode((seq + message.offset, message.deliveries, due_ms, sent_ms))))
 
     def stage_cleanup(self, number: int, limit: int) -> bool:
         """Delete up to `limit` rows of a consumer that is removed. Returns whether these were the last ones."""

@@ -96,6 +96,7 @@ class Consumers:
     def _open(self) -> Work:
         try:
             self._unloaded, self._headless = dict.fromkeys(self.store.names()), set(self.store.numbers())
+            self.changes.purged = self.stream.first_seq - 1
         except StorageError as failure:
             self._on_damaged(failure)
         yield from self._load_rest()
@@ -115,7 +116,7 @@ class Consumers:
             if (head := self.store.head(name)) is not None:
                 self._headless.discard(head.number)
                 config = msgspec.json.decode(head.config, type=ConsumerConfig)
-                self._add(Consumer(self, config, head, self.store.load(head.number), is_loaded=True))
+                self._add(Consumer(self, config, head, self.store.load(head.number, config), is_loaded=True))
         except StorageError as failure:
             self._on_damaged(failure)
 
@@ -143,9 +144,11 @@ class Consumers:
         self.items.add(account, sign * consumer.config.filter_tokens)
         self.filtered += sign * (not consumer.filter.is_all)
 
-    def _close(self, consumer: Consumer, *, is_deleted: bool) -> None:
+    def _close(self, consumer: Consumer, *, is_deleted: bool, successor: Consumer | None = None) -> None:
         self._discard(consumer)
-        finish(self.stream, consumer.close(is_deleted=is_deleted))
+        if successor is not None:
+            self._add(successor)
+        finish(self.stream, consumer.close(is_deleted=is_deleted, successor=successor))
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
@@ -202,6 +205,8 @@ class Consumers:
         def on_stored(failure: Mq9Error | None) -> None:
             if failure is None:
                 consumer.advise("ADVISORY.CONSUMER.CREATED", _ACTION, action="create")
+                if consumer.pause_s():
+                    consumer.advise_pause()
             elif not consumer.is_closed:
                 self._close(consumer, is_deleted=True)
             done(failure)
@@ -271,12 +276,16 @@ class Consumers:
                 stored = row if row is not None and row.number == head.number else old_head
                 self._configure(consumer, msgspec.json.decode(stored.config, type=ConsumerConfig), stored)
             elif config.filters != old.filters:
+                self.cleaner.asks_by_filter |= len(consumer.unacked) > 0
                 self.search_unneeded()
+            elif failure is None and config.pause_until != old.pause_until:
+                consumer.advise_pause()
             done(failure)
 
         self._configure(consumer, config, head)
         if consumer.has_rows and head != old_head:
             self.store.stage_head(config.name, head)
+            consumer.save(is_complete=True)  # a new filter may not include the latest deliveries
         self.store.commit.then(on_stored)
 
     def _configure(self, consumer: Consumer, config: ConsumerConfig, head: Head) -> None:
@@ -290,8 +299,7 @@ class Consumers:
     def reset(self, old: Consumer, seq: int, done: Done) -> Consumer:
         """Replace a consumer with one that begins at this sequence, and has delivered nothing."""
         consumer = Consumer(self, old.config, msgspec.structs.replace(old.head, number=secrets.randbits(62)), Unacked(seq - 1))
-        self._close(old, is_deleted=False)  # clients pull again
-        self._add(consumer)
+        self._close(old, is_deleted=False, successor=consumer)
 
         def on_stored(failure: Mq9Error | None) -> None:
             if failure is not None and not consumer.is_closed:
@@ -350,6 +358,15 @@ class Consumers:
         if self.by_name:
             self.changes.on_removed(seq, subject)
 
+    def on_purged(self, last: int, is_trimmed: bool = False) -> None:
+        """All messages up to this sequence are gone. `is_trimmed`: because of a limit."""
+        self.changes.on_purged(last, is_trimmed=is_trimmed)
+
+    def after_purge(self, pattern: bytes) -> None:
+        """A purge or a rollup has ended. `pattern` is its filter, or empty."""
+        if self.by_name:
+            self.changes.after_purge(pattern)
+
     def on_closed(self, is_deleted: bool) -> None:
         is_stopping = not is_deleted and self.stream.partition.slot is None  # the broker has no further turn
         if is_stopping:
@@ -383,7 +400,7 @@ class Consumers:
         """Stage all changes now, because the partition closes or moves."""
         for consumer in self.by_name.values():
             if not consumer.is_saved:
-                consumer.save()
+                consumer.save(is_complete=True)
 
     # --- Messages that no consumer needs --------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
 
-WRONG_PIN: Final = "423 Nats-Pin-Id mismatch"
+_ACCOUNT: Final = "$G"  # that of nats-server without accounts
 _RANK_MAX: Final = 9
 
 
@@ -52,7 +52,7 @@ class Priorities:
             return f"400 Bad Request - Priority must be between 0 and {_RANK_MAX}"
         if config.priority_groups and claim.group not in config.priority_groups:
             return "400 Bad Request - Invalid Priority Group" if claim.group else "400 Bad Request - Priority Group missing"
-        return WRONG_PIN if self.is_outdated(claim) else ""
+        return "423 Nats-Pin-Id mismatch" if self.is_outdated(claim) else ""
 
     def is_outdated(self, claim: Claim) -> bool:
         """Whether the client believes that it is pinned, and is not."""
@@ -82,7 +82,11 @@ class Priorities:
             self.pin = claim.pin = pin
             self._pulled_s, self._pinned_ms = now_s, self._consumer.partition.clock.wall_ms()
             self._consumer.advise(
-                "ADVISORY.CONSUMER.PINNED", "advisory.v1.consumer_group_pinned", group=claim.group, pinned_id=pin
+                "ADVISORY.CONSUMER.PINNED",
+                "advisory.v1.consumer_group_pinned",
+                account=_ACCOUNT,
+                group=claim.group,
+                pinned_id=pin,
             )
 
     def unpin(self, reason: str) -> None:
@@ -91,7 +95,9 @@ class Priorities:
         if self.pin:
             self.pin = ""
             group = consumer.config.priority_groups[0]
-            consumer.advise("ADVISORY.CONSUMER.UNPINNED", "advisory.v1.consumer_group_unpinned", group=group, reason=reason)
+            consumer.advise(
+                "ADVISORY.CONSUMER.UNPINNED", "advisory.v1.consumer_group_unpinned", account=_ACCOUNT, group=group, reason=reason
+            )
             consumer.wake()
 
     def tick(self, now_s: float) -> float:

@@ -15,12 +15,13 @@ import msgspec
 
 from broker_node.base.subjects import INBOX_PREFIX
 from broker_node.base.timers import Timer
-from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, Number
+from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS, Number, read_body
 from broker_node.protocols.jetstream.consumers.moved_pulls import moved_status
-from broker_node.protocols.jetstream.consumers.priorities import WRONG_PIN, Claim, Priorities
+from broker_node.protocols.jetstream.consumers.priorities import Claim, Priorities
 from broker_node.protocols.jetstream.consumers.push import HEARTBEAT
 from broker_node.protocols.jetstream.consumers.rights import PULL_REQUEST, DeliveryPermit
 from broker_node.protocols.jetstream.consumers.turns import Work
+from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from mq9.access.principal import Author
 from mq9.json_depth import shallow
 from mq9.limits import CONSUMER_WAITING_MAX
@@ -39,7 +40,7 @@ _ABSENT_S: Final = 10.0  # in a cluster, a request waits this long for its clien
 _WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
 
 
-class _Body(msgspec.Struct, omit_defaults=True):
+class _Body(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """The body of CONSUMER.MSG.NEXT. Durations are nanoseconds."""
 
     batch: Number | None = None
@@ -89,7 +90,10 @@ def _parse(payload: bytes) -> _Body:
     """Older clients send only a number, or nothing."""
     payload = payload.strip()
     if payload.startswith(b"{"):
-        return _bodies.decode(shallow(payload))
+        try:
+            return _bodies.decode(shallow(payload))
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return read_body(payload, _Body)  # it is slower, and more tolerant
     return _Body(batch=int(payload) if payload.isdigit() and len(payload) < 19 else 1)
 
 
@@ -131,6 +135,15 @@ class Pull:
             self._send_end(request, status("409 Consumer Deleted") if is_deleted else self._moved_status(request))
             yield _REQUEST_ROWS
 
+    def hand_over(self, successor: Consumer) -> Work:
+        """Let the consumer that replaces this one continue the requests."""
+        assert isinstance(successor.sender, Pull), "it has the same configuration"
+        while self._requests and not successor.is_closed:
+            self._end(request := next(iter(self._requests)))
+            request.body.id = None  # the successor chooses its pinned client
+            successor.sender.add(request.to, self._rest(request), request.account, request.permit and request.permit.author)
+            yield 4 * _REQUEST_ROWS
+
     def check_rights(self) -> bool:
         """Whether the first request may get messages."""
         permit = next(iter(self._requests)).permit if self._requests else None
@@ -138,16 +151,20 @@ class Pull:
 
     def _moved_status(self, request: _Request) -> bytes:
         """The client asks again for what is missing. In a cluster, its broker does that."""
-        consumer, body = self._consumer, request.body
+        consumer = self._consumer
         if consumer.partition.slot is None:
             return moved_status(request.messages, request.size)
+        return moved_status(request.messages, request.size, f"{consumer.stream.name}.{consumer.name}", self._rest(request))
+
+    def _rest(self, request: _Request) -> bytes:
+        """The body of a request for what is missing."""
+        consumer, body = self._consumer, request.body
         rest = msgspec.structs.replace(body, batch=request.messages, max_bytes=request.size or None)
         rest.mq9_user = None if request.permit is None else request.permit.author.name
         if (body.expires or 0) > 0:
             rest.expires = max(1, min(body.expires or 0, int((request.expires_s - consumer.now_s()) * SECOND_NS)))
             rest.idle_heartbeat = min(body.idle_heartbeat or 0, rest.expires // 2) or None
-        names = f"{consumer.stream.name}.{consumer.name}"
-        return moved_status(request.messages, request.size, names, msgspec.json.encode(rest))
+        return msgspec.json.encode(rest)
 
     def on_shutdown(self, is_leaving: Callable[[bytes], bool]) -> None:
         """End the requests of clients that the broker disconnects. Without a status, some never pull again."""
@@ -162,8 +179,8 @@ class Pull:
         now_s = consumer.active_s = consumer.now_s()
         try:
             body = _parse(payload)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            self._send_status(to, status("400 Bad Request - the body is not a pull request in JSON"))
+        except JetStreamError as failure:
+            self._send_status(to, status(f"400 Bad Request - {' '.join(failure.text.split())}"))
             return
         claim = Claim(body.group or "", body.min_pending or 0, body.min_ack_pending or 0, body.priority or 0, body.id or "")
         if refusal := self.priorities.refusal(claim) or self._refusal(body) or self._make_room(account):
@@ -360,7 +377,7 @@ class Pull:
         best: tuple[int, _Request] | None = None
         for request in list(self._requests):
             if self.priorities.is_outdated(request.claim):
-                self._end(request, _ENDED % (WRONG_PIN.encode(), request.messages, request.size))
+                self._end(request, _ENDED % (b"423 Nats-Wrong-Pin-Id", request.messages, request.size))
                 continue
             rank = self.priorities.rank(request.claim)
             if rank is not None and (best is None or rank < best[0]) and self._can_take(request):
@@ -446,4 +463,7 @@ class Pull:
 
 
 def _duration(time_ns: int) -> str:
-    return f"{time_ns / SECOND_NS:g}s" if time_ns >= SECOND_NS else f"{time_ns / 1_000_000:g}ms"
+    if time_ns < SECOND_NS:
+        return f"{time_ns / 1_000_000:g}ms"
+    minutes, rest_ns = divmod(time_ns, 60 * SECOND_NS)
+    return f"{minutes // 60}h{minutes % 60}m{rest_ns / SECOND_NS:g}s".removeprefix("0h").removeprefix("0m")

@@ -36,16 +36,19 @@ class Push:
         self._permit: DeliveryPermit | None = None
         self._delivered_s = consumer.now_s()
         self._sent_s = 0.0  # of the latest message or heartbeat
+        self._rate_bps = 0
         self._rate_s = 0.0  # the rate limit permits the next message at this time
         self._flow_bytes = 0  # sent, and not confirmed by an answer to a flow control request
         self._asked_bytes = 0  # the part of them before the open request
         self._flow_subject = b""  # of the open request
         self._outlet.watch(self._to, consumer.wake)
-        self.use_author()
+        self.on_configured()
 
-    def use_author(self) -> None:
-        """Deliver with the rights of the present author of the consumer."""
+    def on_configured(self) -> None:
+        """Deliver with the present rate limit, and the rights of the present author."""
         consumer, author = self._consumer, self._consumer.head.author
+        if self._rate_bps != consumer.config.rate_limit_bps:
+            self._rate_bps, self._rate_s = consumer.config.rate_limit_bps, 0.0
         if self._permit is not None:
             self._permit.close()
         self._permit = None if author is None else DeliveryPermit(consumer, PUSH_CONSUMER, consumer.name, author, self._to)
@@ -96,8 +99,8 @@ class Push:
             return False
         consumer, size = self._consumer, len(subject) + len(reply) + len(header) + len(payload)
         self._sent_s = self._delivered_s = now_s
-        if consumer.config.rate_limit_bps:
-            self._rate_s = max(self._rate_s, now_s - _BURST_S) + 8 * size / consumer.config.rate_limit_bps
+        if self._rate_bps:
+            self._rate_s = max(self._rate_s, now_s - _BURST_S) + 8 * size / self._rate_bps
         if consumer.config.flow_control:
             self._flow_bytes += size
             self._ask_if_due()

@@ -103,10 +103,13 @@ class Sequences:
             return list(range(first, first + limit))
         return [seq for seq, bit in enumerate(reversed(f"{bits:b}"), first) if bit == "1"][:limit]
 
-    def discard_lowest(self, last: int) -> None:
-        """Remove the result of `lowest`, up to this sequence."""
+    def discard_until(self, last: int) -> None:
+        """Remove all up to this sequence."""
+        order = self._order
+        while order and order[0] < last >> _SHIFT:
+            self.count -= self._blocks.pop(heappop(order), 0).bit_count()
         number, shift = last >> _SHIFT, (last & _MASK) + 1
-        bits = self._blocks.pop(number)
+        bits = self._blocks.pop(number, 0)
         if rest := bits >> shift << shift:
             self._blocks[number] = rest
         self.count -= (bits ^ rest).bit_count()

@@ -2,164 +2,174 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import OrderedDict
-from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
+from itertools import islice, takewhile
 from math import inf
+from operator import attrgetter
+
+import msgspec
 
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from mq9.limits import CONSUMER_UNACKED_MAX
 
 
-@dataclass(slots=True)
-class Delivered:
-    """One message. `due_s` is monotonic time; it is infinite when the message has reached `max_deliver`."""
+class Delivered(msgspec.Struct, frozen=True, order=True, gc=False):
+    """Consecutive messages that were sent together. A message that changes gets an object of its own. Times are monotonic."""
 
-    consumer_seq: int  # of its first delivery
+    due_s: float  # infinite when the message has reached `max_deliver`
+    first: int
+    last: int
+    offset: int  # from the sequence of a message to the consumer sequence of its first delivery
     deliveries: int
-    due_s: float
-    has_row: bool = False
+    sent_s: float  # `ack_wait` counts from this time; infinite if a client has chosen `due_s`
 
 
 class Unacked:
-    """The position of a consumer, and the messages before it that are not finished.
-
-    `changed` contains the messages whose rows are out of date, by sequence: None if the row must be deleted.
-    """
+    """The position of a consumer, and the messages before it that are not finished."""
 
     def __init__(self, after: int) -> None:
         self.after = after  # the messages up to this sequence were delivered, or are not for this consumer
         self.consumer_seq = 0  # counts all deliveries
-        self.open: OrderedDict[int, Delivered] = OrderedDict()  # by ascending sequence
+        self.settled = 0, 0  # `floor`, when no message was open
+        self.open: dict[int, Delivered] = {}  # by ascending sequence
         self.exhausted: OrderedDict[int, Delivered] = OrderedDict()  # they have reached `max_deliver`
         self.due = Sequences()  # the open ones that wait for their next delivery
         self.redelivered = 0  # how many of all these were delivered more than once
-        self.changed: dict[int, Delivered | None] = {}
-        self._deadlines: list[tuple[float, int]] = []  # a heap, which also has times that are not valid any more
-
-    def __contains__(self, seq: int) -> bool:
-        return seq in self.open or seq in self.exhausted
+        self.saved = after  # the stored position. Only messages up to it have rows
+        self.changed: set[int] = set()  # their rows are out of date
+        self._answered = after  # nothing has happened to later messages since their first delivery
+        self._deadlines: list[Delivered] = []  # a heap, which also has objects that no message uses any more
 
     def __len__(self) -> int:
         return len(self.open) + len(self.exhausted)
 
+    def get(self, seq: int) -> Delivered | None:
+        return self.open.get(seq) or self.exhausted.get(seq)
+
     def floor(self) -> tuple[int, int]:
         """The consumer sequence and the stream sequence up to which everything is finished."""
-        consumer_seq, seq = self.consumer_seq, self.after
-        if self.open:
-            first, message = next(iter(self.open.items()))
-            consumer_seq, seq = message.consumer_seq - 1, first - 1
-        return consumer_seq, seq if consumer_seq else 0
+        if not self.open:
+            return self.consumer_seq, self.after
+        first, message = next(iter(self.open.items()))
+        consumer_seq = first + message.offset - 1
+        return self.settled if consumer_seq == self.settled[0] else (consumer_seq, first - 1)
 
-    def restore(self, seq: int, message: Delivered) -> None:
-        """Add a message from its row. The sequences must ascend."""
-        self.redelivered += message.deliveries > 1
-        if message.due_s == inf:
-            self.exhausted[seq] = message
+    def skip_to(self, seq: int) -> None:
+        """A purge has removed all messages for this consumer up to a sequence."""
+        self.after, floor = max(self.after, seq), self.floor()
+        self.settled = floor[0], max(floor[1], seq)
+
+    # --- Deliveries -----------------------------------------------------------------------------------------------
+
+    def on_delivered(self, first: int, last: int, now_s: float, wait_s: float) -> None:
+        """Consecutive new messages were sent, and need acknowledgements."""
+        if not self.open:
+            self.settled = self.consumer_seq, self.after
+            self.open.clear()  # frees its memory
+            self._deadlines.clear()
+        message = Delivered(now_s + wait_s, first, last, self.consumer_seq + 1 - first, 1, now_s)
+        if first == last:
+            self.open[first] = message
         else:
-            self.open[seq] = message
-            heappush(self._deadlines, (message.due_s, seq))
+            self.open.update(dict.fromkeys(range(first, last + 1), message))
+        self.after, self.consumer_seq = last, last + message.offset
+        self._add_deadline(message)
 
-    def on_delivered(self, seq: int, due_s: float) -> None:
-        """A message was sent with the number `consumer_seq`, for the first time or again."""
-        message = self.open.get(seq)
-        if message is None:
-            message = self.open[seq] = Delivered(self.consumer_seq, 0, due_s)
-        message.deliveries += 1
-        self.redelivered += message.deliveries == 2
-        self.postpone(seq, due_s)
+    def on_redelivered(self, seq: int, now_s: float, wait_s: float) -> None:
+        self.consumer_seq += 1
+        self.redelivered += self.open[seq].deliveries == 1
+        self.postpone(seq, now_s + wait_s, now_s, more_deliveries=1)
 
-    def on_run_delivered(self, seqs: list[int], due_s: float) -> None:
-        """`on_delivered` for new messages. The last one was sent with the number `consumer_seq`."""
-        opened, changed, deadlines = self.open, self.changed, self._deadlines
-        self._drop_deadlines()
-        for number, seq in enumerate(seqs, self.consumer_seq - len(seqs) + 1):
-            opened[seq] = changed[seq] = Delivered(number, 1, due_s)
-            heappush(deadlines, (due_s, seq))
+    def postpone(self, seq: int, due_s: float, sent_s: float = inf, more_deliveries: int = 0) -> None:
+        """Set the time of the next delivery of an open message."""
+        old = self.open[seq]
+        self.open[seq] = message = Delivered(due_s, seq, seq, old.offset, old.deliveries + more_deliveries, sent_s)
+        self.changed.add(seq)
+        self._answered = max(self._answered, seq)
+        self.due.discard(seq)
+        self._add_deadline(message)
 
-    def postpone(self, seq: int, due_s: float) -> None:
-        """Set the time of the next delivery, if the message is open."""
-        message = self.open.get(seq)
-        if message is None:
-            return
-        message.due_s = due_s
-        self.changed[seq] = message
-        if self.due.count:
-            self.due.discard(seq)
-        heappush(self._deadlines, (due_s, seq))
-        self._drop_deadlines()
+    def exhaust(self, seq: int) -> int:
+        """Never deliver an open message again. Returns its deliveries."""
+        self.postpone(seq, inf)
+        message = self.exhausted[seq] = self.open.pop(seq)
+        if len(self.exhausted) > CONSUMER_UNACKED_MAX:
+            self.finish([next(iter(self.exhausted))])
+        return message.deliveries
 
-    def _drop_deadlines(self) -> None:
-        """Keep the times that are not valid any more from filling the heap."""
-        if len(self._deadlines) > 2 * len(self.open) + 64:
-            self._deadlines[:] = [(each.due_s, number) for number, each in self.open.items()]
-            heapify(self._deadlines)
-
-    def finish(self, seq: int) -> Delivered | None:
-        """Forget a message, and return it if it was not finished."""
-        message = self.open.pop(seq, None) or self.exhausted.pop(seq, None)
-        if message is None:
-            return None
-        self.redelivered -= message.deliveries > 1
-        if self.due.count:
-            self.due.discard(seq)
-        if message.has_row:
-            self.changed[seq] = None
-        else:
-            self.changed.pop(seq, None)
-        return message
-
-    def finish_all(self, seqs: list[int]) -> list[int]:
-        """`finish` for several messages. Returns those that were not finished."""
-        if self.redelivered or self.due.count or self.exhausted:
-            return [seq for seq in seqs if self.finish(seq) is not None]
-        finished, take, changed = [], self.open.pop, self.changed
-        for seq in seqs:
-            if (message := take(seq, None)) is not None:
-                finished.append(seq)
-                if message.has_row:
-                    changed[seq] = None
-                else:
-                    changed.pop(seq, None)
+    def finish(self, seqs: list[int]) -> list[int]:
+        """Forget messages. Returns those that were not finished."""
+        take = self._take if self.redelivered or self.due.count or self.exhausted else self.open.pop
+        finished = [seq for seq in seqs if take(seq, None) is not None]
+        if finished:
+            finished.sort()
+            self._answered = max(self._answered, finished[-1])
+            if finished[0] <= self.saved:
+                self.changed.update(takewhile(self.saved.__ge__, finished))
         return finished
+
+    def _take(self, seq: int, default: None) -> Delivered | None:
+        message = self.open.pop(seq, default) or self.exhausted.pop(seq, default)
+        if message is not None:
+            self.redelivered -= message.deliveries > 1
+            self.due.discard(seq)
+        return message
 
     def up_to(self, last: int, limit: int) -> list[int]:
         """The first unfinished messages up to a sequence."""
-        found = [seq for seq in self.exhausted if seq <= last][:limit]
-        for seq in self.open:
-            if seq > last or len(found) == limit:
-                break
-            found.append(seq)
-        return found
+        found = list(islice(self.open, max(0, min(limit, last + 1 - next(iter(self.open), 0)))))
+        del found[bisect_right(found, last) :]
+        return [*islice(filter(last.__ge__, self.exhausted), limit), *found][:limit] if self.exhausted else found
+
+    # --- Time -----------------------------------------------------------------------------------------------------
+
+    def _add_deadline(self, message: Delivered) -> None:
+        heappush(self._deadlines, message)
+        if len(self._deadlines) > 2 * len(self.open) + 64:
+            self._deadlines = list(dict.fromkeys(self.open.values()))
+            heapify(self._deadlines)
 
     def next_deadline_s(self) -> float:
-        """When the next message becomes due; infinite if none will."""
-        deadlines = self._deadlines
+        """No message becomes due before this time."""
         if not self.open:
-            deadlines.clear()
-        while deadlines:
-            due_s, seq = deadlines[0]
-            message = self.open.get(seq)
-            if message is not None and message.due_s == due_s:
-                return due_s
-            heappop(deadlines)
-        return inf
+            self._deadlines.clear()
+        return self._deadlines[0].due_s if self._deadlines else inf
 
-    def expire(self, now_s: float, max_deliver: int, limit: int) -> list[tuple[int, int]]:
-        """Let up to `limit` messages become due. Returns those that have reached `max_deliver`, with their deliveries."""
-        exhausted = []
-        for _ in range(limit):
-            if self.next_deadline_s() > now_s:
-                break
-            seq = heappop(self._deadlines)[1]
-            message = self.open[seq]
-            if not 0 < max_deliver <= message.deliveries:
-                self.due.add(seq)
-                continue
-            message.due_s = inf
-            self.due.discard(seq)
-            self.changed[seq] = self.exhausted[seq] = self.open.pop(seq)
-            exhausted.append((seq, message.deliveries))
-            if len(self.exhausted) > CONSUMER_UNACKED_MAX:
-                self.finish(next(iter(self.exhausted)))
-        return exhausted
+    def last_deadline_s(self) -> float:
+        """Until this time, a client may be working on a message."""
+        return max(map(attrgetter("due_s"), self.open.values()), default=-inf)
+
+    def expire(self, now_s: float, limit: int) -> list[int]:
+        """Let about `limit` messages become due, and return them."""
+        expired: list[int] = []
+        while limit > 0 and self.next_deadline_s() <= now_s:
+            message = heappop(self._deadlines)
+            expired += [seq for seq in range(message.first, message.last + 1) if self.open.get(seq) is message]
+            limit -= 1 + message.last - message.first
+        self.due.add_all(expired)
+        return expired
+
+    # --- Rows -----------------------------------------------------------------------------------------------------
+
+    def restore(self, message: Delivered) -> None:
+        """Add a message from its row. The sequences must ascend."""
+        self.redelivered += message.deliveries > 1
+        if message.due_s == inf:
+            self.exhausted[message.first] = message
+        else:
+            self.open[message.first] = message
+            heappush(self._deadlines, message)
+
+    def take_changes(self, *, is_complete: bool) -> set[int]:
+        """Advance `saved`, and return the messages whose rows must be written or deleted with it.
+
+        Unless `is_complete`, it stays before the latest deliveries: most are acknowledged soon, and then never need a row.
+        """
+        start, changed, self.changed = self.saved, self.changed, set()
+        end = self.saved = self.after if is_complete or not self.open else max(start, self._answered)
+        if start < end and next(iter(self.open), inf) <= end:
+            new = range(start + 1, end + 1)
+            changed.update(self.open.keys() & new if end - start < len(self.open) else filter(new.__contains__, self.open))
+        return changed

@@ -18,9 +18,12 @@ if TYPE_CHECKING:
 
 def advise(partition: Partition, event: str, kind: str, **fields: object) -> None:
     """Publish an event to `$JS.EVENT.{event}`. This happens later, because the caller can be in the middle of a commit."""
+    host, subject = partition.parts[StreamHost], f"$JS.EVENT.{event}".encode()
+    if not host.is_wanted(subject):
+        return
     head = {"type": f"io.nats.jetstream.{kind}", "id": secrets.token_hex(11), "timestamp": timestamp(partition.clock.real_ms())}
-    message = Publish(f"$JS.EVENT.{event}".encode(), b"", b"", msgspec.json.encode(head | fields))
-    partition.timers.at(partition.clock.monotonic_s(), partition.parts[StreamHost].publish, message, Terms())
+    message = Publish(subject, b"", b"", msgspec.json.encode(head | fields))
+    partition.timers.at(partition.clock.monotonic_s(), host.publish, message, Terms())
 
 
 def advise_stream(partition: Partition, name: str, action: Literal["create", "modify", "delete"]) -> None:

@@ -22,6 +22,7 @@ class StreamHost:
     outlet: Outlet  # for the messages of consumers
     publish: Callable[[Publish, Terms], None]  # for republished messages and advisories
     has_subscribers: Callable[[bytes], bool]  # also on other brokers
+    is_wanted: Callable[[bytes], bool]  # by a subscriber, or by an extension that stores the subject
     steps: Steps
     republishing: Steps  # these cannot wait without a limit, because they hold their messages
     consumer_places: Shares = field(default_factory=lambda: Shares(CONSUMERS_MAX))
