@@ -76,6 +76,21 @@ def test_cli_replies_to_a_request(cli: NatsCli, shared_server: ServerProcess, tm
     service.wait()  # the command prints "Exiting" and exits with code 1, on nats-server too
 
 
+def test_cli_restores_and_checks_a_stream(cli: NatsCli, tmp_path: Path) -> None:
+    cli.run("stream", "add", "CLI", "--subjects", "natscli.stored", "--defaults")
+    cli.run("consumer", "add", "CLI", "C", "--pull", "--defaults")
+    cli.run("request", "natscli.stored", "x" * 50_000, "--count", "5")
+    cli.run("consumer", "next", "CLI", "C")
+    cli.run("stream", "backup", "CLI", str(tmp_path), "--check", "--no-progress")
+    cli.run("stream", "rm", "CLI", "--force")
+    cli.run("stream", "restore", str(tmp_path), "--no-progress")
+    assert json.loads(cli.run("consumer", "info", "CLI", "C", "--json"))["num_pending"] == 4
+    cli.run("server", "check", "jetstream")
+    cli.run("server", "check", "stream", "--stream", "CLI", "--peer-expect", "1")
+    cli.run("server", "check", "consumer", "--stream", "CLI", "--consumer", "C")
+    cli.run("server", "check", "message", "--stream", "CLI", "--subject", "natscli.stored")
+
+
 def test_cli_runs_a_benchmark(cli: NatsCli) -> None:
     output = cli.run("bench", "pub", "natscli.bench", "--msgs", "2000", "--size", "64", "--no-progress")
     assert "msgs/sec" in output

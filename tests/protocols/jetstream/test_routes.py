@@ -34,11 +34,10 @@ def test_subjects_name_their_call() -> None:
 
 
 def test_unknown_requests_get_an_error(js: JsClient) -> None:
-    for call in ("NO.SUCH", "STREAM.LEADER.STEPDOWN.S", "STREAM.INFO.a.b", "STREAM.SNAPSHOT.S"):
+    for call in ("NO.SUCH", "STREAM.LEADER.STEPDOWN.S", "STREAM.INFO.a.b"):
         error = js.api(call)["error"]
         assert (error["code"], error["err_code"]) == (400, 10003)
         assert call in error["description"]
-    assert "mq9 backup" in js.api("STREAM.RESTORE.S")["error"]["description"]
 
 
 def test_no_request_is_met_with_silence(js: JsClient) -> None:

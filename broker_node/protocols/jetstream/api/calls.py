@@ -47,6 +47,8 @@ KINDS: Final = {
     "STREAM.INFO": Kind(1, _RECEIVE, _ALWAYS, "stream_info_response"),
     "STREAM.MSG.GET": Kind(1, _RECEIVE, _ALWAYS, "stream_msg_get_response"),
     "STREAM.MSG.DELETE": Kind(1, _MANAGE, _NEVER, "stream_msg_delete_response"),
+    "STREAM.SNAPSHOT": Kind(1, _RECEIVE, _NEVER, "stream_snapshot_response"),
+    "STREAM.RESTORE": Kind(1, _MANAGE, _NEVER, "stream_restore_response", has_rest=True),  # a chunk has the id of its restore
     "DIRECT.GET": Kind(1, _RECEIVE, _ALWAYS, has_rest=True),
     "CONSUMER.CREATE": Kind(1, _RECEIVE, _ALWAYS, "consumer_create_response", has_rest=True),  # the consumer can follow
     "CONSUMER.DURABLE.CREATE": Kind(2, _RECEIVE, _ALWAYS, "consumer_create_response"),

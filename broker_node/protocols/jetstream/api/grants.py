@@ -9,9 +9,9 @@ import msgspec
 from broker_node.access.control import ClientAccess
 from broker_node.base.subjects import COMMAND_PREFIX, JS_PREFIX, STREAM_PREFIX
 from broker_node.commands.request import Permission, Request
-from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, RETAINED_STREAM, name_of
+from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, RETAINED_STREAM, name_of, parse
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs
-from broker_node.protocols.jetstream.streams.config import StreamConfig, decoded, read_config
+from broker_node.protocols.jetstream.streams.config import StreamConfig, decoded, read_config, restored_config
 from broker_node.protocols.jetstream.streams.errors import bad_request
 from broker_node.protocols.jetstream.streams.rights import needs_of
 from mq9.errors import error
@@ -37,13 +37,17 @@ def admit(request: Request) -> None:
         if not (is_visible or access.decide(permission, request.argument).is_permitted):
             raise error("FORBIDDEN", reason=f"{access.author.name} may not {permission} {request.argument.decode()}")
     if name == "CONSUMER.MSG.NEXT" or (name == "ACK" and request.payload.startswith(ACK_AND_PULL)):
-        _check_target(request, request.reply_to)
+        check_target(request, request.reply_to)
     elif name in {"CONSUMER.CREATE", "CONSUMER.DURABLE.CREATE"}:
         config = decoded(request.payload, _NewConsumer).config
         if config is not None and config.deliver_subject:
-            _check_target(request, config.deliver_subject.encode())
+            check_target(request, config.deliver_subject.encode())
     elif name in {"STREAM.CREATE", "STREAM.UPDATE"} and access is not None:
         _check_stream(access, read_config(request.argument.removeprefix(STREAM_PREFIX).decode(), request.payload))
+    elif name == "STREAM.SNAPSHOT":
+        check_target(request, (decoded(request.payload, _Target).deliver_subject or "").encode())
+    elif name == "STREAM.RESTORE" and access is not None and not (call := parse(request.subject)).rest:
+        _check_stream(access, read_config(call.stream, restored_config(request.payload)))
 
 
 def may_see(access: ClientAccess | None, stream: str) -> bool:
@@ -68,8 +72,8 @@ def _check_stream(access: ClientAccess, config: StreamConfig) -> None:
         raise error("FORBIDDEN", reason=f"{refusal.reason}, which the stream would do for this user")
 
 
-def _check_target(request: Request, to: bytes) -> None:
-    """A consumer sends messages in the name of the client."""
+def check_target(request: Request, to: bytes) -> None:
+    """A consumer or a snapshot sends messages in the name of the client."""
     if to.startswith((COMMAND_PREFIX, JS_PREFIX)):
         raise bad_request(f"a consumer cannot deliver to {to.decode(errors='replace')}, which is a subject of the broker")
     if (access := request.client.access) is None or not is_valid_publication(to):  # nothing is sent to an invalid subject

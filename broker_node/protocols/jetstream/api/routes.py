@@ -15,6 +15,7 @@ from broker_node.base.subjects import JS_API_PREFIX, JS_PUBLISH_PREFIX, STREAM_P
 from broker_node.commands.request import Command, Repeat, Request, Route, Scope
 from broker_node.protocols.jetstream.api import account_api, consumer_api, retained, stream_api
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, COMMAND_NAME_PREFIX, KINDS, Call, encode, name_of, parse
+from broker_node.protocols.jetstream.snapshots import restore, snapshot
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
 from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT
 from broker_node.protocols.jetstream.streams.directory import Directory
@@ -25,7 +26,7 @@ from mq9.nats.encoder import NO_RESPONDERS
 
 _HANDLERS: Final[dict[str, Callable[[Request, Call], None]]] = (
     account_api.HANDLERS | stream_api.HANDLERS | consumer_api.HANDLERS | retained.HANDLERS
-)
+) | {"STREAM.SNAPSHOT": snapshot.on_snapshot, "STREAM.RESTORE": restore.on_restore}
 _NOT_FOUND: Final = (10059, 10014)  # the stream, the consumer
 _UNAVAILABLE: Final = 10008
 _MESSAGE_ID: Final = b"\r\nNats-Msg-Id:"
@@ -57,15 +58,17 @@ def _is_repeatable(header: bytes) -> bool:
 def _run(name: str, request: Request) -> None:
     handler = _HANDLERS.get(name)
     if handler is None:
-        hint = "; use `mq9 backup`" if b".SNAPSHOT." in request.subject or b".RESTORE." in request.subject else ""
-        raise bad_request(f"mq9 does not support {request.subject.decode(errors='replace')}{hint}")
+        raise bad_request(f"mq9 does not support {request.subject.decode(errors='replace')}")
     if request.header and name != "PUBLISH":
         check_required_level(request.header)
     elif request.header and OTHER_SUBJECT in request.header:
         handler = stream_api.publish_after_search
-    if name == "STREAM.CREATE":
+    if name in {"STREAM.CREATE", "STREAM.RESTORE"}:
         request.partition.check_level(JETSTREAM, "streams")
-    handler(request, parse(request.subject))
+    call = parse(request.subject)
+    if call.consumer == snapshot.NO_CONSUMER and name == "ACK":
+        handler = snapshot.on_confirmed
+    handler(request, call)
     if name in {"CONSUMER.MSG.NEXT", "FC"} or (name == "ACK" and not request.reply_to):
         request.end()
 

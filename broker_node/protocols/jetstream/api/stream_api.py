@@ -50,11 +50,11 @@ class _Delete(msgspec.Struct, forbid_unknown_fields=True):
     no_erase: bool = False  # the store never overwrites a message
 
 
-def _with_config(request: Request, call: Call, then: Callable[[StreamConfig], None]) -> None:
-    """Call `then` with the configuration of the request, when its origins are checked."""
-    if not request.payload.strip():
+def with_config(request: Request, call: Call, payload: bytes, then: Callable[[StreamConfig], None]) -> None:
+    """Call `then` with the configuration in `payload`, when its origins are checked."""
+    if not payload.strip():
         raise invalid_json("the request has no body")
-    config = parse_config(call.stream, request.payload, is_clustered=request.partition.slot is not None)
+    config = parse_config(call.stream, payload, is_clustered=request.partition.slot is not None)
     check_copies(config)
     audit = request.partition.audit
     run = audit.bind(partial(then, config)) if audit is not None else partial(then, config)
@@ -71,7 +71,7 @@ def _with_config(request: Request, call: Call, then: Callable[[StreamConfig], No
     OriginCheck(request.broker.parts[Directory], config, request.account.name, on_checked).start()
 
 
-def _finish(request: Request, body: Callable[[], dict[str, Any]], failure: Mq9Error | None) -> None:
+def finish(request: Request, body: Callable[[], dict[str, Any]], failure: Mq9Error | None) -> None:
     """Reply when a change is durable, or has failed."""
     try:
         if failure is not None:
@@ -86,19 +86,19 @@ def _create(request: Request, call: Call) -> None:
     streams = request.partition.parts[Streams]
 
     def body() -> dict[str, Any]:
-        info = streams.find(call.stream).info()
+        info = streams.info(streams.find(call.stream))
         if request.partition.slot is None:  # as nats-server does without a cluster
             del info["cluster"]
         return info | {"did_create": True}
 
-    done = partial(_finish, request, body)
-    _with_config(request, call, lambda config: streams.create(config, request.account, request.author, done))
+    done = partial(finish, request, body)
+    with_config(request, call, request.payload, lambda config: streams.create(config, request.account, request.author, done))
 
 
 def _update(request: Request, call: Call) -> None:
     streams = request.partition.parts[Streams]
-    done = partial(_finish, request, lambda: streams.find(call.stream).info())
-    _with_config(request, call, lambda config: streams.update(config, request.author, done))
+    done = partial(finish, request, lambda: streams.info(streams.find(call.stream)))
+    with_config(request, call, request.payload, lambda config: streams.update(config, request.author, done))
 
 
 def _delete(request: Request, call: Call) -> None:
@@ -108,7 +108,7 @@ def _delete(request: Request, call: Call) -> None:
     mailbox = mailboxes.lookup(request.argument)  # also if the stream is damaged
     if mailbox is None or not mailbox.definition.stream:
         raise stream_not_found()
-    mailboxes.remove(mailbox, partial(_finish, request, lambda: {"success": True}))
+    mailboxes.remove(mailbox, partial(finish, request, lambda: {"success": True}))
 
 
 def _info(request: Request, call: Call) -> None:
@@ -117,7 +117,7 @@ def _info(request: Request, call: Call) -> None:
     def scan() -> Scan:
         subjects, total = (yield from _subjects(stream, asked)) if asked.subjects_filter else ({}, 0)
         deleted = (yield from _deleted(stream)) if asked.deleted_details else []
-        body = stream.info()
+        body = stream.owner.info(stream)
         if stops := stream.find_stops():
             body["stopped"] = stops
         body["state"] |= {name: value for name, value in (("subjects", subjects), ("deleted", deleted)) if value}
@@ -172,7 +172,7 @@ def _purge(request: Request, call: Call) -> None:
     last = stream.mailbox.last_id
     purge = Purge(filter_of(asked.filter), min(asked.seq - 1, last) if asked.seq else last, asked.keep)
     stream.trimmer.run_in_turn(
-        stream.trimmer.purge(purge), partial(_finish, request, lambda: {"success": True, "purged": purge.purged})
+        stream.trimmer.purge(purge), partial(finish, request, lambda: {"success": True, "purged": purge.purged})
     )
 
 
@@ -187,7 +187,7 @@ def _delete_message(request: Request, call: Call) -> None:
         raise JetStreamError(500, 10057, "stream store EOF")
     if stream.writer.find(seq) is None:
         raise JetStreamError(400, 10043, f"sequence {seq} not found")
-    stream.remove((seq,), partial(_finish, request, lambda: {"success": True}))
+    stream.remove((seq,), partial(finish, request, lambda: {"success": True}))
 
 
 def publish_after_search(request: Request, call: Call) -> None:

@@ -71,6 +71,20 @@ class DirectoryCopies:
         """The time makes it higher than the versions of an earlier process in the same epoch."""
         return self._view.epoch(slot), self._clock.wall_ms() * 1000
 
+    def replicas(self, slot: int) -> list[dict[str, object]]:
+        states = sorted(self._view.replicas(slot), key=lambda each: (not each.is_reachable, not each.is_in_sync, each.node))
+        return [
+            {
+                "name": each.node,
+                "peer": each.node,
+                "current": each.is_in_sync and each.is_reachable,
+                "offline": not each.is_reachable,
+                "active": max(round(each.behind_s * 1e9), 1),
+                "lag": each.lag,
+            }
+            for each in states
+        ]
+
     # --- Sending changes ------------------------------------------------------------------------------------------
 
     def on_changed(self, slot: int) -> None:

@@ -16,6 +16,7 @@ from mq9.json_depth import shallow
 
 SECOND_NS: Final = 1_000_000_000
 MILLISECOND_NS: Final = 1_000_000
+RESTORING: Final = "_nats.restoring"  # in the metadata of a stream that is hidden until its restore ends. No client can set it
 
 Number = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 Sequence = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -109,6 +110,11 @@ class _Placement(msgspec.Struct, forbid_unknown_fields=True):
     cluster: str | None = None
     tags: list[str] | None = None
     preferred: str | None = None
+
+
+class _Restore(msgspec.Struct, forbid_unknown_fields=True):
+    config: msgspec.Raw
+    state: msgspec.Raw = msgspec.Raw()  # the archive has it too
 
 
 class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
@@ -251,6 +257,18 @@ def read_config(name: str, payload: bytes) -> StreamConfig:
     return config
 
 
+def restored_config(payload: bytes) -> bytes:
+    """The configuration in a STREAM.RESTORE. Raises 10025."""
+    return bytes(decoded(payload, _Restore).config)
+
+
+def while_restoring(config: StreamConfig) -> StreamConfig:
+    """The configuration of a stream that neither takes, removes nor passes on messages."""
+    kept = ("name", "storage", "num_replicas", "max_consumers", "consumer_limits", "duplicate_window")
+    hidden = StreamConfig(**{name: getattr(config, name) for name in kept}, metadata={RESTORING: "true"})
+    return msgspec.structs.replace(hidden, retention="workqueue") if config.retention == "workqueue" else hidden
+
+
 def parse_config(name: str, payload: bytes, *, is_clustered: bool) -> StreamConfig:
     """`read_config` with all checks, except those of copy_config.py."""
     config = read_config(name, payload)
@@ -386,6 +404,8 @@ def check_new(config: StreamConfig) -> None:
 
 def updated(old: StreamConfig, new: StreamConfig) -> StreamConfig:
     """The configuration after an UPDATE. Raises 10052 for a change that is not permitted."""
+    if RESTORING in old.metadata:
+        return _sealed(new)
     if new.mirror is not None and new.mirror != old.mirror:
         raise JetStreamError(400, 10055, "stream mirror configuration can not be updated")
     cannot = "stream configuration update can not"
@@ -401,6 +421,10 @@ def updated(old: StreamConfig, new: StreamConfig) -> StreamConfig:
         (old.allow_msg_schedules and not new.allow_msg_schedules, "message schedules can not be disabled"),
         (old.persist_mode != new.persist_mode, f"{cannot} change persist mode"),
     )
+    return _sealed(new)
+
+
+def _sealed(new: StreamConfig) -> StreamConfig:
     if not new.sealed:
         return new
     return msgspec.structs.replace(new, max_age=0, discard="new", deny_delete=True, deny_purge=True, allow_rollup_hdrs=False)

@@ -44,6 +44,23 @@ def check_places(partition: Partition, account: str, more: int) -> None:
         raise JetStreamError(400, 10026, "maximum consumers limit reached: each mirror and each source counts as a consumer")
 
 
+def _digests(source: Source) -> list[bytes]:
+    return [hashlib.sha256(source.identity + end).digest()[:_DIGEST_BYTES] for end in (b"", b" again")]
+
+
+def stored_positions(stream: Stream) -> list[tuple[bytes, int, int]]:
+    """The arguments of `stage_position` for the present origins."""
+    keys = {digest: copy_position_key(stream.mailbox.id, digest) for each in stream.config.origins for digest in _digests(each)}
+    get = partial(stream.writer.store.get, Table.SUBJECT)
+    return [(digest, *PAIR.unpack(unseal(key, row))) for digest, key in keys.items() if (row := get(key)) is not None]
+
+
+def stage_position(stream: Stream, digest: bytes, created_ms: int, position: int) -> None:
+    """The origin that was created at this time is read up to `position`."""
+    key = copy_position_key(stream.mailbox.id, digest[-_DIGEST_BYTES:].rjust(_DIGEST_BYTES))
+    stream.mailbox.backend.commit.batch.put(Table.SUBJECT, key, seal(key, PAIR.pack(created_ms, position)))
+
+
 class Copies:
     """The copiers of one stream."""
 
@@ -95,7 +112,7 @@ class Copier:
         self._source = source
         self._origin = STREAM_PREFIX + source.name.encode()
         self._writer = CopyWriter(stream, source)
-        digests = [hashlib.sha256(source.identity + end).digest()[:_DIGEST_BYTES] for end in (b"", b" again")]
+        self._digest, self._again_digest = digests = _digests(source)
         self.keys = self._key, self._again_key = [copy_position_key(stream.mailbox.id, digest) for digest in digests]
         self.is_stopped = False
         self._lag = 0
@@ -209,7 +226,7 @@ class Copier:
         else:
             with self._stream.mailbox.backend.commit.atomic():
                 if read.start_seq and read.created_ms not in (0, part.created_ms):  # the start is a sequence of the first origin
-                    self._put(self._again_key, part.created_ms, 0)
+                    stage_position(self._stream, self._again_digest, part.created_ms, 0)
                 self._stream.trimmer.run(self._store(part), self.on_stored)
 
     def _store(self, part: Part) -> Job:
@@ -230,7 +247,4 @@ class Copier:
 
     def _stage_position(self, created_ms: int, position: int) -> None:
         self._pause_s = STREAM_COPY_RETRY_S
-        self._put(self._key, created_ms, position)
-
-    def _put(self, key: bytes, created_ms: int, position: int) -> None:
-        self._stream.mailbox.backend.commit.batch.put(Table.SUBJECT, key, seal(key, PAIR.pack(created_ms, position)))
+        stage_position(self._stream, self._digest, created_ms, position)

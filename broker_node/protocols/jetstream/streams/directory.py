@@ -64,6 +64,9 @@ class OtherBrokers(Protocol):
 
     def describe(self, names: list[str], done: Described, *, is_brief: bool) -> None: ...
 
+    def replicas(self, slot: int) -> list[dict[str, object]]:
+        """The other replicas of a slot of this broker, for STREAM.INFO; the best first."""
+
     def on_changed(self, slot: int) -> None:
         """The streams of a slot of this broker have changed."""
 

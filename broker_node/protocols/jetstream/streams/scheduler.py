@@ -19,7 +19,7 @@ from broker_node.base.timers import Timer
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
-from broker_node.protocols.jetstream.streams.config import timestamp
+from broker_node.protocols.jetstream.streams.config import RESTORING, timestamp
 from broker_node.protocols.jetstream.streams.drafts import Publication
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.schedule_times import is_single, next_ms
@@ -173,6 +173,20 @@ class Scheduler:
     def _key(self, seq: int) -> bytes:
         return stream_schedule_key(self._stream.mailbox.id, seq)
 
+    def stored_due_ms(self, seq: int) -> int:
+        """The next time of a schedule; 0 if the message is none."""
+        row = self._stream.writer.store.get(Table.SUBJECT, self._key(seq))
+        return 0 if row is None else _decode(unseal(self._key(seq), row)).due_ms
+
+    def restore(self, seq: int, options: Options, due_ms: int, author: Author | None) -> None:
+        """Stage a schedule from an archive. Each run checks its pattern, and the rights of the author."""
+        target = options.get(b"Nats-Schedule-Target", b"")
+        has_subjects = _is_subject(target) and _is_subject(options.get(b"Nats-Schedule-Source", target))
+        if not has_subjects or b"Nats-Schedule" not in options or options.get(b"Nats-Schedule-Rollup", b"sub") != b"sub":
+            raise JetStreamError(400, 10190, "message schedules target is invalid")
+        self.check_room(author, 1)
+        self._set(seq, _Schedule(due_ms, author))
+
     def _is_schedule(self, seq: int) -> bool:
         if seq in self._unloaded:
             return self._stream.writer.store.get(Table.SUBJECT, self._key(seq)) is not None
@@ -219,7 +233,7 @@ class Scheduler:
         clock = self._partition.clock
         if self._unloaded:
             self._timer = self._partition.timers.at(clock.monotonic_s(), self._load_step)
-        elif self._queue:
+        elif self._queue and RESTORING not in self._stream.config.metadata:
             wait_s = min(max((self._queue[0][0] - clock.real_ms()) / 1000, wait_s_min), _WAIT_S_MAX)
             self._timer = self._partition.timers.at(clock.monotonic_s() + wait_s, self._on_timer)
 

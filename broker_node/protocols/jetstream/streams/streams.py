@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -15,7 +15,7 @@ from broker_node.extension import PartitionPart
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import FOREVER, STREAM_PREFIX, Definition, Mailbox
 from broker_node.protocols.jetstream.streams.advisories import advise_stream
-from broker_node.protocols.jetstream.streams.config import StreamConfig, check_new, updated
+from broker_node.protocols.jetstream.streams.config import RESTORING, StreamConfig, check_new, updated, while_restoring
 from broker_node.protocols.jetstream.streams.copies import check_places
 from broker_node.protocols.jetstream.streams.directory import SlotDirectory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, stream_not_found
@@ -53,6 +53,8 @@ class Streams(PartitionPart):
                 self._load(key[2:])
         for name, stream in self.streams.items():
             self.directory.set(name, stream.config.patterns, stream.mailbox.definition.account)
+            if RESTORING in stream.config.metadata:
+                self.host.steps.run_later(stream.account, partial(self.discard_unfinished, stream))
         self.directory.open()
 
     def _load(self, address: bytes) -> None:
@@ -70,15 +72,22 @@ class Streams(PartitionPart):
     def find(self, name: str) -> Stream:
         """The stream with this name. Raises 10059."""
         stream = self.streams.get(name)
-        if stream is None:
+        if stream is None or RESTORING in stream.config.metadata:
             raise stream_not_found()
         return stream
+
+    def info(self, stream: Stream) -> dict[str, Any]:
+        """`Stream.info` with the best replicas of the slot. Monitors compare their number with `num_replicas`."""
+        info, others, slot = stream.info(), self.host.directory.others, self.partition.slot
+        if others is not None and slot is not None and stream.config.num_replicas > 1 and stream.config.storage == "file":
+            info["cluster"]["replicas"] = others.replicas(slot)[: stream.config.num_replicas - 1]
+        return info
 
     def _description(self, name: str, is_brief: bool) -> object:
         if (stream := self.streams.get(name)) is None:
             return None
         if not is_brief:
-            return msgspec.Raw(msgspec.json.encode(stream.info()))
+            return msgspec.Raw(msgspec.json.encode(self.info(stream)))
         reserved, is_memory = max(stream.config.max_bytes, 0), stream.config.storage == "memory"
         return *stream.usage(), reserved * is_memory, reserved * (not is_memory)
 
@@ -120,6 +129,16 @@ class Streams(PartitionPart):
         else:
             self._reserve(config, account.name, partial(self._create, config, account, author, done), done)
 
+    def create_hidden(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
+        """Create a stream for a restore, if `config` is possible now. `change` or `discard_unfinished` must follow."""
+
+        def create() -> None:
+            if config.name in self.streams:
+                raise JetStreamError(400, 10130, "stream name already in use, cannot restore")
+            self._create(while_restoring(config), account, author, done)
+
+        self._reserve(config, account.name, create, done)
+
     def _create(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
         partition, address = self.partition, STREAM_PREFIX + config.name.encode()
         is_taken = partition.mailboxes.lookup(address) is not None
@@ -140,7 +159,8 @@ class Streams(PartitionPart):
         def on_durable(failure: Mq9Error | None) -> None:
             if failure is None:
                 self.directory.set(config.name, config.patterns, account.name)
-                advise_stream(partition, config.name, "create")
+                if RESTORING not in config.metadata:
+                    advise_stream(partition, config.name, "create")
             else:
                 self._forget(stream)
             done(failure)
@@ -158,6 +178,10 @@ class Streams(PartitionPart):
         """Change the configuration. Calls `done` when it is durable, and the stream is within its new limits."""
         stream = self.find(config.name)
         updated(stream.config, config)
+        self.change(stream, config, author, done)
+
+    def change(self, stream: Stream, config: StreamConfig, author: Author | None, done: Done) -> None:
+        """`update`, also for a hidden stream. `done` gets all errors."""
         self._reserve(config, stream.mailbox.definition.account, partial(self._update, stream, config, author, done), done)
 
     def _update(self, stream: Stream, config: StreamConfig, author: Author | None, done: Done) -> None:
@@ -173,7 +197,9 @@ class Streams(PartitionPart):
                 done(failure)
                 return
             self.directory.set(stream.name, new.patterns, stream.mailbox.definition.account)
-            advise_stream(self.partition, stream.name, "modify")
+            advise_stream(self.partition, stream.name, "create" if RESTORING in old.metadata else "modify")
+            if RESTORING in old.metadata:
+                stream.scheduler.load()
             if new.retention != old.retention and not stream.is_closed:
                 stream.consumers.search_unneeded()
             job = stream.trimmer.apply_limits(of_subjects=is_lower)
@@ -182,6 +208,11 @@ class Streams(PartitionPart):
         stream.configure(new, author, on_durable)
 
     # --- Deleting -------------------------------------------------------------------------------------------------
+
+    def discard_unfinished(self, stream: Stream) -> None:
+        """Delete a stream if it is still hidden, because its restore has ended."""
+        if RESTORING in stream.config.metadata and not stream.is_closed:
+            self.partition.mailboxes.remove(stream.mailbox, ignore_result)
 
     def on_retired(self, stream: Stream) -> None:
         """The removal of the mailbox of a stream is staged."""
@@ -194,7 +225,7 @@ class Streams(PartitionPart):
         stream.close(is_deleted=True)
 
     def _on_deleted(self, failure: Mq9Error | None, stream: Stream) -> None:
-        if failure is None:
+        if failure is None and RESTORING not in stream.config.metadata:
             advise_stream(self.partition, stream.name, "delete")
         if failure is not None:  # later completions may still have to forget a new stream with this name
             self.partition.hooks.call_soon(partial(self._restore, stream.mailbox.address))

@@ -1,0 +1,1 @@
+"""`nats stream backup` and `nats stream restore`: one stream as an archive that its client keeps (decision 0052)."""

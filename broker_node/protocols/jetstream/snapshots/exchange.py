@@ -1,0 +1,90 @@
+"""What a snapshot and a restore have in common: an id, a share of the memory, a time limit, and two advisories."""
+
+from __future__ import annotations
+
+import secrets
+from typing import TYPE_CHECKING, ClassVar, Final, Self
+
+from broker_node.protocols.jetstream.streams.advisories import advise
+from broker_node.protocols.jetstream.streams.config import timestamp
+from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from mq9.errors import Mq9Error
+from mq9.limits import STREAM_SNAPSHOT_IDLE_S
+
+if TYPE_CHECKING:
+    from broker_node.commands.request import Request
+    from broker_node.protocols.jetstream.streams.stream import Stream
+
+_BASE_BYTES: Final = 1024 * 1024  # each one counts with at least this memory, which limits their number
+
+
+class Exchange:
+    """A listener of its stream, from `begin` to `end`."""
+
+    word: ClassVar[str]
+
+    def __init__(self, stream: Stream, request: Request) -> None:
+        self.stream, self.author, self.account = stream, request.author, request.account.name
+        self.id = secrets.token_hex(11).encode()
+        self.clock = stream.partition.clock
+        self.is_ended = False
+        self.active_s, self._start = self.clock.monotonic_s(), timestamp(self.clock.real_ms())
+        self._held_bytes = 0
+
+    @classmethod
+    def find(cls, stream: Stream | None, wanted: bytes) -> Self | None:
+        """The one with this id, if it has not ended."""
+        listeners = stream.listeners if stream is not None else []
+        return next((each for each in listeners if isinstance(each, cls) and each.id == wanted), None)
+
+    def begin(self, **fields: object) -> None:
+        """`fields` are for the advisory. Raises 10167."""
+        self.hold(0)
+        self.stream.listeners.append(self)
+        self._watch()
+        self._advise("create", fields)
+
+    def hold(self, size_bytes: int) -> None:
+        """It has this memory from now on. Raises 10167."""
+        shares, more = self.stream.host.batch_bytes, _BASE_BYTES + size_bytes - self._held_bytes
+        if more > 0 and not shares.has_room(self.account, more):
+            raise JetStreamError(429, 10167, "too many requests: no memory for further snapshots, restores and batches")
+        shares.add(self.account, more)
+        self._held_bytes += more
+
+    def _watch(self) -> None:
+        if self.active_s + STREAM_SNAPSHOT_IDLE_S <= self.clock.monotonic_s():
+            self.end(JetStreamError(408, 10064, "No Flow Response"))
+        else:
+            self._timer = self.stream.partition.timers.at(self.active_s + STREAM_SNAPSHOT_IDLE_S, self._watch)
+
+    def end(self, failure: Mq9Error | None) -> None:
+        """Only the first call counts."""
+        if self.is_ended:
+            return
+        stream, self.is_ended = self.stream, True
+        self._timer.cancel()
+        stream.host.batch_bytes.add(self.account, -self._held_bytes)
+        stream.listeners = [each for each in stream.listeners if each is not self]  # the stream may iterate over the old list
+        self._advise("complete", {"start": self._start, "end": timestamp(self.clock.real_ms())} | self.on_ended(failure))
+
+    def on_ended(self, failure: Mq9Error | None) -> dict[str, object]:
+        """Clean up, and return further fields of the advisory."""
+        raise NotImplementedError
+
+    def _advise(self, event: str, fields: dict[str, object]) -> None:
+        kind, name = f"{self.word}_{event}", self.stream.name
+        subject = f"ADVISORY.STREAM.{kind.upper()}.{name}"
+        advise(self.stream.partition, subject, f"advisory.v1.{kind}", stream=name, client={"acc": "$G"}, **fields)
+
+    def on_stored(self, first: int, last: int) -> None:
+        """Only `on_closed` matters."""
+
+    def on_removed(self, seq: int, subject: bytes) -> None:
+        """See `on_stored`."""
+
+    def on_purged(self, last: int) -> None:
+        """See `on_stored`."""
+
+    def on_closed(self, is_deleted: bool) -> None:
+        self.end(self.stream.closed_error())

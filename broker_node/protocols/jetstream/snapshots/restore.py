@@ -1,0 +1,237 @@
+"""STREAM.RESTORE: fills a hidden stream from the chunks of an archive, and gives it its configuration at the end.
+
+A client can write any archive. So each record is checked like a request of this client.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker_node.commands.request import Request
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from broker_node.protocols.jetstream.api.calls import Call, respond
+from broker_node.protocols.jetstream.api.grants import check_target
+from broker_node.protocols.jetstream.api.stream_api import finish, with_config
+from broker_node.protocols.jetstream.consumers.consumer_config import check_config, parse_config
+from broker_node.protocols.jetstream.consumers.rights import delivery_needs
+from broker_node.protocols.jetstream.consumers.turns import Work, as_scan
+from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
+from broker_node.protocols.jetstream.snapshots.archive import (
+    UNACKED,
+    Decoder,
+    End,
+    Record,
+    SavedConsumer,
+    SavedMessage,
+    Start,
+    restore_failed,
+)
+from broker_node.protocols.jetstream.snapshots.exchange import Exchange
+from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, StreamConfig, fields_in, restored_config
+from broker_node.protocols.jetstream.streams.copies import stage_position
+from broker_node.protocols.jetstream.streams.errors import converted
+from broker_node.protocols.jetstream.streams.storing import check_message, check_room, stage_id
+from broker_node.protocols.jetstream.streams.stream import Stream
+from broker_node.protocols.jetstream.streams.stream_headers import is_marker, options_in, without_status
+from broker_node.protocols.jetstream.streams.stream_writer import Entry
+from broker_node.protocols.jetstream.streams.streams import Streams
+from mq9.access.policy import OPERATOR
+from mq9.clock import stored_ms
+from mq9.errors import Mq9Error, error
+from mq9.limits import SCAN_ROW_BYTES, STREAM_CONSUMERS_MAX
+from mq9.protocol.headers import with_lines
+
+# The archive of a user loses the headers that only a broker writes.
+OF_USER: Final = Origin(name="an archive", permits=None, grant="publish", policy="again", is_counted=True)
+OF_OPERATOR: Final = Origin(name="an archive", permits=None, grant=None, policy="again", is_clean=True)
+
+_CREATED: Final = "io.nats.jetstream.api.v1.stream_create_response"  # the type of the last reply
+_CONSUMER_ROWS: Final = 20  # to create a consumer takes as long as to read so many rows
+_WAIT_S_MAX: Final = 1e10  # the longest delay that clients can express
+
+
+def on_restore(request: Request, call: Call) -> None:
+    """Begin a restore. With its id in the subject: take the next chunk; an empty one is the last."""
+    streams = request.partition.parts[Streams]
+
+    def begin(config: StreamConfig) -> dict[str, str]:
+        if (stream := streams.streams.get(call.stream)) is None or stream.is_closed:
+            raise restore_failed("the stream was deleted")
+        restore = Restore(stream, request, config)
+        try:
+            restore.begin()
+        except Mq9Error:
+            streams.discard_unfinished(stream)
+            raise
+        return {"deliver_subject": f"{request.subject.decode()}.{restore.id.decode()}"}
+
+    def create(config: StreamConfig) -> None:
+        streams.create_hidden(config, request.account, request.author, partial(finish, request, partial(begin, config)))
+
+    if not call.rest:
+        with_config(request, call, restored_config(request.payload), create)
+    elif (restore := Restore.find(streams.streams.get(call.stream), call.rest)) is not None:
+        restore.on_chunk(request)
+    else:
+        _refuse(request, restore_failed("it has ended after an error, a pause or a change of the leader; repeat it"))
+
+
+def _refuse(request: Request, failure: Mq9Error) -> None:
+    if request.event is not None:
+        request.event.result = failure.code
+    respond(request, {"type": _CREATED, "error": converted(failure).body})
+
+
+class Restore(Exchange):
+    """The reply to a chunk follows the commit of its messages. Consumers wait in memory until all messages are there."""
+
+    word = "restore"
+
+    def __init__(self, stream: Stream, request: Request, config: StreamConfig) -> None:
+        super().__init__(stream, request)
+        self._config, self._decoder = config, Decoder()
+        self._origin = OF_OPERATOR if self.author is None or self.author.name == OPERATOR.principal.name else OF_USER
+        self._consumers: list[SavedConsumer] = []
+        self._records = self._received_bytes = self._consumer_bytes = 0
+        self._is_busy = self._is_complete = False
+
+    def on_chunk(self, request: Request) -> None:
+        if self._is_busy or (request.author and request.author.name) != (self.author and self.author.name):
+            self._on_done(request, restore_failed("one user must send the chunks, and wait for the reply to each"))
+            return
+        self._is_busy, self.author = True, request.author
+        steps = self._take(request.payload) if request.payload else self._add_consumers(request)
+        self.stream.trimmer.run(self._while_active(steps), partial(self._on_stored, request))
+
+    def _while_active(self, steps: Work) -> Work:
+        self.active_s = self.clock.monotonic_s()
+        for rows in as_scan(steps):
+            yield rows
+            self.active_s = self.clock.monotonic_s()
+
+    def _on_stored(self, request: Request, failure: Mq9Error | None) -> None:
+        if failure is not None or self.is_ended:
+            self._on_done(request, failure or self.stream.closed_error())
+        elif request.payload:
+            self._is_busy = False
+            request.respond(b"")
+        else:
+            self.stream.owner.change(self.stream, self._config, self.author, partial(self._on_done, request))
+
+    def _on_done(self, request: Request, failure: Mq9Error | None) -> None:
+        self.end(failure)
+        if failure is not None:
+            _refuse(request, failure)
+            return
+        streams = self.stream.owner
+        streams.directory.when_known(partial(finish, request, lambda: {"type": _CREATED} | streams.info(self.stream), None))
+
+    def on_ended(self, failure: Mq9Error | None) -> dict[str, object]:
+        self.stream.owner.discard_unfinished(self.stream)
+        return {"bytes": self._received_bytes}
+
+    # --- Records --------------------------------------------------------------------------------------------------
+
+    def _take(self, chunk: bytes) -> Work:
+        self._received_bytes += len(chunk)
+        self.hold(self._consumer_bytes + self._decoder.held_bytes + len(chunk))
+        for record in self._decoder.feed(chunk):
+            if record is not None:
+                self._apply(record)
+            yield 1 + (len(record.payload) // SCAN_ROW_BYTES if isinstance(record, SavedMessage) else 0)
+
+    def _apply(self, record: Record) -> None:
+        stream, mailbox = self.stream, self.stream.mailbox
+        _check(not self._is_complete and isinstance(record, Start) == (not self._records), "order of the records")
+        if isinstance(record, SavedMessage):
+            self._add_message(record)
+        elif isinstance(record, SavedConsumer):
+            _check(len(self._consumers) < STREAM_CONSUMERS_MAX and not len(record.unacked) % UNACKED.size, "consumers")
+            self._consumers.append(record)
+            self._consumer_bytes += len(record.config) + len(record.unacked)
+        elif isinstance(record, Start):
+            mailbox.define(replace(mailbox.definition, created_ms=record.created_ms or 1))  # stored with the configuration
+            for position in record.positions:
+                stage_position(stream, *position)
+        else:
+            self._on_last(record)
+        self._records += 1
+
+    def _time_of(self, time_ms: int) -> int:
+        """The times of a stream never decrease, also for later publications."""
+        return max(min(stored_ms(self.clock, time_ms), self.clock.wall_ms()), self.stream.mailbox.last_ms, 1)
+
+    def _add_message(self, saved: SavedMessage) -> None:
+        stream, mailbox, subject = self.stream, self.stream.mailbox, saved.subject
+        header = saved.header and without_status(saved.header)
+        is_readable = subject.split() == [subject] and all(subject.split(b".")) and header[-4:] in (b"", b"\r\n\r\n")
+        _check(is_readable and saved.seq > mailbox.last_id, f"message {saved.seq}")
+        if len(saved.payload) > stream.partition.settings.max_payload:
+            raise restore_failed(f"message {saved.seq} is larger than --max-payload")
+        check_message(stream, subject, header, saved.payload, {})
+        offer = Offer(self._origin, mailbox, mailbox.address, header, b"", saved.payload, self.author, subject=subject)
+        new = admit(stream.partition.mailboxes, offer)
+        if is_marker(header) and not is_marker(new.header):  # otherwise an expired key would return with an empty value
+            new = replace(new, header=with_lines(new.header, b"KV-Operation: PURGE\r\n"))
+        expires_ms = saved.expires_ms and max(stored_ms(self.clock, saved.expires_ms), 1)
+        message = stream.record_of(subject, new, 0)._replace(create_ms=self._time_of(saved.create_ms), expires_ms=expires_ms)
+        check_room(stream, message, b"")
+        mailbox.last_id, options = saved.seq - 1, options_in(new.header)
+        stream.writer.add(message)
+        stream.writer.last_msg_id = options.get(b"Nats-Msg-Id", b"")
+        if message.create_ms + stream.config.duplicate_window // MILLISECOND_NS > self.clock.wall_ms():
+            stage_id(stream, message, options, saved.seq)
+        if saved.due_ms and self._config.allow_msg_schedules:
+            stream.scheduler.restore(saved.seq, options, saved.due_ms, self.author)
+
+    def _on_last(self, end: End) -> None:
+        stream, mailbox, self._is_complete = self.stream, self.stream.mailbox, True
+        _check(end.records == self._records, "number of records")
+        if end.last_seq > mailbox.last_id:  # the last message was removed, and its sequence must not be used again
+            mailbox.last_id = end.last_seq - 1
+            message = stream.new_message(b"removed", b"", b"")._replace(create_ms=self._time_of(end.last_ms))
+            stream.writer.remove(Entry(stream.writer.add(message), message))
+
+    def _add_consumers(self, request: Request) -> Work:
+        if not self._is_complete or self._decoder.held_bytes:
+            raise restore_failed("the archive is incomplete")
+        stream, limits = self.stream, self._config.consumer_limits
+        for saved in self._consumers:
+            config = parse_config(fields_in(saved.config), limits)
+            config.num_replicas = min(config.num_replicas, self._config.num_replicas)
+            check_config(config, limits)
+            _check(bool(config.name) and stream.consumers.get(config.name) is None, "name of a consumer")
+            if to := config.deliver_subject.encode():
+                check_target(request, to)
+                if refusal := stream.partition.mailboxes.access.refusal(self.author, delivery_needs(request.argument, to)):
+                    raise error("FORBIDDEN", reason=refusal.reason)
+            unacked = Unacked(saved.after)
+            yield from self._read_unacked(saved, unacked)
+            yield from stream.consumers.check(config)
+            if not stream.host.consumer_items.has_room(self.account, len(unacked)):
+                raise error("LIMIT_EXCEEDED", reason="messages that consumers have delivered")
+            consumer = stream.consumers.create(config, self.account, self.author, ignore_result, b"")
+            consumer.unacked = unacked  # it searches its backlog in a later turn
+            consumer.save()
+            yield _CONSUMER_ROWS + config.filter_tokens + len(unacked)
+
+    def _read_unacked(self, saved: SavedConsumer, unacked: Unacked) -> Work:
+        unacked.consumer_seq, previous, now_s = saved.consumer_seq, 0, self.clock.monotonic_s()
+        for seq, consumer_seq, deliveries, wait_s in UNACKED.iter_unpack(saved.unacked):
+            is_possible = deliveries and 0 < consumer_seq <= saved.consumer_seq and (0 <= wait_s < _WAIT_S_MAX or wait_s == inf)
+            _check(is_possible and previous < seq <= saved.after, "state of a consumer")
+            previous = seq
+            if self.stream.seqs_after(seq - 1, 1) == [seq]:
+                unacked.restore(Delivered(now_s + wait_s, seq, seq, consumer_seq - seq, deliveries, inf))
+                unacked.changed.add(seq)
+            yield 1
+
+
+def _check(is_right: bool, what: str) -> None:
+    if not is_right:
+        raise restore_failed(f"the archive is damaged: wrong {what}")
