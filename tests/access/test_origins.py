@@ -33,6 +33,8 @@ WITHOUT_OWN_GRANT = {
     "origins.SENDS_TO_PEER": "the gate checks each item of `sends`, and the outbox checks it again",
     "origins.COPY_IN_PARCEL": "is a PARCEL with fewer options",
     "publish._REPUBLISHED": "the activity `republish` has checked the same subject",
+    "restore.OF_USER": "is a part of a request with `manage`; test_snapshots.py shows that it also needs `publish`",
+    "restore.OF_OPERATOR": "only for the operator, and without access control",
     "retained._RETAINED": "the publication has passed `Port.publish`",
 }
 

@@ -69,6 +69,7 @@ OF_REQUESTS: Final[Holdings] = {
     "Outlet": "_due",
     "Steps": "_waiting held_bytes",
     "StreamReader": "watchers",
+    "Streams": "last_matches",
     "Trimmer": "waiting",
     # MQTT
     "Copies": "waiting_bytes _lanes _held _work",

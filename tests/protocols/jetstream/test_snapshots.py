@@ -201,7 +201,7 @@ def test_snapshot_ends_without_its_client_its_right_or_its_stream(scene: Scene) 
 
 
 def test_restore_needs_the_rights_for_its_content(scene: Scene) -> None:
-    scene.grant("eve may manage, receive $js.S", "eve may publish, subscribe S", "check $js.S for card: reject")
+    scene.grant("eve may manage, receive $js.S", "eve may publish, subscribe S", "check $js.S card=reject")
     eve, push = user(scene), json.dumps({"name": "C", "deliver_subject": "hr"}).encode()
     assert restore(eve, archive_of(), subjects=["hr"])["error"]["code"] == 403
     for record in (message(subject=b"hr"), message(payload=CARD.encode()), SavedConsumer(push, 0, 0, b"")):
