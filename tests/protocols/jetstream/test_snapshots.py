@@ -161,7 +161,9 @@ def test_wrong_archive_leaves_nothing(client: JsClient) -> None:
 
 
 def test_archive_of_this_format_stays_readable() -> None:
-    data, decoder = bytes.fromhex("HEX"), Decoder()
+    data = bytes.fromhex("ff06000053327354774f01110000e62f68dd6d71392073747265616d20310a")
+    data += bytes.fromhex("01260000dac60d9100000004930001900000000d9802010100c40153c400c40000000000059403000002")
+    decoder = Decoder()
     records = [each for byte in data for each in decoder.feed(bytes([byte])) if each is not None]
     assert records == [Start(1, []), message(), End(0, 0, 2)]
 

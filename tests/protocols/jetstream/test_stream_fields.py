@@ -80,6 +80,11 @@ def test_condition_with_many_subjects(client: JsClient) -> None:
     assert body(removed)["error"]["description"] == f"wrong last sequence: {count}"
 
 
+def test_wildcards_in_the_own_subject_apply(client: JsClient) -> None:
+    put(client, "s.a")
+    assert [client.put("s.*", b"", {"Nats-Expected-Last-Subject-Sequence": seq})["seq"] for seq in (0, 1)] == [0, 2]
+
+
 def test_each_message_of_a_batch_can_have_wildcards(client: JsClient) -> None:
     count = 2 * STREAM_CONDITION_STEPS_MAX
     put(client, *(f"s.{number}.old" for number in range(1, count + 1)))

@@ -35,13 +35,13 @@ def pattern_in(options: dict[bytes, bytes]) -> bytes:
 def last_staged(stream: Stream, subject: bytes) -> int:
     """The last sequence that matches. Raises 10003 if this needs a long search that has not run before."""
     if not _is_possible(subject):
-        raise JetStreamError(400, 10003, f"invalid subject in {OTHER_SUBJECT.decode()}")
+        raise JetStreamError(400, 10003, "invalid subject in a condition")
     if is_literal(subject):
         return stream.writer.head(subject)[0]
     known = stream.owner.last_matches.get(stream, {})
     found = known if subject in known else search_briefly(stream, [subject])
     if found is None:
-        raise JetStreamError(400, 10003, f"{OTHER_SUBJECT.decode()} includes too many subjects for a fast batch")
+        raise JetStreamError(400, 10003, f"too many subjects for a condition in a fast batch, or without {OTHER_SUBJECT.decode()}")
     return found[subject]
 
 

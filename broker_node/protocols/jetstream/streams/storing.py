@@ -52,7 +52,8 @@ def check_options(stream: Stream, subject: bytes, options: Options) -> int:
     config, writer = stream.config, stream.writer
     other = options.get(OTHER_SUBJECT)
     if (expected := options.get(b"Nats-Expected-Last-Subject-Sequence")) is not None:
-        _check_sequence(expected, writer.head(subject)[0] if other is None else last_staged(stream, other))
+        is_own = other is None and is_literal(subject)  # as in nats-server, the wildcards in its own subject apply too
+        _check_sequence(expected, writer.head(subject)[0] if is_own else last_staged(stream, other or subject))
     elif other is not None:
         raise JetStreamError(400, 10193, "missing sequence for expected last sequence per subject")
     if (expected := options.get(b"Nats-Expected-Last-Sequence")) is not None:
