@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from base64 import b64decode
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -34,8 +35,8 @@ SMALL = {"chunk_size": 1024, "window_size": 1024}
 
 
 @pytest.fixture(params=["server", *(pytest.param(name, marks=pytest.mark.slow) for name in "ab")])
-def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
-    with open_scene(request.param) as scene:
+def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Scene]:
+    with open_scene(request.param, **({"directory": tmp_path} if request.param == "server" else {})) as scene:
         yield scene
         assert not any(each.broker.parts[StreamHost].batch_bytes.used for each in scene.brokers)
 
@@ -193,10 +194,12 @@ def test_snapshot_ends_without_its_client_its_right_or_its_stream(scene: Scene) 
     backup = Backup(user(scene), **SMALL)
     scene.grant("eve may subscribe >")
     backup.finish("403")
-    seen, backup = user(scene).listen("_INBOX.backup"), Backup(boss, **SMALL)
+    backup, seen = Backup(boss, **SMALL), (eve := user(scene)).listen("_INBOX.backup")
+    boss.request(backup.chunks[0].reply)
     scene.host.advance(STREAM_SNAPSHOT_IDLE_S)
     backup.finish("408")
-    assert not any(each.payload for each in seen)
+    assert (len(backup.chunks), [each.status[:3] for each in seen]) == (3, ["408"])
+    eve.stop_listening("_INBOX.backup")
     backup = Backup(boss, **SMALL)
     boss.api("STREAM.DELETE.S")
     backup.finish("404")

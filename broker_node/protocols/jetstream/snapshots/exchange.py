@@ -83,7 +83,7 @@ class Exchange:
     def on_removed(self, seq: int, subject: bytes) -> None:
         """See `on_stored`."""
 
-    def on_purged(self, last: int) -> None:
+    def on_purged(self, last: int, is_trimmed: bool) -> None:
         """See `on_stored`."""
 
     def on_closed(self, is_deleted: bool) -> None:

@@ -331,6 +331,7 @@ def _check(config: StreamConfig) -> None:
     name, window, marker_ttl = config.name, config.duplicate_window, config.subject_delete_marker_ttl
     name_max, description_max = limits.STREAM_NAME_BYTES_MAX, limits.STREAM_DESCRIPTION_BYTES_MAX
     per_subject, is_counter = config.discard_new_per_subject, config.allow_msg_counter
+    discards_new = config.discard == "new" and not config.sealed  # a seal sets it, whatever the stream has
     _require(
         (not name or NOT_IN_NAMES & set(name), "stream name is required and can not contain '.', '*', '>', '~' or spaces"),
         (len(name.encode()) > name_max, f"stream name is too long, maximum allowed is {name_max}"),
@@ -349,11 +350,11 @@ def _check(config: StreamConfig) -> None:
         (marker_ttl and marker_ttl < SECOND_NS, "subject delete marker TTL must be at least 1 second"),
         (config.persist_mode and config.storage != "file", "async persist mode is only supported on file storage"),
         (config.persist_mode and config.allow_atomic, "async persist mode is not supported with atomic batch publish"),
-        (is_counter and config.discard == "new", "counter stream cannot use discard new"),
+        (is_counter and discards_new, "counter stream cannot use discard new"),
         (is_counter and config.allow_msg_ttl, "counter stream cannot use message TTLs"),
         (is_counter and config.allow_msg_schedules, "counter stream cannot use message schedules"),
         (is_counter and config.retention != "limits", "counter stream can only use limits retention"),
-        (config.allow_msg_schedules and config.discard == "new", "message scheduling cannot use discard new"),
+        (config.allow_msg_schedules and discards_new, "message scheduling cannot use discard new"),
     )
 
 

@@ -124,7 +124,7 @@ class WaitingReads:
     def on_removed(self, seq: int, subject: bytes) -> None:
         """A copy keeps its messages."""
 
-    def on_purged(self, last: int) -> None:
+    def on_purged(self, last: int, is_trimmed: bool) -> None:
         """As `on_removed`."""
 
     def on_closed(self, is_deleted: bool) -> None:
