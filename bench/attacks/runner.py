@@ -16,7 +16,7 @@ from typing import Any, Final
 from bench.attacks import ATTACKS
 from bench.attacks.target import MEMORY_BYTES, Target, join_request, request
 from tests.support.certificates import Authority
-from tests.support.raw import Closed
+from tests.support.raw import Closed, RawClient
 from tests.support.server import COMMAND, HOST, ServerProcess
 
 USERS: Final = 50  # the measuring client logs in with each of them; the first login takes longer, because of the password
@@ -62,13 +62,14 @@ def measure(name: str, directory: Path, access: str, seconds: float, code: str) 
         websocket_port = int((server.websocket_url or "").rpartition(":")[2])
         target = Target(server.port, server.monitor_url, websocket_port, server.kafka_address, server.mqtt_port, certificate)
         _prepare(target)
+        client = target.login(1)
         processes = multiprocessing.get_context("spawn")
         has_begun = processes.Event()
         attacker = processes.Process(target=run_attack, args=(name, target, seconds, has_begun))
         attacker.start()
         while not has_begun.wait(0.1) and attacker.is_alive():
             pass
-        longest = _longest_times(target, attacker, server.pid)
+        longest = _longest_times(target, client, attacker, server.pid)
         if attacker.exitcode:
             raise SystemExit(f"the attacker failed: {name}")
         return longest
@@ -98,10 +99,11 @@ def _wait_ms(pid: int) -> float:
         return 0.0
 
 
-def _longest_times(target: Target, attacker: multiprocessing.process.BaseProcess, pid: int) -> dict[str, float]:
+def _longest_times(
+    target: Target, client: RawClient, attacker: multiprocessing.process.BaseProcess, pid: int
+) -> dict[str, float]:
     """`pid`: of the broker."""
     longest = dict.fromkeys(OPERATIONS, 0.0)
-    client = target.login(1)
     body = {"deliver": "earliest", "config": {"num_msgs": 1}}
 
     def call(command: str, body: object) -> None:

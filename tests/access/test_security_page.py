@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from bench.attacks import ATTACKS
-
 ROOT: Final = Path(__file__).parents[2]
 _COMMAND: Final = re.compile(r'`(make test ARGS="-k|python -m bench\.attacks --only) "?(\w+)"?`')
 _TEST: Final = re.compile(r"^((?:@.*\n)*)(?:async )?def (test_\w+)", re.MULTILINE)
@@ -22,6 +20,12 @@ def _tests() -> Iterator[str]:
                 yield f"{path.name}::{name}"
 
 
+def _attacks() -> Iterator[str]:
+    """The names of the rows. Their modules import all protocols, which a broker need not have."""
+    for path in (ROOT / "bench" / "attacks").glob("*.py"):
+        yield from re.findall(r'"([^"]+)": ', path.read_text().partition("ATTACKS: Final")[2])
+
+
 def test_every_line_can_be_checked() -> None:
     text = (ROOT / "docs" / "security.md").read_text()
     lines = re.findall(r"^\| (?:cannot|can) .*", text, re.MULTILINE)
@@ -30,5 +34,5 @@ def test_every_line_can_be_checked() -> None:
     assert [line for line, command in zip(lines, commands, strict=True) if command is None] == []
     tests = list(_tests())
     for command in filter(None, commands):
-        names = tests if command[1].startswith("make") else list(ATTACKS)
+        names = tests if command[1].startswith("make") else list(_attacks())
         assert any(command[2] in name for name in names), command[0]

@@ -41,7 +41,9 @@ def last_staged(stream: Stream, subject: bytes) -> int:
     known = stream.owner.last_matches.get(stream, {})
     found = known if subject in known else search_briefly(stream, [subject])
     if found is None:
-        raise JetStreamError(400, 10003, f"too many subjects for a condition in a fast batch, or without {OTHER_SUBJECT.decode()}")
+        raise JetStreamError(
+            400, 10003, f"too many subjects for a condition in a fast batch, or without {OTHER_SUBJECT.decode()}"
+        )
     return found[subject]
 
 
