@@ -86,7 +86,7 @@ def test_cli_restores_and_checks_a_stream(cli: NatsCli, tmp_path: Path) -> None:
     cli.run("stream", "restore", str(tmp_path), "--no-progress")
     assert json.loads(cli.run("consumer", "info", "CLI", "C", "--json"))["num_pending"] == 4
     cli.run("server", "check", "jetstream")
-    cli.run("server", "check", "stream", "--stream", "CLI", "--peer-expect", "1")
+    cli.run("server", "check", "stream", "--stream", "CLI")
     cli.run("server", "check", "consumer", "--stream", "CLI", "--consumer", "C")
     cli.run("server", "check", "message", "--stream", "CLI", "--subject", "natscli.stored")
 

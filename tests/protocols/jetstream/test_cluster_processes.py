@@ -119,6 +119,8 @@ async def test_no_update_is_lost_or_applied_twice(tmp_path: Path, kills: int) ->
         contexts = [client.jetstream(timeout=TIMEOUT_S) for client in clients]
         buckets = [await _repeated(partial(each.create_key_value, bucket="state", replicas=3)) for each in contexts]
         await _repeated(partial(contexts[0].publish, "$KV.state.counter", b"start", headers={"Nats-Msg-Id": "first"}))
+        shown = (await _repeated(partial(contexts[0].stream_info, "KV_state"))).cluster
+        assert {shown.leader, *(each.name for each in shown.replicas)} == set(cluster.names)
         workers = asyncio.gather(*map(counter.work, buckets))
         try:
             await _kill_brokers(cluster, counter, kills)

@@ -52,7 +52,8 @@ def stored_positions(stream: Stream) -> list[tuple[bytes, int, int]]:
     """The arguments of `stage_position` for the present origins."""
     keys = {digest: copy_position_key(stream.mailbox.id, digest) for each in stream.config.origins for digest in _digests(each)}
     get = partial(stream.writer.store.get, Table.SUBJECT)
-    return [(digest, *PAIR.unpack(unseal(key, row))) for digest, key in keys.items() if (row := get(key)) is not None]
+    rows = {digest: PAIR.unpack(unseal(key, row)) for digest, key in keys.items() if (row := get(key)) is not None}
+    return [(digest, created_ms, position) for digest, (created_ms, position) in rows.items()]
 
 
 def stage_position(stream: Stream, digest: bytes, created_ms: int, position: int) -> None:
