@@ -14,6 +14,7 @@ from broker_node.cluster.extension import ClusterExtension
 from broker_node.partition import Partition
 from broker_node.protocols.jetstream import monitoring
 from broker_node.protocols.jetstream.api.entrance import StreamEntrance
+from broker_node.protocols.jetstream.consumers.into_streams import IntoStreams
 from broker_node.protocols.jetstream.consumers.outlet import Outlet
 from broker_node.protocols.jetstream.streams import copy_reads
 from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
@@ -43,6 +44,7 @@ class JetStreamExtension(ClusterExtension, ServerExtension):
         directory = broker.parts.add(Directory(broker.hooks, broker.scans, steps))
         self.api = entrance = broker.parts.add(StreamEntrance(broker, directory, republishing))
         outlet = Outlet(broker.core.sublist, broker.hooks, entrance.on_message)
+        outlet.streams = IntoStreams(outlet, directory, broker.access, entrance.store_copy)
         self._host = broker.parts.add(
             StreamHost(
                 directory, outlet, entrance.publish_own, broker.core.has_subscribers, entrance.is_wanted, steps, republishing

@@ -118,7 +118,9 @@ def _info(consumer: Consumer) -> dict[str, Any]:
     info = consumer.info()
     if consumer.partition.mailboxes.access.has_grants():
         consumer.sender.check_rights()
-        fields = {"created_by": consumer.head.account, "stopped": next(iter(consumer.stopped.values()), "")}
+        to = consumer.config.deliver_subject.encode()
+        refusal = consumer.stream.host.outlet.streams.refusal(to) if to and "push_bound" not in info else ""
+        fields = {"created_by": consumer.head.account, "stopped": next(iter(consumer.stopped.values()), refusal)}
         info |= {name: value for name, value in fields.items() if value}
     return info
 

@@ -10,7 +10,7 @@ from broker_node.base.subjects import JS_API_PREFIX, JS_PREFIX, JS_REQUESTS
 from broker_node.broker import Broker
 from broker_node.client import Client, ReplyToRun
 from broker_node.commands.request import Request, Route
-from broker_node.port import Port, store_publication
+from broker_node.port import Port, Replied, store_publication
 from broker_node.protocols.jetstream.api import grants, routes, runs
 from broker_node.protocols.jetstream.api.calls import ALWAYS_ANSWERED, REPUBLISHED
 from broker_node.protocols.jetstream.api.retained import failure_in
@@ -57,10 +57,16 @@ class StreamEntrance:
         broker = self._broker
         return broker.core.has_subscribers(subject) or any(sink.wants(subject) for sink in broker.publisher.sinks)
 
-    def _store_republished(self, message: Publish, stream: bytes) -> None:
+    def store_copy(self, message: Publish, stream: bytes, done: Replied | None = None) -> None:
+        """Store a message of another stream. This happens later, because that one can be in the middle of a commit."""
+        copy = Publish(message.subject, REPUBLISHED, message.header, message.payload)
+        account = self._directory.account_of(stream.decode())
+        self._republishing.run_later(account, partial(self._store_copy, copy, stream, done), memory_of(copy))
+
+    def _store_copy(self, message: Publish, stream: bytes, done: Replied | None) -> None:
         if not self._broker.is_closed:
             route = routes.publication_route(stream, message.subject, message.header)
-            store_publication(self._broker, self.port, route, message, None)
+            store_publication(self._broker, self.port, route, message, done)
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
@@ -107,10 +113,7 @@ class StreamEntrance:
                 self._broker, client, route, request, None if done is None else lambda _, reply: done(failure_in(reply))
             )
             return
-        if stream and (header := for_next_stream(message.header, terms.path)):  # the first one can be in the middle of a commit
-            copy = Publish(message.subject, REPUBLISHED, header, message.payload)
-            self._republishing.run_later(
-                self._directory.account_of(stream.decode()), partial(self._store_republished, copy, stream), memory_of(copy)
-            )
+        if stream and (header := for_next_stream(message.header, terms.path)):
+            self.store_copy(Publish(message.subject, b"", header, message.payload), stream)
         if done is not None:
             done(None)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 from broker_node.base.timers import Timer
@@ -11,7 +11,7 @@ from broker_node.protocols.jetstream.consumers.backlog import fill_all
 from broker_node.protocols.jetstream.consumers.changes import FEW_CONSUMERS
 from broker_node.protocols.jetstream.consumers.filter_tree import Node
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from broker_node.protocols.jetstream.consumers.turns import Work, advance
+from broker_node.protocols.jetstream.consumers.turns import Work, advance, finish
 from broker_node.protocols.jetstream.streams.subjects import ALL
 from mq9.errors import Mq9Error
 from mq9.limits import SCAN_ROW_BYTES, STREAM_REMOVED_ROWS, STREAM_STEP_ROWS
@@ -55,6 +55,23 @@ class Cleaner:
         if self._stream.config.retention == "interest":
             self._search = fill_all(self.unneeded, self._stream, ALL, 0)
         self.run_soon()
+
+    def search_for(self, consumer: Consumer) -> Callable[[], None]:
+        """A `search` among the messages that a consumer needs now. Call it when the change of the consumer is durable."""
+        if self._stream.config.retention != "interest" or not consumer.is_filled or consumer.config.opt_start_seq:
+            return self.search  # messages before a later start can have stayed for the consumer
+        backlog, delivered = consumer.backlog, [*consumer.unacked.open, *consumer.unacked.exhausted]
+        not_passed = self._owner.changes.last_seq + 1, self._stream.last_seq
+
+        def steps() -> Work:
+            self.unneeded.update(backlog)
+            self.unneeded.add_range(*not_passed)
+            for seq in delivered:
+                self.unneeded.add(seq)
+                yield 1
+            self.run_soon()
+
+        return lambda: finish(self._stream, steps())
 
     def _can_decide(self, seq: int) -> bool:
         """Whether it is known which consumers need the messages up to this one. `run_soon` follows when that changes."""

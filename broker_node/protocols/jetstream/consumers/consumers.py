@@ -246,6 +246,8 @@ class Consumers:
         yield config.num_replicas > 1 and is_alone, 10074, "replicas > 1 not supported in non-clustered mode"
         yield config.num_replicas > max(stream.num_replicas, 1), 10126, "consumer config replica count exceeds parent stream"
         yield target and self.stream.accepted.matches(target), 10081, "consumer deliver subject forms a cycle"
+        if target and config.name not in self.by_name:
+            yield (reason := self.stream.host.outlet.streams.refusal(target)), 10112, reason
         if stream.retention != "workqueue":
             return
         needs_ack = "consumer in pull mode requires explicit ack policy on workqueue stream"
@@ -269,6 +271,7 @@ class Consumers:
         if config.deliver_subject != old.deliver_subject and consumer.sender.has_client():
             raise JetStreamError(400, 10013, "consumer name already in use")
         head = msgspec.structs.replace(old_head, config=msgspec.json.encode(config), author=author)
+        search = self.cleaner.search_for(consumer)
 
         def on_stored(failure: Mq9Error | None) -> None:
             if failure is not None and not consumer.is_closed:
@@ -277,7 +280,7 @@ class Consumers:
                 self._configure(consumer, msgspec.json.decode(stored.config, type=ConsumerConfig), stored)
             elif config.filters != old.filters:
                 self.cleaner.asks_by_filter |= len(consumer.unacked) > 0
-                self.search_unneeded()
+                search()
             elif failure is None and config.pause_until != old.pause_until:
                 consumer.advise_pause()
             done(failure)
@@ -299,12 +302,13 @@ class Consumers:
     def reset(self, old: Consumer, seq: int, done: Done) -> Consumer:
         """Replace a consumer with one that begins at this sequence, and has delivered nothing."""
         consumer = Consumer(self, old.config, msgspec.structs.replace(old.head, number=secrets.randbits(62)), Unacked(seq - 1))
+        search = self.cleaner.search_for(old)
         self._close(old, is_deleted=False, successor=consumer)
 
         def on_stored(failure: Mq9Error | None) -> None:
             if failure is not None and not consumer.is_closed:
                 self._close(consumer, is_deleted=False)
-            self._on_removed(failure, old, done)
+            self._on_removed(failure, old, search, done)
 
         self._removing += 1
         consumer.has_rows = old.has_rows
@@ -315,6 +319,7 @@ class Consumers:
 
     def remove(self, consumer: Consumer, done: Done = ignore_result) -> None:
         """Delete a consumer. `done` runs when this is durable."""
+        search = self.cleaner.search_for(consumer)
         self._close(consumer, is_deleted=True)
 
         def on_deleted(failure: Mq9Error | None) -> None:
@@ -326,16 +331,16 @@ class Consumers:
         if consumer.has_rows:
             self._removing += 1
             self.store.stage_head(consumer.name, None)
-            self.store.commit.then(self._on_removed, consumer, on_deleted if is_stored else ignore_result)
+            self.store.commit.then(self._on_removed, consumer, search, on_deleted if is_stored else ignore_result)
         if not is_stored:
-            self.search_unneeded()
+            search()
             on_deleted(None)
 
-    def _on_removed(self, failure: Mq9Error | None, consumer: Consumer, done: Done) -> None:
+    def _on_removed(self, failure: Mq9Error | None, consumer: Consumer, search: Callable[[], None], done: Done) -> None:
         self._removing -= 1
         if failure is None:
             self.cleaner.numbers.append(consumer.head.number)
-            self.search_unneeded()
+            search()
         elif not self.stream.is_closed:
             self.stream.partition.hooks.call_soon(lambda: self._restore(consumer.name))
             self._removing += 1

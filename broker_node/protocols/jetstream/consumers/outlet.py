@@ -1,7 +1,7 @@
 """Delivers the messages of consumers to subscriptions, on this broker and on others.
 
-A delivery differs from a core message: the client sees another subject than the one to which it has subscribed, no stream
-stores it, and the sender waits while the receiver is slow. With access control, only clients that may receive the stream get it.
+A delivery differs from a core message: the client sees another subject than the one to which it has subscribed, and
+the sender waits while the receiver is slow. With access control, only clients that may receive the stream get it.
 Only NATS has deliveries under another subject, and statuses: clients of other protocols see the subject of their subscription.
 """
 
@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar, cast
 
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.loops import Parts
@@ -23,6 +23,9 @@ from broker_node.protocols.jetstream.consumers.moved_pulls import MOVED, next_re
 from broker_node.pubsub.sublist import Match, Sublist, Subscription
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import has_wildcard
+
+if TYPE_CHECKING:
+    from broker_node.protocols.jetstream.consumers.into_streams import IntoStreams
 
 Sub = TypeVar("Sub", bound=Subscription)
 
@@ -64,6 +67,8 @@ class OtherBrokers(Protocol):
 class Outlet:
     """The way from all consumers of a broker to their clients."""
 
+    streams: IntoStreams
+
     def __init__(
         self,
         sublist: Sublist,
@@ -90,10 +95,11 @@ class Outlet:
     def send(self, to: bytes, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> bool:
         """Deliver to the subscriptions to `to`, and to one member of each queue group. Returns whether there are any."""
         message, match = Outgoing(to, subject, reply, header, payload), self._match(to)
+        is_sent = not to.startswith(INBOX_PREFIX) and self.streams.send(message)
         if self.others is None:
-            return self.deliver(message, match.plain, match.queues)
+            return self.deliver(message, match.plain, match.queues) or is_sent
         here = [members for members in match.queues if self._is_turn_here(self.others, to, members)]
-        is_sent = self.others.send(message, [members[0].queue for members in here])
+        is_sent |= self.others.send(message, [members[0].queue for members in here])
         return self.deliver(message, match.plain, here) or is_sent
 
     def only_receiver(self, to: bytes, reply: bytes) -> Callable[[Parts], None] | None:
@@ -103,14 +109,14 @@ class Outlet:
             return None
         [sub] = match.plain
         receive = getattr(sub.client, "receive_parts", None)  # of a session
-        if receive is None or sub.limit or not _may_read(sub, reply) or not _client(sub).is_ready():
+        if receive is None or sub.limit or not _may_read(sub, reply) or not _client(sub).is_ready() or self.streams.stream_of(to):
             return None
         return partial(receive, sub)
 
     def has_interest(self, to: bytes) -> bool:
-        """Whether a client has subscribed to the subject."""
+        """Whether a client has subscribed to the subject, or a stream has it."""
         match = self._match(to)
-        is_here = bool(match.plain or match.queues)
+        is_here = bool(match.plain or match.queues or self.streams.stream_of(to))
         return is_here or (self.others is not None and self.others.has_interest(to))
 
     def has_subscriber(self, to: bytes, queue: bytes = b"") -> bool:
@@ -118,11 +124,13 @@ class Outlet:
         match = self._match(to)
         if any(sub.subject == to and queue in (b"", sub.queue) for subs in (match.plain, *match.queues) for sub in subs):
             return True
-        return self.others is not None and self.others.has_subscriber(to, queue)
+        return (self.others is not None and self.others.has_subscriber(to, queue)) or (
+            not queue and self.streams.has_subscriber(to)
+        )
 
     def is_ready(self, to: bytes) -> bool:
         """Whether the subscribers can take more. If not, the watchers of the subject are called when they can."""
-        return self.is_ready_here(to) and (self.others is None or self.others.is_ready(to))
+        return self.is_ready_here(to) and self.streams.is_ready(to) and (self.others is None or self.others.is_ready(to))
 
     def watch(self, to: bytes, callback: Callable[[], None]) -> None:
         """Call `callback` when `has_interest` or `is_ready` may have changed; never during another call of this class."""

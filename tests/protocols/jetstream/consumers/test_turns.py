@@ -227,3 +227,20 @@ def test_large_ack_is_confirmed_when_it_is_durable(world: World) -> None:
             assert js.broker.loop.turn() or confirmed
     world.reload()
     assert info(js)["num_ack_pending"] == 1
+
+
+def test_change_of_a_consumer_examines_only_its_own_messages(js: JsClient) -> None:
+    make_stream(js, retention="interest")
+    create(js, "other", filter_subject="s.b")
+    costs = []
+    for count in (1, 500):
+        create(js, filter_subject="s.a")
+        publish(js, "a a " + "b " * count)
+        take(js, 1)
+        with short_turns(js) as work:
+            js.api("CONSUMER.RESET.S.C")
+            take(js, 1)
+            js.api("CONSUMER.DELETE.S.C")
+        costs.append(work.total)
+    assert stored(js) == 501
+    assert costs[1] < 1.5 * costs[0]
