@@ -30,6 +30,7 @@ import argparse
 import json
 import os
 import platform
+import re
 import shutil
 import statistics
 import subprocess
@@ -278,13 +279,13 @@ def _streams(load: Load, targets: list[Target], options: argparse.Namespace) -> 
                 ("publish", f"load.{stream}", options.size, '"seq":', stream),
                 ("pub+id", f"load.{with_ids}", options.size, '"seq":', with_ids),
             ):
-                header = ["Nats-Msg-Id"] * (kind == "pub+id")
+                header, case = ["Nats-Msg-Id"] * (kind == "pub+id"), f"js {kind} {connections}x{outstanding}"
                 arguments = ("send", target.port, subject, connections, outstanding, size, options.seconds, good, *header)
-                result = _timed(load, target, *arguments, seconds=options.seconds)
-                yield f"js {kind} {connections}x{outstanding}", target.name, result
+                if re.search(options.cases, case):
+                    yield case, target.name, _timed(load, target, *arguments, seconds=options.seconds)
                 if used_up:  # otherwise messages that still wait for the disk delay the next measurement
                     target.drop(used_up)
-    for case, name, result in _pulls(load, targets, options):
+    for case, name, result in _pulls(load, targets, options) if re.search(options.cases, "js pull") else ():
         yield case.replace("FETCH+ACK", "js pull"), name, result
 
 
@@ -337,6 +338,7 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=256, help="bytes of a payload")
     parser.add_argument("--directory", default=None, help="where the stores are: a directory on the disk to measure")
     parser.add_argument("--only", choices=["js"], help="measure only the cases with JetStream requests to mq9")
+    parser.add_argument("--cases", default="", help="selects among those: a regular expression, such as 'put|1x1$' or 'pull'")
     parser.add_argument("--json", action="store_true", help="print all results instead of the table")
     options = parser.parse_args()
     load_before = os.getloadavg()

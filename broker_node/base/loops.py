@@ -346,6 +346,40 @@ def read_acks(run: list[Publish], start: bytes, last: int) -> list[int]:
     return seqs
 
 
+class SubjectState(SubjectCounters, Protocol):
+    """A subject with changes: see `Changing` in stream_writer.py."""
+
+    durable: tuple[int, int]
+    steps: int
+    added: dict[int, None]
+    removed: set[int]
+
+
+State = TypeVar("State", bound=SubjectState)
+Messages = dict[int, StoredMessage]  # by sequence
+
+
+def settle_messages(states: dict[bytes, State], staged: Messages, messages: Messages, is_added: bool) -> int:
+    """New messages, or removals of the first ones of their subjects, are durable. Returns how many subjects begin or end."""
+    subjects = 0
+    for seq, message in messages.items():
+        state = states[message.reply]
+        last, total = state.durable
+        if is_added:
+            state.durable = seq, total + 1
+            state.added.pop(seq, None)
+        else:
+            total -= 1
+            state.durable = last if total else 0, total
+            state.removed.discard(seq)
+        subjects += not total
+        del staged[seq]
+        state.steps -= 1
+        if not state.steps:
+            del states[message.reply]
+    return subjects
+
+
 # --- The rows of replicated slots: see broker_node/cluster/replication/slot_log.py ------------------------------------
 
 

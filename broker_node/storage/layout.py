@@ -289,6 +289,11 @@ def stream_state_key(mailbox: int) -> bytes:
     return _U64.pack(mailbox) + b"\0"
 
 
+def purged_key(mailbox: int) -> bytes:
+    """SUBJECT key of the row that hides purged messages: see purged.py."""
+    return _U64.pack(mailbox) + b"\0\1"
+
+
 def subject_head_key(mailbox: int, subject: bytes) -> bytes:
     """SUBJECT key of the row with the last id and the number of the messages of a subject. Subjects contain no zero byte."""
     return b"%b\1%b\0" % (_U64.pack(mailbox), subject)

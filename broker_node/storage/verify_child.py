@@ -31,6 +31,8 @@ from broker_node.storage.interface import Table
 from broker_node.storage.lmdb_tables import read_commit_row
 from broker_node.storage.loss import examine
 from broker_node.storage.object_rows import ObjectRow, decode_head, part_key
+from broker_node.storage.purged import PURGED
+from mq9.protocol.priority import NORMAL
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file, read_meta_pages
 from mq9.lmdb_format.pages import BadPage, PageReader, Tree
@@ -52,6 +54,7 @@ class _Checker:
         self._states: dict[int, records.MailboxState] = {}
         self._counts: dict[int, list[int]] = {}  # mailbox -> rows of MESSAGE by tier, then rows of DELAYED
         self._indexed: dict[int, list[int]] = {}  # by stream: messages in the rows of subjects, and rows of messages
+        self._purged: dict[int, int] = {}  # by stream: rows up to this sequence do not count
         self._trash: set[int] = set()
         self._contents: set[bytes] = set()  # keys of the contents of archived blocks that the file must have
         self._parts: dict[bytes, int] = {}  # by the start of their keys: parts of an object that were not found yet
@@ -199,10 +202,16 @@ class _Checker:
         self._trash.add(layout.unpack_u64(key))
 
     def _on_subject(self, key: bytes, value: bytes) -> None:
-        indexed = self._indexed.setdefault(layout.unpack_u64(key[:8]), [0, 0])
-        if key[8:9] == b"\1":
+        mailbox = layout.unpack_u64(key[:8])
+        indexed, purged_id = self._indexed.setdefault(mailbox, [0, 0]), self._purged.get(mailbox, 0)
+        if key == layout.purged_key(mailbox):  # it precedes the index
+            self._purged[mailbox], hidden = PURGED.unpack(records.unseal(key, value))
+            if mailbox in self._counts:
+                self._counts[mailbox][NORMAL] -= hidden
+        elif key[8:9] == b"\1" and layout.unpack_u64(value[-16:-8]) > purged_id:
             indexed[0] += layout.unpack_u64(value[-8:])
-        indexed[1] += key[8:9] == b"\2"
+        elif key[8:9] == b"\2":
+            indexed[1] += layout.unpack_u64(key[-8:]) > purged_id
 
     def _on_archive(self, key: bytes, value: bytes) -> None:
         if len(key) != _BLOCK_KEY_BYTES:

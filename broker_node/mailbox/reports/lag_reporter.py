@@ -39,6 +39,8 @@ from broker_node.storage.layout import (
     unpack_message_key,
     unpack_u64,
 )
+from broker_node.mailbox.model import STREAM_PREFIX
+from broker_node.storage.purged import read_purged
 from broker_node.storage.records import MailboxState, unpack_state, unseal
 from mq9.errors import StorageError
 from mq9.limits import GROUP_LAG_COUNT_MAX, SLOTS
@@ -334,8 +336,9 @@ class LagReporter:
         oldest: list[bytes] = []  # by tier, the key of the oldest message that is not acknowledged
         acked = self._acked(mailbox, group.group_id)
         yield _SEEK_ROWS + sum(map(len, acked))
+        purged_id = read_purged(self._store, mailbox)[0] if state.address.startswith(STREAM_PREFIX) else 0
         for tier, floor in enumerate(group.floors):
-            start, stop = tier_range(mailbox, tier, floor, state.last_id)
+            start, stop = tier_range(mailbox, tier, max(floor, purged_id), state.last_id)
             first = b""
             while state.counts[tier] and start and lag < GROUP_LAG_COUNT_MAX:
                 keys = self._messages.keys(Table.MESSAGE, start, stop, min(_CHUNK, GROUP_LAG_COUNT_MAX - lag))

@@ -112,6 +112,10 @@ class Run:
         self.heard.messages.pop(seq)
         self.compare_reads()
 
+    def on_purged(self, last: int) -> None:
+        self.heard.drop([seq for seq in self.heard.messages if seq <= last])
+        self.compare_reads()
+
     def on_closed(self, is_deleted: bool) -> None:
         self.store.on_written = None
 

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from broker_node.base.loops import pack_stream_rows, stream_messages
+from broker_node.base.loops import settle_messages, stream_messages
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import MessageRef
 from broker_node.protocols.jetstream.streams.stream import Stream, tell
-from broker_node.protocols.jetstream.streams.stream_writer import Changing, Step
+from broker_node.protocols.jetstream.streams.stream_writer import Changing, Removal, Step
 from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_STEP_BYTES
@@ -22,13 +22,12 @@ from mq9.protocol.priority import NORMAL
 # Gets a message, its sequence, and the last one of its subject. After True, the message is stored.
 Admit = Callable[[StoredMessage, int, int], bool]
 
-_INDEX_BYTES: Final = 64  # about what a message adds to a batch, without its record and its subject
 
 
 class RunWriter:
     """One run: `stage`, and then `commit` if it has taken messages."""
 
-    __slots__ = ("_added", "_added_bytes", "_changes", "_removed", "_removed_bytes", "_stream", "_totals", "first")
+    __slots__ = ("_added", "_added_bytes", "_changes", "_removed", "_removed_bytes", "_stream", "first")
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -36,7 +35,6 @@ class RunWriter:
         self._changes: dict[bytes, Changing] = {}
         self._added: dict[int, StoredMessage] = {}
         self._removed: dict[int, StoredMessage] = {}  # they exceed `max_msgs_per_subject`
-        self._totals: dict[bytes, int] = {}  # added messages
         self._added_bytes = self._removed_bytes = 0
 
     # --- Staging --------------------------------------------------------------------------------------------------
@@ -45,8 +43,7 @@ class RunWriter:
         """Stage the first messages, and return how many. An Mq9Error leaves the stream as it was."""
         stream, writer = self._stream, self._stream.writer
         subjects = [each.subject for each in run]
-        if not self._load(subjects):
-            return 0
+        self._changes = writer.states_of(dict.fromkeys(subjects))
         messages, limit = stream_messages(run, create_ms), stream.config.max_msgs_per_subject
         oldest = self._only_messages() if limit == 1 else {}
         writer.changing.update(self._changes)
@@ -57,32 +54,16 @@ class RunWriter:
             writer.subjects += not changing.total
             changing.last, changing.total = self.first + len(run) - 1, changing.total + len(run)
             changing.added.update(dict.fromkeys(self._added))
-            self._totals = {subjects[0]: len(run)}
+            changing.steps += len(run)
         else:
             with suppress(Mq9Error):  # a damaged row: the usual way reports it
                 self._stage_each(messages, admit, oldest)
-            self._totals = Counter(subjects[: len(self._added)])
-        for subject, changing in self._changes.items():
-            if subject in self._totals:
-                changing.steps += 1
-                writer.unwritten[subject] = changing
-            elif not changing.steps:
-                del writer.changing[subject]
+        if len(self._added) < len(run):
+            for subject in [subject for subject, changing in self._changes.items() if not changing.steps]:
+                del writer.changing[subject], self._changes[subject]
         if self._added:
             self._write(create_ms)
         return len(self._added)
-
-    def _load(self, subjects: list[bytes]) -> bool:
-        """Find the staged state of the subjects. False: a row is damaged."""
-        known = self._stream.writer.changing
-        self._changes = {subject: known[subject] for subject in subjects if subject in known}
-        if new := [subject for subject in dict.fromkeys(subjects) if subject not in known]:
-            heads = self._stream.stored_heads(new)
-            if len(heads) < len(new):
-                return False
-            for subject, head in zip(new, heads, strict=True):
-                self._changes[subject] = Changing(head, head[0], head[1], 0, 0, {}, set())
-        return True
 
     def _only_messages(self) -> dict[int, StoredMessage]:
         """The durable messages that the run replaces in a stream without history; not all, if they are large."""
@@ -111,25 +92,21 @@ class RunWriter:
                 room_bytes -= len(old.payload)
                 changing.added.pop(old_seq, None)
                 changing.removed.add(old_seq)
+                changing.steps += 1
                 writer.removed[old_seq] = self._removed[old_seq] = old
             changing.last = seq
+            changing.steps += 1
             changing.added[seq] = None
             staged[seq] = self._added[seq] = message
 
     def _write(self, create_ms: int) -> None:
         """Put the rows into the open batch, and count them."""
-        writer, mailbox, added, removed = self._stream.writer, self._stream.mailbox, self._added, self._removed
-        batch = mailbox.backend.commit.batch
-        rows, index = batch.tables[Table.MESSAGE], batch.tables[Table.SUBJECT]
-        size, headers = pack_stream_rows(rows, index, mailbox.id, added, True)
-        old_size, old_headers = pack_stream_rows(rows, index, mailbox.id, removed, False) if removed else (0, 0)
-        self._added_bytes = writer.size_of_records(len(added), size, headers)
-        self._removed_bytes = writer.size_of_records(len(removed), old_size, old_headers)
-        writer.size_bytes += self._added_bytes - self._removed_bytes
-        batch.bytes_staged += size + old_size + (len(added) + len(removed)) * (_INDEX_BYTES + max(map(len, self._totals)))
-        mailbox.last_id, mailbox.last_ms = self.first + len(added) - 1, create_ms
-        mailbox.counts[NORMAL] += len(added) - len(removed)
-        mailbox.size_bytes += size - old_size
+        writer, mailbox = self._stream.writer, self._stream.mailbox
+        writer.unwritten.update(self._changes)
+        self._added_bytes = writer.stage_rows(self._added, is_added=True)
+        if self._removed:
+            self._removed_bytes = writer.stage_rows(self._removed, is_added=False)
+        mailbox.last_id, mailbox.last_ms = self.first + len(self._added) - 1, create_ms
 
     def commit(self, done: Done) -> None:
         """Call `done` when readers see the messages, or when the commit has failed."""
@@ -144,66 +121,20 @@ class RunWriter:
         """Listeners see all new messages first, and then each removal."""
         if failure is None:
             self._settle_added()
-            if self._removed and self._is_followed():
-                self._settle_removed()
-            elif self._removed:
-                self._forget_removed()
-            for subject in self._totals:
-                changing = self._changes[subject]
-                changing.steps -= 1
-                if not changing.steps:
-                    del self._stream.writer.changing[subject]
+            if self._removed:
+                self._stream.on_removal(Removal(self._removed, self._removed_bytes))
         done(failure)
 
     def _settle_added(self) -> None:
-        stream, changes, count = self._stream, self._changes, len(self._added)
-        staged, last = stream.writer.added, self.first + count - 1
-        for seq, message in self._added.items():
-            changing = changes[message.reply]
-            total = changing.durable[1]
-            if not total:
-                stream.subjects += 1
-            changing.durable = seq, total + 1
-            changing.added.pop(seq, None)
-            del staged[seq]
-            for on_step in stream.watchers:
-                on_step(Step(seq, message, True, seq, total + 1, stream.writer.size_of(message)))
+        stream, writer, count = self._stream, self._stream.writer, len(self._added)
+        last = self.first + count - 1
+        stream.subjects += settle_messages(writer.changing, writer.added, self._added, True)
+        for on_step in stream.watchers:
+            for seq, message in self._added.items():
+                on_step(Step(seq, message, True, seq, self._changes[message.reply].durable[1], writer.size_of(message)))
         stream.messages += count
         stream.size_bytes += self._added_bytes
         stream.partition.writer.counters.sends += count
         stream.partition.writer.on_committed(None, stream.mailbox, b"", last, None)
         for listener in stream.listeners:
             tell(listener.on_stored, self.first, last)
-
-    def _is_followed(self) -> bool:
-        stream = self._stream
-        return bool(len(stream.consumers) or stream.listeners != [stream.consumers] or stream.watchers or stream.mailbox.groups)
-
-    def _forget_removed(self) -> None:
-        """`_settle_removed` without events."""
-        stream, changes, removed = self._stream, self._changes, self._stream.writer.removed
-        for seq, message in self._removed.items():
-            changing = changes[message.reply]
-            last, total = changing.durable
-            changing.durable = last, total - 1
-            changing.removed.discard(seq)
-            del removed[seq]
-        stream.messages -= len(self._removed)
-        stream.size_bytes -= self._removed_bytes
-
-    def _settle_removed(self) -> None:
-        stream, changes, writer = self._stream, self._changes, self._stream.writer
-        for seq, message in self._removed.items():
-            changing, size = changes[message.reply], writer.size_of(message)
-            last, total = changing.durable
-            changing.durable = last, total - 1
-            changing.removed.discard(seq)
-            del writer.removed[seq]
-            stream.messages -= 1
-            stream.size_bytes -= size
-            for on_step in stream.watchers:
-                on_step(Step(seq, message, False, last, total - 1, size))
-            if stream.mailbox.groups:
-                stream.partition.deleter.on_deleted(stream.mailbox, MessageRef(NORMAL, seq, 0))
-            for listener in stream.listeners:
-                tell(listener.on_removed, seq, message.reply)

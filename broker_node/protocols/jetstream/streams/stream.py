@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
+from broker_node.base.loops import settle_messages
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import STREAM_PREFIX, Mailbox, MessageRef
 from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, admit
@@ -24,7 +25,7 @@ from broker_node.protocols.jetstream.streams.rights import STORING, Permit, to_s
 from broker_node.protocols.jetstream.streams.scheduler import Scheduler
 from broker_node.protocols.jetstream.streams.stream_reader import StreamReader
 from broker_node.protocols.jetstream.streams.stream_trimmer import Trimmer
-from broker_node.protocols.jetstream.streams.stream_writer import Step, StreamWriter
+from broker_node.protocols.jetstream.streams.stream_writer import Change, Cut, Removal, Step, StreamWriter
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import Author
 from mq9.clock import shown_ms
@@ -45,6 +46,9 @@ class Listener(Protocol):
     def on_stored(self, first: int, last: int) -> None: ...
 
     def on_removed(self, seq: int, subject: bytes) -> None: ...
+
+    def on_purged(self, last: int) -> None:
+        """All messages up to this sequence are removed, without `on_removed`."""
 
     def on_closed(self, is_deleted: bool) -> None: ...
 
@@ -167,22 +171,48 @@ class Stream(StreamReader):
         self._use(config)
         self.writer.commit(done)
 
-    def _on_durable(self, steps: list[Step]) -> None:
-        mailbox, partition = self.mailbox, self.partition
+    def _on_durable(self, steps: list[Change]) -> None:
         for step in steps:
-            self.settle(step)
-            if step.is_added and self._republisher is not None:
-                tell(self._republisher.on_added, step)
+            if type(step) is Step:
+                self._on_step(step)
+            elif type(step) is Cut:
+                self._on_cut(step)
+            elif type(step) is Removal:
+                self.on_removal(step)
+
+    def _on_step(self, step: Step) -> None:
+        mailbox, partition = self.mailbox, self.partition
+        self.settle(step)
+        if step.is_added and self._republisher is not None:
+            tell(self._republisher.on_added, step)
+        if step.is_added:
+            partition.writer.counters.sends += 1
+            partition.writer.on_committed(None, mailbox, b"", step.last, None)
+        elif mailbox.groups:
+            partition.deleter.on_deleted(mailbox, MessageRef(NORMAL, step.seq, 0))
+        for listener in self.listeners:
             if step.is_added:
-                partition.writer.counters.sends += step.difference
-                partition.writer.on_committed(None, mailbox, b"", step.last, None)
-            elif mailbox.groups:
-                partition.deleter.on_deleted(mailbox, MessageRef(NORMAL, step.seq, 0))
-            for listener in self.listeners:
-                if step.is_added:
-                    tell(listener.on_stored, step.seq, step.last)
-                else:
-                    tell(listener.on_removed, step.seq, step.message.reply)
+                tell(listener.on_stored, step.seq, step.last)
+            else:
+                tell(listener.on_removed, step.seq, step.message.reply)
+
+    def on_removal(self, removal: Removal) -> None:
+        """It is durable. If nobody follows the stream, its messages need no events."""
+        writer, known = self.writer, self.writer.changing
+        if len(self.consumers) or self.listeners != [self.consumers] or self.watchers or self.mailbox.groups:
+            for seq, message in removal.messages.items():
+                last, total = known[message.reply].durable
+                self._on_step(Step(seq, message, False, last if total > 1 else 0, total - 1, writer.size_of(message)))
+        else:
+            self.subjects -= settle_messages(known, writer.removed, removal.messages, False)
+            self.messages -= len(removal.messages)
+            self.size_bytes -= removal.size_bytes
+
+    def _on_cut(self, cut: Cut) -> None:
+        self.settle_cut(cut)
+        self.trimmer.ranges.delete_later()
+        for listener in self.listeners:
+            tell(listener.on_purged, cut.last)
 
     def close(self, *, is_deleted: bool) -> None:
         """The stream is deleted, or this broker does not serve it any more."""
@@ -192,6 +222,7 @@ class Stream(StreamReader):
             self.batches.close()
             self.scheduler.close()
             self.trimmer.stop()
+            self.trimmer.ranges.close()
             listeners, self.listeners = self.listeners, []
             for listener in listeners:
                 tell(listener.on_closed, is_deleted)

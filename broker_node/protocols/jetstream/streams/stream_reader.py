@@ -6,13 +6,14 @@ No function reads much at once. Those that may need many rows are generators for
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Callable, Generator, Iterator
-from itertools import islice, repeat
+from itertools import chain, islice, repeat, takewhile, zip_longest
 from typing import Final, NamedTuple
 
-from broker_node.base.loops import read_heads, read_messages
-from broker_node.protocols.jetstream.streams.stream_writer import PAIR, Entry, Step, StreamWriter
-from broker_node.protocols.jetstream.streams.subjects import Filter
+from broker_node.base.loops import read_messages
+from broker_node.protocols.jetstream.streams.stream_writer import PAIR, Cut, Entry, Step, StreamWriter
+from broker_node.protocols.jetstream.streams.subjects import Filter, literal_start
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import message_key, subject_head_key, subject_key, tier_range
 from broker_node.storage.records import unseal
@@ -43,7 +44,7 @@ class StreamReader:
         self.mailbox = writer.mailbox
         self._store = writer.store
         self._floor = 0  # there is no message up to this sequence
-        self.watchers: list[Callable[[Step], None]] = []  # of counts that must include each change
+        self.watchers: list[Callable[[Step], None]] = []  # they get no cuts, which change `mailbox.purged_id`
         self.load_counters()
 
     def load_counters(self) -> None:
@@ -62,6 +63,13 @@ class StreamReader:
         for on_step in self.watchers:
             on_step(step)
 
+    def settle_cut(self, cut: Cut) -> None:
+        """`settle` for a cut."""
+        self.writer.settle_cut(cut)
+        self.messages -= cut.messages
+        self.size_bytes -= cut.size_bytes
+        self.subjects -= cut.subjects
+
     # --- Sequences ------------------------------------------------------------------------------------------------
 
     @property
@@ -78,7 +86,7 @@ class StreamReader:
 
     def seqs_after(self, after: int, limit: int) -> list[int]:
         """The sequences of the next messages."""
-        last = self.last_seq
+        after, last = max(after, self.mailbox.purged_id), self.last_seq
         if after >= last:
             return []
         keys = self._store.keys(Table.MESSAGE, *tier_range(self.mailbox.id, NORMAL, after, last), limit)
@@ -111,13 +119,15 @@ class StreamReader:
 
     def read(self, seq: int) -> StoredMessage | None:
         """One message. Its subject is the field `reply`."""
-        if not 0 < seq <= self.mailbox.visible_id:
+        if not self.mailbox.purged_id < seq <= self.mailbox.visible_id:
             return None
         return self.writer.removed.get(seq) or self.writer.stored_message(seq)
 
     def read_many(self, seqs: list[int], bytes_max: int) -> list[StoredMessage]:
         """`read` for durable messages. They can end early: before an absent one, or at about `bytes_max`."""
         found: list[StoredMessage] = []
+        if purged_id := self.mailbox.purged_id:
+            seqs = list(takewhile(purged_id.__lt__, seqs))
         start, table = message_key(self.mailbox.id, NORMAL, 0)[:-8], Table.MESSAGE
         if len(seqs) > _ROWS_AT_ONCE and seqs == list(range(seqs[0], seqs[0] + len(seqs))):
             bounds = tier_range(self.mailbox.id, NORMAL, seqs[0] - 1, seqs[-1])
@@ -159,8 +169,8 @@ class StreamReader:
             seqs = list(islice(heapq.merge(*(self.seqs_of(subject, after, limit) for subject in subjects)), limit))
         found: list[Entry] = []
         read_bytes = 0
-        for seq in seqs:
-            if (message := self.read(seq)) is None:
+        for seq, known in zip_longest(seqs, self.read_many(seqs, bytes_max) if limit >= _ROWS_AT_ONCE else ()):
+            if (message := known or self.read(seq)) is None:
                 continue
             size = len(message.header) + len(message.payload)
             read_bytes += size
@@ -169,7 +179,39 @@ class StreamReader:
                 bytes_max -= size
             if len(found) == limit or (found and bytes_max <= 0) or read_bytes >= STREAM_STEP_BYTES:
                 return found, seq
-        return found, seqs[-1] if len(seqs) == rows else last
+        if len(seqs) < rows:
+            return found, last
+        return found, seqs[-1] if found else self._before_next(wanted, seqs[-1])
+
+    def _before_next(self, wanted: Filter, after: int) -> int:
+        """Skip the messages that do not match, if one step in the index can tell."""
+        if len(wanted.patterns) > _FEW_SUBJECTS or not self._has_few_heads(wanted):
+            return after
+        heads, position = self.heads_from(wanted, b"")
+        if position is not None:
+            return after
+        nexts = (self.seqs_of(head.subject, after, 1) if head.total > 1 else [head.last] for head in heads if head.last > after)
+        return min(chain.from_iterable(nexts), default=self.last_seq + 1) - 1
+
+    def _has_few_heads(self, wanted: Filter) -> bool:
+        """Whether one step reads all subjects that can match. This takes a tenth of its time."""
+        prefix, room = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT], STREAM_STEP_ROWS
+        for start in wanted.starts():
+            room -= 1 + len(self._store.keys(Table.SUBJECT, prefix + start, prefix + start + _AFTER_ALL, room))
+        return room > 0
+
+    def includes_all(self, wanted: Filter) -> bool:
+        """Whether a few reads show that all messages match."""
+        if wanted.is_all:
+            return True
+        if self.subjects <= _FEW_SUBJECTS:
+            heads, position = self._heads_from(b"", b"", _FEW_SUBJECTS + 1)
+            return position is None and all(wanted.matches(head.subject) for head in heads)
+        prefix, start = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT], literal_start(wanted.patterns[0])
+        others = (prefix, prefix + start), (prefix + start + b"\xff", prefix + _AFTER_ALL)
+        if wanted.patterns[0] != start + b">" or any(self._store.keys(Table.SUBJECT, *each, 1) for each in others):
+            return False
+        return all(map(wanted.matches, self.writer.changing))
 
     def _few_subjects(self, wanted: Filter) -> list[bytes] | None:
         """The subjects that the filter includes; None if there may be many."""
@@ -194,9 +236,7 @@ class StreamReader:
 
     def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
         """`head` for subjects without staged changes. They end before a damaged row."""
-        form = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT].replace(b"%", b"%%") + b"%b\0"
-        keys = [form % subject for subject in subjects]
-        return read_heads(keys, self._store.get_many(zip(repeat(Table.SUBJECT), keys)))
+        return self.writer.stored_heads(subjects)
 
     def last_of(self, subject: bytes) -> int:
         """The last sequence of a subject, or 0."""
@@ -205,7 +245,8 @@ class StreamReader:
     def last_until(self, subject: bytes, until: int) -> int:
         """The last sequence of a subject that is not greater than `until`, or 0."""
         number, until = self.mailbox.id, min(until, self.last_seq)
-        row = self._store.last(Table.SUBJECT, subject_key(number, subject, 0), subject_key(number, subject, until + 1))
+        start = subject_key(number, subject, self.mailbox.purged_id + 1)
+        row = self._store.last(Table.SUBJECT, start, subject_key(number, subject, until + 1))
         changing = self.writer.changing.get(subject)
         removed = [seq for seq in changing.removed if seq <= until] if changing is not None else []
         return max([int.from_bytes(row[0][-8:]) if row else 0, *removed])
@@ -221,7 +262,9 @@ class StreamReader:
 
     def _heads_from(self, start: bytes, position: bytes, limit: int) -> tuple[list[Head], bytes | None]:
         """The subjects from `position` that begin with `start`, and the next position; None at the end."""
-        prefix = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT]
+        if not self.subjects:
+            return [], None  # the rows of purged subjects may still exist
+        prefix, purged_id = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT], self.mailbox.purged_id
         rows = self._store.scan(Table.SUBJECT, prefix + position, prefix + start + _AFTER_ALL, limit)
         heads: dict[bytes, tuple[int, int]] = {key[_SUBJECT_AT:-1]: PAIR.unpack(unseal(key, row)) for key, row in rows}
         following = rows[-1][0][_SUBJECT_AT:-1] + b"\1" if len(rows) == limit else None
@@ -229,7 +272,7 @@ class StreamReader:
         heads.update(
             {subject: each.durable for subject, each in self.writer.changing.items() if position <= subject + b"\0" < stop}
         )
-        return [Head(subject, *head) for subject, head in sorted(heads.items()) if head[1]], following
+        return [Head(subject, *head) for subject, head in sorted(heads.items()) if head[0] > purged_id], following
 
     def heads(self, wanted: Filter) -> Iterator[list[Head]]:
         """The subjects that match, ascending, in steps. A step can be empty."""
@@ -260,9 +303,12 @@ class StreamReader:
             newest = self.read(self.last_seq)
             if newest is not None and wanted.matches(newest.reply):
                 return self.last_seq
-            best = Head(b"", 0, 0)
-            for heads in self.heads(wanted):
+            best, until = Head(b"", 0, 0), self.last_seq
+            for step, heads in enumerate(self.heads(wanted)):
                 best = max([best, *heads], key=lambda head: head.last)
+                for seq in range(until - (step - 1) * _ROWS_AT_ONCE, until - step * _ROWS_AT_ONCE, -1) if step else ():
+                    if (message := self.read(seq)) is not None and wanted.matches(message.reply):
+                        return seq  # with many subjects, the newest messages usually answer sooner
                 yield STREAM_STEP_ROWS
             if not best.last or (last := self.last_of(best.subject)) >= best.last:  # otherwise it was removed meanwhile
                 return last if best.last else 0
@@ -289,15 +335,28 @@ class StreamReader:
 
     def count(self, wanted: Filter, after: int = 0) -> Generator[int, None, int]:
         """A scan whose result is the number of matching messages after a sequence, at the moment when it ends."""
-        if after >= self.last_seq:
+        while (total := self._count_at_once(wanted, after)) is None:
+            purged_id = self.mailbox.purged_id
+            total = yield from self._count_rows(wanted, max(after, purged_id))
+            if self.mailbox.purged_id <= max(after, purged_id):
+                break
+        return total
+
+    def _count_at_once(self, wanted: Filter, after: int) -> int | None:
+        first, last = self.first_seq, self.last_seq
+        if after >= last:
             return 0
-        if after < self.first_seq and (wanted.is_all or wanted.is_literal):
-            return self.messages if wanted.is_all else sum(self.head(subject)[1] for subject in wanted.literals)
-        if self.last_seq - after <= STREAM_STEP_ROWS:
+        if after < first and wanted.is_literal:
+            return sum(self.head(subject)[1] for subject in wanted.literals)
+        if (after < first or self.messages == last - first + 1) and self.includes_all(wanted):
+            return min(self.messages, last - after)
+        if last - after <= STREAM_STEP_ROWS:
             found, position = self.read_after(after, wanted, STREAM_STEP_ROWS)
-            if position >= self.last_seq:
-                return len(found)
-        return (yield from self._count_rows(wanted, after))
+            return len(found) if position >= last else None
+        if after < first and self._has_few_heads(wanted):
+            heads, following = self.heads_from(wanted, b"")
+            return sum(head.total for head in heads) if following is None else None
+        return None
 
     def _count_rows(self, wanted: Filter, after: int) -> Generator[int, None, int]:
         number = self.mailbox.id
@@ -317,13 +376,19 @@ class StreamReader:
                 position, end = prefix + start, prefix + start + _AFTER_ALL
                 while position < end:
                     keys = self._store.keys(Table.SUBJECT, position, end, STREAM_STEP_ROWS)
-                    stop = keys[-1] + b"\0" if len(keys) == STREAM_STEP_ROWS else end
+                    stop = _next_position(keys[-1], wanted, after) if len(keys) == STREAM_STEP_ROWS else end
                     removed = (subject_key(number, message.reply, seq) for seq, message in self.writer.removed.items())
                     rows = {*keys, *(key for key in removed if position <= key < stop)}
-                    last = self.last_seq
-                    total += sum(after < int.from_bytes(key[-8:]) <= last and wanted.matches(key[_SUBJECT_AT:-9]) for key in rows)
+                    low, high = after.to_bytes(8), self.last_seq.to_bytes(8)
+                    totals = Counter([key[_SUBJECT_AT:-9] for key in rows if low < key[-8:] <= high])
+                    total += sum(map(totals.__getitem__, totals if wanted.is_all else filter(wanted.matches, totals)))
                     position = stop
                     yield len(keys) + 1
         finally:
             self.watchers.remove(on_step)
         return total
+
+
+def _next_position(key: bytes, wanted: Filter, after: int) -> bytes:
+    """Where a count continues after this row of the index. It skips those rows of the subject that do not count."""
+    return max(key, key[:-8] + (after.to_bytes(8) if wanted.matches(key[_SUBJECT_AT:-9]) else _AFTER_ALL[:8])) + b"\0"

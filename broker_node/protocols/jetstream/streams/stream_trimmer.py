@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING, Final
 from broker_node.base.timers import Timer
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS, SECOND_NS
+from broker_node.protocols.jetstream.streams.purged_ranges import NO_LIMIT, Goal, PurgedRanges
 from broker_node.protocols.jetstream.streams.stream_headers import is_kept_forever, is_marker, marker_header
 from broker_node.protocols.jetstream.streams.stream_writer import Entry, Step
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
+from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
@@ -48,6 +50,7 @@ class Trimmer:
         self._clock = stream.partition.clock
         self._timer: Timer | None = None
         self._is_aging = False
+        self.ranges = PurgedRanges(stream)
         self.waiting: deque[tuple[Job, Done]] = deque()  # long jobs; the first one runs
         self._aged = 0  # the messages up to this sequence never become too old
 
@@ -101,6 +104,10 @@ class Trimmer:
                 return False
         return True
 
+    def _remove_oldest(self, messages: dict[int, StoredMessage]) -> None:
+        if messages:
+            self._writer.remove_oldest(messages)
+
     # --- Limits ---------------------------------------------------------------------------------------------------
 
     def excess(self, messages: int = 0, size: int = 0) -> Iterator[Entry]:
@@ -125,21 +132,43 @@ class Trimmer:
         """A job that removes what the limits do not permit."""
         if of_subjects:
             yield 0  # the index shows only durable subjects
-            for heads in self._stream.heads(ALL):
-                for head in heads:
-                    yield from self._limit_subject(head.subject, head.total)
+            for heads in self._stream.heads(ALL) if self._stream.messages > self._stream.subjects else ():
+                subjects = [head.subject for head in reversed(heads) if head.total > self._stream.config.max_msgs_per_subject]
+                while not self.limit_subjects(subjects):
+                    yield 0
                 yield 0
         while not self.remove_some(self.excess()):
             yield 0
+            config = self._stream.config
+            limits = [limit if limit > 0 else NO_LIMIT for limit in (config.max_msgs, config.max_bytes)]
+            yield from self._cut_for_limit(Goal(NO_LIMIT, *limits))
 
-    def _limit_subject(self, subject: bytes, total: int) -> Job:
-        while 0 < (kept := self._stream.config.max_msgs_per_subject) < total:
-            is_complete = self.remove_some(self.excess_of(subject, kept))
-            staged_bytes = self._writer.mailbox.backend.commit.staged_bytes
-            if len(self._writer.removed) >= STREAM_REMOVED_ROWS or staged_bytes >= STREAM_STEP_BYTES:
-                yield 0
-            if is_complete:
+    def _cut_for_limit(self, goal: Goal) -> Job:
+        config = self._stream.config
+        for _ in self.ranges.cut(goal):
+            yield 0
+            if self._stream.config is not config:
                 break
+
+    def limit_subjects(self, subjects: list[bytes]) -> bool:
+        """One step that applies `max_msgs_per_subject`. It takes finished subjects from the end of the list. False: there is more."""
+        writer, kept = self._writer, self._stream.config.max_msgs_per_subject
+        seqs: list[int] = []
+        finished: list[bytes] = []
+        while subjects and kept > 0 and (room := STREAM_REMOVED_ROWS - len(seqs)):
+            excess = writer.head(subjects[-1])[1] - kept
+            found = writer.oldest_seqs(subjects[-1], min(excess, room)) if excess > 0 else []
+            seqs += found
+            if excess <= room or len(found) < room:
+                finished.append(subjects.pop())
+        messages = dict(zip(seqs, self._stream.read_many(seqs, STREAM_STEP_BYTES), strict=False))
+        self._remove_oldest(messages)
+        before = writer.mailbox.messages + len(messages)
+        if not self.remove_some(filter(None, map(writer.find, seqs[len(messages) :]))):  # large, new or damaged messages
+            subjects += finished
+        elif writer.mailbox.messages == before:
+            del subjects[-1:]  # all its first messages are damaged
+        return kept <= 0 or not subjects
 
     # --- Purges ---------------------------------------------------------------------------------------------------
 
@@ -148,30 +177,47 @@ class Trimmer:
         stream, writer, wanted = self._stream, self._writer, purge.wanted
         if stream.last_seq < purge.until:
             yield 0
-        total = (yield from stream.count(wanted)) if purge.keep else 0
+        if stream.messages > STREAM_REMOVED_ROWS and stream.includes_all(wanted):
+            yield from self._cut_for_purge(purge)
+        total, counted_at = 0, -1
 
         def on_step(step: Step) -> None:
             nonlocal total
             total += step.difference * wanted.matches(step.message.reply)
 
-        stream.watchers.append(on_step)
+        if purge.keep:
+            stream.watchers.append(on_step)
         try:
             position = 0
             while position < min(purge.until, stream.last_seq):
                 limit = STREAM_REMOVED_ROWS
+                if purge.keep and counted_at != writer.purged_id:  # the first step, or a limit has caused a cut
+                    total = yield from stream.count(wanted)
+                    if (counted_at := stream.mailbox.purged_id) != writer.purged_id:
+                        yield 0
+                    continue
                 if purge.keep:
                     limit = total - purge.keep - sum(wanted.matches(message.reply) for message in writer.removed.values())
                 if limit <= 0:
                     return
                 entries, position = stream.read_after(position, wanted, limit)
-                for entry in entries:
-                    if entry.seq <= purge.until and entry.seq not in writer.removed:
-                        writer.remove(entry)
-                        purge.purged += 1
+                gone = {seq: each for seq, each in entries if writer.purged_id < seq <= purge.until and seq not in writer.removed}
+                self._remove_oldest(gone)
+                purge.purged += len(gone)
                 if position < purge.until:
                     yield 0
         finally:
-            stream.watchers.remove(on_step)
+            if purge.keep:
+                stream.watchers.remove(on_step)
+
+    def _cut_for_purge(self, purge: Purge) -> Job:
+        """All durable messages match. Later ones may not, and then must not count for `keep`."""
+        cuts, last = self.ranges.cut(Goal(purge.until, purge.keep)), self._stream.last_seq
+        while purge.wanted.is_all or not purge.keep or self._stream.mailbox.last_id == last:
+            if (count := next(cuts, None)) is None:
+                break
+            purge.purged += count
+            yield 0
 
     # --- Time -----------------------------------------------------------------------------------------------------
 
@@ -211,6 +257,15 @@ class Trimmer:
             if count >= STREAM_REMOVED_ROWS or size >= STREAM_STEP_BYTES:
                 size = count = 0
                 yield 0
+                yield from self._cut_old()
+
+    def _cut_old(self) -> Job:
+        """Cuts without end could hide rows faster than they are deleted, and would restart each count."""
+        stream, config = self._stream, self._stream.config
+        is_plain = config.max_age and not (config.allow_msg_ttl or config.subject_delete_marker_ttl or self._aged)
+        if is_plain and not (self._writer.hidden or stream.watchers):
+            first = stream.seq_at(self._clock.wall_ms() - config.max_age // MILLISECOND_NS + 1)
+            yield from self._cut_for_limit(Goal(first - 1))
 
     def _left_s(self, entry: Entry) -> float:
         return (entry.message.create_ms + self._stream.config.max_age // MILLISECOND_NS - self._clock.wall_ms()) / 1000
@@ -225,5 +280,6 @@ class Trimmer:
     def start(self) -> None:
         """The stream is loaded: continue what a crash may have interrupted."""
         self.watch_age()
+        self.ranges.delete_later()
         if next(self.excess(), None) is not None:
             self.run(self.apply_limits(of_subjects=False), ignore_result)

@@ -8,12 +8,14 @@ each change in memory until then, and each read corrects the rows with it.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
-from itertools import islice
+from collections.abc import Callable, Collection, Iterator
+from itertools import islice, repeat
+from operator import attrgetter
 from typing import Final, NamedTuple
 
-from broker_node.base.loops import PLAIN_RECORD_BYTES, pack_heads
+import msgspec
+
+from broker_node.base.loops import PLAIN_RECORD_BYTES, pack_heads, pack_stream_rows, read_heads
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.storage.interface import Table
@@ -21,11 +23,13 @@ from broker_node.storage.layout import (
     ExpiryKind,
     expiry_key,
     message_key,
+    purged_key,
     stream_state_key,
     subject_head_key,
     subject_key,
     tier_range,
 )
+from broker_node.storage.purged import PURGED, read_purged
 from broker_node.storage.records import message_size, pack_message, seal, unseal
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_STEP_ROWS
@@ -36,6 +40,9 @@ PAIR: Final = struct.Struct(">QQ")  # begins the rows of the state and of a subj
 _MEMORY_BYTES: Final = 16  # what nats-server adds to the size of a message in memory,
 _FILE_BYTES: Final = 30  # in a file,
 _FILE_HEADER_BYTES: Final = 4  # and for its headers in a file
+_INDEX_BYTES: Final = 64  # about what a message adds to a batch, without its record and its subject
+_MESSAGE, _SUBJECT = Table.MESSAGE, Table.SUBJECT  # reading a member of an enum is slow
+_subject_of: Final = attrgetter("reply")
 
 
 class Entry(NamedTuple):
@@ -67,8 +74,28 @@ class Step(NamedTuple):
         return self.last - self.seq + 1 if self.is_added else -1
 
 
-@dataclass(slots=True)
-class Changing:
+class Cut(NamedTuple):
+    """All messages up to a sequence are removed: see purged_ranges.py. The numbers are what the stream loses."""
+
+    last: int
+    messages: int
+    subjects: int
+    size_bytes: int
+    record_bytes: int
+    heads: dict[bytes, tuple[int, int]]  # the new state of the subjects that lose only some of their messages
+
+
+class Removal(NamedTuple):
+    """Many messages are removed. Each is the first one of its subject when its turn comes."""
+
+    messages: dict[int, StoredMessage]
+    size_bytes: int
+
+
+Change = Step | Cut | Removal
+
+
+class Changing(msgspec.Struct, gc=False):
     """A subject with changes whose commit has not returned."""
 
     durable: tuple[int, int]  # last sequence, messages
@@ -76,17 +103,18 @@ class Changing:
     total: int
     steps: int = 0
     floor: int = 0  # in the staged state, the subject has no message up to this sequence
-    added: dict[int, None] = field(default_factory=dict)  # not durable, and not removed; ascending
-    removed: set[int] = field(default_factory=set)
+    added: dict[int, None] = {}  # not durable, and not removed; ascending
+    removed: set[int] = set()
 
 
 class StreamWriter:
     """The staged state of a stream. A change consists of calls of `add` and `remove`, and ends with `commit`."""
 
-    def __init__(self, mailbox: Mailbox, reader: MessageReader, on_durable: Callable[[list[Step]], None]) -> None:
+    def __init__(self, mailbox: Mailbox, reader: MessageReader, on_durable: Callable[[list[Change]], None]) -> None:
         self.mailbox = mailbox
         self.store = mailbox.backend.store
         self._reader = reader
+        self._head_form = subject_head_key(mailbox.id, b"")[:-1].replace(b"%", b"%%") + b"%b\0"
         self._on_durable = on_durable
         self.on_remove: Callable[[int], None] | None = None  # stages the removal of other rows of a message
         self.reset()
@@ -99,10 +127,12 @@ class StreamWriter:
         self.removed: dict[int, StoredMessage] = {}
         self.changing: dict[bytes, Changing] = {}
         self.unwritten: dict[bytes, Changing] = {}  # the open batch lacks their rows
-        self._steps: list[Step] = []
-        self._floor = 0  # in the staged state, there is no message up to this sequence
+        self._steps: list[Change] = []
+        self.purged_id, self.hidden = read_purged(self.store, mailbox.id)  # staged; `mailbox.purged_id` is durable
+        mailbox.hide_until(self.purged_id)
+        self.floor = self.purged_id  # in the staged state, there is no message up to this sequence
         key = stream_state_key(mailbox.id)
-        row = self.store.get(Table.SUBJECT, key)
+        row = self.store.get(_SUBJECT, key)
         state = unseal(key, row) if row is not None else PAIR.pack(0, 0)
         self.size_bytes: int = PAIR.unpack_from(state)[0]
         self.subjects: int = PAIR.unpack_from(state)[1]
@@ -125,13 +155,21 @@ class StreamWriter:
     def stored_head(self, subject: bytes) -> tuple[int, int]:
         """The last sequence and the number of messages of a subject without staged changes."""
         key = subject_head_key(self.mailbox.id, subject)
-        row = self.store.get(Table.SUBJECT, key)
-        return (0, 0) if row is None else PAIR.unpack(unseal(key, row))
+        row = self.store.get(_SUBJECT, key)
+        head = (0, 0) if row is None else PAIR.unpack(unseal(key, row))
+        return head if head[0] > self.mailbox.purged_id else (0, 0)
+
+    def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
+        """`stored_head` for many subjects. They end before a damaged row."""
+        form, purged_id = self._head_form, self.mailbox.purged_id
+        keys = [form % subject for subject in subjects]
+        heads = read_heads(keys, self.store.get_many(zip(repeat(_SUBJECT), keys)))
+        return [head if head[0] > purged_id else (0, 0) for head in heads] if purged_id else heads
 
     def stored_message(self, seq: int) -> StoredMessage | None:
         """None if the store does not have the message, or if it is damaged."""
         key = message_key(self.mailbox.id, NORMAL, seq)
-        row = self.store.get(Table.MESSAGE, key)
+        row = self.store.get(_MESSAGE, key)
         return None if row is None else self.unpack(key, row)
 
     def unpack(self, key: bytes, row: bytes) -> StoredMessage | None:
@@ -141,56 +179,73 @@ class StreamWriter:
     def stored_seqs(self, subject: bytes, after: int, limit: int) -> list[int]:
         """The next sequences of a subject that were durable once, and that the store still has."""
         mailbox = self.mailbox
+        after = max(after, mailbox.purged_id)
         start, stop = subject_key(mailbox.id, subject, after + 1), subject_key(mailbox.id, subject, mailbox.visible_id + 1)
-        return [int.from_bytes(key[-8:]) for key in self.store.keys(Table.SUBJECT, start, stop, limit)] if start < stop else []
+        return [int.from_bytes(key[-8:]) for key in self.store.keys(_SUBJECT, start, stop, limit)] if start < stop else []
 
     # --- The staged state -----------------------------------------------------------------------------------------
 
     def head(self, subject: bytes) -> tuple[int, int]:
         """The last sequence of a subject, and the number of its messages."""
         changing = self.changing.get(subject)
-        return self.stored_head(subject) if changing is None else (changing.last, changing.total)
+        head = self.stored_head(subject) if changing is None else (changing.last, changing.total)
+        return head if head[0] > self.purged_id else (0, 0)
+
+    def states_of(self, subjects: Collection[bytes]) -> dict[bytes, Changing]:
+        """The states of many subjects. Those without changes are new objects, which are not in `changing`."""
+        known, purged_id = self.changing, self.purged_id
+        states = {subject: known[subject] for subject in subjects if subject in known}
+        if new := [subject for subject in subjects if subject not in known]:
+            heads = self.stored_heads(new)
+            heads += map(self.stored_head, new[len(heads) :])  # raises for the damaged row
+            for subject, head in zip(new, heads, strict=True):
+                states[subject] = Changing(head, *head) if head[0] > purged_id else Changing(head, 0, 0)
+        return states
 
     def find(self, seq: int) -> Entry | None:
         """The message with this sequence."""
-        message = None if seq in self.removed else self.added.get(seq) or self.stored_message(seq)
+        message = None if seq in self.removed or seq <= self.purged_id else self.added.get(seq) or self.stored_message(seq)
         return None if message is None else Entry(seq, message)
 
     def after(self, seq: int) -> Entry | None:
         """The first message after this sequence."""
         mailbox = self.mailbox
-        is_first = seq <= self._floor
-        seq, found = max(seq, self._floor), None
+        is_first = seq <= self.floor
+        seq, found = max(seq, self.floor), None
         while found is None and seq < mailbox.last_id:
             seq += 1
             found = self.find(seq)
             if found is None and seq < mailbox.visible_id and seq not in self.removed:
-                keys = self.store.keys(Table.MESSAGE, *tier_range(mailbox.id, NORMAL, seq, mailbox.visible_id), 1)
+                keys = self.store.keys(_MESSAGE, *tier_range(mailbox.id, NORMAL, seq, mailbox.visible_id), 1)
                 seq = max(seq, int.from_bytes(keys[0][-8:]) - 1) if keys else mailbox.visible_id
             elif found is None and seq not in self.added and seq > mailbox.visible_id:  # a gap in a mirror
                 seq = next((each - 1 for each in self.added if each > seq), mailbox.last_id)
         if is_first:
-            self._floor = seq if found is None else seq - 1
+            self.floor = seq if found is None else seq - 1
         return found
 
     def oldest(self, subject: bytes, limit: int) -> Iterator[Entry]:
         """The first messages of a subject."""
+        return filter(None, map(self.find, self.oldest_seqs(subject, limit)))
+
+    def oldest_seqs(self, subject: bytes, limit: int) -> list[int]:
+        """The sequences of `oldest`."""
         last, total = self.head(subject)
-        seqs = [last] if total == 1 else list(islice(self._seqs(subject, limit), min(limit, total)))
-        return filter(None, map(self.find, seqs[:limit]))
+        return [last][:limit] if total == 1 else list(islice(self._seqs(subject, limit), min(limit, total)))
 
     def _seqs(self, subject: bytes, limit: int) -> Iterator[int]:
         changing = self.changing.get(subject)
         if changing is not None and changing.durable[1] == 1 and not changing.removed:  # usual in a bucket; it needs no read
-            yield changing.durable[0]
+            if changing.durable[0] > self.purged_id:
+                yield changing.durable[0]
             yield from changing.added
             return
-        after = changing.floor if changing is not None else 0
+        after = max(changing.floor if changing is not None else 0, self.purged_id)
         while seqs := self.stored_seqs(subject, after, limit):
             for seq in seqs:
                 if seq not in self.removed:
                     yield seq
-                elif changing is not None and changing.floor == after:
+                elif changing is not None and max(changing.floor, self.purged_id) == after:
                     changing.floor = seq
                 after = seq
             limit = min(2 * limit, STREAM_STEP_ROWS)
@@ -202,7 +257,7 @@ class StreamWriter:
             return next(reversed(changing.added))
         mailbox = self.mailbox
         start, seq = subject_key(mailbox.id, subject, 0), min(seq, mailbox.visible_id + 1)
-        while row := self.store.last(Table.SUBJECT, start, subject_key(mailbox.id, subject, seq)):
+        while row := self.store.last(_SUBJECT, start, subject_key(mailbox.id, subject, seq)):
             seq = int.from_bytes(row[0][-8:])
             if seq not in self.removed:
                 return seq
@@ -214,7 +269,7 @@ class StreamWriter:
         changing = self.changing.get(subject)
         if changing is None:
             head = self.stored_head(subject)
-            changing = self.changing[subject] = Changing(head, *head)
+            changing = self.changing[subject] = Changing(head, *head) if head[0] > self.purged_id else Changing(head, 0, 0)
         changing.steps += 1
         self.unwritten[subject] = changing
         return changing
@@ -228,10 +283,10 @@ class StreamWriter:
         batch = mailbox.backend.commit.batch
         row_key, index_key = message_key(mailbox.id, NORMAL, seq), subject_key(mailbox.id, subject, seq)
         record = pack_message(row_key, message)
-        batch.put(Table.MESSAGE, row_key, record)
-        batch.put(Table.SUBJECT, index_key, seal(index_key, b""))
+        batch.put(_MESSAGE, row_key, record)
+        batch.put(_SUBJECT, index_key, seal(index_key, b""))
         if message.expires_ms:
-            key = expiry_key(mailbox.backend.expiry_slot, message.expires_ms, ExpiryKind.MESSAGE, row_key)
+            key = self._expiry_key(row_key, message)
             batch.put(Table.EXPIRY, key, seal(key, b""))
         self.subjects += not changing.total
         changing.total += 1
@@ -256,10 +311,10 @@ class StreamWriter:
         self.removed[seq] = message
         batch = mailbox.backend.commit.batch
         row_key = message_key(mailbox.id, NORMAL, seq)
-        batch.delete(Table.MESSAGE, row_key)
-        batch.delete(Table.SUBJECT, subject_key(mailbox.id, subject, seq))
+        batch.delete(_MESSAGE, row_key)
+        batch.delete(_SUBJECT, subject_key(mailbox.id, subject, seq))
         if message.expires_ms:
-            batch.delete(Table.EXPIRY, expiry_key(mailbox.backend.expiry_slot, message.expires_ms, ExpiryKind.MESSAGE, row_key))
+            batch.delete(Table.EXPIRY, self._expiry_key(row_key, message))
         if self.on_remove is not None:
             self.on_remove(seq)
         size = message_size(message)
@@ -269,6 +324,72 @@ class StreamWriter:
         mailbox.size_bytes -= size
         self.size_bytes -= (counted := self.size_of(message))
         self._steps.append(Step(seq, message, False, changing.last, changing.total, counted))
+
+    def remove_oldest(self, messages: dict[int, StoredMessage]) -> None:
+        """`remove` for the messages of a `Removal`, in a fraction of the time."""
+        states = self.states_of({each.reply for each in messages.values()})
+        self.changing.update(states)
+        self.unwritten.update(states)
+        self.removed.update(messages)
+        for seq, message in messages.items():
+            changing = states[message.reply]
+            changing.steps += 1
+            changing.total -= 1
+            changing.removed.add(seq)
+            if seq in changing.added:
+                del changing.added[seq]
+            if not changing.total:
+                changing.last = 0
+                self.subjects -= 1
+            if self.on_remove is not None:
+                self.on_remove(seq)
+        self.delete_expiries(messages)
+        self._steps.append(Removal(messages, self.stage_rows(messages, is_added=False)))
+
+    def stage_rows(self, messages: dict[int, StoredMessage], *, is_added: bool) -> int:
+        """Add or delete the MESSAGE and SUBJECT rows of messages, and count them. Returns their `size_of`."""
+        mailbox, count, sign = self.mailbox, len(messages), 1 if is_added else -1
+        batch = mailbox.backend.commit.batch
+        size, headers = pack_stream_rows(batch.tables[_MESSAGE], batch.tables[_SUBJECT], mailbox.id, messages, is_added)
+        batch.bytes_staged += size + count * _INDEX_BYTES + sum(map(len, map(_subject_of, messages.values())))
+        mailbox.counts[NORMAL] += sign * count
+        mailbox.size_bytes += sign * size
+        counted = self.size_of_records(count, size, headers)
+        self.size_bytes += sign * counted
+        return counted
+
+    def delete_expiries(self, messages: dict[int, StoredMessage]) -> None:
+        """Stage the removal of their EXPIRY rows."""
+        for seq, message in messages.items():
+            if message.expires_ms:
+                key = self._expiry_key(message_key(self.mailbox.id, NORMAL, seq), message)
+                self.mailbox.backend.commit.batch.delete(Table.EXPIRY, key)
+
+    def _expiry_key(self, row_key: bytes, message: StoredMessage) -> bytes:
+        return expiry_key(self.mailbox.backend.expiry_slot, message.expires_ms, ExpiryKind.MESSAGE, row_key)
+
+    def cut(self, cut: Cut) -> None:
+        """Stage the removal of the first messages, which are durable."""
+        self.changing.update(self.states_of(cut.heads))
+        for subject, (_, total) in cut.heads.items():
+            self._change(subject).total = total
+        for changing in self.changing.values():
+            if changing.last <= cut.last:
+                changing.last = changing.total = 0
+        self.purged_id, self.floor = cut.last, max(self.floor, cut.last)
+        self.count_hidden(cut.messages)
+        self.subjects -= cut.subjects
+        self.size_bytes -= cut.size_bytes
+        self.mailbox.counts[NORMAL] -= cut.messages
+        self.mailbox.size_bytes -= cut.record_bytes
+        self._steps.append(cut)
+
+    def count_hidden(self, difference: int) -> None:
+        """Stage the number of purged messages that still have rows."""
+        self.hidden += difference
+        key = purged_key(self.mailbox.id)
+        row = seal(key, PURGED.pack(self.purged_id, self.hidden)) if self.hidden else None
+        self.mailbox.backend.commit.batch.update({_SUBJECT: {key: row}})
 
     def commit(self, done: Callable[..., None], *args: object) -> None:
         """End the change. Calls `done(error or None, *args)` when readers see it, or when it has failed."""
@@ -280,7 +401,7 @@ class StreamWriter:
         mailbox.backend.commit.then(self._on_committed, steps, done, args)
 
     def _on_committed(
-        self, failure: Mq9Error | None, steps: list[Step], done: Callable[..., None], args: tuple[object, ...]
+        self, failure: Mq9Error | None, steps: list[Change], done: Callable[..., None], args: tuple[object, ...]
     ) -> None:
         self.mailbox.staged_ops -= 1
         if failure is None and steps:
@@ -290,11 +411,7 @@ class StreamWriter:
     def settle(self, step: Step) -> None:
         """Make one step a part of the durable state."""
         seq, subject = step.seq, step.message.reply
-        changing = self.changing[subject]
-        changing.durable = step.last, step.total
-        changing.steps -= 1
-        if not changing.steps:
-            del self.changing[subject]
+        changing = self._settle_head(subject, (step.last, step.total))
         if step.is_added:
             self.mailbox.visible_id = step.last
             for each in range(seq, step.last + 1):
@@ -304,10 +421,27 @@ class StreamWriter:
             del self.removed[seq]
             changing.removed.discard(seq)
 
+    def settle_cut(self, cut: Cut) -> None:
+        """`settle` for a cut."""
+        self.mailbox.hide_until(cut.last)
+        for subject, head in cut.heads.items():
+            self._settle_head(subject, head)
+        for changing in self.changing.values():
+            if changing.durable[0] <= cut.last:
+                changing.durable = 0, 0
+
+    def _settle_head(self, subject: bytes, head: tuple[int, int]) -> Changing:
+        changing = self.changing[subject]
+        changing.durable = head
+        changing.steps -= 1
+        if not changing.steps:
+            del self.changing[subject]
+        return changing
+
     def write_state(self) -> None:
         """Put the rows that many changes share into the open batch."""
         batch, number = self.mailbox.backend.commit.batch, self.mailbox.id
-        batch.bytes_staged += pack_heads(batch.tables[Table.SUBJECT], number, self.unwritten)
+        batch.bytes_staged += pack_heads(batch.tables[_SUBJECT], number, self.unwritten)
         self.unwritten.clear()
         key = stream_state_key(number)
-        batch.put(Table.SUBJECT, key, seal(key, PAIR.pack(self.size_bytes, self.subjects) + self.last_msg_id))
+        batch.put(_SUBJECT, key, seal(key, PAIR.pack(self.size_bytes, self.subjects) + self.last_msg_id))

@@ -1,0 +1,40 @@
+"""Purged messages of a stream whose rows are not deleted yet (decision 0050)."""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+from broker_node.storage.interface import Row, Store, Table
+from broker_node.storage.layout import message_key, purged_key
+from broker_node.storage.records import unseal
+from mq9.protocol.priority import NORMAL
+
+PURGED: Final = struct.Struct(">QQ")  # the last purged sequence, and how many MESSAGE rows there are up to it
+
+
+def read_purged(store: Store, mailbox: int) -> tuple[int, int]:
+    """The numbers of PURGED; both are 0 if no rows wait. Raises DATA_DAMAGED."""
+    key = purged_key(mailbox)
+    row = store.get(Table.SUBJECT, key)
+    return (0, 0) if row is None else PURGED.unpack(unseal(key, row))
+
+
+class WithoutPurged:
+    """Reads the rows of one stream like a `Store`."""
+
+    def __init__(self, store: Store, mailbox: int, purged_id: int) -> None:
+        self._store = store
+        self._first = message_key(mailbox, NORMAL, purged_id + 1)
+
+    def _start(self, table: Table, start: bytes) -> bytes:
+        return max(start, self._first) if table == Table.MESSAGE else start
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        return self._store.get(table, key) if self._start(table, key) == key else None
+
+    def scan(self, table: Table, start: bytes, stop: bytes, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
+        return self._store.scan(table, self._start(table, start), stop, limit, bytes_max)
+
+    def keys(self, table: Table, start: bytes, stop: bytes, limit: int) -> list[bytes]:
+        return self._store.keys(table, self._start(table, start), stop, limit)
