@@ -1117,6 +1117,83 @@ static uint64_t get_big_endian(const unsigned char *at) {
     return number;
 }
 
+enum { DURABLE, STAGED_LAST, STAGED_TOTAL, STEPS, ADDED_SEQS, REMOVED_SEQS };
+static Slots state_slots = {{"durable", "last", "total", "steps", "added", "removed"}};
+
+/* The state of the subject of a message, as a borrowed reference, and its numbers. Returns NULL with an exception. */
+static PyObject *state_of(PyObject *states, PyObject *message, uint64_t *total, uint64_t *steps) {
+    int is_message = Py_TYPE(message) == stored_type && PyBytes_CheckExact(PyTuple_GET_ITEM(message, 5));
+    PyObject *state = is_message ? PyDict_GetItem(states, PyTuple_GET_ITEM(message, 5)) : NULL;
+    if (!state) return PyErr_Format(PyExc_ValueError, "a message has no state");
+    if (find_slots(&state_slots, state)) return NULL;
+    PyObject *durable = SLOT(state_slots, state, DURABLE);
+    if (!PyTuple_Check(durable) || PyTuple_GET_SIZE(durable) != 2 || !PyDict_Check(SLOT(state_slots, state, ADDED_SEQS)))
+        return PyErr_Format(PyExc_TypeError, "a state has wrong fields");
+    *total = PyLong_AsUnsignedLong(SLOT(state_slots, state, STAGED_TOTAL));
+    *steps = PyLong_AsUnsignedLong(SLOT(state_slots, state, STEPS));
+    return PyErr_Occurred() ? NULL : state;
+}
+
+static int discard_key(PyObject *dict, PyObject *key) {
+    int found = PyDict_Contains(dict, key);
+    return found > 0 ? PyDict_DelItem(dict, key) : found;
+}
+
+static PyObject *stage_messages(PyObject *module, PyObject *arguments) {
+    PyObject *states, *messages, *oldest, *staged, *added, *removed;
+    unsigned long long first;
+    long long limit;
+    if (!PyArg_ParseTuple(arguments, "O!O!KL(O!O!O!O!)", &PyDict_Type, &states, &PyList_Type, &messages, &first, &limit, &PyDict_Type,
+                          &oldest, &PyDict_Type, &staged, &PyDict_Type, &added, &PyDict_Type, &removed))
+        return NULL;
+    Py_ssize_t subjects = 0;
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(messages); i++) {
+        uint64_t total, steps;
+        PyObject *message = PyList_GET_ITEM(messages, i), *state = state_of(states, message, &total, &steps);
+        if (!state) return NULL;
+        PyObject **last = &SLOT(state_slots, state, STAGED_LAST), *seqs = SLOT(state_slots, state, ADDED_SEQS);
+        if (limit > 0 && total >= (uint64_t)limit) { /* it replaces the only message, unless that has a time to live */
+            PyObject *old = PyDict_GetItem(oldest, *last);
+            if (!old) old = PyDict_GetItem(staged, *last);
+            if (total > 1 || !old || Py_TYPE(old) != stored_type || PyObject_IsTrue(PyTuple_GET_ITEM(old, 1))) break;
+            if (PyDict_SetItem(removed, *last, old) || discard_key(seqs, *last) || PySet_Add(SLOT(state_slots, state, REMOVED_SEQS), *last))
+                return NULL;
+            steps++;
+        } else {
+            subjects += !total;
+            if (set_number(&SLOT(state_slots, state, STAGED_TOTAL), total + 1)) return NULL;
+        }
+        if (set_number(last, first + i) || set_number(&SLOT(state_slots, state, STEPS), steps + 1)) return NULL;
+        if (PyDict_SetItem(seqs, *last, Py_None) || PyDict_SetItem(staged, *last, message) || PyDict_SetItem(added, *last, message)) return NULL;
+    }
+    return PyLong_FromSsize_t(subjects);
+}
+
+static PyObject *settle_messages(PyObject *module, PyObject *arguments) {
+    PyObject *states, *staged, *messages, *seq, *message;
+    int is_added;
+    if (!PyArg_ParseTuple(arguments, "O!O!O!p", &PyDict_Type, &states, &PyDict_Type, &staged, &PyDict_Type, &messages, &is_added)) return NULL;
+    Py_ssize_t position = 0, subjects = 0;
+    while (PyDict_Next(messages, &position, &seq, &message)) {
+        uint64_t total, steps;
+        PyObject *state = state_of(states, message, &total, &steps);
+        if (!state) return NULL;
+        PyObject **durable = &SLOT(state_slots, state, DURABLE);
+        total = PyLong_AsUnsignedLong(PyTuple_GET_ITEM(*durable, 1)) + (is_added ? 1 : -1);
+        subjects += total == (uint64_t)is_added;
+        PyObject *count = PyErr_Occurred() ? NULL : PyLong_FromUnsignedLongLong(total);
+        PyObject *head = count ? PyTuple_Pack(2, is_added ? seq : total ? PyTuple_GET_ITEM(*durable, 0) : count, count) : NULL;
+        Py_XDECREF(count);
+        if (!head) return NULL;
+        Py_SETREF(*durable, head);
+        if ((is_added ? discard_key(SLOT(state_slots, state, ADDED_SEQS), seq) : PySet_Discard(SLOT(state_slots, state, REMOVED_SEQS), seq)) < 0)
+            return NULL;
+        if (set_number(&SLOT(state_slots, state, STEPS), steps - 1)) return NULL;
+        if ((steps == 1 && PyDict_DelItem(states, PyTuple_GET_ITEM(message, 5))) || PyDict_DelItem(staged, seq)) return NULL;
+    }
+    return PyLong_FromSsize_t(subjects);
+}
+
 static PyObject *read_heads(PyObject *module, PyObject *arguments) {
     PyObject *keys, *rows;
     if (!PyArg_ParseTuple(arguments, "O!O!", &PyList_Type, &keys, &PyList_Type, &rows)) return NULL;
@@ -1343,6 +1420,8 @@ static PyMethodDef functions[] = {
     {"write_frames", write_frames, METH_VARARGS, NULL},
     {"stream_messages", stream_messages, METH_VARARGS, NULL},
     {"pack_stream_rows", pack_stream_rows, METH_VARARGS, NULL},
+    {"stage_messages", stage_messages, METH_VARARGS, NULL},
+    {"settle_messages", settle_messages, METH_VARARGS, NULL},
     {"pack_heads", pack_heads, METH_VARARGS, NULL},
     {"read_heads", read_heads, METH_VARARGS, NULL},
     {"delivery_parts", delivery_parts, METH_VARARGS, NULL},

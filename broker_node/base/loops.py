@@ -359,6 +359,16 @@ State = TypeVar("State", bound=SubjectState)
 Messages = dict[int, StoredMessage]  # by sequence
 
 
+def stage_messages(
+    states: dict[bytes, State], messages: list[StoredMessage], first: int, limit: int, tables: tuple[Messages, ...]
+) -> int:
+    """Note the first messages of a run in the states of their subjects. Returns how many subjects begin.
+
+    `RunWriter` explains the arguments, and continues with the first message that needs more. Without C, this is the first one.
+    """
+    return 0
+
+
 def settle_messages(states: dict[bytes, State], staged: Messages, messages: Messages, is_added: bool) -> int:
     """New messages, or removals of the first ones of their subjects, are durable. Returns how many subjects begin or end."""
     subjects = 0

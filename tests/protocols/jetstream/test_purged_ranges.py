@@ -128,7 +128,8 @@ def test_the_next_leader_deletes_the_rows(level: int, stored: int) -> None:
     cluster = Brokers()
     (name, slot), js = cluster.create("a", "s.*"), cluster.clients["c"]
     fill(cluster.clients["a"], "s.a", 750)
-    LEVEL
+    for broker in cluster.brokers.values():
+        broker.feature_level = level
     assert js.api(f"STREAM.PURGE.{name}", {"keep": 2})["purged"] == 748
     cluster.move(slot, "b")
     assert (state(js, name), rows(cluster["b"], Table.MESSAGE)) == ((749, 2 * BYTES, {"s.a": 2}), stored)

@@ -27,10 +27,10 @@ def boss(request: pytest.FixtureRequest) -> Iterator[JsClient]:
 
 
 @contextmanager
-def short_turns(js: JsClient, calls_max: int = TURN_CALLS_MAX) -> Iterator[None]:
+def short_turns(js: JsClient) -> Iterator[None]:
     with WorkCounter(js.broker.loop) as work:
         yield
-    assert work.most <= calls_max
+    assert work.most <= TURN_CALLS_MAX
 
 
 def messages(js: JsClient, name: str) -> int:
@@ -97,7 +97,7 @@ def test_the_largest_batch_in_a_chain_of_streams(boss: JsClient) -> None:
     for number in range(1, STREAM_BATCH_MESSAGES_MAX):
         boss.post(f"a.{number}", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": number})
     boss.broker.loop.run()
-    with short_turns(boss, 2 * TURN_CALLS_MAX):  # an atomic batch is staged in one turn, with the messages that it replaces
+    with short_turns(boss):  # an atomic batch is staged in one turn, with the messages that it replaces
         boss.put("a.0", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": STREAM_BATCH_MESSAGES_MAX, "Nats-Batch-Commit": 1})
     assert boss.api("STREAM.INFO.b")["state"]["last_seq"] == DIRECT_SUBJECTS_MAX + STREAM_BATCH_MESSAGES_MAX
     with short_turns(boss):

@@ -112,7 +112,7 @@ class Run:
         self.heard.messages.pop(seq)
         self.compare_reads()
 
-    def on_purged(self, last: int) -> None:
+    def on_purged(self, last: int, is_trimmed: bool) -> None:
         self.heard.drop([seq for seq in self.heard.messages if seq <= last])
         self.compare_reads()
 

@@ -188,11 +188,11 @@ def _check_room(stream: Stream, drafts: list[Draft]) -> None:
 
 def _store(stream: Stream, drafts: list[Draft], done: Done) -> None:
     writer, first = stream.writer, stream.mailbox.last_id + 1
-    subjects = {draft.message.reply for draft in drafts}
-    lasts = {subject: writer.head(subject)[0] for subject in subjects}  # a damaged row raises its error before the first change
+    states = writer.states_of({draft.message.reply for draft in drafts})  # a damaged row raises its error before the first change
+    writer.changing.update(states)
     with stream.mailbox.backend.commit.atomic():
         for draft in drafts:
-            seq = lasts[draft.message.reply] = writer.add(draft.message, lasts[draft.message.reply])
+            seq = writer.add(draft.message, states[draft.message.reply].last)
             stage_id(stream, draft.message, draft.options, seq)
         stream.trimmer.run(_finish(stream, drafts, first), done)
     stream.trimmer.watch_age()
@@ -202,21 +202,24 @@ def _finish(stream: Stream, drafts: list[Draft], first: int) -> Job:
     """Stage the schedules of the messages, and remove what they replace."""
     for seq, draft in enumerate(drafts, first):
         stream.scheduler.on_staged(seq, draft.options, draft.due_ms, draft.author)
-    entries, steps = _replaced(stream, drafts, first), 1
-    while not stream.trimmer.remove_some(entries):
-        if steps >= _FIRST_STEPS:
-            yield 0
-        steps += 1
+    trimmer, steps = stream.trimmer, 1
+    for remove in (
+        partial(trimmer.remove_some, _rolled_up(stream, drafts, first)),
+        partial(trimmer.limit_subjects, [*dict.fromkeys([draft.message.reply for draft in reversed(drafts)])]),
+        partial(trimmer.remove_some, trimmer.excess()),
+    ):
+        while not remove():
+            if steps >= _FIRST_STEPS:
+                yield 0
+            steps += 1
 
 
-def _replaced(stream: Stream, drafts: list[Draft], first: int) -> Iterator[Entry]:
+def _rolled_up(stream: Stream, drafts: list[Draft], first: int) -> Iterator[Entry]:
     """The caller removes each message before it takes the next one."""
     writer = stream.writer
     for seq, draft in enumerate(drafts, first):
-        subject, rollup = draft.message.reply, draft.options.get(b"Nats-Rollup", b"").lower()
-        while rollup or 0 < stream.config.max_msgs_per_subject < writer.head(subject)[1]:
-            entry = writer.after(0) if rollup == b"all" else next(writer.oldest(subject, 1), None)
+        while rollup := draft.options.get(b"Nats-Rollup"):
+            entry = writer.after(0) if rollup.lower() == b"all" else next(writer.oldest(draft.message.reply, 1), None)
             if entry is None or entry.seq >= seq:
                 break
             yield entry
-    yield from stream.trimmer.excess()

@@ -70,7 +70,7 @@ class PurgedRanges:
 
     # --- Cuts -----------------------------------------------------------------------------------------------------
 
-    def cut(self, goal: Goal) -> Iterator[int]:
+    def cut(self, goal: Goal, *, is_trimmed: bool = False) -> Iterator[int]:
         """A job that yields how many messages each step removes. The caller removes the rest, one by one."""
         is_first = True
         while self._is_useful(goal := goal._replace(until=min(goal.until, self._mailbox.visible_id))):
@@ -78,7 +78,7 @@ class PurgedRanges:
             if cut is None:
                 return
             is_first = False
-            self._writer.cut(cut)
+            self._writer.cut(cut._replace(is_trimmed=is_trimmed))
             yield cut.messages
 
     def _is_useful(self, goal: Goal) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from broker_node.base.loops import settle_messages, stream_messages
+from broker_node.base.loops import settle_messages, stage_messages, stream_messages
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import MessageRef
 from broker_node.protocols.jetstream.streams.stream import Stream, tell
@@ -42,23 +42,17 @@ class RunWriter:
     def stage(self, run: list[Publish], create_ms: int, admit: Admit | None) -> int:
         """Stage the first messages, and return how many. An Mq9Error leaves the stream as it was."""
         stream, writer = self._stream, self._stream.writer
-        subjects = [each.subject for each in run]
-        self._changes = writer.states_of(dict.fromkeys(subjects))
+        self._changes = writer.states_of({each.subject for each in run})
         messages, limit = stream_messages(run, create_ms), stream.config.max_msgs_per_subject
         oldest = self._only_messages() if limit == 1 else {}
         writer.changing.update(self._changes)
-        if admit is None and limit <= 0 and len(self._changes) == 1:
-            self._added = dict(enumerate(messages, self.first))
-            writer.added.update(self._added)
-            changing = self._changes[subjects[0]]
-            writer.subjects += not changing.total
-            changing.last, changing.total = self.first + len(run) - 1, changing.total + len(run)
-            changing.added.update(dict.fromkeys(self._added))
-            changing.steps += len(run)
-        else:
-            with suppress(Mq9Error):  # a damaged row: the usual way reports it
-                self._stage_each(messages, admit, oldest)
+        if admit is None and not stream.config.discard_new_per_subject:
+            tables = oldest, writer.added, self._added, self._removed
+            writer.subjects += stage_messages(self._changes, messages, self.first, limit, tables)
+            writer.removed.update(self._removed)
         if len(self._added) < len(run):
+            with suppress(Mq9Error):  # a damaged row: the usual way reports it
+                self._stage_each(messages[len(self._added) :], admit, oldest)
             for subject in [subject for subject, changing in self._changes.items() if not changing.steps]:
                 del writer.changing[subject], self._changes[subject]
         if self._added:
@@ -74,7 +68,7 @@ class RunWriter:
     def _stage_each(self, messages: list[StoredMessage], admit: Admit | None, oldest: dict[int, StoredMessage]) -> None:
         writer, config, changes = self._stream.writer, self._stream.config, self._changes
         limit, staged, room_bytes = config.max_msgs_per_subject, writer.added, STREAM_STEP_BYTES
-        for seq, message in enumerate(messages, self.first):
+        for seq, message in enumerate(messages, self.first + len(self._added)):
             changing, old_seq, old = changes[message.reply], 0, None
             if 0 < limit <= changing.total:
                 if limit == 1:

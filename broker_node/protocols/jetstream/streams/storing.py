@@ -144,6 +144,8 @@ def store(stream: Stream, message: StoredMessage, options: Options, done: Stored
             writer.commit(ignore_result)
             raise
         stage_id(stream, message, options, seq)
+        if rollup and is_rolled_up and is_literal(subject):
+            trimmer.end_purge(b"" if rollup == b"all" else subject)
         if rollup and not (is_rolled_up and is_literal(subject)):  # as in nats-server, `a.*` replaces all subjects that match
             purge = Purge(ALL if rollup == b"all" else Filter((subject,)), seq - 1)
             trimmer.run_in_turn(trimmer.purge(purge), lambda failure: done(failure, seq))

@@ -47,7 +47,7 @@ class Listener(Protocol):
 
     def on_removed(self, seq: int, subject: bytes) -> None: ...
 
-    def on_purged(self, last: int) -> None:
+    def on_purged(self, last: int, is_trimmed: bool) -> None:
         """All messages up to this sequence are removed, without `on_removed`."""
 
     def on_closed(self, is_deleted: bool) -> None: ...
@@ -212,7 +212,7 @@ class Stream(StreamReader):
         self.settle_cut(cut)
         self.trimmer.ranges.delete_later()
         for listener in self.listeners:
-            tell(listener.on_purged, cut.last)
+            tell(listener.on_purged, cut.last, cut.is_trimmed)
 
     def close(self, *, is_deleted: bool) -> None:
         """The stream is deleted, or this broker does not serve it any more."""

@@ -145,7 +145,7 @@ class Trimmer:
 
     def _cut_for_limit(self, goal: Goal) -> Job:
         config = self._stream.config
-        for _ in self.ranges.cut(goal):
+        for _ in self.ranges.cut(goal, is_trimmed=True):
             yield 0
             if self._stream.config is not config:
                 break
@@ -174,6 +174,18 @@ class Trimmer:
 
     def purge(self, purge: Purge) -> Job:
         """A job that counts its removals in `purge`."""
+        yield from self._purge(purge)
+        self.end_purge(b"" if purge.wanted.is_all else purge.wanted.patterns[0])
+
+    def end_purge(self, pattern: bytes) -> None:
+        """All removals of a purge or a rollup are staged. Consumers move their positions when these are durable."""
+        self._writer.commit(self._on_purge_ended, pattern)
+
+    def _on_purge_ended(self, failure: Mq9Error | None, pattern: bytes) -> None:
+        if failure is None and not self._stream.is_closed:
+            self._stream.consumers.after_purge(pattern)
+
+    def _purge(self, purge: Purge) -> Job:
         stream, writer, wanted = self._stream, self._writer, purge.wanted
         if stream.last_seq < purge.until:
             yield 0

@@ -83,6 +83,7 @@ class Cut(NamedTuple):
     size_bytes: int
     record_bytes: int
     heads: dict[bytes, tuple[int, int]]  # the new state of the subjects that lose only some of their messages
+    is_trimmed: bool = False  # a limit causes it, and no purge
 
 
 class Removal(NamedTuple):
