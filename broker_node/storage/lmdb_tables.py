@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, compress, cycle, islice
+from operator import not_
 from pathlib import Path
 from typing import Final, cast
 
@@ -20,6 +21,10 @@ from mq9.limits import SLOTS
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 _NEW_DIRECTORY: Final = "new"  # a new data file is created in this folder
+# Ascending keys before the end of a table leave each page half empty. So a second pass puts some of them into this space.
+_FIRST_PASS: Final = (True, False, True, False, True, False, True)
+_RUN_ROWS: Final = 200
+_SMALL_ROW_BYTES: Final = 320
 # LMDB reports a bad transaction when an earlier call in it has read a damaged page.
 DAMAGE: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.BadTxnError)
 
@@ -108,11 +113,20 @@ def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[by
     # LMDB appends keys that are greater than the last one. This is twice as fast as searching for their
     # position.
     beyond = bisect_right(keys, cursor.key()) if cursor.last() else 0
+    if beyond > _RUN_ROWS and _is_run_of_small_rows(keys, beyond, changes):
+        inner = keys[:beyond]
+        keys[:beyond] = chain(compress(inner, cycle(_FIRST_PASS)), compress(inner, cycle(map(not_, _FIRST_PASS))))
     rows = cast("Iterator[Row]", zip(keys, map(changes.__getitem__, keys), strict=True))
     if beyond:
         cursor.putmulti(islice(rows, beyond))
     if beyond < len(keys):
         cursor.putmulti(rows, append=True)
+
+
+def _is_run_of_small_rows(keys: list[bytes], count: int, changes: dict[bytes, bytes | None]) -> bool:
+    """Whether the middle of the first keys belongs to one mailbox. Large rows have too few neighbours in a page."""
+    first = (count - _RUN_ROWS) // 2
+    return keys[first][:8] == keys[first + _RUN_ROWS][:8] and len(changes[keys[first]] or b"") <= _SMALL_ROW_BYTES
 
 
 def finish(txn: lmdb.Transaction[bytes]) -> None:
