@@ -2,8 +2,8 @@
 
     python -m bench.stream_sizes [--sizes 1000 1000000] [--only keys] [--shuffle]
 
-`log` is a stream whose messages have 10 subjects. In `keys`, as in a bucket, each message has its own one; `--shuffle` stores them
-in random order. Printed are the milliseconds of processor time that the server uses until its reply, and the size of its directory.
+`log` is a stream whose messages have 10 subjects. In `keys`, as in a bucket, each message has its own; `--shuffle` stores them
+in random order. Printed are the milliseconds of processor time of the server until its reply, and the size of its directory.
 The removals follow each other on the same stream. The first five take about a tenth of the messages each.
 """
 

@@ -316,36 +316,6 @@ def read_heads(keys: list[bytes], rows: list[bytes | None]) -> list[tuple[int, i
     return heads
 
 
-# --- Consumers: see decision 0051 -------------------------------------------------------------------------------------
-
-
-def delivery_parts(
-    messages: list[StoredMessage], seqs: list[int], start: bytes, numbers: tuple[int, int, int]
-) -> tuple[Parts, int]:
-    """The first deliveries of messages, and the size of their headers and payloads. Their reply subjects begin with `start`.
-
-    `numbers`: the consumer sequence and the pending messages before them, and what turns a stored time into a shown one.
-    """
-    before, pending, shift_ms = numbers
-    replies = [
-        b"%b1.%d.%d.%d.%d" % (start, seq, before + count, (each.create_ms + shift_ms) * 1_000_000, pending - count)
-        for count, (seq, each) in enumerate(zip(seqs, messages, strict=True), 1)
-    ]
-    blocks, payloads = [each.header for each in messages], [each.payload for each in messages]
-    return ([each.reply for each in messages], replies, blocks, payloads), sum(map(len, blocks + payloads))
-
-
-def read_acks(run: list[Publish], start: bytes, last: int) -> list[int]:
-    """The sequences, up to `last`, in the first messages that only say +ACK to a reply subject that begins with `start`."""
-    seqs = []
-    for each in run:
-        found = each.subject.startswith(start) and _ACK_NUMBERS(each.subject, len(start))
-        if not found or each.header or each.payload not in (b"+ACK", b"") or int(found[1]) > last:
-            break
-        seqs.append(int(found[1]))
-    return seqs
-
-
 class SubjectState(SubjectCounters, Protocol):
     """A subject with changes: see `Changing` in stream_writer.py."""
 
@@ -388,6 +358,36 @@ def settle_messages(states: dict[bytes, State], staged: Messages, messages: Mess
         if not state.steps:
             del states[message.reply]
     return subjects
+
+
+# --- Consumers: see decision 0051 -------------------------------------------------------------------------------------
+
+
+def delivery_parts(
+    messages: list[StoredMessage], seqs: list[int], start: bytes, numbers: tuple[int, int, int]
+) -> tuple[Parts, int]:
+    """The first deliveries of messages, and the size of their headers and payloads. Their reply subjects begin with `start`.
+
+    `numbers`: the consumer sequence and the pending messages before them, and what turns a stored time into a shown one.
+    """
+    before, pending, shift_ms = numbers
+    replies = [
+        b"%b1.%d.%d.%d.%d" % (start, seq, before + count, (each.create_ms + shift_ms) * 1_000_000, pending - count)
+        for count, (seq, each) in enumerate(zip(seqs, messages, strict=True), 1)
+    ]
+    blocks, payloads = [each.header for each in messages], [each.payload for each in messages]
+    return ([each.reply for each in messages], replies, blocks, payloads), sum(map(len, blocks + payloads))
+
+
+def read_acks(run: list[Publish], start: bytes, last: int) -> list[int]:
+    """The sequences, up to `last`, in the first messages that only say +ACK to a reply subject that begins with `start`."""
+    seqs = []
+    for each in run:
+        found = each.subject.startswith(start) and _ACK_NUMBERS(each.subject, len(start))
+        if not found or each.header or each.payload not in (b"+ACK", b"") or int(found[1]) > last:
+            break
+        seqs.append(int(found[1]))
+    return seqs
 
 
 # --- The rows of replicated slots: see broker_node/cluster/replication/slot_log.py ------------------------------------

@@ -259,14 +259,16 @@ class LmdbStore:
             raise self._read_failure(failure, table) from failure
 
     def get_many(self, keys: Iterable[tuple[Table, bytes]]) -> list[bytes | None]:
-        table = Table.META
+        table = known = Table.META
         try:
             with self._map_lock:
-                txn = self._reader or self._begin_reading()
+                get, recent = (self._reader or self._begin_reading()).get, self._recent.tables
+                changes, database = recent.get(table, {}), self._tables[table]
                 values: list[bytes | None] = []
                 for table, key in keys:
-                    changes = self._recent.tables.get(table, {})
-                    values.append(changes[key] if key in changes else txn.get(key, None, self._tables[table]))
+                    if table is not known:
+                        known, changes, database = table, recent.get(table, {}), self._tables[table]
+                    values.append(changes[key] if key in changes else get(key, None, database))
                 return values
         except lmdb.Error as failure:
             raise self._read_failure(failure, table) from failure

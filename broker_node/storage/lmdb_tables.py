@@ -102,12 +102,13 @@ def write_rows(txn: lmdb.Transaction[bytes], tables: list[lmdb._Database], batch
 def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[bytes, bytes | None]) -> None:
     """Apply the changes of one table."""
     cursor = txn.cursor(table)
-    keys = sorted(changes)  # and no list of rows: it would take longer to sort, and cause garbage collections
-    if not all(changes.values()):  # takes a third of the time of a search for None
-        for key in keys:
-            if changes[key] is None and cursor.set_key(key):
-                cursor.delete()
-        keys = [key for key in keys if changes[key] is not None]
+    if all(changes.values()):  # takes a third of the time of a search for None
+        keys = sorted(changes)  # and no list of rows: it would take longer to sort, and cause garbage collections
+    else:
+        last = cursor.key() if cursor.last() else b""
+        for _ in filter(cursor.set_key, sorted([key for key, row in changes.items() if row is None and key <= last])):
+            cursor.delete()
+        keys = sorted([key for key, row in changes.items() if row is not None])
     if not keys:
         return
     # LMDB appends keys that are greater than the last one. This is twice as fast as searching for their

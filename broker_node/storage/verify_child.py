@@ -32,10 +32,10 @@ from broker_node.storage.lmdb_tables import read_commit_row
 from broker_node.storage.loss import examine
 from broker_node.storage.object_rows import ObjectRow, decode_head, part_key
 from broker_node.storage.purged import PURGED
-from mq9.protocol.priority import NORMAL
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file, read_meta_pages
 from mq9.lmdb_format.pages import BadPage, PageReader, Tree
+from mq9.protocol.priority import NORMAL
 
 Report = Callable[[Finding], None]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -21,6 +22,15 @@ BOTH = (c_loops, python_loops)
 SUBJECTS = st.sampled_from((b"a", b"$KV.b.%", b"$JS.ACK.x", b"$mq9", b"$mq9.AI.X", b"$mq9.AI.MSG.SEND.a", b"$mq9.AI.MSG.SEND.b"))
 RUNS = st.lists(st.builds(Publish, SUBJECTS, REPLIES, st.sampled_from((b"", HEADER)), st.binary(max_size=50)), max_size=5)
 NUMBERS = st.integers(0, 1 << 62)
+
+
+class State(msgspec.Struct):
+    durable: tuple[int, ...] = (0, 0)
+    last: int = 0
+    total: int = 0
+    steps: int = 0
+    added: dict[int, None] = {}
+    removed: set[int] = set()
 
 
 @given(RUNS)
@@ -65,10 +75,27 @@ def test_rows_of_subjects_are_read_until_damage(heads: dict[bytes, tuple[int, in
             assert found == [head if head[1] else (0, 0) for head in heads.values()]
 
 
+@given(RUNS, st.sampled_from((-1, 1, 2)))
+def test_staged_messages_settle_in_the_same_way(run: list[Publish], limit: int) -> None:
+    results = []
+    for module in BOTH:
+        states, staged, added, removed = {each.subject: State() for each in run}, {}, {}, {}
+        subjects = c_loops.stage_messages(states, module.stream_messages(run, 5), 7, limit, ({}, staged, added, removed))
+        known = dict(states)
+        assert len(added) == len(run) or limit == 2
+        assert module.settle_messages(known, staged, added, True) == subjects == len({each.reply for each in added.values()})
+        assert module.settle_messages(known, dict(removed), removed, False) == 0
+        assert all(each == State((each.last, each.total), each.last, each.total) for each in states.values())
+        results.append((states, known, staged))
+    assert results[0] == results[1]
+
+
 @pytest.mark.parametrize("arguments", [
     ("write_frames", b"", b"1", ([b"a"], [], [], [])), ("write_frames", b"", b"1", ([1], [1], [1], [1])),
     ("stream_messages", [None], 1), ("pack_stream_rows", {}, {}, 1, {1: None}, True), ("pack_heads", {}, 1, {b"a": None}),
     ("pack_stream_rows", {}, {}, 1, {-1: StoredMessage(1, 0, b"", b"", b"", b"", b"")}, True),
+    ("stage_messages", {}, [None], 1, 1, ({}, {}, {}, {})),
+    ("settle_messages", {b"": State(())}, {}, {1: StoredMessage(1, 0, b"", b"", b"", b"", b"")}, True),
     ("pack_heads", {}, 1, {"a": SimpleNamespace(last=1, total=1)}), ("read_heads", [b""], []), ("read_heads", [1], [b""]),
 ])  # fmt: skip
 def test_wrong_arguments_raise(arguments: tuple[Any, ...]) -> None:

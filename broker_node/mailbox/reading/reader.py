@@ -166,7 +166,9 @@ class MessageReader:
             for _ in range(SCAN_ROWS if mailbox.counts[tier] else 0):
                 if until_id <= newest:
                     break
-                row = mailbox.backend.store.last(Table.MESSAGE, *tier_range(mailbox.id, tier, max(newest, mailbox.purged_id), until_id))
+                row = mailbox.backend.store.last(
+                    Table.MESSAGE, *tier_range(mailbox.id, tier, max(newest, mailbox.purged_id), until_id)
+                )
                 if row is None:
                     break
                 msg_id = int.from_bytes(row[0][-8:], "big")

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from broker_node.mailbox.model import QUEUE_PREFIX, Definition, GroupRow
+from broker_node.mailbox.model import QUEUE_PREFIX, STREAM_PREFIX, Definition, GroupRow
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
 from broker_node.mailbox.tasks.task_store import ASKING, ENDED, TaskState
 from broker_node.storage.archive import ArchiveReader
@@ -39,7 +39,6 @@ from broker_node.storage.layout import (
     unpack_message_key,
     unpack_u64,
 )
-from broker_node.mailbox.model import STREAM_PREFIX
 from broker_node.storage.purged import read_purged
 from broker_node.storage.records import MailboxState, unpack_state, unseal
 from mq9.errors import StorageError

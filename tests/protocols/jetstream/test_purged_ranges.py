@@ -138,7 +138,9 @@ def test_the_next_leader_deletes_the_rows(level: int, stored: int) -> None:
     cluster.close()
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.slow if seed < 3 else pytest.mark.long) for seed in range(24)])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=pytest.mark.slow if seed < 3 else pytest.mark.long) for seed in range(24)]
+)
 def test_a_cut_among_other_changes_and_failures(seed: int) -> None:
     run, choose = Run(9 * seed + 8), random.Random(seed)  # a stream without limits
     for _ in range(3):

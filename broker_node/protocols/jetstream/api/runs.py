@@ -11,8 +11,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-import msgspec
-
 from broker_node.base.subjects import JS_ACK_PREFIX, JS_API_PREFIX, JS_PREFIX, STREAM_PREFIX
 from broker_node.client import Client, ReplyToRun
 from broker_node.commands.request import Broker, Permission, Route
@@ -50,15 +48,13 @@ class Host(Broker, Protocol):
 def process(broker: Host, client: Client, reply: ReplyToRun, run: list[Publish]) -> int:
     """Process the first messages of a client, and return how many."""
     subject = run[0].subject
-    if len(run) == 1 and not subject.startswith(JS_PREFIX):
-        return 0  # for one publication, the usual way is faster
     runs = _Run(broker, client, reply)
     if subject.startswith(_GET_PREFIX):
         return runs.guarded(runs.get, run, subject.split(b".", 5)[4])
     if subject.startswith(JS_ACK_PREFIX):
         return runs.guarded(runs.acknowledge, run, subject.split(b".", 3)[2])
     name = b"" if subject.startswith(JS_PREFIX) else broker.parts[Directory].stream_of(subject)
-    return runs.guarded(runs.publish, run, name) if name else 0
+    return runs.guarded(runs.publish if len(run) > 1 else runs.publish_one, run, name) if name else 0
 
 
 def store_published(broker: Host, client: Client, run: list[Publish], name: bytes) -> int:
@@ -144,6 +140,23 @@ class _Run:
                 break
         return self.store(stream, run)
 
+    def publish_one(self, stream: Stream, run: list[Publish]) -> int:
+        """`publish` for a client that waits for each reply, without access control and audit log."""
+        subject, broker = run[0].subject, self._broker
+        if self._client.access is not None or broker.access.checks is not None or stream.partition.audit is not None:
+            return 0
+        if len(subject) > STREAM_SUBJECT_BYTES_MAX or _is_odd(subject) or broker.core.has_subscribers(subject):
+            return 0
+        if not (stream.accepted.matches(subject) and stream.storing.check()):
+            return 0
+        return int(publish_runs.store_one(stream, run[0], partial(self._on_one_stored, stream, run)))
+
+    def _on_one_stored(self, stream: Stream, run: list[Publish], failure: Mq9Error | None, seq: int) -> None:
+        if failure is not None:
+            self._fail(stream.name.encode(), run, failure)
+        elif run[0].reply:
+            self._client.reply(run[0].reply, b"", stream.ack_form % seq)
+
     def store(self, stream: Stream, run: list[Publish]) -> int:
         """Messages that are permitted."""
         if self._broker.access.checks is not None or not stream.storing.check():
@@ -157,15 +170,15 @@ class _Run:
             return 0
         backend = stream.mailbox.backend
         with backend.commit.atomic():
-            count = publish_runs.store(stream, run, partial(self._on_stored, stream.name))
+            count = publish_runs.store(stream, run, partial(self._on_stored, stream))
             self._add_events(stream, "JS.PUBLISH", run[:count], is_change=not backend.is_memory)
         return count
 
-    def _on_stored(self, name: str, run: list[Publish], first: int, failure: Mq9Error | None) -> None:
+    def _on_stored(self, stream: Stream, run: list[Publish], first: int, failure: Mq9Error | None) -> None:
         if failure is not None:
-            self._fail(name.encode(), run, failure)
+            self._fail(stream.name.encode(), run, failure)
             return
-        form = b'{"stream":%b,"seq":%%d}' % msgspec.json.encode(name).replace(b"%", b"%%")
+        form = stream.ack_form
         self._reply([each.reply for each in run], [b""] * len(run), [form % seq for seq in range(first, first + len(run))])
 
     # --- Requests -------------------------------------------------------------------------------------------------

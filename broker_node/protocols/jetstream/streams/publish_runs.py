@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from broker_node.base.loops import PLAIN_RECORD_BYTES
+from broker_node.base.loops import PLAIN_RECORD_BYTES, stream_messages
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.writing.idempotency import NewIds
 from broker_node.mailbox.writing.writer import ROWS_MAX
+from broker_node.protocols.jetstream.streams import storing
 from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS
 from broker_node.protocols.jetstream.streams.run_writer import RunWriter
 from broker_node.protocols.jetstream.streams.storing import ID_START
@@ -28,6 +30,7 @@ _STREAM: Final = b"Nats-Expected-Stream"
 _LAST: Final = b"Nats-Expected-Last-Subject-Sequence"
 _KNOWN: Final = frozenset((_ID, _STREAM, _LAST))
 _BEFORE_ID: Final = b"NATS/1.0\r\nNats-Msg-Id: "
+_ONLY_ID: Final = re.compile(re.escape(_BEFORE_ID) + rb"([!-}]{1,256})\r\n\r\n").fullmatch  # `~` can begin an owner token
 
 
 def store(stream: Stream, run: list[Publish], done: Stored) -> int:
@@ -63,6 +66,23 @@ def store(stream: Stream, run: list[Publish], done: Stored) -> int:
     if config.max_age:
         stream.trimmer.watch_age()
     return count
+
+
+def store_one(stream: Stream, publication: Publish, done: storing.Stored) -> bool:
+    """`store` for one message, which needs no lists. Raises an Mq9Error if the stream has no room for it."""
+    config, header = stream.config, publication.header
+    if not _is_plain(stream) or b".$FI" in publication.reply or 0 < config.max_msg_size < len(header) + len(publication.payload):
+        return False
+    options: storing.Options = {}
+    if header:
+        found = _ONLY_ID(header)
+        if found is None or stream.partition.writer.ids.find(stream.mailbox, ID_START + found[1]) is not None:
+            return False
+        options[_ID] = found[1]
+    [message] = stream_messages([publication], max(stream.partition.clock.wall_ms(), stream.mailbox.last_ms))
+    storing.check_room(stream, message, b"")
+    storing.store(stream, message, options, done)
+    return True
 
 
 def _is_plain(stream: Stream) -> bool:

@@ -1,6 +1,6 @@
 """Removes the first messages of a stream without a change of their rows, and deletes these later (decision 0050).
 
-A *cut* raises the sequence up to which all rows are hidden. It only needs the new counters. So it counts the messages that stay if
+A *cut* raises the sequence up to which all rows are hidden. It needs new counters, so it counts the messages that stay if
 they are few, and otherwise the next ones that go.
 """
 

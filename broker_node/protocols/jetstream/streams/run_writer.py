@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
 
 from broker_node.base.loops import settle_messages, stage_messages, stream_messages
 from broker_node.mailbox.mailboxes import Done
-from broker_node.mailbox.model import MessageRef
 from broker_node.protocols.jetstream.streams.stream import Stream, tell
 from broker_node.protocols.jetstream.streams.stream_writer import Changing, Removal, Step
-from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_STEP_BYTES
 from mq9.nats.frames import Publish
 from mq9.protocol.message import StoredMessage
-from mq9.protocol.priority import NORMAL
 
 # Gets a message, its sequence, and the last one of its subject. After True, the message is stored.
 Admit = Callable[[StoredMessage, int, int], bool]
-
 
 
 class RunWriter:

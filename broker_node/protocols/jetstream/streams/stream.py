@@ -62,6 +62,7 @@ class Stream(StreamReader):
         self.host: StreamHost = owner.host
         self.partition: Partition = owner.partition
         self.name = mailbox.address.removeprefix(STREAM_PREFIX).decode()
+        self.ack_form = b'{"stream":%b,"seq":%%d}' % msgspec.json.encode(self.name).replace(b"%", b"%%")
         self.account = mailbox.definition.account
         self.listeners: list[Listener] = []
         self.resumed: dict[int, None] = {}  # see resumption.py

@@ -11,13 +11,13 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import chain, islice, repeat, takewhile, zip_longest
 from typing import Final, NamedTuple
 
-from broker_node.base.loops import read_messages
+from broker_node.base.loops import read_heads, read_messages
 from broker_node.protocols.jetstream.streams.stream_writer import PAIR, Cut, Entry, Step, StreamWriter
-from broker_node.protocols.jetstream.streams.subjects import Filter, literal_start
+from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, literal_start
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import message_key, subject_head_key, subject_key, tier_range
 from broker_node.storage.records import unseal
-from mq9.limits import STREAM_STEP_BYTES, STREAM_STEP_ROWS
+from mq9.limits import STREAM_STEP_BYTES, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 
@@ -25,6 +25,8 @@ _SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
 _FEW_SUBJECTS: Final = 16  # a filter that includes no more is faster with the index than with the messages
 _SORTED_ROWS: Final = 16 * STREAM_STEP_ROWS  # numbers that one step sorts
 _ROWS_AT_ONCE: Final = 32  # messages that are read before their size is known
+_SHORT_ROWS: Final = 8
+_AHEAD_BYTES: Final = 256 * 1024  # of messages that are read together, before it is known how many are needed
 _AFTER_ALL: Final = b"\xff" * 512  # greater than the rest of any key
 
 
@@ -44,6 +46,7 @@ class StreamReader:
         self.mailbox = writer.mailbox
         self._store = writer.store
         self._floor = 0  # there is no message up to this sequence
+        self._wide_filter: Filter | None = None  # the index has not helped its last step, and will not help the next ones
         self.watchers: list[Callable[[Step], None]] = []  # they get no cuts, which change `mailbox.purged_id`
         self.load_counters()
 
@@ -125,11 +128,13 @@ class StreamReader:
 
     def read_many(self, seqs: list[int], bytes_max: int) -> list[StoredMessage]:
         """`read` for durable messages. They can end early: before an absent one, or at about `bytes_max`."""
+        if len(seqs) == 1:
+            return [message] if (message := self.read(seqs[0])) is not None else []
         found: list[StoredMessage] = []
         if purged_id := self.mailbox.purged_id:
             seqs = list(takewhile(purged_id.__lt__, seqs))
         start, table = message_key(self.mailbox.id, NORMAL, 0)[:-8], Table.MESSAGE
-        if len(seqs) > _ROWS_AT_ONCE and seqs == list(range(seqs[0], seqs[0] + len(seqs))):
+        if _ROWS_AT_ONCE < len(seqs) == seqs[-1] - seqs[0] + 1 and seqs == list(range(seqs[0], seqs[0] + len(seqs))):
             bounds = tier_range(self.mailbox.id, NORMAL, seqs[0] - 1, seqs[-1])
             fetched = read_messages(self._store.scan(table, *bounds, len(seqs), bytes_max), 0)[0]
             if fetched and fetched[-1].msg_id == seqs[len(fetched) - 1]:  # no row is missing
@@ -169,7 +174,7 @@ class StreamReader:
             seqs = list(islice(heapq.merge(*(self.seqs_of(subject, after, limit) for subject in subjects)), limit))
         found: list[Entry] = []
         read_bytes = 0
-        for seq, known in zip_longest(seqs, self.read_many(seqs, bytes_max) if limit >= _ROWS_AT_ONCE else ()):
+        for seq, known in zip_longest(seqs, self.read_many(seqs, _AHEAD_BYTES) if len(seqs) >= _ROWS_AT_ONCE else ()):
             if (message := known or self.read(seq)) is None:
                 continue
             size = len(message.header) + len(message.payload)
@@ -185,27 +190,25 @@ class StreamReader:
 
     def _before_next(self, wanted: Filter, after: int) -> int:
         """Skip the messages that do not match, if one step in the index can tell."""
-        if len(wanted.patterns) > _FEW_SUBJECTS or not self._has_few_heads(wanted):
-            return after
-        heads, position = self.heads_from(wanted, b"")
-        if position is not None:
+        if wanted is self._wide_filter or (heads := self._heads_at_once(wanted)) is None:
+            self._wide_filter = wanted
             return after
         nexts = (self.seqs_of(head.subject, after, 1) if head.total > 1 else [head.last] for head in heads if head.last > after)
         return min(chain.from_iterable(nexts), default=self.last_seq + 1) - 1
 
-    def _has_few_heads(self, wanted: Filter) -> bool:
-        """Whether one step reads all subjects that can match. This takes a tenth of its time."""
-        prefix, room = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT], STREAM_STEP_ROWS
-        for start in wanted.starts():
-            room -= 1 + len(self._store.keys(Table.SUBJECT, prefix + start, prefix + start + _AFTER_ALL, room))
-        return room > 0
+    def _heads_at_once(self, wanted: Filter) -> list[Head] | None:
+        """The subjects that match; None if they need more than one step. Short reads can skip more often."""
+        if len(wanted.patterns) > _FEW_SUBJECTS or len(self.writer.changing) > STREAM_STEP_ROWS:
+            return None
+        parts = list(islice(self.heads(wanted, _SHORT_ROWS), STREAM_STEP_ROWS // _SHORT_ROWS))
+        return list(chain.from_iterable(parts)) if len(parts) < STREAM_STEP_ROWS // _SHORT_ROWS else None
 
     def includes_all(self, wanted: Filter) -> bool:
         """Whether a few reads show that all messages match."""
         if wanted.is_all:
             return True
         if self.subjects <= _FEW_SUBJECTS:
-            heads, position = self._heads_from(b"", b"", _FEW_SUBJECTS + 1)
+            heads, position = self._heads_from(ALL, b"", b"", _FEW_SUBJECTS + 1)
             return position is None and all(wanted.matches(head.subject) for head in heads)
         prefix, start = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT], literal_start(wanted.patterns[0])
         others = (prefix, prefix + start), (prefix + start + b"\xff", prefix + _AFTER_ALL)
@@ -221,8 +224,8 @@ class StreamReader:
             return list(wanted.literals)
         found: list[bytes] = []
         for start in wanted.starts():
-            heads, position = self._heads_from(start, start, _FEW_SUBJECTS + 1)
-            found += [head.subject for head in heads if wanted.matches(head.subject)]
+            heads, position = self._heads_from(wanted, start, start, _FEW_SUBJECTS + 1)
+            found += [head.subject for head in heads]
             if position is not None or len(found) > _FEW_SUBJECTS:
                 return None
         return found
@@ -260,27 +263,31 @@ class StreamReader:
         last = self.last_seq
         return sorted({*seqs, *(seq for seq in changing.removed if after < seq <= last)})[:limit]
 
-    def _heads_from(self, start: bytes, position: bytes, limit: int) -> tuple[list[Head], bytes | None]:
-        """The subjects from `position` that begin with `start`, and the next position; None at the end."""
+    def _heads_from(self, wanted: Filter, start: bytes, position: bytes, limit: int) -> tuple[list[Head], bytes | None]:
+        """The matching subjects from `position` that begin with `start`, and the next position; None at the end."""
         if not self.subjects:
             return [], None  # the rows of purged subjects may still exist
         prefix, purged_id = subject_head_key(self.mailbox.id, b"")[:_SUBJECT_AT], self.mailbox.purged_id
         rows = self._store.scan(Table.SUBJECT, prefix + position, prefix + start + _AFTER_ALL, limit)
-        heads: dict[bytes, tuple[int, int]] = {key[_SUBJECT_AT:-1]: PAIR.unpack(unseal(key, row)) for key, row in rows}
-        following = rows[-1][0][_SUBJECT_AT:-1] + b"\1" if len(rows) == limit else None
+        keys = [row[0] for row in rows]
+        pairs = read_heads(keys, [row[1] for row in rows])
+        pairs += [PAIR.unpack(unseal(*row)) for row in rows[len(pairs) :]]  # raises for the damaged row
+        heads = dict(zip([key[_SUBJECT_AT:-1] for key in keys], pairs, strict=True))
+        following = _next_subject(wanted, keys[-1][_SUBJECT_AT:-1]) if len(rows) == limit else None
         stop = following or start + _AFTER_ALL
         heads.update(
             {subject: each.durable for subject, each in self.writer.changing.items() if position <= subject + b"\0" < stop}
         )
-        return [Head(subject, *head) for subject, head in sorted(heads.items()) if head[0] > purged_id], following
+        subjects = sorted(heads if wanted.is_all else filter(wanted.matches, heads))
+        return [Head(subject, *head) for subject in subjects if (head := heads[subject])[0] > purged_id], following
 
-    def heads(self, wanted: Filter) -> Iterator[list[Head]]:
+    def heads(self, wanted: Filter, rows: int = STREAM_STEP_ROWS) -> Iterator[list[Head]]:
         """The subjects that match, ascending, in steps. A step can be empty."""
         for start in wanted.starts():
             position: bytes | None = start
             while position is not None:
-                heads, position = self._heads_from(start, position, STREAM_STEP_ROWS)
-                yield [head for head in heads if wanted.matches(head.subject)]
+                heads, position = self._heads_from(wanted, start, position, rows)
+                yield heads
 
     def heads_from(self, wanted: Filter, position: bytes) -> tuple[list[Head], bytes | None]:
         """One step of `heads`, which begins at `position`, and the position of the next step; None at the end."""
@@ -290,7 +297,7 @@ class StreamReader:
             if rows >= STREAM_STEP_ROWS:
                 return found, start
             if position < start + _AFTER_ALL:
-                heads, following = self._heads_from(start, max(start, position), STREAM_STEP_ROWS)
+                heads, following = self._heads_from(ALL, start, max(start, position), STREAM_STEP_ROWS)
                 found += [head for head in heads if wanted.matches(head.subject)]
                 rows += 1 + len(heads)
                 if following is not None:
@@ -353,9 +360,8 @@ class StreamReader:
         if last - after <= STREAM_STEP_ROWS:
             found, position = self.read_after(after, wanted, STREAM_STEP_ROWS)
             return len(found) if position >= last else None
-        if after < first and self._has_few_heads(wanted):
-            heads, following = self.heads_from(wanted, b"")
-            return sum(head.total for head in heads) if following is None else None
+        if after < first and (heads := self._heads_at_once(wanted)) is not None:
+            return sum(head.total for head in heads)
         return None
 
     def _count_rows(self, wanted: Filter, after: int) -> Generator[int, None, int]:
@@ -387,6 +393,19 @@ class StreamReader:
         finally:
             self.watchers.remove(on_step)
         return total
+
+
+def _next_subject(wanted: Filter, subject: bytes) -> bytes:
+    """Where a search continues. With `a.*.x`, it goes from `a.1.b` to `a.1.x`, and from `a.1.y` behind `a.1.`."""
+    tokens = subject.split(b".")
+    for place, one in enumerate(wanted.patterns[0].split(b".")[: len(tokens)] if len(wanted.patterns) == 1 else ()):
+        if place and one not in (b"*", b">", tokens[place]):
+            parent = b".".join(tokens[:place])
+            target = (b"%b.%b" % (parent, one))[:STREAM_SUBJECT_BYTES_MAX]
+            if not subject.startswith(target):
+                return target if subject < target else parent + b"/"  # the character after the dot
+            break
+    return subject + b"\1"
 
 
 def _next_position(key: bytes, wanted: Filter, after: int) -> bytes:

@@ -5,6 +5,7 @@ A *job* is a generator that stages a few removals and yields. It continues when 
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
@@ -151,30 +152,46 @@ class Trimmer:
                 break
 
     def limit_subjects(self, subjects: list[bytes]) -> bool:
-        """One step that applies `max_msgs_per_subject`. It takes finished subjects from the end of the list. False: there is more."""
-        writer, kept = self._writer, self._stream.config.max_msgs_per_subject
+        """One step for `max_msgs_per_subject`, which takes subjects from the end of the list. False: there may be more."""
+        kept = self._stream.config.max_msgs_per_subject
+        if kept > 0:
+            self._shorten(subjects, kept, NO_LIMIT)
+        return kept <= 0 or not subjects
+
+    def _shorten(self, subjects: list[bytes], kept: int, until: int) -> int:
+        """Remove some messages up to a sequence, except the last `kept` ones of each subject. Returns how many."""
+        writer, before, room = self._writer, self._writer.mailbox.messages, STREAM_REMOVED_ROWS
+        states = writer.states_of(subjects[-room:])
         seqs: list[int] = []
         finished: list[bytes] = []
-        while subjects and kept > 0 and (room := STREAM_REMOVED_ROWS - len(seqs)):
-            excess = writer.head(subjects[-1])[1] - kept
-            found = writer.oldest_seqs(subjects[-1], min(excess, room)) if excess > 0 else []
-            seqs += found
-            if excess <= room or len(found) < room:
+        while room and subjects and (state := states.get(subjects[-1])) is not None:
+            excess = max(state.total - kept, 0)
+            found = [state.last] * excess if state.total <= 1 else writer.oldest_seqs(subjects[-1], min(excess, room))
+            count = bisect_right(found, until)
+            seqs += found[:count]
+            if excess <= room or count < room:
                 finished.append(subjects.pop())
+            room -= count
         messages = dict(zip(seqs, self._stream.read_many(seqs, STREAM_STEP_BYTES), strict=False))
         self._remove_oldest(messages)
-        before = writer.mailbox.messages + len(messages)
         if not self.remove_some(filter(None, map(writer.find, seqs[len(messages) :]))):  # large, new or damaged messages
             subjects += finished
-        elif writer.mailbox.messages == before:
+        elif writer.mailbox.messages == before and not finished:
             del subjects[-1:]  # all its first messages are damaged
-        return kept <= 0 or not subjects
+        return before - writer.mailbox.messages
 
     # --- Purges ---------------------------------------------------------------------------------------------------
 
     def purge(self, purge: Purge) -> Job:
         """A job that counts its removals in `purge`."""
-        yield from self._purge(purge)
+        stream = self._stream
+        if stream.last_seq < purge.until:
+            yield 0
+        is_all = stream.includes_all(purge.wanted)
+        if is_all:
+            yield from self._cut_for_purge(purge)
+        is_short = purge.until - stream.first_seq < max(stream.subjects // 2, STREAM_REMOVED_ROWS)
+        yield from self._purge_in_order(purge) if is_all or is_short or purge.keep else self._purge_subjects(purge)
         self.end_purge(b"" if purge.wanted.is_all else purge.wanted.patterns[0])
 
     def end_purge(self, pattern: bytes) -> None:
@@ -185,12 +202,18 @@ class Trimmer:
         if failure is None and not self._stream.is_closed:
             self._stream.consumers.after_purge(pattern)
 
-    def _purge(self, purge: Purge) -> Job:
+    def _purge_subjects(self, purge: Purge) -> Job:
+        """This reads no messages of other subjects."""
+        for heads in self._stream.heads(purge.wanted):
+            subjects = [head.subject for head in reversed(heads)]
+            while True:
+                purge.purged += self._shorten(subjects, 0, purge.until)
+                yield 0
+                if not subjects:
+                    break
+
+    def _purge_in_order(self, purge: Purge) -> Job:
         stream, writer, wanted = self._stream, self._writer, purge.wanted
-        if stream.last_seq < purge.until:
-            yield 0
-        if stream.messages > STREAM_REMOVED_ROWS and stream.includes_all(wanted):
-            yield from self._cut_for_purge(purge)
         total, counted_at = 0, -1
 
         def on_step(step: Step) -> None:

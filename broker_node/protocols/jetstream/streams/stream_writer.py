@@ -8,14 +8,14 @@ each change in memory until then, and each read corrects the rows with it.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, repeat
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
 
-from broker_node.base.loops import PLAIN_RECORD_BYTES, pack_heads, pack_stream_rows, read_heads
+from broker_node.base.loops import PLAIN_RECORD_BYTES, pack_heads, pack_stream_rows, read_heads, read_messages
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.storage.interface import Table
@@ -30,7 +30,7 @@ from broker_node.storage.layout import (
     tier_range,
 )
 from broker_node.storage.purged import PURGED, read_purged
-from broker_node.storage.records import message_size, pack_message, seal, unseal
+from broker_node.storage.records import pack_message, seal, unseal
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_STEP_ROWS
 from mq9.protocol.message import StoredMessage
@@ -52,7 +52,7 @@ class Entry(NamedTuple):
     message: StoredMessage
 
 
-class Step(NamedTuple):
+class Step(msgspec.Struct, frozen=True, gc=False):
     """A message is added or removed. Then its subject has this last sequence and so many messages."""
 
     seq: int
@@ -155,9 +155,9 @@ class StreamWriter:
 
     def stored_head(self, subject: bytes) -> tuple[int, int]:
         """The last sequence and the number of messages of a subject without staged changes."""
-        key = subject_head_key(self.mailbox.id, subject)
+        key = self._head_form % subject
         row = self.store.get(_SUBJECT, key)
-        head = (0, 0) if row is None else PAIR.unpack(unseal(key, row))
+        [head] = read_heads([key], [row]) or [PAIR.unpack(unseal(key, row or b""))]  # the second way raises the error
         return head if head[0] > self.mailbox.purged_id else (0, 0)
 
     def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
@@ -175,7 +175,8 @@ class StreamWriter:
 
     def unpack(self, key: bytes, row: bytes) -> StoredMessage | None:
         """The message in a row, also if its time to live is over. None if it is damaged."""
-        return self._reader.live(self.mailbox, key, row, 0)
+        fetched = read_messages([(key, row)], 0)[0]
+        return fetched[0][2] if fetched else self._reader.live(self.mailbox, key, row, 0)
 
     def stored_seqs(self, subject: bytes, after: int, limit: int) -> list[int]:
         """The next sequences of a subject that were durable once, and that the store still has."""
@@ -192,15 +193,22 @@ class StreamWriter:
         head = self.stored_head(subject) if changing is None else (changing.last, changing.total)
         return head if head[0] > self.purged_id else (0, 0)
 
-    def states_of(self, subjects: Collection[bytes]) -> dict[bytes, Changing]:
+    def states_of(self, subjects: Iterable[bytes]) -> dict[bytes, Changing]:
         """The states of many subjects. Those without changes are new objects, which are not in `changing`."""
         known, purged_id = self.changing, self.purged_id
-        states = {subject: known[subject] for subject in subjects if subject in known}
-        if new := [subject for subject in subjects if subject not in known]:
+        states: dict[bytes, Changing] = {}
+        new: list[bytes] = []
+        for subject in subjects:
+            if subject in known:
+                states[subject] = known[subject]
+            else:
+                new.append(subject)
+        if new:
             heads = self.stored_heads(new)
-            heads += map(self.stored_head, new[len(heads) :])  # raises for the damaged row
+            if len(heads) < len(new):
+                heads = list(map(self.stored_head, new))  # raises for the damaged row
             for subject, head in zip(new, heads, strict=True):
-                states[subject] = Changing(head, *head) if head[0] > purged_id else Changing(head, 0, 0)
+                states[subject] = Changing(head, head[0], head[1]) if head[0] > purged_id else Changing(head, 0, 0)
         return states
 
     def find(self, seq: int) -> Entry | None:
@@ -281,28 +289,23 @@ class StreamWriter:
         changing = self._change(subject)
         mailbox.last_id = changing.last = seq = mailbox.last_id + 1
         mailbox.last_ms = message.create_ms
-        batch = mailbox.backend.commit.batch
-        row_key, index_key = message_key(mailbox.id, NORMAL, seq), subject_key(mailbox.id, subject, seq)
-        record = pack_message(row_key, message)
-        batch.put(_MESSAGE, row_key, record)
-        batch.put(_SUBJECT, index_key, seal(index_key, b""))
-        if message.expires_ms:
+        counted = self.stage_rows({seq: message}, is_added=True)
+        if message.expires_ms:  # `stage_rows` writes records without it
+            batch, row_key = mailbox.backend.commit.batch, message_key(mailbox.id, NORMAL, seq)
+            batch.tables[_MESSAGE][row_key] = pack_message(row_key, message)
             key = self._expiry_key(row_key, message)
             batch.put(Table.EXPIRY, key, seal(key, b""))
         self.subjects += not changing.total
         changing.total += 1
         changing.added[seq] = None
         self.added[seq] = message
-        mailbox.counts[NORMAL] += 1
-        mailbox.size_bytes += len(record)
-        self.size_bytes += (counted := self.size_of(message))
         self._steps.append(Step(seq, message, True, seq, changing.total, counted, previous))
         return seq
 
     def remove(self, entry: Entry) -> None:
         """Stage the removal of a message of the staged state."""
         seq, message = entry
-        mailbox, subject = self.mailbox, message.reply
+        subject = message.reply
         changing = self._change(subject)
         changing.added.pop(seq, None)
         changing.total -= 1
@@ -310,20 +313,12 @@ class StreamWriter:
             changing.last = self._previous(subject, changing, seq) if changing.total else 0
         changing.removed.add(seq)
         self.removed[seq] = message
-        batch = mailbox.backend.commit.batch
-        row_key = message_key(mailbox.id, NORMAL, seq)
-        batch.delete(_MESSAGE, row_key)
-        batch.delete(_SUBJECT, subject_key(mailbox.id, subject, seq))
+        counted = self.stage_rows({seq: message}, is_added=False)
         if message.expires_ms:
-            batch.delete(Table.EXPIRY, self._expiry_key(row_key, message))
+            self.delete_expiries({seq: message})
         if self.on_remove is not None:
             self.on_remove(seq)
-        size = message_size(message)
-        batch.bytes_staged += size  # the message stays in memory until the commit returns
         self.subjects -= not changing.total
-        mailbox.counts[NORMAL] -= 1
-        mailbox.size_bytes -= size
-        self.size_bytes -= (counted := self.size_of(message))
         self._steps.append(Step(seq, message, False, changing.last, changing.total, counted))
 
     def remove_oldest(self, messages: dict[int, StoredMessage]) -> None:
@@ -352,6 +347,7 @@ class StreamWriter:
         mailbox, count, sign = self.mailbox, len(messages), 1 if is_added else -1
         batch = mailbox.backend.commit.batch
         size, headers = pack_stream_rows(batch.tables[_MESSAGE], batch.tables[_SUBJECT], mailbox.id, messages, is_added)
+        # A removed message counts too, because it stays in memory until the commit returns.
         batch.bytes_staged += size + count * _INDEX_BYTES + sum(map(len, map(_subject_of, messages.values())))
         mailbox.counts[NORMAL] += sign * count
         mailbox.size_bytes += sign * size
