@@ -52,6 +52,7 @@ _DISK_SHARE: Final = 64  # the ring has at most this part of a small disk
 _RING_BYTES_FIRST: Final = 1024 * 1024  # enough for a broker with little load
 _RING_BYTES_MIN: Final = 64 * 1024
 _TRANSACTION_BYTES: Final = 64 * 1024  # the pages that LMDB copies for a transaction with one message
+_COPIES_FADING: Final = 0.98  # with each transaction: see `on_applied`
 _ZERO_BYTES: Final = 128 * 1024  # of the ring that one commit writes in advance
 _COMMIT_BYTES: Final = 1024  # limits how many commits a recovery repeats
 
@@ -232,6 +233,7 @@ class Journal:
         self._used_bytes = 0  # of the ring: the journal has written nothing behind them
         self._applied = commit, 0  # the last commit in LMDB, and the position after it
         self._written_bytes = 0  # pages that LMDB has written since the last checkpoint began, estimated
+        self._copied_bytes = 0
         self._failure: OSError | None = None  # of the thread
         self._running: _Running | None = None
         last = read_headers(directory).checkpoint
@@ -333,10 +335,15 @@ class Journal:
         sync_data(self._fd)
         self._trim()
 
-    def on_applied(self) -> None:
-        """LMDB has the changes of all commits."""
+    def on_applied(self, copied_bytes: int = 0) -> None:
+        """LMDB has the changes of all commits. `copied_bytes`: how much more the data file has grown than their size explains.
+
+        Keys in random order need a copy of a page each, which is free again only after a checkpoint. Only a transaction that
+        finds no free pages shows this, so the next ones count as similar.
+        """
         self._applied = self.commit, self._position
-        self._written_bytes += _TRANSACTION_BYTES
+        self._copied_bytes = max(copied_bytes, int(_COPIES_FADING * self._copied_bytes))
+        self._written_bytes += self._copied_bytes if self._copied_bytes > CHECKPOINT_BYTES // 2 else _TRANSACTION_BYTES
 
     def checkpoint(self) -> None:
         """Wait until the data file is complete on the disk. Then LMDB may use all free pages."""

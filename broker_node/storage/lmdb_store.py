@@ -342,6 +342,10 @@ class LmdbStore:
         if self._counter is not None and self._journal is not None:
             self._counter.advance(self._journal.commit)
 
+    def _end_bytes(self) -> int:
+        """Where the last page of LMDB ends."""
+        return (self._env.info()["last_pgno"] + 1) * self._page_bytes
+
     def _needed_bytes(self, more_bytes: int = 0) -> int:
         """How many bytes LMDB may need for the recent changes and `more_bytes` of others."""
         return 2 * (self._recent.bytes_staged + more_bytes) + _TRANSACTION_OVERHEAD_BYTES
@@ -358,7 +362,7 @@ class LmdbStore:
         is_roomy = disk.f_bavail * disk.f_frsize >= self._reserve_of(disk) + limits.RECENT_FREE_BYTES
         self._recent_limit = self.recent_bytes_max if is_roomy else min(self.recent_bytes_max, limits.RECENT_BYTES_MIN)
         needed = self._needed_bytes(batch.bytes_staged + self._recent_limit)
-        used = (self._env.info()["last_pgno"] + 1) * self._page_bytes
+        used = self._end_bytes()
         self._ballast.top_up(used, needed)
         if self._ballast.is_low(used) and _put_bytes(batch) > self._small_bytes and not self.stat().writable:
             raise self._full(needed)  # the rest of the ballast is for deletes and acknowledgements
@@ -371,6 +375,7 @@ class LmdbStore:
     def _apply(self) -> None:
         """Write the recent changes to LMDB. Raises as `commit` does."""
         while self._recent.bytes_staged:
+            expected_bytes = self._end_bytes() + self._needed_bytes()
             try:
                 self._write([self._recent])
             except lmdb.MapFullError as failure:
@@ -384,7 +389,7 @@ class LmdbStore:
                     self._recent = RecentChanges()
                 self._room_bytes = 0
                 if self._journal is not None:
-                    self._journal.on_applied()
+                    self._journal.on_applied(self._end_bytes() - expected_bytes)
                     self._lock.advance(self._progress())
 
     def _apply_last(self) -> None:
@@ -418,7 +423,7 @@ class LmdbStore:
         """Commit many batches in one transaction: a change that needs more memory than there is. Later batches overwrite
         earlier ones. Until the end, reads return the rows from before the change. Raises as `commit` does."""
         self._apply()
-        used = (self._env.info()["last_pgno"] + 1) * self._page_bytes
+        used = self._end_bytes()
         self._grow(4 * used + limits.MAP_RESERVE_BYTES)  # the transaction cannot use a page twice
         try:
             self._write(batches)

@@ -9,7 +9,7 @@ import pytest
 
 from broker_node.storage.backup import copy_data
 from broker_node.storage.interface import Table
-from broker_node.storage.journal import JOURNAL_FILE
+from broker_node.storage.journal import JOURNAL_FILE, read_headers
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.verify import verify_directory
 from mq9.errors import StorageError
@@ -93,3 +93,16 @@ def test_verify_reads_directory_after_crash(open_lmdb: OpenLmdb, tmp_path: Path)
         report = verify_directory(crashed)
         assert report.ok
         assert report.summary().endswith("; the next start adds the journal (commits: 1)")
+
+
+@pytest.mark.slow
+def test_scattered_changes_bring_the_checkpoint_forward(open_lmdb: OpenLmdb) -> None:
+    store = open_lmdb()
+    keys = [b"%08d" % number for number in range(10_000)]
+    store.commit_together([batch_of(*((Table.SUBJECT, key, bytes(1200)) for key in keys))])
+    before = read_headers(store.directory).checkpoint
+    for turn in range(3):  # each copies all 13 MB
+        store.commit(batch_of(*((Table.SUBJECT, key + b"%d" % turn, b"x") for key in keys[::3])))
+        store.commit(batch_of())
+    store.close()
+    assert read_headers(store.directory).checkpoint.number == before.number + 3  # two belong to `close`

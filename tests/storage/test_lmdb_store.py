@@ -311,3 +311,12 @@ def test_closed_store_raises_errors(open_lmdb: OpenLmdb) -> None:
         store.get(Table.KEY, b"k")
     with pytest.raises(Mq9Error):
         store.commit(batch_of((Table.KEY, b"k", b"v")))
+
+
+def test_ascending_keys_before_other_rows_fill_their_pages(open_lmdb: OpenLmdb) -> None:
+    store = open_lmdb(sync=False)
+    store.commit(batch_of((Table.SUBJECT, b"z", b"x")))
+    rows = [(b"%020d" % number, bytes(70)) for number in range(5000)]  # with the 10 bytes that LMDB adds, 500 kB
+    store.commit(batch_of(*((Table.SUBJECT, *row) for row in rows)))
+    assert store.scan(Table.SUBJECT, b"0", b"z", 9999) == rows
+    assert store.stat().used_bytes < 750_000

@@ -90,6 +90,14 @@ def test_no_reader_gets_a_hidden_message(js: JsClient) -> None:
     assert (state(js)[2], rows(js.broker, Table.MESSAGE), rows(js.broker, Table.EXPIRY)) == ({"s.a": 1, "s.t": 1}, 2, 0)
 
 
+def test_a_subject_stays_visible_until_the_cut_in_the_same_commit(js: JsClient) -> None:
+    create(js, "S", **CONFIG)
+    fill(js, "s.a", 750)
+    stream, seen = js.broker.broker.partition.parts[Streams].find("S"), []
+    stream.remove([1], lambda _: seen.append(stream.head(b"s.a")))
+    assert (js.api("STREAM.PURGE.S")["purged"], seen, stream.head(b"s.a")) == (749, [(750, 749)], (0, 0))
+
+
 @pytest.mark.slow
 def test_a_lower_age_and_a_rollup_hide_their_messages(js: JsClient) -> None:
     create(js, "S", **CONFIG)

@@ -368,11 +368,11 @@ class StreamWriter:
     def cut(self, cut: Cut) -> None:
         """Stage the removal of the first messages, which are durable."""
         self.changing.update(self.states_of(cut.heads))
-        for subject, (_, total) in cut.heads.items():
-            self._change(subject).total = total
-        for changing in self.changing.values():
-            if changing.last <= cut.last:
-                changing.last = changing.total = 0
+        # Readers need the durable state of these subjects until the cut is settled.
+        cut.heads.update({subject: (0, 0) for subject, each in self.changing.items() if 0 < each.last <= cut.last})
+        for subject, head in cut.heads.items():
+            changing = self._change(subject)
+            changing.last, changing.total = head
         self.purged_id, self.floor = cut.last, max(self.floor, cut.last)
         self.count_hidden(cut.messages)
         self.subjects -= cut.subjects
