@@ -82,6 +82,7 @@ class Consumer:
         self._unconfirmed: list[Done] = []  # they wait for that
         self._items = 0  # as counted by the owner
         self._save_s = inf
+        self._timed_seq = 0  # the position when this time was set
         self._timer: Timer | None = None
         self._timer_s = inf
         self.refill()
@@ -330,7 +331,7 @@ class Consumer:
                 work += sent
         next_s = min(next_s, self.sender.tick(now_s), self.unacked.next_deadline_s())
         if self._save_s <= now_s or (len(self.unacked.changed) >= _STEP_ACKS and self._save_s <= now_s + CONSUMER_SAVE_S):
-            self.save(is_complete=True)
+            self.save()
         self._count_items()
         if self.config.inactive_threshold:
             next_s = min(next_s, self._remove_if_inactive(now_s, pause_s))
@@ -522,7 +523,7 @@ class Consumer:
         if not self.has_rows:
             self.unacked.changed.clear()
         elif self._save_s == inf:
-            self._save_s = self.now_s() + delay_s
+            self._save_s, self._timed_seq = self.now_s() + delay_s, self.unacked.after
             self._run_at(self._save_s)
 
     @property
@@ -531,16 +532,19 @@ class Consumer:
         return self._save_s == inf
 
     def save(self, done: Done | None = None, *, is_complete: bool = False) -> None:
-        """Stage the answers of clients; if `is_complete`, also the latest deliveries. `done` runs when they are durable."""
+        """Stage the changes, the latest deliveries only if `is_complete`. `done` runs when they are durable."""
         if self._acked_seq and done is not None:
             self._unconfirmed.append(done)
             return
         store, unacked = self.owner.store, self.unacked
-        changed = unacked.take_changes(is_complete=is_complete)
+        is_due = self._save_s <= self.now_s()
+        changed = unacked.take_changes(unacked.after if is_complete else self._timed_seq if is_due else 0)
         if self.has_rows:
             store.stage_state(self.head.number, unacked, changed)
-        if unacked.saved == unacked.after:
+        if is_due or unacked.saved == unacked.after:
             self._save_s = inf
+        if unacked.saved < unacked.after:
+            self._save_soon()
         if self.has_rows or done is not None:
             store.commit.then(self._on_saved, changed, done)
 

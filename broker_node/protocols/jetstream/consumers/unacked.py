@@ -162,13 +162,13 @@ class Unacked:
             self.open[message.first] = message
             heappush(self._deadlines, message)
 
-    def take_changes(self, *, is_complete: bool) -> set[int]:
-        """Advance `saved`, and return the messages whose rows must be written or deleted with it.
+    def take_changes(self, until: int) -> set[int]:
+        """Advance `saved` at least to `until`, and return the messages whose rows must be written or deleted with it.
 
-        Unless `is_complete`, it stays before the latest deliveries: most are acknowledged soon, and then never need a row.
+        It can stay before the latest deliveries: most are acknowledged soon, and then never need a row.
         """
         start, changed, self.changed = self.saved, self.changed, set()
-        end = self.saved = self.after if is_complete or not self.open else max(start, self._answered)
+        end = self.saved = max(start, self._answered, until) if self.open else self.after
         if start < end and next(iter(self.open), inf) <= end:
             new = range(start + 1, end + 1)
             changed.update(self.open.keys() & new if end - start < len(self.open) else filter(new.__contains__, self.open))
