@@ -42,6 +42,7 @@ _STEP_MESSAGES: Final = 256
 _STEP_BYTES: Final = 1024 * 1024
 _STEP_DEADLINES: Final = 256
 _STEP_ACKS: Final = 1024  # more than the default of `max_ack_pending`
+_STEP_ROWS: Final = 2048  # that wait to be written
 _REPLY_ROWS: Final = 20
 _REMOVAL_ROWS: Final = 4  # with its advisory
 _RETRY_S: Final = 1.0  # after a failure of the store, or while the broker has too many scans or unacknowledged messages
@@ -322,7 +323,7 @@ class Consumer:
             self.advise_pause()
         self._was_paused = pause_s > 0
         next_s = now_s + pause_s if pause_s else inf
-        if self.is_filled and not pause_s and not self._awaits_removal:
+        if self.is_filled and self.sender.is_wanted and not pause_s and not self._awaits_removal:
             sent = self.unacked.consumer_seq
             next_s = self._deliver(now_s)
             if sent := self.unacked.consumer_seq - sent:
@@ -330,8 +331,10 @@ class Consumer:
                 self._save_soon()
                 work += sent
         next_s = min(next_s, self.sender.tick(now_s), self.unacked.next_deadline_s())
-        if self._save_s <= now_s or (len(self.unacked.changed) >= _STEP_ACKS and self._save_s <= now_s + CONSUMER_SAVE_S):
+        if self._save_s <= now_s:
             self.save()
+        elif self._save_s <= self.now_s() + CONSUMER_SAVE_S and self.unacked.unsaved >= _STEP_ROWS:  # not after a failure
+            self.save(is_complete=True)
         self._count_items()
         if self.config.inactive_threshold:
             next_s = min(next_s, self._remove_if_inactive(now_s, pause_s))
@@ -381,6 +384,8 @@ class Consumer:
         room = min(_STEP_MESSAGES, (1 if is_crowded else limit) - len(unacked.open))
         count, size = deliver_run(self, room, _STEP_BYTES, now_s)
         for step in range(_STEP_MESSAGES - count):
+            if not sender.is_wanted:
+                return inf
             if size >= _STEP_BYTES or (step and self.now_s() >= now_s + STEP_S):
                 break
             if unacked.due.count:

@@ -414,14 +414,14 @@ class Pull:
         return True
 
     def only_request(self, now_s: float) -> tuple[bytes, int]:
-        """The reply subject of the only request, and how many messages of any size it takes. Otherwise these are 0."""
-        if len(self._requests) != 1 or self._consumer.config.priority_groups or not self.check_rights():
+        """The only reply subject, and how many messages of any size its first request takes. Otherwise these are 0."""
+        if len(self._subjects) != 1 or self._consumer.config.priority_groups or not self.check_rights():
             return b"", 0
         request = next(iter(self._requests))
         return request.to, 0 if request.size or request.expires_s <= now_s else request.messages
 
     def on_run_sent(self, count: int, now_s: float) -> None:
-        """The only request has got so many messages."""
+        """The first request has got so many messages."""
         request = next(iter(self._requests))
         request.messages -= count
         self._wanted -= count

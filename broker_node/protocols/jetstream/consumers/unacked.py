@@ -162,6 +162,11 @@ class Unacked:
             self.open[message.first] = message
             heappush(self._deadlines, message)
 
+    @property
+    def unsaved(self) -> int:
+        """At most so many rows are missing or out of date."""
+        return len(self.changed) + min(len(self.open), self.after - self.saved)
+
     def take_changes(self, until: int) -> set[int]:
         """Advance `saved` at least to `until`, and return the messages whose rows must be written or deleted with it.
 
