@@ -513,7 +513,7 @@ class Consumer:
             self._save_soon()
             self._run_at(due_s)
 
-    def advise(self, event: str, kind: str, **fields: object) -> None:
+    def advise(self, event: str, kind: str, /, **fields: object) -> None:
         """Report an event to the subscribers of `$JS.EVENT.`, if there are any."""
         advise(
             self.partition, f"{event}.{self.stream.name}.{self.name}", kind, stream=self.stream.name, consumer=self.name, **fields

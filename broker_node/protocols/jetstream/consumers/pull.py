@@ -141,7 +141,8 @@ class Pull:
         while self._requests and not successor.is_closed:
             self._end(request := next(iter(self._requests)))
             request.body.id = None  # the successor chooses its pinned client
-            successor.sender.add(request.to, self._rest(request), request.account, request.permit and request.permit.author)
+            author = None if request.permit is None else request.permit.author
+            successor.sender.add(request.to, self._rest(request), request.account, author)
             yield 4 * _REQUEST_ROWS
 
     def check_rights(self) -> bool:
