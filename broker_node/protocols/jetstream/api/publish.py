@@ -33,12 +33,16 @@ _REPUBLISHED: Final = Origin(name="a stream", permits=None, grant=None, policy="
 def publish(request: Request, call: Call) -> None:
     """Store the message of a request under the subject `call.rest`."""
     stream, subject, reply = request.partition.parts[Streams].find(call.stream), call.rest, request.reply_to
+    original = b""
+    if reply.startswith(REPUBLISHED):  # the delivery of a consumer appends the subject under which it is stored
+        reply, original = REPUBLISHED, reply.removeprefix(REPUBLISHED)
     if not stream.accepted.matches(subject):
         raise stream_not_found()
     if not stream.may_store(subject):  # the publisher gets what it would get without the stream
         if reply not in (ALWAYS_ANSWERED, REPUBLISHED) and request.broker.parts[StreamHost].has_subscribers(subject):
             request.reply_to = b""
         raise stream_not_found()
+    subject = original or subject
     if stream.transform is not None:
         subject = stream.transform.apply(subject) or subject
     origin, header = _REPUBLISHED if reply == REPUBLISHED else PUBLICATION, request.header and without_status(request.header)

@@ -145,7 +145,8 @@ def _deleted(stream: Stream) -> Generator[int, None, list[int]]:
     """A scan whose result is the missing sequences after the first message."""
     deleted: list[int] = []
     previous, last = stream.first_seq, stream.last_seq
-    while previous < last and len(deleted) < STREAM_INFO_ENTRIES_MAX:
+    count = min(last - previous + 1 - stream.messages, STREAM_INFO_ENTRIES_MAX)
+    while previous < last and len(deleted) < count:
         for seq in stream.seqs_after(previous, STREAM_STEP_ROWS) or [last + 1]:
             deleted += range(previous + 1, seq)[: STREAM_INFO_ENTRIES_MAX - len(deleted)]
             previous = seq

@@ -217,7 +217,7 @@ class Restore(Exchange):
                 raise error("LIMIT_EXCEEDED", reason="messages that consumers have delivered")
             consumer = stream.consumers.create(config, self.account, self.author, ignore_result, b"")
             consumer.unacked = unacked  # it searches its backlog in a later turn
-            consumer.save()
+            consumer.save(None, is_complete=True)
             yield _CONSUMER_ROWS + config.filter_tokens + len(unacked)
 
     def _read_unacked(self, saved: SavedConsumer, unacked: Unacked) -> Work:
