@@ -234,7 +234,7 @@ CONSUMER_WAITING_MAX: Final = 4096  # open requests of one consumer, whatever `m
 CONSUMER_ITEMS_MAX: Final = 2_000_000  # unacknowledged messages, requests, tokens of filters and blocks of backlogs: 500 MB
 CONSUMER_FILTERS_MAX: Final = 256  # of one consumer: they enter the tree of filters in one turn
 CONSUMER_CONFIG_BYTES_MAX: Final = 16 * 1024  # the configuration of a consumer as JSON; it stays in memory
-CONSUMER_SAVE_S: Final = 0.02  # a crash repeats the deliveries of this time; acknowledgements within it need no row
+CONSUMER_SAVE_S: Final = 0.02  # a crash repeats the deliveries of twice this time; acknowledgements within it need no row
 CONSUMER_FLOW_BYTES: Final = 2 * 1024 * 1024  # that a consumer with flow control sends without an answer, as in nats-server
 
 # --- Streams on all brokers -----------------------------------------------------------------------------------

@@ -106,6 +106,7 @@ def test_equal_checks_share_one_verification(verifier: Verifier) -> None:
 
 @pytest.mark.parametrize("user", ["planner", "worker"])
 @pytest.mark.parametrize("network", ["192.0.2.1", "192.0.2.2"])
+@pytest.mark.slow
 def test_correct_password_does_not_wait_for_guesses(verifier: Verifier, user: str, network: str) -> None:
     identities = Identities([LINE, f"user worker password={hash_password('päss wörd')}"])
     for number in range(100):

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from tests.support.extensions import needs
+
 ROOT: Final = Path(__file__).parents[2]
 _COMMAND: Final = re.compile(r'`(make test ARGS="-k|python -m bench\.attacks --only) "?(\w+)"?`')
 _TEST: Final = re.compile(r"^((?:@.*\n)*)(?:async )?def (test_\w+)", re.MULTILINE)
@@ -26,6 +28,8 @@ def _attacks() -> Iterator[str]:
         yield from re.findall(r'"([^"]+)": ', path.read_text().partition("ATTACKS: Final")[2])
 
 
+@needs("protocols.kafka")
+@needs("protocols.mqtt")
 def test_every_line_can_be_checked() -> None:
     text = (ROOT / "docs" / "security.md").read_text()
     lines = re.findall(r"^\| (?:cannot|can) .*", text, re.MULTILINE)

@@ -116,6 +116,7 @@ def test_one_user_cannot_use_all_waits_of_the_broker() -> None:
     waits.begin(99, "eve")
 
 
+@pytest.mark.slow
 def test_one_user_cannot_fill_the_memory(broker: InProcessBroker) -> None:
     """Whatever it stores there: messages, also small ones that expire, groups, ids or descriptions."""
     eve, bob = connect(broker, "eve"), connect(broker, "bob")

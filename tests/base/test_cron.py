@@ -36,6 +36,7 @@ def test_examples_of_the_manual(text: str, start: str, expected: list[str]) -> N
 
 
 @pytest.mark.parametrize("zone", ZONES)
+@pytest.mark.slow
 def test_any_start_near_a_change_of_the_clocks(zone: str) -> None:
     assert len(changes_s(zone)) == 2
     starts = [change_s + quarters * 900 + more for change_s in changes_s(zone) for quarters in range(-6, 7) for more in (-1, 0)]

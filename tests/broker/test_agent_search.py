@@ -137,6 +137,7 @@ def test_other_web_pages_and_open_ports_cannot_search(registry: Hosted) -> None:
     assert (status, page["errorCode"], "set MQ9_TOKEN" in page["message"]) == (403, "PERMISSION_DENIED", True)
 
 
+@pytest.mark.slow
 def test_only_who_may_find_agents_can_search(start_server: MakeServer, tmp_path: Path) -> None:
     file = tmp_path / "access"
     file.write_text(DOCUMENT)

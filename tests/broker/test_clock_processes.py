@@ -27,6 +27,7 @@ def query(server: ServerProcess, mailbox: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("wrong_s", [-2 * DAY_S, pytest.param(2 * DAY_S, marks=pytest.mark.slow)])
+@pytest.mark.slow
 async def test_time_to_live_survives_corrections(start_server: MakeServer, tmp_path: Path, wrong_s: int) -> None:
     """The clock is corrected while the broker runs, and is wrong again while it is stopped."""
     machine = Machine(tmp_path / "machine", clock_s=wrong_s)

@@ -67,6 +67,7 @@ def test_clients_that_do_not_read_share_a_limit(start_server: MakeServer) -> Non
     assert "all buffers together are too large" in server.log
 
 
+@pytest.mark.slow
 def test_incomplete_messages_share_a_limit(start_server: MakeServer) -> None:
     server = start_server(embedding="none", max_memory=MEMORY)
     clients = [server.raw() for _ in range(250)]
@@ -103,6 +104,7 @@ class _Ring:
         self.itself = self
 
 
+@pytest.mark.slow
 def test_old_objects_are_examined_once_an_hour() -> None:
     """A full collection of everything would stop the broker for too long."""
     clock = ManualClock()

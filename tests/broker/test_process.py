@@ -42,6 +42,7 @@ def test_invalid_option_is_a_usage_error(tmp_path: Path, flags: tuple[str, ...])
 
 
 @pytest.mark.parametrize("module", ["broker_node", "meta_service"])
+@pytest.mark.slow
 def test_secrets_are_no_options(tmp_path: Path, module: str) -> None:
     """Every user of the machine can read the options of a process."""
     for given in (["--token", "hush"], ["--token=hush"]):

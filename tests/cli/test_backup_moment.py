@@ -55,6 +55,7 @@ def test_moment_is_searched_again_if_a_broker_has_continued() -> None:
         back_up_parts([_part("b1", steps)])
 
 
+@pytest.mark.slow
 def test_commit_of_a_server_that_does_not_pause_is_noticed(server: ServerProcess, tmp_path: Path, offline: Cli) -> None:
     """A single server ignores the request, as a broker of an earlier release does. The copy lacks what comes after the moment."""
     with closing(LocalPart(server.data_dir, lambda part, _: part.copy(tmp_path / "copy"))) as part, server.raw() as client:

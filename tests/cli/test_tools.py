@@ -115,6 +115,7 @@ HEAVY = {
 
 
 @pytest.mark.parametrize("arguments", [["send", "--help"], ["user", "add", "--help"], ["server", "--help"], ["version"]])
+@pytest.mark.slow
 def test_help_loads_no_heavy_module(arguments: list[str]) -> None:
     """This keeps the start fast. A test of the time itself would depend on the machine."""
     assert not HEAVY & _loaded_by(*arguments)

@@ -113,6 +113,7 @@ def test_pages_continue_the_first_one(nodes: DiscoveryCluster) -> None:
         nodes.register_all([orchard(70)[int(ranked[15][5:])]])
 
 
+@pytest.mark.slow
 def test_pages_continue_beyond_the_kept_ranking(nodes: DiscoveryCluster) -> None:
     nodes.register_all(orchard(1300))
     first = nodes["a"].names(limit=500)

@@ -162,6 +162,7 @@ async def test_cluster_with_data_or_other_slots_is_refused(tmp_path: Path) -> No
             assert "already has data, on b0" in await refusal(first(data, node_id=node, first_broker=node), client)
 
 
+@pytest.mark.slow
 async def test_without_a_meta_service_nothing_changes(tmp_path: Path) -> None:
     data = serve(tmp_path / "server", b"a")
     before = rows(data)
@@ -171,6 +172,7 @@ async def test_without_a_meta_service_nothing_changes(tmp_path: Path) -> None:
     assert (raised.value.code, rows(data)) == ("UNAVAILABLE", before)
 
 
+@pytest.mark.slow
 async def test_full_disk_leaves_the_data_of_a_server(client: MetaClient, tmp_path: Path) -> None:
     original = serve(tmp_path / "server", *[b"a"] * 2000, ttl=3600)
     with mounted_disk(tmp_path / "disk", "100m") as disk:

@@ -384,6 +384,7 @@ async def test_number_of_streams_without_a_hello_is_limited(make: Any) -> None:
 
 
 @pytest.mark.parametrize("first", [b"", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000")])
+@pytest.mark.slow
 async def test_connection_without_a_stream_is_closed(make: Any, first: bytes) -> None:
     a = await make("a", 1)
     reader, writer = await asyncio.open_connection("127.0.0.1", a.port)

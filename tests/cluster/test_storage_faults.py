@@ -31,6 +31,7 @@ LATE_S = 30.0  # longer than the meta service waits for a replica
 
 
 @pytest.mark.parametrize("part", seeds(1, slow=PARTS_IN_CI, long=PARTS))
+@pytest.mark.slow
 def test_no_storage_fault_loses_acknowledged_changes(part: int) -> None:
     counts: Counter[str] = Counter()
     for seed in range(part * PART_SCHEDULES, (part + 1) * PART_SCHEDULES):

@@ -88,6 +88,7 @@ def test_token_is_used_only_while_the_server_needs_it(tmp_path: Path) -> None:
         "broker --node-id b --meta 127.0.0.1:1",
     ],
 )
+@pytest.mark.slow
 def test_no_token_is_generated(tmp_path: Path, line: str) -> None:
     (tmp_path / "mq9.toml").write_text('token = "own"')
     assert _token(tmp_path, *line.replace("FOLDER", str(tmp_path)).split()) == ""

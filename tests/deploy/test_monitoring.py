@@ -17,6 +17,7 @@ import yaml
 
 from tests.cli.conftest import environment
 from tests.conftest import MakeServer
+from tests.support.extensions import needs
 from tests.support.ports import free_ports
 from tests.support.process import Process
 
@@ -61,6 +62,8 @@ def metrics_pages(start_server: MakeServer, tmp_path: Path) -> Iterator[list[str
     assert meta.stop() == 0
 
 
+@needs("protocols.mqtt")
+@needs("features.webhooks")
 def test_expressions_use_existing_metrics(metrics_pages: list[str]) -> None:
     existing = set(FROM_PROMETHEUS)
     for name, kind in re.findall(r"^# TYPE (\S+) (\S+)$", "".join(metrics_pages), re.MULTILINE):

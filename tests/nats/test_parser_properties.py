@@ -38,6 +38,7 @@ def test_result_for_random_bytes_does_not_depend_on_chunks(junk: bytes, position
 @pytest.mark.fuzz
 @FEW_EXAMPLES
 @given(strategies.CONVERSATIONS, st.integers(0, 1 << 30), st.integers(0, 255))
+@pytest.mark.slow
 def test_result_for_one_wrong_byte_does_not_depend_on_chunks(pieces: list[Piece], position: int, value: int) -> None:
     """Fuzz target: a valid stream with one changed byte."""
     data = bytearray(b"".join(data for data, _ in pieces))

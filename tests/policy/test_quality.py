@@ -37,6 +37,7 @@ def model() -> Iterator[InjectionModel]:
     model.close()
 
 
+@pytest.mark.slow
 def test_injection_in_held_out_texts(model: InjectionModel) -> None:
     """Without other languages, which need the package mq9-models. The numbers of the model differ a little between processors."""
     found = policy.injections(model, [text for text in texts.read("held_out") if text.group != "languages"])
@@ -44,6 +45,7 @@ def test_injection_in_held_out_texts(model: InjectionModel) -> None:
     assert found.share("harmless") <= 0.06
 
 
+@pytest.mark.slow
 def test_ordinary_requests_are_no_injection(model: InjectionModel) -> None:
     requests = [texts.Text(False, "request", entry["query"]) for entry in read("queries.jsonl")[::15]]
     assert policy.injections(model, requests).share("harmless") <= 0.02

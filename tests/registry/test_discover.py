@@ -225,6 +225,7 @@ def test_ranking_expires_after_a_minute(crowd: RegistryBroker) -> None:
     assert crowd.names(limit=10, page=2)[0] == first[9]  # the broker ranks again, so every agent moves by one position
 
 
+@pytest.mark.slow
 def test_page_beyond_ranking_continues_it(make_broker: MakeBroker) -> None:
     broker = make_broker(None)
     answers = [broker.send("register", {"name": f"a{number:04}", "description": "sorts mail"}) for number in range(1500)]

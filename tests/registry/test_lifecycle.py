@@ -88,6 +88,7 @@ def test_agent_that_expires_during_register_stays(broker: RegistryBroker) -> Non
     assert broker.names(text="apples") == ["a"]
 
 
+@pytest.mark.slow
 def test_expired_rows_are_deleted_in_steps(make_broker: MakeBroker) -> None:
     broker = make_broker(None)
     answers = [broker.send("register", {"name": f"a{number}", "ttl": 5}) for number in range(2500)]

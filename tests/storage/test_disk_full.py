@@ -136,6 +136,7 @@ def test_creating_store_on_full_disk_reports_error(disk: Path) -> None:
     LmdbStore(disk / "data").close()
 
 
+@pytest.mark.slow
 def test_file_size_limit_counts_as_full_disk(tmp_path: Path) -> None:
     """For machines without the right to mount: a limit of the process replaces the small disk. Other processes use the
     same disk, so the test also frees more space than they need."""

@@ -114,6 +114,7 @@ def test_commits_after_failed_call_on_data_file(
 
 
 @pytest.mark.parametrize(("file", "call"), [(JOURNAL_FILE, "sync"), (JOURNAL_FILE, "write"), (DATA_FILE, "write")])
+@pytest.mark.slow
 def test_store_is_readable_after_failed_call(store_process: StoreProcess, file: str, call: str) -> None:
     store_process.fail(file, call, errno.EIO)
     acknowledged = commit_until_error(store_process)
@@ -122,6 +123,7 @@ def test_store_is_readable_after_failed_call(store_process: StoreProcess, file: 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EFBIG], ids=errno.errorcode.__getitem__)
 @pytest.mark.parametrize("file", [DATA_FILE, JOURNAL_FILE])
+@pytest.mark.slow
 def test_full_disk_is_not_a_failed_disk(store_process: StoreProcess, file: str, number: int) -> None:
     store_process.fail(file, "write", number)
     acknowledged = commit_until_error(store_process)

@@ -148,6 +148,7 @@ def test_commit_on_full_map_grows_it_and_succeeds(open_lmdb: OpenLmdb) -> None:
     assert store.get(Table.MESSAGE, b"b") == value
 
 
+@pytest.mark.slow
 def test_reads_on_other_threads_while_map_grows(open_lmdb: OpenLmdb) -> None:
     store = open_lmdb(map_bytes=1024 * 1024)
     store.commit(batch_of(*((Table.STATE, bytes([n]), b"%d" % n) for n in range(50))))

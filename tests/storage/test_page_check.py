@@ -41,6 +41,7 @@ def is_found(directory: Path) -> bool:
 
 
 @pytest.mark.parametrize("way", ["zeros", "lost write", "misplaced write"])
+@pytest.mark.slow
 def test_each_page_that_hides_rows_is_found(tmp_path: Path, way: str) -> None:
     rng, path = random.Random(1), tmp_path / DATA_FILE
     *_, old, _, _, content = (write_rows(tmp_path, rng) for _ in range(7))

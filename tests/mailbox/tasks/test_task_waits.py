@@ -61,6 +61,7 @@ def errors(*clients: InProcessClient) -> list[str]:
 
 
 @pytest.mark.parametrize("connections", [1, pytest.param(30, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_thousands_of_callers_get_their_replies(site: Site, connections: int) -> None:
     callers = [site.broker.client() for _ in range(connections)]
     for number in range(MANY):
