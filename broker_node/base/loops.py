@@ -340,7 +340,7 @@ def stage_messages(
 
 
 def settle_messages(states: dict[bytes, State], staged: Messages, messages: Messages, is_added: bool) -> int:
-    """New messages, or removals of the first ones of their subjects, are durable. Returns how many subjects begin or end."""
+    """New messages, or those of a `Removal`, are durable. Returns how many subjects begin or end."""
     subjects = 0
     for seq, message in messages.items():
         state = states[message.reply]

@@ -58,3 +58,13 @@ def test_removals_by_subject_take_exactly_their_messages(js: JsClient) -> None:
     assert js.api("STREAM.PURGE.S", {"filter": "s.*.x", "seq": 2849})["purged"] == 2098
     js.api("STREAM.UPDATE.S", CONFIG | {"max_msgs_per_subject": 2})
     assert state(js)[::2] == (2249, {"s.a.x": 1, "s.c.y": 2, "s.298.x": 1, "s.299.x": 1})
+
+
+@pytest.mark.parametrize(("seqs", "head"), [([1, 3], (4, 2)), ([4, 3, 9], (2, 2)), ([1, 2, 3, 4], (0, 0))])
+def test_a_removal_of_several_messages_leaves_the_right_last_one(js: JsClient, seqs: list[int], head: tuple[int, int]) -> None:
+    create(js, "S", **CONFIG)
+    fill(js, "s.a", 4)
+    stream = js.broker.broker.partition.parts[Streams].find("S")
+    stream.remove(seqs)
+    js.broker.loop.run()
+    assert (stream.head(b"s.a"), stream.messages) == (head, head[1])

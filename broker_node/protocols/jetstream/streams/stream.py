@@ -30,6 +30,7 @@ from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import Author
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
+from mq9.limits import STREAM_STEP_BYTES
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 
@@ -158,9 +159,15 @@ class Stream(StreamReader):
         if self.is_closed:
             done(self.closed_error())
             return
+        writer = self.writer
+        left = sorted({seq for seq in seqs if seq > writer.purged_id and seq not in writer.removed})
         try:
-            for entry in filter(None, map(self.writer.find, seqs)):
-                self.writer.remove(entry)
+            if len(left) > 1:
+                messages = self.read_many(left, STREAM_STEP_BYTES)
+                writer.remove_all(dict(zip(left, messages, strict=False)))
+                del left[: len(messages)]
+            for entry in filter(None, map(writer.find, left)):
+                writer.remove(entry)
         finally:
             self.writer.commit(done)
 
@@ -200,10 +207,17 @@ class Stream(StreamReader):
     def on_removal(self, removal: Removal) -> None:
         """It is durable. If nobody follows the stream, its messages need no events."""
         writer, known = self.writer, self.writer.changing
-        if len(self.consumers) or self.listeners != [self.consumers] or self.watchers or self.mailbox.groups:
+        if self.watchers or self.mailbox.groups:
             for seq, message in removal.messages.items():
                 last, total = known[message.reply].durable
                 self._on_step(Step(seq, message, False, last if total > 1 else 0, total - 1, writer.size_of(message)))
+        elif len(self.consumers) or self.listeners != [self.consumers]:
+            self.size_bytes -= removal.size_bytes
+            for seq, message in removal.messages.items():
+                self.subjects -= settle_messages(known, writer.removed, {seq: message}, False)
+                self.messages -= 1
+                for listener in self.listeners:
+                    tell(listener.on_removed, seq, message.reply)
         else:
             self.subjects -= settle_messages(known, writer.removed, removal.messages, False)
             self.messages -= len(removal.messages)

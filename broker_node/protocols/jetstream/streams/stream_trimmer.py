@@ -21,7 +21,6 @@ from broker_node.protocols.jetstream.streams.stream_writer import Entry, Step
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
-from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
@@ -105,10 +104,6 @@ class Trimmer:
                 return False
         return True
 
-    def _remove_oldest(self, messages: dict[int, StoredMessage]) -> None:
-        if messages:
-            self._writer.remove_oldest(messages)
-
     # --- Limits ---------------------------------------------------------------------------------------------------
 
     def excess(self, messages: int = 0, size: int = 0) -> Iterator[Entry]:
@@ -173,7 +168,7 @@ class Trimmer:
                 finished.append(subjects.pop())
             room -= count
         messages = dict(zip(seqs, self._stream.read_many(seqs, STREAM_STEP_BYTES), strict=False))
-        self._remove_oldest(messages)
+        writer.remove_all(messages)
         if not self.remove_some(filter(None, map(writer.find, seqs[len(messages) :]))):  # large, new or damaged messages
             subjects += finished
         elif writer.mailbox.messages == before and not finished:
@@ -237,7 +232,7 @@ class Trimmer:
                     return
                 entries, position = stream.read_after(position, wanted, limit)
                 gone = {seq: each for seq, each in entries if writer.purged_id < seq <= purge.until and seq not in writer.removed}
-                self._remove_oldest(gone)
+                writer.remove_all(gone)
                 purge.purged += len(gone)
                 if position < purge.until:
                     yield 0

@@ -8,6 +8,7 @@ each change in memory until then, and each read corrects the rows with it.
 from __future__ import annotations
 
 import struct
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, repeat
 from operator import attrgetter
@@ -87,7 +88,7 @@ class Cut(NamedTuple):
 
 
 class Removal(NamedTuple):
-    """Many messages are removed. Each is the first one of its subject when its turn comes."""
+    """Many messages are removed. A subject loses its last one only after all others."""
 
     messages: dict[int, StoredMessage]
     size_bytes: int
@@ -321,9 +322,14 @@ class StreamWriter:
         self.subjects -= not changing.total
         self._steps.append(Step(seq, message, False, changing.last, changing.total, counted))
 
-    def remove_oldest(self, messages: dict[int, StoredMessage]) -> None:
-        """`remove` for the messages of a `Removal`, in a fraction of the time."""
-        states = self.states_of({each.reply for each in messages.values()})
+    def remove_all(self, messages: dict[int, StoredMessage]) -> None:
+        """`remove` for many messages, in a fraction of the time. Those of each subject ascend."""
+        counts = Counter(map(_subject_of, messages.values()))
+        states = self.states_of(counts)
+        if not states or [subject for subject, each in states.items() if each.last in messages and each.total > counts[subject]]:
+            for entry in messages.items():  # a subject gets another last message
+                self.remove(Entry(*entry))
+            return
         self.changing.update(states)
         self.unwritten.update(states)
         self.removed.update(messages)
