@@ -185,7 +185,7 @@ def test_interrupted_restore_leaves_nothing(event: str) -> None:
     cluster.close()
 
 
-def test_snapshot_ends_without_its_client_its_right_or_its_stream(scene: Scene) -> None:
+def test_snapshot_ends_without_client_right_or_stream(scene: Scene) -> None:
     scene.grant("eve may receive $js.S")
     boss = user(scene, "boss")
     create(boss, "S")

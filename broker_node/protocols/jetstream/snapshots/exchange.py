@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, ClassVar, Final, Self
 
 from broker_node.protocols.jetstream.streams.advisories import advise
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 _BASE_BYTES: Final = 1024 * 1024  # each one counts with at least this memory, which limits their number
 
 
-class Exchange:
+class Exchange(ABC):
     """A listener of its stream, from `begin` to `end`."""
 
     word: ClassVar[str]
@@ -68,9 +69,9 @@ class Exchange:
         stream.listeners = [each for each in stream.listeners if each is not self]  # the stream may iterate over the old list
         self._advise("complete", {"start": self._start, "end": timestamp(self.clock.real_ms())} | self.on_ended(failure))
 
+    @abstractmethod
     def on_ended(self, failure: Mq9Error | None) -> dict[str, object]:
         """Clean up, and return further fields of the advisory."""
-        raise NotImplementedError
 
     def _advise(self, event: str, fields: dict[str, object]) -> None:
         kind, name = f"{self.word}_{event}", self.stream.name
@@ -78,13 +79,13 @@ class Exchange:
         advise(self.stream.partition, subject, f"advisory.v1.{kind}", stream=name, client={"acc": "$G"}, **fields)
 
     def on_stored(self, first: int, last: int) -> None:
-        """Only `on_closed` matters."""
+        return  # only `on_closed` matters
 
     def on_removed(self, seq: int, subject: bytes) -> None:
-        """See `on_stored`."""
+        return
 
     def on_purged(self, last: int, is_trimmed: bool) -> None:
-        """See `on_stored`."""
+        return
 
     def on_closed(self, is_deleted: bool) -> None:
         self.end(self.stream.closed_error())

@@ -72,6 +72,13 @@ def search(stream: Stream, patterns: Collection[bytes]) -> Generator[int, None, 
     def on_step(step: Step) -> None:
         note(step.message.reply)
 
+    def read_index(pattern: bytes) -> Generator[int, None, None]:
+        newest[pattern] = 0, b""
+        for heads in stream.heads(Filter((pattern,))):
+            if settled := [(head.last, head.subject) for head in heads if head.subject not in writer.changing]:
+                note(max(settled)[1])
+            yield STREAM_STEP_ROWS
+
     stream.watchers.append(on_step)
     try:
         if (entry := writer.find(stream.mailbox.last_id)) is not None:
@@ -79,12 +86,7 @@ def search(stream: Stream, patterns: Collection[bytes]) -> Generator[int, None, 
         unknown = [pattern for pattern in numbered if not newest[pattern][0]]
         for _ in range(_ROUNDS_MAX):
             for pattern in unknown:
-                newest[pattern] = 0, b""
-                for heads in stream.heads(Filter((pattern,))):
-                    settled = [(head.last, head.subject) for head in heads if head.subject not in writer.changing]
-                    if settled:
-                        note(max(settled)[1])
-                    yield STREAM_STEP_ROWS
+                yield from read_index(pattern)
             for subject in writer.changing:
                 note(subject)
             unknown = [pattern for pattern, (last, subject) in newest.items() if last and writer.head(subject)[0] != last]
