@@ -76,7 +76,7 @@ class ConsumerStore:
         key = _POSITION.pack(self._id, _Kind.POSITION, number)
         after, consumer_seq, *more = msgspec.msgpack.decode(unseal(key, self._store.get(Table.CONSUMER, key) or b""))
         unacked = Unacked(after)
-        unacked.consumer_seq, unacked.settled = consumer_seq, (more[0], more[1]) if more else (-1, 0)
+        unacked.consumer_seq, unacked.settled = consumer_seq, (more[0], more[1]) if more else unacked.settled
         now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
         for key, value in self._store.scan(Table.CONSUMER, *self._delivered_range(number), _ALL):
             consumer_seq, deliveries, due_ms, *more = msgspec.msgpack.decode(unseal(key, value))

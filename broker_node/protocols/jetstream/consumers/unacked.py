@@ -32,7 +32,7 @@ class Unacked:
     def __init__(self, after: int) -> None:
         self.after = after  # the messages up to this sequence were delivered, or are not for this consumer
         self.consumer_seq = 0  # counts all deliveries
-        self.settled = 0, 0  # `floor`, when no message was open
+        self.settled = -1, 0  # `floor`, when no message was open; at first it is unknown
         self.open: dict[int, Delivered] = {}  # by ascending sequence
         self.exhausted: OrderedDict[int, Delivered] = OrderedDict()  # they have reached `max_deliver`
         self.due = Sequences()  # the open ones that wait for their next delivery
