@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
 
 from broker_node.base.steps import Steps
 from broker_node.base.subjects import JS_API_PREFIX, JS_PREFIX, JS_REQUESTS
@@ -18,8 +17,6 @@ from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.republish import for_next_stream, memory_of
 from broker_node.pubsub.publisher import Done, Terms
 from mq9.nats.frames import Publish
-
-_PULL_PREFIX: Final = JS_API_PREFIX + b"CONSUMER.MSG.NEXT."
 
 
 class StreamEntrance:
@@ -82,7 +79,7 @@ class StreamEntrance:
         return runs.process(self._broker, client, reply, run)
 
     def may_wait(self, subject: bytes) -> bool:
-        return subject.startswith(_PULL_PREFIX)
+        return subject.startswith(runs.PULL_PREFIX)
 
     def resolve(self, subject: bytes) -> Route | None:
         return routes.resolve(subject) if subject.startswith(JS_PREFIX) else None

@@ -1,4 +1,4 @@
-"""Consecutive publications, direct gets or ACKs of one client, without a `Request` for each.
+"""Consecutive publications, direct gets, pulls or ACKs of one client, without a `Request` for each.
 
 A run takes only requests that succeed on this broker. It ends before any other one, which then takes the way of routes.py. Both
 ways have the same results: tests/protocols/jetstream/test_runs.py compares them.
@@ -11,12 +11,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-from broker_node.base.subjects import JS_ACK_PREFIX, JS_API_PREFIX, JS_PREFIX, STREAM_PREFIX
+from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX, JS_API_PREFIX, JS_PREFIX, STREAM_PREFIX
 from broker_node.client import Client, ReplyToRun
 from broker_node.commands.request import Broker, Permission, Route
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.partition import Partition
 from broker_node.protocols.jetstream.api import acks, routes, stream_gets
+from broker_node.protocols.jetstream.consumers.pull import Pull
 from broker_node.protocols.jetstream.streams import publish_runs
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.stream import Stream
@@ -30,6 +31,7 @@ log = logging.getLogger("mq9.jetstream")
 
 _RUN_MAX: Final = STREAM_REMOVED_ROWS // 2  # so that one step can remove the messages that a run replaces or acknowledges
 _GET_PREFIX: Final = JS_API_PREFIX + b"DIRECT.GET."
+PULL_PREFIX: Final = JS_API_PREFIX + b"CONSUMER.MSG.NEXT."
 _ODD_BYTES: Final = bytes(range(33)) + b"*>"
 
 
@@ -53,6 +55,8 @@ def process(broker: Host, client: Client, reply: ReplyToRun, run: list[Publish])
         return runs.guarded(runs.get, run, subject.split(b".", 5)[4])
     if subject.startswith(JS_ACK_PREFIX):
         return runs.guarded(runs.acknowledge, run, subject.split(b".", 3)[2])
+    if subject.startswith(PULL_PREFIX):
+        return runs.guarded(runs.pull, run[:1], subject.split(b".", 6)[5])
     name = b"" if subject.startswith(JS_PREFIX) else broker.parts[Directory].stream_of(subject)
     return runs.guarded(runs.publish if len(run) > 1 else runs.publish_one, run, name) if name else 0
 
@@ -200,6 +204,19 @@ class _Run:
             self._add_events(stream, "JS.DIRECT.GET", run, is_change=False)
             self._reply([each.reply for each in run], headers, payloads)
         return len(run)
+
+    def pull(self, stream: Stream, run: list[Publish]) -> int:
+        """One pull request for an inbox, without access control, which no subscriber follows."""
+        [first], client = run, self._client
+        consumer = stream.consumers.by_name.get(b"".join(first.subject.split(b".", 6)[6:]).decode("utf-8", "surrogateescape"))
+        if consumer is None or not isinstance(consumer.sender, Pull) or first.header or not first.reply.startswith(INBOX_PREFIX):
+            return 0
+        if client.access is not None or self._broker.core.has_subscribers(first.subject):
+            return 0
+        self._broker.parts[Directory].requests += 1
+        self._add_events(stream, "JS.CONSUMER.MSG.NEXT", run, is_change=False)
+        consumer.sender.add(first.reply, first.payload, client.account.name, None)
+        return 1
 
     def acknowledge(self, stream: Stream, run: list[Publish]) -> int:
         """ACKs for one consumer. Those with a reply subject are confirmed after one commit."""

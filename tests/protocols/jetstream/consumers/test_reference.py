@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
 from typing import Any
 
 import nats
 import pytest
 
 from broker_node.protocols.jetstream.consumers.changes import FEW_CONSUMERS
+from tests.meta.cluster import until
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.consumers.conftest import World
 from tests.protocols.jetstream.consuming import SECOND
@@ -97,13 +99,16 @@ async def state_of_reference(url: str, steps: list[Step], expected: dict[str, An
             )
             await replies.next_msg(30)
         events: list[bytes] = []
-        for _ in range(400):
-            await asyncio.sleep(0.05)  # nats-server changes its consumers in the background
+        found: dict[str, Any] = {}
+
+        async def is_equal() -> bool:
             infos = [(await client.request(f"$JS.API.CONSUMER.INFO.S.{name}", b"", 30)).data for name in FILTERS]
-            events += [(await advisories.next_msg()).data for _ in range(advisories.pending_msgs)]
-            found = {key: value for key, value in state(infos, events).items() if key in expected}
-            if found == expected:
-                break
+            events.extend([(await advisories.next_msg(30)).data for _ in range(advisories.pending_msgs)])
+            found.update({key: value for key, value in state(infos, events).items() if key in expected})
+            return found == expected
+
+        with suppress(AssertionError, TimeoutError):  # the caller shows the difference
+            await until("the same state", is_equal, 20)
         return found
 
 
