@@ -55,8 +55,11 @@ class StreamEntrance:
         return broker.core.has_subscribers(subject) or any(sink.wants(subject) for sink in broker.publisher.sinks)
 
     def store_copy(self, message: Publish, stream: bytes, done: Replied | None = None) -> None:
-        """Store a message of another stream. This happens later, because that one can be in the middle of a commit."""
-        copy = Publish(message.subject, REPUBLISHED, message.header, message.payload)
+        """Store a message of another stream, under the subject in `reply` if there is one.
+
+        This happens later, because that stream can be in the middle of a commit.
+        """
+        copy = Publish(message.subject, REPUBLISHED + message.reply, message.header, message.payload)
         account = self._directory.account_of(stream.decode())
         self._republishing.run_later(account, partial(self._store_copy, copy, stream, done), memory_of(copy))
 

@@ -43,6 +43,7 @@ _STEP_BYTES: Final = 1024 * 1024
 _STEP_DEADLINES: Final = 256
 _STEP_ACKS: Final = 1024  # more than the default of `max_ack_pending`
 _STEP_ROWS: Final = 2048  # that wait to be written
+_FEW_ROWS: Final = 16  # they cost little beside their commit
 _REPLY_ROWS: Final = 20
 _REMOVAL_ROWS: Final = 4  # with its advisory
 _RETRY_S: Final = 1.0  # after a failure of the store, or while the broker has too many scans or unacknowledged messages
@@ -537,11 +538,12 @@ class Consumer:
         return self._save_s == inf
 
     def save(self, done: Done | None = None, *, is_complete: bool = False) -> None:
-        """Stage the changes, the latest deliveries only if `is_complete`. `done` runs when they are durable."""
+        """Stage the changes, many new deliveries only if `is_complete`. `done` runs when they are durable."""
         if self._acked_seq and done is not None:
             self._unconfirmed.append(done)
             return
         store, unacked = self.owner.store, self.unacked
+        is_complete |= unacked.unsaved <= _FEW_ROWS
         is_due = self._save_s <= self.now_s()
         changed = unacked.take_changes(unacked.after if is_complete else self._timed_seq if is_due else 0)
         if self.has_rows:

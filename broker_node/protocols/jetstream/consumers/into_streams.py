@@ -55,7 +55,7 @@ class IntoStreams:
         _, _, origin, _, _, seq, _, time_ns, _ = reply.split(b".")
         stored, time = StoredMessage(0, 0, header, b"", b"", subject, payload), timestamp(int(time_ns) // MILLISECOND_NS)
         if header := for_next_stream(with_place(stored, origin.decode(), int(seq), time, b""), [*passed_in(header), origin]):
-            size = memory_of(copy := Publish(to, b"", header, payload))
+            size = memory_of(copy := Publish(to, subject, header, payload))
             self._unconfirmed[to] += size
             self._store(copy, stream, partial(self._on_stored, to, size))
         return True

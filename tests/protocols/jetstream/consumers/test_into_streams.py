@@ -25,7 +25,7 @@ def test_second_stream_stores_the_deliveries(world: World, no_ack: bool) -> None
     assert archived(js) == 4
     world.reload()
     publish(js, "e", b"last")
-    assert js.request("$JS.API.DIRECT.GET.T", {"seq": 5})[0].payload == b"last"
+    assert js.request("$JS.API.DIRECT.GET.T", {"last_by_subj": "s.e"})[0].payload == b"last"
 
 
 def test_pull_into_the_own_stream_ends(js: JsClient) -> None:

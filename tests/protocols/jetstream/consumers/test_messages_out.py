@@ -91,12 +91,12 @@ def test_waiting_request_continues_after_a_reset(world: World) -> None:
 
 
 def test_crash_after_a_confirmation_skips_no_message(world: World) -> None:
-    make_stream(js := world.js(), "a a a a")
+    make_stream(js := world.js(), "a " * 40)
     create(js)
     assert ack(js, take(js)[1])
     world.reload()
     world.host.advance(31)
-    assert seqs(take(js)) == [1, 3, 4]
+    assert seqs(take(js)) == [1, *range(3, 41)]
 
 
 def test_advisories_name_the_delivery_and_the_lost_job(world: World) -> None:

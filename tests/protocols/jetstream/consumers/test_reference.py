@@ -107,7 +107,7 @@ async def state_of_reference(url: str, steps: list[Step], expected: dict[str, An
             found.update({key: value for key, value in state(infos, events).items() if key in expected})
             return found == expected
 
-        with suppress(AssertionError, TimeoutError):  # the caller shows the difference
+        with suppress(AssertionError):  # the caller shows the difference
             await until("the same state", is_equal, 20)
         return found
 
