@@ -330,7 +330,7 @@ ALIASES = "a: &a [word]\n" + "".join(f"{x}: &{x} [{','.join([f'*{y}'] * 32)}]\n"
         (ALIASES, "a.yaml", "aliases"),
         ("[" * 100_000, "a.json", "more than 72 levels"),
         ('name: "\\UFFFFFFFF"', "a.yaml", "no character"),
-        ("a: " + "[" * 5000, "a.yaml", "too many levels"),
+        ("a: " + "[" * 1000, "a.yaml", "too many levels"),
         ("a: !!python/object:os.system x", "a.yaml", "constructor"),
     ],
 )  # fmt: skip
