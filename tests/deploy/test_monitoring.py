@@ -62,6 +62,7 @@ def metrics_pages(start_server: MakeServer, tmp_path: Path) -> Iterator[list[str
     assert meta.stop() == 0
 
 
+@needs("protocols.kafka")
 @needs("protocols.mqtt")
 @needs("features.webhooks")
 def test_expressions_use_existing_metrics(metrics_pages: list[str]) -> None:

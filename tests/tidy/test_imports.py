@@ -39,7 +39,7 @@ LAYERS: Final = {
     "broker_node.cluster": "anyio google grpc h2",
     "broker_node.monitor broker_node.server_extension": "aiohttp prometheus_client",
     # Extensions. JetStream is below the other protocols, because they use streams.
-    "broker_node.protocols.jetstream": "sortedcontainers",
+    "broker_node.protocols.jetstream": "crc32c sortedcontainers",
     "broker_node.protocols.* broker_node.features.*": "anyio crc32c",
     # Programs.
     "broker_node.installed broker_node.restoration": "lmdb",
