@@ -114,6 +114,17 @@ def measure(target: Target, subjects: list[str], directory: Path) -> Iterator[tu
     yield cost("DELETE", "STREAM.DELETE.S", {})
 
 
+def compare(title: str, subjects: list[str]) -> Iterator[tuple[str, str]]:
+    """The cells for one size, from new servers."""
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))
+        mq9, _, nats = start_targets(stack, directory)
+        for name, target in (("nats", nats), ("mq9", mq9)):
+            yield title, f"{name} {len(subjects):,}"
+            for row, value in measure(target, subjects, directory / target.name.replace(" ", "-")):
+                yield row, f"{value:,.1f}"
+
+
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -127,13 +138,8 @@ def main() -> None:
             subjects = [f"sensors.{number % 10}.key{number if shape == 'keys' else 0:08}" for number in range(size)]
             if options.shuffle:
                 random.Random(size).shuffle(subjects)
-            with ExitStack() as stack:
-                directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))
-                mq9, _, nats = start_targets(stack, directory)
-                for name, target in (("nats", nats), ("mq9", mq9)):
-                    rows[shape] += f"{name} {size:,}".rjust(16)
-                    for row, value in measure(target, subjects, directory / target.name.replace(" ", "-")):
-                        rows[row] += f"{value:16,.1f}"
+            for row, cell in compare(shape, subjects):
+                rows[row] += cell.rjust(16)
         print("".join(f"{row:28}{cells}\n" for row, cells in rows.items()))
 
 

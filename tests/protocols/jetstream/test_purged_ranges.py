@@ -90,7 +90,7 @@ def test_no_reader_gets_a_hidden_message(js: JsClient) -> None:
     assert (state(js)[2], rows(js.broker, Table.MESSAGE), rows(js.broker, Table.EXPIRY)) == ({"s.a": 1, "s.t": 1}, 2, 0)
 
 
-def test_a_subject_stays_visible_until_the_cut_in_the_same_commit(js: JsClient) -> None:
+def test_a_subject_stays_visible_until_its_cut(js: JsClient) -> None:
     create(js, "S", **CONFIG)
     fill(js, "s.a", 750)
     stream, seen = js.broker.broker.partition.parts[Streams].find("S"), []

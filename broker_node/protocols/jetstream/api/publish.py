@@ -36,12 +36,7 @@ def publish(request: Request, call: Call) -> None:
     original = b""
     if reply.startswith(REPUBLISHED):  # the delivery of a consumer appends the subject under which it is stored
         reply, original = REPUBLISHED, reply.removeprefix(REPUBLISHED)
-    if not stream.accepted.matches(subject):
-        raise stream_not_found()
-    if not stream.may_store(subject):  # the publisher gets what it would get without the stream
-        if reply not in (ALWAYS_ANSWERED, REPUBLISHED) and request.broker.parts[StreamHost].has_subscribers(subject):
-            request.reply_to = b""
-        raise stream_not_found()
+    _check_subject(request, stream, subject, reply)
     subject = original or subject
     if stream.transform is not None:
         subject = stream.transform.apply(subject) or subject
@@ -69,6 +64,15 @@ def publish(request: Request, call: Call) -> None:
             stream.writer.commit(_refuse, request, refusal)
         else:
             request.fail(refusal)
+
+
+def _check_subject(request: Request, stream: Stream, subject: bytes, reply: bytes) -> None:
+    if not stream.accepted.matches(subject):
+        raise stream_not_found()
+    if not stream.may_store(subject):  # the publisher gets what it would get without the stream
+        if reply not in (ALWAYS_ANSWERED, REPUBLISHED) and request.broker.parts[StreamHost].has_subscribers(subject):
+            request.reply_to = b""
+        raise stream_not_found()
 
 
 def _reply_if_duplicate(request: Request, stream: Stream, options: Options) -> bool:
