@@ -16,6 +16,7 @@
     python -m bench.mqtt                 MQTT against mosquitto
     python -m bench.celery_tasks         Celery on mq9 and on Redis: tasks per second, and tasks after a kill -9
     python -m bench.attacks              how long other clients wait while one program attacks the broker
+    python -m bench.stream_sizes         the requests of JetStream with a thousand and with a million messages
     python -m bench.storage_bench        the store and the group commit alone
     python -m bench.context              how many of the needed earlier messages a context contains, and what it costs
     python -m bench.discovery            how well agents are found
