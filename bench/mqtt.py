@@ -1,19 +1,27 @@
 """MQTT on mq9 and on mosquitto in the same run: one publisher and one subscriber, with MQTT 3.1.1.
 
-    python -m bench.mqtt [--seconds 1] [--rounds 3]
+    python -m bench.mqtt [--seconds 1] [--rounds 3] [-k persistent]
+    python -m bench.mqtt --sessions 10000
 
 At most 100 messages are on their way, so no server drops one. Printed are medians: messages per second that arrive, processor
 time of the server for each, and the time for one message that is alone. mq9 confirms a stored message after an fsync.
 mosquitto has it only in memory. Without mosquitto (Debian: mosquitto), only mq9 is measured.
+
+With `--sessions`, it measures many persistent sessions: a publication that a tenth of them match, and the processor time from
+a start after `kill -9` until all have connected again. Each has a retained will, subscribes, and publishes a retained state.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
+import resource
 import select
+import signal
 import socket
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 from statistics import median
@@ -72,17 +80,21 @@ def _packet(kind: int, flags: int, body: bytes) -> bytes:
 class Client:
     """Counts the packets that it gets, and acknowledges them. paho would need more processor time than the servers."""
 
-    def __init__(self, port: int, name: str, *, is_persistent: bool) -> None:
+    def __init__(self, port: int, name: str, *, is_persistent: bool, will: bytes = b"", then: bytes = b"") -> None:
+        """`then`: packets that follow the CONNECT; with them, the caller waits for the replies."""
         self.socket = socket.create_connection((HOST, port), SILENCE_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.counts = [0] * 16  # by kind of packet
         self._rest = b""
-        self.ask(_packet(CONNECT, 0, _text("MQTT") + bytes([4, 0 if is_persistent else 2, 0, 0]) + _text(name)), CONNACK)
+        flags = (0 if is_persistent else 2) | (0x2C if will else 0)
+        self.socket.sendall(_packet(CONNECT, 0, _text("MQTT") + bytes([4, flags, 0, 0]) + _text(name) + will) + then)
+        if not then:
+            self.ask(b"", CONNACK)
 
-    def ask(self, packet: bytes, answer: int) -> None:
-        """Send a packet, and wait for the first packet of this kind."""
+    def ask(self, packet: bytes, answer: int, count: int = 1) -> None:
+        """Send a packet, and wait until so many packets of this kind have arrived."""
         self.socket.sendall(packet)
-        while not self.counts[answer]:
+        while self.counts[answer] < count:
             self.read()
 
     def read(self) -> None:
@@ -149,14 +161,67 @@ def measure(port: int, pid: int, case: Case, name: str, seconds: float) -> Resul
         return Result(per_s, 1e6 * (cpu_s(pid) - before_s) / (subscriber.counts[PUBLISH] - before), delay_ms)
 
 
+def _fleet(stack: ExitStack, port: int, count: int) -> list[Client]:
+    """Connect the devices, WINDOW at a time."""
+    devices: list[Client] = []
+    for first in range(0, count, WINDOW):
+        for number in range(first, min(first + WINDOW, count)):
+            state, filters = _text(f"state/{number}"), _text(f"to/{number}/#") + b"\1" + _text(f"all/{number % 10}") + b"\1"
+            then = _packet(SUBSCRIBE, 2, b"\0\1" + filters) + _packet(PUBLISH, 3, state + b"\0\2online")
+            device = Client(port, f"device{number}", is_persistent=True, will=state + _text("offline"), then=then)
+            devices.append(stack.enter_context(closing(device)))
+        for device in devices[first:]:
+            device.ask(b"", PUBACK)
+    return devices
+
+
+def _broadcast_ms(port: int, pid: int, receivers: list[Client], count: int) -> float:
+    """The processor time for a publication that a tenth of the fleet matches."""
+    with closing(Client(port, "office", is_persistent=False)) as office:
+        before_s = cpu_s(pid)
+        for number in range(1, count + 1):
+            office.ask(_packet(PUBLISH, 2, _text("all/0") + b"\0\1" + PAYLOAD), PUBACK, number)
+            for device in receivers:
+                device.ask(b"", PUBLISH, number)
+        return 1000 * (cpu_s(pid) - before_s) / count
+
+
+def measure_fleet(title: str, start: Callable[[], ServerProcess | mosquitto.Mosquitto], count: int) -> None:
+    """Print the figures of one server."""
+    with ExitStack() as stack:
+        stack.callback((server := start()).stop)
+        online_ms = _broadcast_ms(server.mqtt_port, server.pid, _fleet(stack, server.mqtt_port, count)[::10], 10)
+        time.sleep(2)  # mosquitto saves its sessions once a second
+        os.kill(server.pid, signal.SIGKILL)
+    with ExitStack() as stack:
+        stack.callback((server := start()).stop)
+        devices = _fleet(stack, server.mqtt_port, count)
+        crash_s = cpu_s(server.pid)
+        for device in devices[::10]:
+            device.socket.sendall(b"\xe0\0")  # DISCONNECT
+        _broadcast_ms(server.mqtt_port, server.pid, [], 5)  # the server closes the connections meanwhile
+        offline_ms = _broadcast_ms(server.mqtt_port, server.pid, [], 100)
+        os.kill(server.pid, signal.SIGKILL)
+    print(f"{title:10}publication: {offline_ms:.1f} ms offline, {online_ms:.1f} ms delivered; after the crash: {crash_s:.1f} s")
+
+
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=1.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("-k", dest="text", default="", help="only the cases with this text")
+    parser.add_argument("--sessions", type=int, default=0, help="measure a fleet of this size")
     options = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-")))
+        if options.sessions:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+            measure_fleet("mq9", lambda: ServerProcess(directory, mqtt_port=0, embedding="none").start(), options.sessions)
+            if mosquitto.binary() is not None:
+                lines = "persistence true", f"persistence_location {directory}/", "autosave_interval 1", "set_tcp_nodelay true"
+                measure_fleet("mosquitto", lambda: mosquitto.Mosquitto(directory, *lines).start(), options.sessions)
+            return
         broker = ServerProcess(directory, mqtt_port=0, embedding="none").start()
         stack.callback(broker.stop)
         agent = stack.enter_context(mq9.connect_sync(broker.url))
@@ -166,7 +231,7 @@ def main() -> None:
             stack.callback(reference.stop)
             servers["mosquitto"] = (reference.mqtt_port, reference.pid)
         print(f"{'':28}{'server':10}{'messages/s':>12}{'µs of CPU':>12}{'delay, ms':>12}")
-        for number, case in enumerate(CASES):
+        for number, case in enumerate(each for each in CASES if options.text in each.title):
             results: dict[str, list[Result]] = {server: [] for server in (["mq9"] if case.is_mailbox else servers)}
             for name in (f"case{number}.{each}" for each in range(options.rounds)):
                 agent.mailbox_create(name)

@@ -149,8 +149,11 @@ class Port(NullClient):
 
     # --- Subjects -------------------------------------------------------------------------------------------------
 
-    def publish(self, message: Publish, terms: Terms) -> None:
-        """Pass a message to subscribers and sinks. Raises FORBIDDEN before any has it; later errors go to `terms.done`."""
+    def publish(self, message: Publish, terms: Terms, *, is_repeated: bool = False) -> None:
+        """Pass a message to subscribers and sinks. Raises FORBIDDEN before any has it; later errors go to `terms.done`.
+
+        `is_repeated`: only the sinks get it, which recognise `terms.once_id`.
+        """
         if message.reply and (failure := self._check_reply(message.reply)) is not None:
             raise failure
         access = self.access
@@ -158,7 +161,11 @@ class Port(NullClient):
             access.decide("publish", message.subject), len(message.payload)
         ):
             raise access.forbidden("publish", message.subject)
-        self._broker.publisher.publish(self, message, True, terms)
+        publisher = self._broker.publisher
+        if is_repeated and publisher.barrier is not None and terms.done is not None:
+            publisher.barrier.hold(message, partial(publisher.store, self, message, terms, terms.done))
+        else:
+            publisher.publish(self, message, True, terms)
 
     def _check_reply(self, subject: bytes) -> Mq9Error | None:
         if self.access is None or self._broker.publisher.may_name_reply(self.access, subject):

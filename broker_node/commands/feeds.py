@@ -12,12 +12,13 @@ from typing import Final
 import msgspec
 
 from broker_node.commands.request import Request
+from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.registry.clients import DISCONNECTED
 from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error
 from mq9.limits import ACK_WAIT_MS_MAX
-from mq9.protocol.message import Fetched, shifted
+from mq9.protocol.message import Fetched, StoredMessage, shifted
 
 FEED_PREFIX: Final = b"$mq9.MQTT."  # in place of `$mq9.AI.`
 FEED_FETCH: Final = FEED_PREFIX + b"MSG.FETCH."
@@ -34,6 +35,7 @@ class FeedFetch(msgspec.Struct, omit_defaults=True):
     waits: bool = False
     after: tuple[int, ...] = (0,) * TIERS  # without a group: the last id of each tier that the client has
     stamp: tuple[int, ...] = ()  # of the connection, if the group belongs to its session
+    asks_end: bool = False  # the reply is one empty message with the last id of the mailbox
 
 
 class FeedRequest(Request):
@@ -68,7 +70,7 @@ def fetch_for_feed(request: Request) -> None:
         stamp=body.stamp,
         presence=request.client.presence if body.group else DISCONNECTED,
     )
-    request.partition.fetcher.fetch(mailbox, params, partial(_on_fetched, request, body))
+    request.partition.fetcher.fetch(mailbox, params, partial(_on_fetched, request, body, mailbox))
 
 
 def log_lease(request: Request, messages: list[Fetched]) -> None:
@@ -79,7 +81,7 @@ def log_lease(request: Request, messages: list[Fetched]) -> None:
         request.event = None
 
 
-def _on_fetched(request: Request, body: FeedFetch, failure: Mq9Error | None, messages: list[Fetched]) -> None:
+def _on_fetched(request: Request, body: FeedFetch, mailbox: Mailbox, failure: Mq9Error | None, messages: list[Fetched]) -> None:
     if failure is not None:
         request.fail(failure)
         return
@@ -87,6 +89,8 @@ def _on_fetched(request: Request, body: FeedFetch, failure: Mq9Error | None, mes
         request.event = None  # the broker has looked for messages, and the client has done nothing
     elif request.event is not None:
         request.event.set_messages(messages)
+    if body.asks_end:
+        messages = [Fetched(0, mailbox.visible_id, StoredMessage(0, 0, b"", b"", b"", b"", b""), 0)]
     messages = shifted(messages, request.partition.clock.shift_ms)
     if isinstance(request, FeedRequest):
         request.found += messages

@@ -12,6 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar, Final
 
 import msgspec
@@ -23,6 +24,7 @@ from broker_node.clients.connect import ConnectOptions
 from broker_node.clients.session_access import SessionAccess
 from broker_node.port import Port
 from broker_node.protocols.mqtt.interfaces import Conversation, has_users
+from broker_node.protocols.mqtt.turns import MqttTurns
 from broker_node.protocols.mqtt.wire.codec import Parser, encode
 from broker_node.protocols.mqtt.wire.packets import (
     NO_PROPERTIES,
@@ -40,6 +42,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     Publish,
     Reason,
     SubAck,
+    Unfinished,
 )
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.identities import API_KEY_PREFIX
@@ -49,9 +52,11 @@ from mq9.protocol.address import HIDDEN, hide_owner_tokens
 
 log = logging.getLogger("mq9.mqtt")
 
-_Input = Incoming | deque[Publish]
+_Input = Incoming | Unfinished | deque[Publish] | list[Ack]
 _SILENCE_MAX: Final = 1.5  # times the keep alive of the client, as the specification demands
 _NAME_CHARACTERS: Final = 256  # of a client id in monitoring, and of the text of a reason
+_PROBE_S: Final = 0.5  # a check of a load balancer ends its connection earlier
+_PUBACK: Final = AckKind.PUBACK  # reading a member of an enum is slow
 _RECEIPTS: Final = (AckKind.PUBACK, AckKind.PUBREC)  # the replies to a publication
 _REFUSALS: Final = {
     Refusal.LATE: (Reason.SERVER_BUSY, "the login took too long"),
@@ -71,6 +76,7 @@ class MqttConnection(BaseSession[_Input]):
     open_conversation: Callable[[MqttLink, Connect], Conversation]
     make_port: Callable[[int], Port]
     call_soon: Callable[[Callable[[], None]], object]
+    steps: MqttTurns
     on_count: Callable[[int], None]  # gets 1 for the CONNACK, and -1 for the end after it
     keep_alive_s: int = 0  # 0: the client may be silent for ever
     _caller: Port = field(init=False)
@@ -143,12 +149,15 @@ class MqttConnection(BaseSession[_Input]):
             count = len(frame)
             self._conversation.on_publications(self._until(frame, end_s))
             return count - len(frame)
-        if isinstance(frame, Ping):
+        if isinstance(frame, list):
+            self._conversation.on_confirmations(frame)
+        elif isinstance(frame, Ping):
             self.send(frame)
         elif isinstance(frame, Disconnect):
+            self._conversation.on_packet(frame)
             self._last = frame
             self.end(None, "")
-        else:
+        elif not isinstance(frame, Unfinished):
             self._conversation.on_packet(frame)
         return 0
 
@@ -168,7 +177,9 @@ class MqttConnection(BaseSession[_Input]):
         """One reason to process no input has ended."""
         self.holds -= 1
         if not self.holds and self._pending_frames is not None and not self._is_turn_over:
-            self._wait_for_turn()  # not at once: the caller can be in the middle of a commit
+            # Not at once: the caller can be in the middle of a commit. As steps, many clients continue before the next one.
+            self._is_turn_over = True
+            self.steps.run_later(self.account.name, self.on_next_turn)
 
     # --- Login and access -----------------------------------------------------------------------------------------
 
@@ -244,9 +255,8 @@ class MqttConnection(BaseSession[_Input]):
         data = encode(packet, self._parser.version)
         if isinstance(packet, Publish):
             self.count_sent(1, len(packet.payload))
-        elif isinstance(packet, Ack | SubAck | ConnAck | Disconnect) and self._has_unwanted_text(packet, len(data)):
-            properties = msgspec.structs.replace(packet.properties, reason_text=None)
-            data = encode(msgspec.structs.replace(packet, properties=properties), self._parser.version)
+        elif self._asked is not NO_PROPERTIES and not (data := self._as_asked(packet, data)):
+            return
         if self.farewell is not None and isinstance(packet, Ack) and packet.kind in _RECEIPTS:
             self.farewell.on_reply(packet.packet_id)
         was_called, self._is_called = self._is_called, True
@@ -259,6 +269,16 @@ class MqttConnection(BaseSession[_Input]):
             self.name = self.name or packet.properties.assigned_client_id or ""
             self.on_count(1)
             self.release()
+
+    def _as_asked(self, packet: Outgoing, data: bytes) -> bytes:
+        """The bytes of a packet within the wishes of the client. If there are none, it would wait for ever, and is closed."""
+        if isinstance(packet, Ack | SubAck | ConnAck | Disconnect) and self._has_unwanted_text(packet, len(data)):
+            properties = msgspec.structs.replace(packet.properties, reason_text=None)
+            data = encode(msgspec.structs.replace(packet, properties=properties), self._parser.version)
+        if len(data) <= (self._asked.maximum_packet_size or len(data)):
+            return data
+        self.call_soon(partial(self.end, Reason.PACKET_TOO_LARGE, "a reply exceeds the maximum packet size of the client"))
+        return b""
 
     def _has_unwanted_text(self, packet: Ack | SubAck | ConnAck | Disconnect, size: int) -> bool:
         """Whether the packet must be without the text of its reason."""
@@ -333,6 +353,8 @@ class MqttConnection(BaseSession[_Input]):
 
     def _on_ended(self) -> None:
         self._has_ended = self._ignores_input = True
+        if not (self._parser.version or self._parser.buffered) and self._manager.clock.monotonic_s() > self.started_s + _PROBE_S:
+            log.info("%s has sent no CONNECT: it may be a NATS client that waits for INFO; see --port", self.label)
         if self._is_connected:
             self.on_count(-1)
         if self._timer is not None:
@@ -405,22 +427,27 @@ class MqttLink:
 
 
 def _in_runs(parser: Parser) -> Iterator[_Input]:
-    """The complete packets, with consecutive publications together until all are taken. An error comes after earlier packets."""
-    run: deque[Publish] = deque()
-    while True:
+    """The complete packets, with consecutive publications or PUBACKs together. An error comes after earlier packets."""
+    packet = parser.next_packet()
+    while packet is not None:
+        run: deque[Publish] = deque()
+        acks: list[Ack] = []
+        failure = None
         try:
-            packet = parser.next_packet()
-        except MqttError:
-            while run:
-                yield run
-            raise
-        if isinstance(packet, Publish):
-            run.append(packet)
-            if len(run) < MQTT_RUN_MAX:
-                continue
-        while run:
-            yield run
-        if packet is None:
-            return
-        if not isinstance(packet, Publish):
+            while isinstance(packet, Publish) and len(run) < MQTT_RUN_MAX:
+                run.append(packet)
+                packet = parser.next_packet()
+            while isinstance(packet, Ack) and packet.kind is _PUBACK and len(acks) < MQTT_RUN_MAX:
+                acks.append(packet)
+                packet = parser.next_packet()
+        except MqttError as raised:
+            failure = raised
+        if packet is not None and not (run or acks):
             yield packet
+            packet = parser.next_packet()
+        while run:  # until all are taken
+            yield run
+        if acks:
+            yield acks
+        if failure is not None:
+            raise failure

@@ -1,11 +1,12 @@
 """Everything between the login of an MQTT client and the end of its connection: opens the session, and connects the parts.
 
-publications -> receipts.py -> publishing.py        live and retained messages -> subscriptions.py -> outbox.py
+publications -> receipts.py -> publishing.py        live and retained messages -> subscriptions.py -> order.py -> outbox.py
 SUBSCRIBE, UNSUBSCRIBE -> filters.py                the queue and mailboxes -> feeds.py -> outbox.py
 """
 
 from __future__ import annotations
 
+import logging
 import secrets
 from collections.abc import Iterable
 from functools import partial
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from broker_node.protocols.mqtt.feeds import MailboxFeeds
 from broker_node.protocols.mqtt.filters import Filters
 from broker_node.protocols.mqtt.interfaces import Link, Session
+from broker_node.protocols.mqtt.order import Order
 from broker_node.protocols.mqtt.outbox import Outbox
 from broker_node.protocols.mqtt.publishing import checked_message, needs_of, shown_subject
 from broker_node.protocols.mqtt.receipts import Receipts, reason_of
@@ -32,6 +34,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     Reason,
     Subscribe,
 )
+from broker_node.protocols.mqtt.wire.topics import BRIDGE_PREFIX, is_reserved
 from mq9.errors import CapacityError, Mq9Error
 from mq9.limits import (
     MQTT_ALL_WAITING_BYTES_MAX,
@@ -43,6 +46,8 @@ from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
+
+log = logging.getLogger("mq9.mqtt")
 
 _FOR_EVER: Final = 0xFFFFFFFF  # as the expiry of a session
 
@@ -77,8 +82,7 @@ class Conversation:
         self._has_expiry = expiry_s > 0
         try:
             _check_client_id(connect)
-            if connect.will is not None:
-                self._check_will(connect.will)
+            will = None if connect.will is None else self._accepted_will(connect.will)
         except MqttError as refusal:
             link.close(refusal.reason, str(refusal))
             return
@@ -87,10 +91,24 @@ class Conversation:
         hub.sessions.open(
             link.caller,
             link.user,
-            Wanted(client_id, connect.is_clean, expiry_s, connect.will),
+            Wanted(client_id, connect.is_clean, expiry_s, will),
             on_lost=self._on_lost,
             done=partial(self._on_opened, connect, client_id, expiry_s),
         )
+
+    def _accepted_will(self, will: Publish) -> Publish | None:
+        """Bridges choose a will below `$SYS` themselves, and 3.1.1 has no code for a wrong topic: they connect without it."""
+        link = self._link
+        try:
+            self._check_will(will)
+        except MqttError as refusal:
+            if not (will.topic.startswith(BRIDGE_PREFIX) or (link.version == V3 and is_reserved(will.topic))):
+                raise
+            log.warning(
+                "the MQTT client %r from %s connects without %r", link.caller.name, link.caller.actor.address, str(refusal)
+            )
+            return None
+        return will
 
     def _check_will(self, will: Publish) -> None:
         """Only now can the client learn that its will would be dropped."""
@@ -115,9 +133,10 @@ class Conversation:
         if self._is_closed:
             session.close(keeps_will=True, expiry_s=None)
             return
-        self._outbox = outbox = Outbox(link, session, connect.properties, hub.waiting_bytes)
-        subscriptions = Subscriptions(hub.broker, hub.converter, link, session, outbox)
-        feeds = MailboxFeeds(hub.broker, link.caller, session, outbox, subscriptions.from_queue)
+        self._outbox = outbox = Outbox(link, session, connect.properties, hub.waiting_bytes, hub.broker.clock)
+        order = Order(hub.broker, session, outbox, hub.waiting_bytes, link.caller.account.name)
+        subscriptions = Subscriptions(hub.converter, link, session, outbox, order)
+        feeds = MailboxFeeds(hub.broker, link.caller, session, outbox, subscriptions)
         self._receipts = Receipts(hub.broker, link, session, subscriptions)
         self._filters = Filters(hub.broker, link, session, subscriptions, feeds)
         self._session, outbox.on_room = session, self._filters.on_room
@@ -144,16 +163,21 @@ class Conversation:
     def on_publications(self, packets: Iterable[Publish]) -> None:
         self._receipts.on_publications(packets)
 
+    def on_confirmations(self, acks: Iterable[Ack]) -> None:
+        self._outbox.on_acks(acks)
+
     def on_packet(self, packet: Any) -> None:
         if isinstance(packet, Ack):
             if packet.kind is AckKind.PUBREL:
                 self._receipts.on_released(packet.packet_id)
             else:
-                self._outbox.on_ack(packet)
+                self._outbox.on_acks((packet,))
         elif isinstance(packet, Subscribe):
             self._filters.subscribe(packet)
-        else:
+        elif not isinstance(packet, Disconnect):
             self._filters.unsubscribe(packet)
+        elif packet.properties.session_expiry_s and not self._has_expiry:
+            raise MqttError(Reason.PROTOCOL_ERROR, "a session that ends with its connection cannot be extended")
 
     def on_writable(self) -> None:
         if self._session is not None:
@@ -172,11 +196,10 @@ class Conversation:
         self._receipts.close()
         self._outbox.close()
         self._filters.close(self._link.caller.close)
-        expiry_s = last.properties.session_expiry_s if last is not None else None
-        if last is None or (expiry_s and not self._has_expiry):  # a session that ends with its connection cannot be extended
+        if last is None:
             session.close(keeps_will=True, expiry_s=None)
         else:
-            session.close(keeps_will=last.reason != Reason.SUCCESS, expiry_s=expiry_s)
+            session.close(keeps_will=last.reason != Reason.SUCCESS, expiry_s=last.properties.session_expiry_s)
 
 
 def _check_client_id(connect: Connect) -> None:

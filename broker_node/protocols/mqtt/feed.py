@@ -21,8 +21,8 @@ from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter
 from broker_node.protocols.mqtt.turns import longer
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.storage.layout import TIERS
-from mq9.errors import Mq9Error
-from mq9.limits import FETCH_BYTES_MAX
+from mq9.errors import Mq9Error, error
+from mq9.limits import FETCH_BYTES_MAX, FETCH_MESSAGES_MAX
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class Feed:
 
     __slots__ = (
         "_after", "_broker", "_caller", "_confirmed", "_on_changed", "_pause_s", "_reader", "_timer", "_to_ack",
-        "_unconfirmed", "found", "group", "level", "number", "options", "source", "stamp", "state",
+        "_unconfirmed", "found", "group", "is_queue", "level", "number", "options", "source", "stamp", "state",
     )  # fmt: skip
 
     def __init__(
@@ -57,6 +57,7 @@ class Feed:
         self.number = number
         self.source = source
         self.group = group
+        self.is_queue = not source.topic
         self.stamp: tuple[int, ...] = ()  # of the connection, if no other client reads for the group
         self.options: Filter | None = None  # None: it is the queue, or it is not started
         self.state = State.CHECKED
@@ -73,10 +74,6 @@ class Feed:
         self._timer: Cancellable | None = None
         self._pause_s = 0.0
 
-    @property
-    def is_queue(self) -> bool:
-        return not self.source.topic
-
     def id_of(self, item: Fetched) -> int:
         """The number for the packet id of a message. It is the same after a reconnect, and differs between most mailboxes."""
         return item.msg_id if self.is_queue else item.msg_id + zlib.crc32(self.source.address + self.source.share.encode())
@@ -85,7 +82,18 @@ class Feed:
 
     def check(self, done: Done) -> None:
         """Find out whether the client may read the mailbox, and create the group."""
-        self._reader.fetch(FeedFetch(), lambda result: done(result if isinstance(result, Mq9Error) else None))
+        asks_end = self.source.is_only_new and self.state is State.CHECKED
+
+        def on_replied(result: list[Fetched] | Mq9Error) -> None:
+            if isinstance(result, Mq9Error):
+                done(result)
+            elif asks_end and not result:
+                done(error("UNAVAILABLE", reason="the level `new` needs the newest release on all brokers"))
+            else:
+                self._after = [result[0].msg_id] * TIERS if asks_end else self._after
+                done(None)
+
+        self._reader.fetch(FeedFetch(asks_end=asks_end), on_replied)
 
     def ask(self, tiers_below: int, limit: int) -> None:
         """Get the messages that are more urgent than this tier."""
@@ -170,9 +178,9 @@ class Feed:
         return is_known and bool(self.group)
 
     def acknowledge(self) -> None:
-        """Send one ACK for the messages that the client has confirmed since the last one."""
-        if self._to_ack:
-            msg_ids, self._to_ack = self._to_ack, []
+        """Acknowledge the messages that the client has confirmed since the last call."""
+        while self._to_ack:
+            msg_ids, self._to_ack = self._to_ack[:FETCH_MESSAGES_MAX], self._to_ack[FETCH_MESSAGES_MAX:]
             self._acknowledge(msg_ids)
 
     def _acknowledge(self, msg_ids: list[int], pause_s: float = _RETRY_S) -> None:

@@ -13,15 +13,16 @@ here, where it could expire, or be kept from another member of its group. A crit
     subscription                            consumer group
     with `$share/GROUP/`                    GROUP
     of a persistent session                 the address of the session
-    of another session                      none: the client reads all stored messages, and changes nothing
+    of another session                      none: the client reads all stored messages, or only new ones, and changes nothing
 
 Without users, a stranger can continue a session. So a topic contains an owner token only if this connection has sent it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -30,13 +31,16 @@ from broker_node.base.subjects import INBOX_PREFIX
 from broker_node.mailbox.reading.ack_processor import Outcome
 from broker_node.port import Port
 from broker_node.protocols.mqtt.feed import Feed, State
-from broker_node.protocols.mqtt.interfaces import Done, Outbox, Session, has_users
+from broker_node.protocols.mqtt.interfaces import Done, Session, has_users
 from broker_node.protocols.mqtt.mailbox_topics import MailboxFilter, read_filter, remove_groups, without_token
+from broker_node.protocols.mqtt.outbox import Outbox
+from broker_node.protocols.mqtt.subscriptions import Subscriptions
+from broker_node.protocols.mqtt.turns import MqttTurns
 from broker_node.protocols.mqtt.wire.messages import packet_of, with_checked_response, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error, error
-from mq9.limits import MQTT_MAILBOXES_PER_CLIENT_MAX, MQTT_WINDOW
+from mq9.limits import MQTT_MAILBOXES_PER_CLIENT_MAX, MQTT_QUEUE_WINDOW, MQTT_WINDOW
 from mq9.protocol.message import Fetched
 from mq9.protocol.priority import CRITICAL, NAMES
 
@@ -46,6 +50,7 @@ if TYPE_CHECKING:
 _QUEUE: Final = ""  # in place of a pattern
 _INBOX: Final = INBOX_PREFIX.rstrip(b".")
 _SUBSCRIBE_WAIT_S: Final = 1.0  # most clients repeat their filters after the CONNACK, and expect topics that match them
+_ROUND_MAX: Final = 256  # messages of one feed in a round: about 3 ms
 _OF_BROKER: Final = ("mq9-msg-id", "mq9-priority")
 
 
@@ -53,19 +58,16 @@ class MailboxFeeds:
     """Implements `Feeds`. It sends messages only in `_step`, and never inside a call of the outbox or of a mailbox."""
 
     __slots__ = (
-        "_awaited", "_broker", "_caller", "_feeds", "_from_queue", "_is_closed", "_is_scheduled", "_last_number", "_outbox",
-        "_session", "_unconfirmed",
+        "_awaited", "_broker", "_caller", "_feeds", "_is_closed", "_is_scheduled", "_last_number", "_outbox",
+        "_session", "_subscriptions", "_unconfirmed",
     )  # fmt: skip
 
-    def __init__(
-        self, broker: Broker, caller: Port, session: Session, outbox: Outbox, from_queue: Callable[[Fetched], Publish | None]
-    ) -> None:
-        """`from_queue` returns the packet for a message of the queue, or None if the client must not get it."""
+    def __init__(self, broker: Broker, caller: Port, session: Session, outbox: Outbox, subscriptions: Subscriptions) -> None:
         self._broker = broker
         self._caller = caller
         self._session = session
         self._outbox = outbox
-        self._from_queue = from_queue
+        self._subscriptions = subscriptions
         self._feeds: dict[str, Feed] = {}  # by pattern; the one whose turn is next comes first
         self._awaited: tuple[str, ...] = ()  # patterns with a token; all messages wait a short time for their SUBSCRIBE
         self._last_number = 0
@@ -92,7 +94,8 @@ class MailboxFeeds:
     def start(self, filters: Sequence[Filter]) -> None:
         """Begin with the queue, and the mailboxes of these filters."""
         if self._session.is_persistent:
-            self._new_feed(_QUEUE, MailboxFilter(self._session.address)).state = State.NEW
+            queue = self._new_feed(_QUEUE, MailboxFilter(self._session.address))
+            queue.state, queue.level = (State.NEW, 0) if filters or self._session.last_id else (State.BUSY, TIERS)
             self._schedule()
         for each in filters:
             self.add(each)
@@ -138,6 +141,8 @@ class MailboxFeeds:
     def _feed_of(self, pattern: str) -> Feed:
         """Raises INVALID_ADDRESS or LIMIT_EXCEEDED."""
         source = read_filter(pattern)
+        if source.is_only_new and (source.share or self._session.is_persistent):
+            raise error("INVALID_ADDRESS", reason="the level `new` is for clean sessions without $share")
         if pattern in self._feeds:
             return self._feeds[pattern]
         if len(self._feeds) - (_QUEUE in self._feeds) >= MQTT_MAILBOXES_PER_CLIENT_MAX:
@@ -165,12 +170,16 @@ class MailboxFeeds:
             self._schedule()
 
     def _room(self) -> int:
-        return 0 if self._is_closed or self._awaited else min(MQTT_WINDOW - self._unconfirmed, self._outbox.room())
+        if self._is_closed or self._awaited or self._subscriptions.order.is_busy:
+            return 0
+        has_mailboxes = len(self._feeds) > (_QUEUE in self._feeds)
+        window = self._outbox.receive_maximum or (MQTT_WINDOW if has_mailboxes else MQTT_QUEUE_WINDOW)
+        return min(window - self._unconfirmed, self._outbox.room(), _ROUND_MAX)
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._broker.hooks.call_soon(self._step)
+            self._broker.parts[MqttTurns].run_later(self._caller.account.name, self._step)
 
     def _step(self) -> None:
         self._is_scheduled = False
@@ -185,6 +194,9 @@ class MailboxFeeds:
             self._ask()
         for feed in feeds:
             feed.acknowledge()
+        if _QUEUE in self._feeds:
+            self._subscriptions.order.on_round(is_idle=self._feeds[_QUEUE].state is State.IDLE)
+            self._subscriptions.retained.proceed()
 
     def _ask(self) -> None:
         """Begin the next round."""
@@ -207,14 +219,17 @@ class MailboxFeeds:
 
     def _deliver(self, feeds: list[Feed], last_tier: int) -> None:
         """Send the found messages up to this tier, while the client has room."""
-        while (holders := [feed for feed in feeds if feed.found]) and self._room() > 0:
-            feed = min(holders, key=lambda each: each.found[0].tier)
-            if feed.found[0].tier > last_tier:
+        found = [(item.tier, feed) for feed in feeds for item in feed.found if item.tier <= last_tier]
+        order = self._subscriptions.order
+        for _, feed in sorted(found, key=itemgetter(0))[: max(self._room(), 0)] if found else ():
+            if order.is_busy or not (feed.found and self._outbox.is_free()):
                 return
             self._send(feed, feed.found.pop(0))
+            if order.held:
+                order.proceed()
 
     def _send(self, feed: Feed, item: Fetched) -> None:
-        packet = self._from_queue(item) if feed.options is None else self._packet(feed.source, feed.options, item)
+        packet = self._subscriptions.from_queue(item) if feed.options is None else self._packet(feed.source, feed.options, item)
         feed.on_sent(item)
         if packet is None:
             feed.on_confirmed(item.msg_id)
@@ -244,7 +259,7 @@ class MailboxFeeds:
         if self._is_closed:
             return
         self._unconfirmed -= 1
-        if reason < Reason.UNSPECIFIED_ERROR or feed.is_queue:
+        if feed.is_queue or reason < Reason.UNSPECIFIED_ERROR:
             feed.on_confirmed(msg_id)
         elif reason != Reason.PACKET_TOO_LARGE:
             feed.on_refused(msg_id, Outcome.DEAD, f"the MQTT client has refused the message with the reason code {reason:#x}")

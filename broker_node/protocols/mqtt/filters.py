@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,10 +28,14 @@ from broker_node.protocols.mqtt.wire.packets import (
 from broker_node.protocols.mqtt.wire.topics import SHARE_PREFIX, split_share, to_subjects
 from mq9.errors import CapacityError, Mq9Error, RequestError
 from mq9.limits import MQTT_FILTER_LEVELS_MAX, MQTT_FILTERS_MAX
+from mq9.protocol.address import hide_owner_tokens
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
 
+log = logging.getLogger("mq9.mqtt")
+
+_WARNINGS_MAX: Final = 5  # about the filters of one connection
 _RETAINED_IF_NEW: Final = 1  # a value of `Filter.retain_handling`; 0: always
 
 
@@ -42,7 +47,7 @@ def _levels(pattern: str) -> int:
 class _Change:
     """One SUBSCRIBE until its SUBACK. Its portions are checked and stored one after the other."""
 
-    packet_id: int
+    packet: Subscribe
     results: list[int]
     portions: Iterator[list[tuple[int, Filter]]]  # with their positions
     stored: list[Filter] = field(default_factory=list)  # of earlier portions
@@ -51,24 +56,27 @@ class _Change:
     checked: set[str] = field(default_factory=set)  # the patterns that must be as before if they are refused
     checks: int = 1  # that have not ended
     text: str | None = None  # of the first refusal
+    refused: str = ""  # its pattern
 
     def refuse(self, position: int, reason: Reason, text: str) -> None:
         self.results[position] = reason
         self.accepted.pop(position, None)
-        self.text = self.text or text
+        if self.text is None:
+            self.text, self.refused = text, self.packet.filters[position].pattern
 
 
 class Filters:
     """All filters of one client. While they change, the link is paused, so that later packets see the change."""
 
-    __slots__ = ("_broker", "_counted", "_feeds", "_is_closed", "_levels", "_link", "_session", "_subscriptions", "_turns")
+    __slots__ = ("_broker", "_counted", "_feeds", "_is_closed", "_levels", "_link", "_session", "_subscriptions", "_turns",
+                 "_warnings")  # fmt: skip
 
     def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions, feeds: Feeds) -> None:
         self._broker, self._link, self._session = broker, link, session
         self._subscriptions, self._feeds = subscriptions, feeds
         self._turns = broker.parts[MqttTurns]
         self._counted: set[str] = set()  # the patterns that count for the limits
-        self._levels = 0
+        self._levels = self._warnings = 0
         self._is_closed = False
 
     def start(self) -> None:
@@ -129,7 +137,7 @@ class Filters:
             raise MqttError(Reason.PROTOCOL_ERROR, "a shared subscription cannot have the option No Local")
         parts = portions(enumerate(packet.filters), lambda item: item[1].pattern)
         self._link.pause()
-        self._subscribe(_Change(packet.packet_id, [0] * len(packet.filters), parts), next(parts, []))
+        self._subscribe(_Change(packet, [0] * len(packet.filters), parts), next(parts, []))
 
     def _subscribe(self, change: _Change, portion: list[tuple[int, Filter]]) -> None:
         change.accepted, change.checked, change.checks = {}, set(), 1
@@ -145,6 +153,9 @@ class Filters:
         self._on_checked(change, 0, None)
 
     def _check(self, change: _Change, position: int, wanted: Filter) -> None:
+        if self._subscriptions.has(wanted):  # most clients repeat their filters on each connection
+            change.accepted[position], change.results[position] = wanted, wanted.qos
+            return
         pattern = wanted.pattern
         subject = to_subjects(split_share(pattern)[1])[0]
         is_of_mailbox = is_mailbox_topic(pattern)
@@ -202,24 +213,46 @@ class Filters:
             self._confirm(change)
 
     def _confirm(self, change: _Change) -> None:
-        self._link.send(SubAck(change.packet_id, change.results, Properties(reason_text=change.text)))
-        for wanted in change.stored:
-            is_new = wanted.pattern in change.new
-            wants_retained = not wanted.retain_handling or (wanted.retain_handling == _RETAINED_IF_NEW and is_new)
-            if is_mailbox_topic(wanted.pattern):
-                self._feeds.add(wanted)
-            elif wants_retained and not wanted.pattern.startswith(SHARE_PREFIX):
-                self._subscriptions.retained.add(wanted)
+        self._link.send(SubAck(change.packet.packet_id, change.results, Properties(reason_text=change.text)))
+        if change.text is not None and self._warnings < _WARNINGS_MAX:
+            self._warn(change)
+        parts = portions(change.stored, lambda wanted: wanted.pattern)
+        self._turns.each(self._account, parts, partial(self._begin, change.new), self._on_begun)
+
+    def _warn(self, change: _Change) -> None:
+        """Many clients ignore the codes of a SUBACK. The address of a mailbox can be a secret, and the audit log has it."""
+        self._warnings += 1
+        caller, cause = self._link.caller, hide_owner_tokens(f"{change.refused[:200]}: {change.text}")
+        if is_mailbox_topic(change.refused):
+            cause = "$mq9/...: " + (
+                "no grant" if Reason.NOT_AUTHORIZED in change.results else "wrong or missing mailbox, or too many"
+            )
+        count = len(change.results) - len(change.stored)
+        log.warning(
+            "refused %d of the filters of the MQTT client %r from %s: %r", count, caller.name, caller.actor.address, cause
+        )
+
+    def _begin(self, new: set[str], wanted: Filter) -> None:
+        if self._is_closed:
+            return
+        wants_retained = not wanted.retain_handling or (wanted.retain_handling == _RETAINED_IF_NEW and wanted.pattern in new)
+        if is_mailbox_topic(wanted.pattern):
+            self._feeds.add(wanted)
+        elif wants_retained and not wanted.pattern.startswith(SHARE_PREFIX):
+            self._subscriptions.retained.add(wanted)
+
+    def _on_begun(self) -> None:
         self._subscriptions.retained.proceed()
         self._link.resume()
 
     # --- UNSUBSCRIBE ----------------------------------------------------------------------------------------------
 
     def unsubscribe(self, packet: Unsubscribe) -> None:
-        known = [pattern for pattern in dict.fromkeys(packet.patterns) if pattern in self._counted]
-        results: list[int] = [
-            Reason.SUCCESS if each in self._counted else Reason.NO_SUBSCRIPTION_EXISTED for each in packet.patterns
-        ]
+        known: dict[str, None] = {}
+        results: list[int] = [Reason.NO_SUBSCRIPTION_EXISTED] * len(packet.patterns)
+        for position, pattern in enumerate(packet.patterns):
+            if pattern in self._counted and pattern not in known:
+                known[pattern], results[position] = None, Reason.SUCCESS
         reply = UnsubAck(packet.packet_id, results)
         if known:
             self._link.pause()

@@ -1,7 +1,7 @@
 """What the parts of the MQTT interface need of each other.
 
     connection.py (Link) -> conversation.py -> sessions.py (Session)
-                                            -> feeds.py (Feeds) -> outbox.py (Outbox) -> Link
+                                            -> feeds.py (Feeds) -> outbox.py -> Link
 
 A `Done` is called once, at once or later, when the change is durable or has failed.
 """
@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from broker_node.access.control import AccessControl
 from broker_node.clients.session_access import SessionAccess
 from broker_node.port import Port
-from broker_node.protocols.mqtt.wire.packets import Disconnect, Filter, Outgoing, Publish, Reason
+from broker_node.protocols.mqtt.wire.packets import Ack, Disconnect, Filter, Outgoing, Publish, Reason
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error
 
@@ -68,8 +68,11 @@ class Conversation(Protocol):
     def on_publications(self, packets: Iterable[Publish]) -> None:
         """Consecutive publications."""
 
+    def on_confirmations(self, acks: Iterable[Ack]) -> None:
+        """Consecutive PUBACKs."""
+
     def on_packet(self, packet: Any) -> None:
-        """An Ack, Subscribe or Unsubscribe. Raises MqttError, as `on_publications` does."""
+        """An Ack, Subscribe, Unsubscribe or Disconnect. Raises MqttError, as `on_publications` does."""
 
     def on_writable(self) -> None: ...
 
@@ -80,19 +83,6 @@ class Conversation(Protocol):
         """The connection has ended: with this packet of the client, or without one. The conversation closes `Link.caller`."""
 
 
-class Outbox(Protocol):
-    """The messages on their way to one client."""
-
-    def room(self) -> int:
-        """How many more messages the client takes now. After 0, `Feeds.on_room` follows."""
-
-    def send(self, packet: Publish, number: int, on_received: Callable[[int], None]) -> None:
-        """Send a stored message. Its packet id follows from `number`, so that a repetition has the same one.
-
-        `on_received` gets the reason code of the client, or at once PACKET_TOO_LARGE.
-        """
-
-
 class Session(Protocol):
     """The session of one connection. After a takeover, its changes fail."""
 
@@ -100,6 +90,7 @@ class Session(Protocol):
     stamp: tuple[int, int]  # a later connection of the session has a higher one
     is_persistent: bool
     has_existed: bool
+    last_id: int  # of the messages that were in its queue before this connection; 0: none
     stop_reason: str  # the right that its queue lacks; empty if it has not stopped
     expiry_s: int  # as the broker has granted it
     filters: Mapping[str, Filter]  # by pattern

@@ -3,6 +3,7 @@
 $mq9/ADDRESS                 a SEND; all messages
 $mq9/ADDRESS/urgent          a SEND with this priority; only this priority
 $mq9/ADDRESS/+ or /#         all messages, each with its priority as the last level
+$mq9/ADDRESS/new, /new/...   the same three filters, without the messages that were stored before the SUBSCRIBE
 $share/GROUP/$mq9/...        the same as a member of the consumer group GROUP
 """
 
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.mqtt")
 
-_WILDCARDS: Final = ("+", "#")
 _RETRY_S: Final = 5.0
 _ATTEMPTS: Final = 16  # to remove a group whose mailbox has no leader
 
@@ -45,6 +45,7 @@ class MailboxFilter(NamedTuple):
     tiers: int = ALL_TIERS  # bit n: include tier n
     topic: str = ""  # of its messages
     shows_priority: bool = False  # the priority follows the topic
+    is_only_new: bool = False
 
     def topic_of(self, tier: int) -> str:
         """The topic of a message. It matches the filter, because clients select the function for a message by it."""
@@ -73,11 +74,13 @@ def read_filter(pattern: str) -> MailboxFilter:
         raise error("INVALID_ADDRESS", reason=str(failure)) from None
     if len(share.encode()) > GROUP_NAME_BYTES_MAX:
         raise error("INVALID_ADDRESS", reason=f"the name of the group is longer than {GROUP_NAME_BYTES_MAX} bytes")
-    start, _, last = topic.rpartition("/")
-    if last in _WILDCARDS and start.count("/") == 1:
-        return MailboxFilter(_read_topic(start)[0], share, ALL_TIERS, start, shows_priority=True)
-    address, priority = _read_topic(topic)
-    return MailboxFilter(address, share, 1 << tier_of(priority) if priority else ALL_TIERS, topic)
+    levels = topic.split("/")
+    if is_only_new := levels[2:3] == ["new"]:
+        del levels[2]
+    if shows_priority := levels[2:] in (["+"], ["#"]):
+        levels, topic = levels[:2], topic[:-2]
+    address, priority = _read_topic("/".join(levels))
+    return MailboxFilter(address, share, 1 << tier_of(priority) if priority else ALL_TIERS, topic, shows_priority, is_only_new)
 
 
 def _read_topic(topic: str) -> tuple[bytes, bytes]:

@@ -10,9 +10,9 @@ the message from the queue in the same commit. A leader of the previous release 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -20,6 +20,7 @@ from broker_node.protocols.mqtt.interfaces import Link, Session
 from broker_node.protocols.mqtt.sessions.session_rows import ID_RANGE
 from broker_node.protocols.mqtt.wire.codec import encode
 from broker_node.protocols.mqtt.wire.packets import Ack, AckKind, MqttError, Properties, Publish, Reason
+from mq9.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.limits import MQTT_IN_FLIGHT_MAX, MQTT_RETAINED_PAGE_BYTES, MQTT_TOPIC_ALIASES_MAX, MQTT_WAITING_BYTES_MAX
 from mq9.shares import Shares
@@ -33,7 +34,14 @@ _ENTRY_BYTES: Final = 200  # memory of a waiting packet without its content
 _PROPERTY_BYTES: Final = 150
 
 
-def _size_of(packet: Publish) -> int:
+class _Waiting(NamedTuple):
+    packet: Publish
+    number: int
+    on_received: Received
+    since_s: float
+
+
+def size_of(packet: Publish) -> int:
     """About the memory of a packet."""
     properties = packet.properties
     texts = len(properties.content_type or "") + len(properties.response_topic or "") + len(properties.correlation_data or b"")
@@ -46,15 +54,17 @@ def _unwatched(_: int) -> None:
 
 
 class Outbox:
-    """See `interfaces.Outbox`. It takes over the packets that it gets, and changes them."""
+    """It takes over the packets that it gets, and changes them."""
 
-    __slots__ = ("_account", "_aliases", "_aliases_max", "_all_waiting", "_bytes_max", "_in_flight", "_is_closed", "_last_id",
-                 "_link", "_releasing", "_resumed", "_session", "_waiting", "_waiting_bytes", "_window", "on_room")  # fmt: skip
+    __slots__ = ("_account", "_aliases", "_aliases_max", "_all_waiting", "_bytes_max", "_clock", "_in_flight", "_is_closed",
+                 "_last_id", "_link", "_releasing", "_resumed", "_session", "_waiting", "_waiting_bytes", "_window", "on_room",
+                 "receive_maximum")  # fmt: skip
 
-    def __init__(self, link: Link, session: Session, wishes: Properties, all_waiting: Shares) -> None:
+    def __init__(self, link: Link, session: Session, wishes: Properties, all_waiting: Shares, clock: Clock) -> None:
         """`wishes` are the properties of the CONNECT. `all_waiting` counts the waiting bytes of all clients."""
         self.on_room: Callable[[], None] = lambda: None
-        self._link, self._session = link, session
+        self.receive_maximum = wishes.receive_maximum
+        self._link, self._session, self._clock = link, session, clock
         self._window = min(wishes.receive_maximum or MQTT_IN_FLIGHT_MAX, MQTT_IN_FLIGHT_MAX)
         self._bytes_max = wishes.maximum_packet_size or 0
         self._aliases_max = min(wishes.topic_alias_maximum or 0, MQTT_TOPIC_ALIASES_MAX)
@@ -62,7 +72,7 @@ class Outbox:
         self._in_flight: dict[int, tuple[int, int, Received]] = {}  # by id, until PUBACK or PUBREC: QoS, number, callback
         self._releasing: dict[int, int] = {}  # by id, from PUBREC to PUBCOMP: the entry in `Session.released`
         self._resumed = dict.fromkeys(sorted(session.released))  # of earlier connections
-        self._waiting: deque[tuple[Publish, int, Received]] | None = None  # None instead of empty: a deque needs 600 bytes
+        self._waiting: deque[_Waiting] | None = None  # None instead of empty: a deque needs 600 bytes
         self._waiting_bytes = 0
         self._all_waiting, self._account = all_waiting, link.caller.account.name
         self._last_id = 0
@@ -83,21 +93,34 @@ class Outbox:
 
     # --- Sending --------------------------------------------------------------------------------------------------
 
+    def is_free(self) -> bool:
+        """Whether a message with QoS 0 leaves at once. After False, `on_room` follows."""
+        return not (self._waiting or self._is_closed) and self._link.is_ready()
+
     def room(self) -> int:
-        if self._waiting or self._is_closed or not self._link.is_ready():
-            return 0
-        return max(self._window - len(self._in_flight) - len(self._releasing), 0)
+        """How many more messages the client takes now. After 0, `on_room` follows."""
+        return max(self._window - len(self._in_flight) - len(self._releasing), 0) if self.is_free() else 0
 
     def send(self, packet: Publish, number: int, on_received: Received) -> None:
+        """Send a stored message. `on_received` gets the reason code of the client, or at once PACKET_TOO_LARGE."""
         packet.packet_id = (packet.qos - 1) * _IDS + (number - 1) % _IDS + 1 if packet.qos else 0
         if packet.qos == _EXACTLY_ONCE and number * ID_RANGE + packet.packet_id in self._resumed:
             on_received(Reason.SUCCESS)
         else:
             self._offer(packet, number, on_received)
 
-    def send_live(self, packet: Publish) -> None:
-        """Send a message that no store repeats."""
-        self._offer(packet, 0, _unwatched)
+    def send_live(self, packet: Publish, since_s: float | None = None) -> None:
+        """Send a message that no store repeats. `since_s`: it has waited since then."""
+        if since_s is None or self._age(packet, since_s):
+            self._offer(packet, 0, _unwatched)
+
+    def _age(self, packet: Publish, since_s: float) -> bool:
+        """Shorten the expiry of a message that has waited. False: it has expired."""
+        if (expiry_s := packet.properties.message_expiry_s) is None:
+            return True
+        waited_s = self._clock.monotonic_s() - since_s
+        packet.properties = msgspec.structs.replace(packet.properties, message_expiry_s=expiry_s - int(waited_s))
+        return waited_s <= expiry_s
 
     def _offer(self, packet: Publish, number: int, on_received: Received) -> None:
         if self._is_closed:
@@ -120,14 +143,14 @@ class Outbox:
         return packet_id in self._in_flight or packet_id in self._releasing
 
     def _hold(self, packet: Publish, number: int, on_received: Received) -> None:
-        size = _size_of(packet)
+        size = size_of(packet)
         is_large = self._waiting_bytes > 2 * MQTT_RETAINED_PAGE_BYTES  # a client with less is not the cause of a lack of memory
         if self._waiting_bytes > MQTT_WAITING_BYTES_MAX or (is_large and not self._all_waiting.has_room(self._account, size)):
             self._link.close(Reason.QUOTA_EXCEEDED, "the client confirms its messages too slowly")
             return
         if self._waiting is None:
             self._waiting = deque()
-        self._waiting.append((packet, number, on_received))
+        self._waiting.append(_Waiting(packet, number, on_received, self._clock.monotonic_s()))
         self._count(size)
 
     def _count(self, size_bytes: int) -> None:
@@ -169,8 +192,17 @@ class Outbox:
 
     # --- Confirmations --------------------------------------------------------------------------------------------
 
-    def on_ack(self, ack: Ack) -> None:
+    def on_acks(self, acks: Iterable[Ack]) -> None:
         """PUBACK, PUBREC or PUBCOMP. Raises MqttError."""
+        in_flight, puback = self._in_flight, AckKind.PUBACK
+        for ack in acks:
+            if ack.kind is puback and ack.packet_id in in_flight and in_flight[ack.packet_id][0] == 1:
+                in_flight.pop(ack.packet_id)[2](ack.reason)
+            else:
+                self._on_other(ack)
+        self._drain()
+
+    def _on_other(self, ack: Ack) -> None:
         packet_id = ack.packet_id
         if ack.kind is AckKind.PUBCOMP:
             if packet_id in self._releasing:
@@ -179,7 +211,6 @@ class Outbox:
             self._on_received(ack)
         elif ack.kind is AckKind.PUBREC and ack.reason < Reason.UNSPECIFIED_ERROR:
             self._link.send(Ack(AckKind.PUBREL, packet_id, 0 if packet_id in self._releasing else Reason.PACKET_ID_NOT_FOUND))
-        self._drain()
 
     def _on_received(self, ack: Ack) -> None:
         packet_id, session = ack.packet_id, self._session
@@ -188,7 +219,7 @@ class Outbox:
             raise MqttError(Reason.PROTOCOL_ERROR, f"{ack.kind.name} for a message with QoS {qos}")
         del self._in_flight[packet_id]
         entry = number * ID_RANGE + packet_id
-        if qos != _EXACTLY_ONCE or ack.reason >= Reason.UNSPECIFIED_ERROR:
+        if ack.reason >= Reason.UNSPECIFIED_ERROR:
             self._forget(entry)
             on_received(ack.reason)
             return
@@ -212,10 +243,11 @@ class Outbox:
             self._session.save_packet_ids(lambda _: None)  # otherwise the next connection only gets a needless PUBREL
 
     def _drain(self) -> None:
-        while self._waiting and self._can_leave(self._waiting[0][0]):
-            packet, number, on_received = self._waiting.popleft()
-            self._count(-_size_of(packet))
-            self._transmit(packet, number, on_received)
+        while self._waiting and self._can_leave(self._waiting[0].packet):
+            packet, number, on_received, since_s = self._waiting.popleft()
+            self._count(-size_of(packet))
+            if number or self._age(packet, since_s):
+                self._transmit(packet, number, on_received)
         if not self._waiting:
             self._waiting = None
             self.on_room()

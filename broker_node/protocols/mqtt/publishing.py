@@ -15,7 +15,7 @@ from broker_node.protocols.mqtt.interfaces import Done
 from broker_node.protocols.mqtt.mailbox_topics import need_to_send, send_to_mailboxes
 from broker_node.protocols.mqtt.wire.messages import header_of, message_of
 from broker_node.protocols.mqtt.wire.packets import MqttError, Publish
-from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, to_subject
+from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, is_reserved, to_subject
 from broker_node.pubsub.publisher import Confirmation, Terms
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Actor, Author
@@ -40,7 +40,7 @@ def checked_message(broker: Broker, packet: Publish) -> Message:
         message = Message(to_subject(packet.topic), reply, header_of(packet, now_ms, is_for_mailbox=True), packet.payload)
     else:
         message = message_of(packet, now_ms)
-        if packet.topic[0] == "$":
+        if packet.topic[0] == "$" and is_reserved(packet.topic):
             raise error("INVALID_ADDRESS", reason="of the topics that begin with $, clients publish only to $mq9/ADDRESS")
         if packet.retain and len(message.subject) > STREAM_SUBJECT_BYTES_MAX:
             raise error("INVALID_ADDRESS", reason=f"the topic of a retained message may have {STREAM_SUBJECT_BYTES_MAX} bytes")
@@ -59,13 +59,17 @@ class DeviceTerms(Terms):
 
     qos: int = 0
     sender: bytes = b""  # the address of its session
+    is_repeated: bool = False  # its live subscribers have it already
+    groups: set[bytes] | None = None  # the queue groups that have got it, if its copies are made later
 
 
-def spread(port: Port, packet: Publish, message: Message, terms: DeviceTerms) -> None:
+def spread(broker: Broker, port: Port, packet: Publish, message: Message, terms: DeviceTerms) -> None:
     """Publish a message, and retain it if the client wants that. Raises FORBIDDEN."""
     if packet.retain and terms.done is not None:
         terms.done = Confirmation(2, terms.done).on_part
-    port.publish(message, terms)
+    if terms.qos and (barrier := broker.publisher.barrier) is not None and not barrier.is_current:
+        terms.groups = broker.core.queue_groups(message.subject)
+    port.publish(message, terms, is_repeated=terms.is_repeated)
     if packet.retain:
         expiry_s = packet.properties.message_expiry_s
         ttl_s = max(expiry_s, 1) if expiry_s is not None and expiry_s <= TTL_S_MAX else 0
@@ -88,7 +92,7 @@ def publish_will(broker: Broker, will: Publish, author: Author | None, actor: Ac
         if will.topic.startswith(MAILBOX_PREFIX):
             send_to_mailboxes(port, [(will.topic, message, done)])
         else:
-            spread(port, will, message, DeviceTerms(done, qos=will.qos, sender=sender))
+            spread(broker, port, will, message, DeviceTerms(done, qos=will.qos, sender=sender))
     except MqttError as failure:
         done(error("INVALID_REQUEST", reason=str(failure)))
     except Mq9Error as failure:

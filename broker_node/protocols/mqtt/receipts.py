@@ -9,16 +9,18 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from broker_node.protocols.mqtt.interfaces import Done, Link, Session
 from broker_node.protocols.mqtt.mailbox_topics import send_to_mailboxes
 from broker_node.protocols.mqtt.publishing import DeviceTerms, checked_message, shown_subject, spread
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
 from broker_node.protocols.mqtt.wire.packets import V5, Ack, AckKind, MqttError, Properties, Publish, Reason
-from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, to_subject
+from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, is_reserved, to_subject
 from mq9.errors import CODES, CapacityError, Forbidden, Mq9Error, RequestError
 from mq9.limits import MQTT_RECEIVE_MAX, MQTT_TOPIC_ALIASES_MAX
 from mq9.nats.frames import Publish as Message
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.mqtt")
 
 _EXACTLY_ONCE: Final = 2
+_REPLIES: Final = {1: AckKind.PUBACK, 2: AckKind.PUBREC}  # by QoS
 _WRONG_TOPIC: Final = frozenset(("INVALID_ADDRESS", "MAILBOX_NOT_FOUND"))
 
 
@@ -41,8 +44,7 @@ def reason_of(failure: Mq9Error, wrong_topic: Reason = Reason.TOPIC_NAME_INVALID
     return wrong_topic if failure.code in _WRONG_TOPIC else Reason.IMPLEMENTATION_ERROR
 
 
-@dataclass(slots=True)
-class _Receipt:
+class _Receipt(msgspec.Struct):
     """A publication whose confirmation is not sent yet."""
 
     packet_id: int
@@ -50,6 +52,8 @@ class _Receipt:
     topic: str
     is_ready: bool = False
     failure: Mq9Error | None = None
+    once_id: bytes = b""  # of a message with QoS 2 that live subscribers have got, until the session has stored its packet id
+    is_stored: bool = False
 
 
 class Receipts:
@@ -69,6 +73,12 @@ class Receipts:
     def close(self) -> None:
         """The connection has ended. Publications that are on their way are still stored."""
         self._is_closed = True
+        self._report(self._unreleased.values())
+
+    def _report(self, receipts: Iterable[_Receipt]) -> None:
+        """The client repeats these publications on any broker, and its session may not know them."""
+        if found := {each.once_id: each.is_stored for each in receipts if each.once_id}:
+            self._broker.parts[MqttSessions].report_interrupted(found)
 
     # --- Publications ---------------------------------------------------------------------------------------------
 
@@ -115,9 +125,11 @@ class Receipts:
             if not packet.topic.startswith(MAILBOX_PREFIX):
                 if self._subscriptions.own is not None:
                     message = self._subscriptions.mark_own(message)
-                spread(
-                    caller, packet, message, DeviceTerms(done if qos else None, once_id, qos=qos, sender=self._session.address)
-                )
+                terms = DeviceTerms(done if qos else None, once_id, qos=qos, sender=self._session.address)
+                if once_id:
+                    self._spread_once(packet, message, terms)
+                else:
+                    spread(broker, caller, packet, message, terms)
                 return
         except Mq9Error as failure:
             if isinstance(failure, Forbidden):
@@ -130,6 +142,15 @@ class Receipts:
             header = DeviceTerms(once_id=once_id).header_with_id(message, b"mq9-msg-id")
             message = Message(message.subject, message.reply, header, message.payload)
         sends.append((packet.topic, message, done))
+
+    def _spread_once(self, packet: Publish, message: Message, terms: DeviceTerms) -> None:
+        """Do only what an earlier connection has not done. Raises FORBIDDEN."""
+        receipt, is_stored = self._unreleased[packet.packet_id], self._broker.parts[MqttSessions].interrupted.get(terms.once_id)
+        receipt.once_id, terms.is_repeated = terms.once_id, is_stored is not None
+        if is_stored:
+            self._on_stored(receipt, None)
+        else:
+            spread(self._broker, self._link.caller, packet, message, terms)
 
     def _begin(self, packet: Publish) -> Done | None:
         """Reserve the place of the confirmation. None: the broker has this message already."""
@@ -165,7 +186,10 @@ class Receipts:
             )  # fmt: skip
 
     def _on_stored(self, receipt: _Receipt, failure: Mq9Error | None) -> None:
-        if failure is None and receipt.qos == _EXACTLY_ONCE and not self._is_closed:
+        receipt.is_stored = failure is None
+        if self._is_closed:
+            self._report([receipt] if receipt.is_stored else [])
+        elif receipt.is_stored and receipt.qos == _EXACTLY_ONCE:
             self._session.received.add(receipt.packet_id)
             if self._session.is_persistent:
                 self._session.save_packet_ids(partial(self._on_ready, receipt))
@@ -174,12 +198,14 @@ class Receipts:
 
     def _on_ready(self, receipt: _Receipt, failure: Mq9Error | None) -> None:
         receipt.is_ready, receipt.failure = True, failure
+        if failure is None or isinstance(failure, Forbidden):
+            receipt.once_id = b""
         self._confirm()
 
     def _confirm(self) -> None:
         while self._due and self._due[0].is_ready and not self._is_closed:
             receipt = self._due.popleft()
-            kind = AckKind.PUBREC if receipt.qos == _EXACTLY_ONCE else AckKind.PUBACK
+            kind = _REPLIES[receipt.qos]
             if receipt.failure is None:
                 self._link.send(Ack(kind, receipt.packet_id))
             else:
@@ -200,8 +226,7 @@ class Receipts:
         if not has_reasons:
             self._on_unconfirmed(failure)
         # Clients test a broker with a reserved topic, and the one of the paho suite cannot read a text in the reply.
-        is_reserved = receipt.topic.startswith("$") and not receipt.topic.startswith(MAILBOX_PREFIX)
-        properties = Properties(reason_text=None if is_reserved else failure.text)
+        properties = Properties(reason_text=None if is_reserved(receipt.topic) else failure.text)
         self._link.send(Ack(kind, receipt.packet_id, reason_of(failure), properties))
 
     def on_released(self, packet_id: int) -> None:

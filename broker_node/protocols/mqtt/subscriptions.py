@@ -2,6 +2,7 @@
 
 A message that matches several filters is delivered once, with the highest QoS and all subscription identifiers. A shared
 subscription is a queue group, and has its own copy. If the queue of a persistent session gets a message, it is not sent live.
+Retained and shared messages enter this queue from here, so that they are repeated until the client confirms them.
 """
 
 from __future__ import annotations
@@ -15,14 +16,27 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.access.control import ClientAccess
 from broker_node.protocols.mqtt.interfaces import Link, Session
+from broker_node.protocols.mqtt.order import Order
 from broker_node.protocols.mqtt.outbox import Outbox
 from broker_node.protocols.mqtt.retained import RetainedReader
-from broker_node.protocols.mqtt.sessions.session_queue import is_only_live, qos_in, subject_in
+from broker_node.protocols.mqtt.sessions.session_copies import Publication
+from broker_node.protocols.mqtt.sessions.session_queue import is_only_live, is_urgent, parts_of
+from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.turns import MqttTurns, portions
-from broker_node.protocols.mqtt.wire.messages import packet_of, with_checked_response, with_delivery
+from broker_node.protocols.mqtt.wire.messages import last_valid_ms, packet_of, with_checked_response, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
-from broker_node.protocols.mqtt.wire.topics import is_hidden, split_share, starts_with_wildcard, to_subject, to_subjects, to_topic
+from broker_node.protocols.mqtt.wire.topics import (
+    SHARE_PREFIX,
+    has_wildcard,
+    is_hidden,
+    queue_of,
+    split_share,
+    starts_with_wildcard,
+    to_subjects,
+    to_topic,
+)
 from broker_node.pubsub.sublist import Sublist, Subscription
+from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.message import Fetched
 
@@ -49,54 +63,49 @@ def _visible_and(is_permitted: Callable[[bytes], bool] | None) -> Callable[[byte
     return _is_visible if is_permitted is None else lambda subject: not is_hidden(subject) and is_permitted(subject)
 
 
-def _has_wildcard(pattern: str) -> bool:
-    return "+" in pattern or "#" in pattern
-
-
 class Converter:
     """Converts the messages for all clients of a broker. The subscribers of a message get it one after the other."""
 
-    __slots__ = ("_broker", "_last", "_packet")
+    __slots__ = ("_last", "_packet", "_topic", "broker")
 
     def __init__(self, broker: Broker) -> None:
-        self._broker = broker
+        self.broker = broker
         self._last = Message(b"", b"", b"", b"")
+        self._topic: str | None = None
         self._packet: Publish | None = None
 
     def packet_of(self, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> Publish | None:
-        """The packet, which the caller must not change. None: the message has expired, or no topic has its subject."""
+        """`convert` for a live message. The caller must not change the packet."""
         last = self._last
-        if not (subject is last.subject and header is last.header and payload is last.payload and reply is last.reply):
-            self._last, topic = Message(subject, reply, header, payload), to_topic(subject)
-            self._packet = None if topic is None else packet_of(topic, reply, header, payload, self._broker.clock.wall_ms())
-            if self._packet is not None and self._broker.access.policy is not None:
-                self._packet = with_checked_response(self._packet, reply)
+        if not (payload is last.payload and subject is last.subject and header is last.header and reply is last.reply):
+            self.convert(Message(subject, reply, header, payload), self.broker.clock.wall_ms())
         return self._packet
+
+    def convert(self, message: Message, now_ms: int, *, is_retained: bool = False) -> Publish | None:
+        """None: the message has expired, or no topic has its subject. A broker has written the header of a retained message."""
+        if message.subject != self._last.subject:
+            self._topic = to_topic(message.subject)
+        packet = None if self._topic is None else packet_of(self._topic, message.reply, message.header, message.payload, now_ms)
+        if packet is not None and self.broker.access.policy is not None and not is_retained:
+            packet = with_checked_response(packet, message.reply)
+        self._last, self._packet = message, packet
+        return packet
 
 
 class Subscriptions:
     """The `Receiver` of the core subscriptions of one client."""
 
-    __slots__ = (
-        "_broker",
-        "_by_pattern",
-        "_checked",
-        "_converter",
-        "_exact",
-        "_last_match",
-        "_link",
-        "_outbox",
-        "_session",
-        "_wild",
-        "own",
-        "retained",
-    )
+    __slots__ = ("_broker", "_by_pattern", "_checked", "_converter", "_exact", "_is_closed", "_last_match", "_link", "_outbox",
+                 "_session", "_states", "_wild", "order", "own", "retained")  # fmt: skip
 
-    def __init__(self, broker: Broker, converter: Converter, link: Link, session: Session, outbox: Outbox) -> None:
+    def __init__(self, converter: Converter, link: Link, session: Session, outbox: Outbox, order: Order) -> None:
+        self.order = order
         self.own: OrderedDict[int, bytes] | None = None  # see `mark_own`; None: no filter has had the option No Local
-        self._broker = broker
+        self._broker = converter.broker
+        self._is_closed = False
+        self._states: dict[bytes, int] = {}  # by subject: the place of a retained message in `order`; 0: a newer one was faster
         self._checked = link.caller.access  # all subscriptions agree with these grants
-        self.retained = RetainedReader(broker, link.caller, lambda: outbox.room() > 0, self._deliver_retained)
+        self.retained = RetainedReader(self._broker, link.caller, self._takes_retained, self._deliver_retained)
         self._converter = converter
         self._link, self._session, self._outbox = link, session, outbox
         self._by_pattern: dict[str, tuple[Filter, list[_Live]]] = {}  # without its grant, a filter has no subscriptions
@@ -106,10 +115,15 @@ class Subscriptions:
 
     # --- Filters --------------------------------------------------------------------------------------------------
 
+    def has(self, wanted: Filter) -> bool:
+        """Whether the client has exactly this filter, with the present grants."""
+        known, subs = self._by_pattern.get(wanted.pattern, (None, None))
+        return known == wanted and bool(subs) and self._checked is self._link.caller.access
+
     def permitted(self, wanted: Filter) -> list[_Live]:
         """New subscriptions for a filter; none if the client has no grant for it. Raises MqttError."""
         group, pattern = split_share(wanted.pattern)
-        queue = to_subject(group) if group else b""
+        queue = queue_of(group, pattern)
         subs: list[_Live] = []
         for subject in to_subjects(pattern):  # of `a/#`, the grant for `a.>` is necessary, and that for `a` is not
             sub = _Live(self._link.caller, subject, queue, b"%d" % next(_sids), wanted=wanted)
@@ -135,7 +149,7 @@ class Subscriptions:
             self._link.caller.subscribe(sub, self)
             if sub.queue:
                 continue
-            if _has_wildcard(wanted.pattern):
+            if has_wildcard(wanted.pattern):
                 self._wild = self._wild or Sublist(is_private=True)
                 self._wild.add(sub)
             else:
@@ -180,7 +194,9 @@ class Subscriptions:
 
     def close(self, then: Callable[[], None]) -> None:
         """Call `then` when all subscriptions have ended."""
+        self._is_closed = True
         self.retained.close()
+        self.order.close()
         self._for_all(self._unsubscribe, then)
 
     def _for_all(self, act: Callable[[str], None], then: Callable[[], None]) -> None:
@@ -220,37 +236,81 @@ class Subscriptions:
         subs = [sub] if sub.queue or len(self._by_pattern) == 1 else self._matching(subject)
         if not subs or subs[0] is not sub or (self._checked is not self._link.caller.access and not self._may_read(subject)):
             return
-        filters = [each.wanted for each in subs]
+        is_persistent, stored = self._session.is_persistent, self._session.filters
+        if is_persistent and not sub.queue:  # until a change is stored, the former filters fill the queue
+            filters = [stored[each.wanted.pattern] for each in subs if each.wanted.pattern in stored]
+        else:
+            filters = [each.wanted for each in subs]
         if self.own and id(header) in self.own:
             filters = [wanted for wanted in filters if not wanted.no_local]
         packet = self._converter.packet_of(subject, reply, header, payload) if filters else None
-        if packet is None:
+        if packet is None or self._is_closed:
             return
         if packet.retain:
             self.retained.on_live(subject)
-        qos = min(packet.qos, max([wanted.qos for wanted in filters]))
-        if not (qos and self._session.is_persistent) or sub.queue or is_only_live(reply, header):
+        qos = min(packet.qos, filters[0].qos if len(filters) == 1 else max([wanted.qos for wanted in filters]))
+        if not is_persistent or (not qos and is_urgent(header)):
             self._outbox.send_live(_for_filters(packet, qos, filters))
+        elif not qos or is_only_live(reply, header):
+            self.order.send(_for_filters(packet, qos, filters))
+        elif sub.queue:
+            self._keep(_for_filters(packet, qos, filters), Message(subject, reply, header, payload), sub.wanted)
+        else:
+            self.order.expect(packet)
+
+    def _keep(self, packet: Publish, message: Message, wanted: Filter) -> int:
+        """Send the message of one filter through the queue, if this takes it. Returns the number of its place, or 0."""
+        sessions, caller = self._broker.parts[MqttSessions], self._link.caller
+        if not (packet.qos and self._session.is_persistent and sessions.can_keep(caller)):
+            self.order.send(packet)
+            return 0
+        publication = Publication(caller, (message,), packet.qos, b"", partial(self._on_kept, packet))
+        sessions.copies.add_one(publication, self._session.address, wanted.pattern)
+        return self.order.expect(packet, len(message.header) + len(message.payload))
+
+    def _on_kept(self, packet: Publish, failure: Mq9Error | None) -> None:
+        """A full disk must not stop readers. After UNAVAILABLE, the queue may have the message."""
+        if failure is not None and (packet.qos == 1 or failure.code != "UNAVAILABLE"):
+            self._outbox.send_live(packet)
 
     def from_queue(self, fetched: Fetched) -> Publish | None:
         """The packet for a message of the queue of the session. None: the client does not get it."""
-        stored = fetched.message
-        subject = subject_in(stored.header)
-        packet = self._converter.packet_of(subject, stored.reply, stored.header, stored.payload)
-        if packet is None or not self._may_read(subject):
+        stored, now_ms = fetched.message, self._broker.clock.wall_ms()
+        qos, subject, pattern, header = parts_of(stored.header)
+        is_retained, is_repeated = bool(pattern) and not pattern.startswith(SHARE_PREFIX), fetched.deliveries > 1
+        if is_repeated and qos > 1:  # the client may wait for its PUBREL
+            now_ms = last_valid_ms(header, now_ms)
+        packet = self._converter.convert(Message(subject, stored.reply, header, stored.payload), now_ms, is_retained=is_retained)
+        if packet is None:
             return None
-        return _for_filters(packet, qos_in(stored.header), [sub.wanted for sub in self._matching(subject)])
+        place = self.order.on_stored(fetched, packet)
+        if not self._may_read(subject):
+            return None
+        if not pattern:
+            if packet.retain and place > self._states.get(subject, place):
+                self._states[subject] = 0
+            return _for_filters(packet, qos, [sub.wanted for sub in self._matching(subject)])
+        if is_retained and self._states.pop(subject, None) == 0:
+            return None
+        packet = _for_filters(packet, qos, [self._session.filters.get(pattern) or Filter(pattern)])
+        packet.retain |= is_retained
+        return packet
+
+    def _takes_retained(self) -> bool:
+        return self._outbox.is_free() and self.order.has_room() if self._session.is_persistent else self._outbox.room() > 0
 
     def _deliver_retained(self, wanted: Filter, message: Message) -> None:
         subject = message.subject
         if not self._may_read(subject) or (starts_with_wildcard(wanted.pattern) and is_hidden(subject)):
             return
-        topic, now_ms = to_topic(subject), self._broker.clock.wall_ms()
-        if topic and (packet := packet_of(topic, b"", message.header, message.payload, now_ms)):  # a broker wrote its header
-            qos = min(packet.qos, wanted.qos)
-            self._outbox.send_live(with_delivery(packet, qos, retain=True, subscription_ids=(wanted.subscription_id,)))
+        if packet := self._converter.convert(message, self._broker.clock.wall_ms(), is_retained=True):
+            packet = with_delivery(packet, min(packet.qos, wanted.qos), retain=True, subscription_ids=(wanted.subscription_id,))
+            if place := self._keep(packet, message, wanted):
+                self._states[subject] = place
 
 
 def _for_filters(packet: Publish, qos: int, filters: Sequence[Filter]) -> Publish:
     retain = packet.retain and any(wanted.retain_as_published for wanted in filters)
+    if len(filters) == 1 and not filters[0].subscription_id:
+        return Publish(packet.topic, packet.payload, qos, retain, False, 0, packet.properties)
     return with_delivery(packet, qos, retain=retain, subscription_ids=[wanted.subscription_id for wanted in filters])

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from broker_node.storage.memory_store import MemoryStore
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker
 from tests.protocols.mqtt.raw import Dial, RawDevice
 from tests.support.later import Scene, open_scene
@@ -48,7 +49,7 @@ def dial() -> Iterator[Dial]:
 @pytest.fixture(params=["server", "cluster"])
 def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
     """Brokers in this process, without access control until `grant`. In the cluster, the host leads no slot."""
-    with open_scene("a" if request.param == "cluster" else "server") as opened:
+    with open_scene("a") if request.param == "cluster" else open_scene("server", store=MemoryStore()) as opened:
         if isinstance(opened.host, ClusterBroker):
             for slot in range(SLOTS):
                 opened.host.cluster.move(slot, "b")

@@ -31,10 +31,11 @@ from broker_node.protocols.mqtt.wire.packets import (
     Reason,
     SubAck,
     Subscribe,
+    Unfinished,
     UnsubAck,
     Unsubscribe,
 )
-from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_PACKET_ITEMS_MAX
+from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_FILTERS_MAX, MQTT_PACKET_ITEMS_MAX
 from tests.protocols.mqtt.raw import framed, written
 
 BYTES_MAX = 20_000
@@ -74,7 +75,7 @@ def _parse(data: bytes, cuts: list[int] | range = range(0)) -> list[Incoming | R
     try:
         for start, end in pairwise([0, *sorted(cuts), None]):
             parser.feed(data[start:end])
-            found.extend(iter(parser.next_packet, None))
+            found.extend(each for each in iter(parser.next_packet, None) if not isinstance(each, Unfinished))
     except MqttError as failure:
         found.append(failure.reason)
     return found
@@ -130,7 +131,6 @@ INVALID = {
     "retain handling 3": (framed(0x82, b"\0\1\0\0\1a\x30"), FORBIDDEN),
     "no filter": (written(Subscribe(1, []), V5), FORBIDDEN),
     "no pattern": (written(Unsubscribe(1, []), V5), FORBIDDEN),
-    "many filters": (written(Subscribe(1, [Filter("a")] * (MQTT_PACKET_ITEMS_MAX + 1)), V5), Reason.PACKET_TOO_LARGE),
     "many properties": (
         written(Publish("a", b"", properties=Properties(user=(("", ""),) * (MQTT_PACKET_ITEMS_MAX + 1))), V5),
         Reason.PACKET_TOO_LARGE,
@@ -222,3 +222,13 @@ def test_properties_have_the_bytes_of_paho(kind: int) -> None:
     data = theirs.pack()  # type: ignore[no-untyped-call]  # paho
     assert write_properties(ours) == data
     assert Reader(data, 0, len(data)).properties(frozenset(Properties.__struct_fields__)) == ours
+
+
+@pytest.mark.slow
+def test_many_filters_are_read_in_steps() -> None:
+    parser, packet = Parser(1 << 20), Subscribe(1, [Filter("a")] * 1500)
+    parser.feed(b"".join(written(each, V5) for each in (Connect(V5, "", True, 0), packet, Ping())))
+    assert list(iter(parser.next_packet, None))[1:] == [Unfinished(), Unfinished(), packet, Ping()]
+    parser.feed(written(Unsubscribe(1, ["a"] * (2 * MQTT_FILTERS_MAX + 1)), V5))
+    with pytest.raises(MqttError, match="filters"):
+        list(iter(parser.next_packet, None))

@@ -248,6 +248,25 @@ def test_a_clean_session_reads_and_changes_nothing(site: Site) -> None:
     assert site.agent.command(f"TASK.GET.{site.box}.{task}")["state"] == "submitted"
 
 
+@pytest.mark.parametrize(("end", "shown"), [("", ""), ("/+", "/critical"), ("/critical", "/critical")])
+def test_a_clean_session_can_skip_an_old_emergency_stop(site: Site, end: str, shown: str) -> None:
+    pattern = f"$mq9/{site.box}/new{end}"
+    site.agent.send(site.box, b"old", priority="critical")
+    device = site.device(pattern, receive_maximum=1, **CLEAN)
+    sent = site.fill(site.box, 3, "critical")
+    [first] = device.take()
+    assert device.subscribe(pattern, f"$share/g/{pattern}") == [1, Reason.TOPIC_FILTER_INVALID]
+    site.move(site.slot(site.box), "a")
+    device.ack(first)
+    assert (first.topic, [first.payload, *device.drain()]) == (f"$mq9/{site.box}/new{shown}", sent)
+    assert site.device().subscribe(pattern) == [Reason.TOPIC_FILTER_INVALID]
+
+
+def test_the_window_is_the_receive_maximum(site: Site) -> None:
+    normal, urgent = site.fill(site.box, 20), site.fill(site.other, 20, "urgent")
+    assert payloads(site.device(f"$mq9/{site.box}", f"$mq9/{site.other}", receive_maximum=30).take()) == urgent + normal[:10]
+
+
 def test_the_group_of_a_session_ends_with_its_last_filter(site: Site) -> None:
     device = site.device(f"$mq9/{site.box}/low", f"$mq9/{site.box}/urgent", f"$mq9/{site.other}")
     device.unsubscribe(f"$mq9/{site.box}/low")

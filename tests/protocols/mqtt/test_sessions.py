@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.protocols.mqtt.sessions.session_queue import qos_in, subject_in
+from broker_node.protocols.mqtt.sessions.session_queue import parts_of
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions, Wanted
 from broker_node.protocols.mqtt.wire.packets import Filter, Properties, Publish, Reason
 from broker_node.storage.interface import Batch, Table
@@ -187,7 +187,7 @@ def test_filters_of_one_user_leave_room_for_others(guarded: InProcessBroker) -> 
 
 def test_one_copy_has_the_highest_qos_of_the_filters(broker: InProcessBroker) -> None:
     device = Device(broker, "edge")
-    device.subscribe("a/+", "$share/g/b")
+    device.subscribe("a/+")
     device.subscribe("a/#", qos=2)
     device.subscribe("b", qos=0)
     device.subscribe("own", no_local=True)
@@ -198,7 +198,7 @@ def test_one_copy_has_the_highest_qos_of_the_filters(broker: InProcessBroker) ->
     assert device.call(partial(device.session.unsubscribe, ["a/#"])) == [None]
     publisher.publish(packet("a"))
     headers = [each.message.header for each in device.fetch()]
-    assert [(subject_in(header), qos_in(header)) for header in headers] == [(b"a.v1//2", 2), (b"a", 1), (b"own", 1)]
+    assert [parts_of(header)[:2] for header in headers] == [(2, b"a.v1//2"), (1, b"a"), (1, b"own")]
 
 
 def test_wildcards_collect_no_replies_of_others(broker: InProcessBroker) -> None:
@@ -215,7 +215,7 @@ def test_only_priority_and_ttl_control_a_queue(broker: InProcessBroker) -> None:
     clean(broker).publish(Publish("a", b"expired", 1, packet_id=1, properties=Properties(message_expiry_s=5)))
     skip(broker, 6)
     found = Device(broker, "edge").fetch()
-    assert [(each.tier, each.message.reply, subject_in(each.message.header)) for each in found] == [
+    assert [(each.tier, each.message.reply, parts_of(each.message.header)[1]) for each in found] == [
         (NORMAL, b"_INBOX.r", b"a")
     ] * 3
     assert found[0].message.header == b"NATS/1.0\r\nmqtt-copy: 1 a\r\nmq9-priority: x\r\nmq9-ttl: ?\r\n\r\n"

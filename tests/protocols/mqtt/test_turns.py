@@ -14,6 +14,7 @@ from broker_node.pubsub.publisher import Terms
 from mq9.nats.frames import Publish as Message
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
+from tests.cluster.in_process_cluster import SLOTS, ClusterBroker
 from tests.protocols.mqtt.devices import Device, client_of, offline, will_of
 from tests.protocols.mqtt.raw import Dial
 from tests.protocols.mqtt.simulated import SimulatedDevice
@@ -35,15 +36,15 @@ def test_many_copies_delay_only_their_publisher(scene: Scene) -> None:
     other.subscribe("one")
     flooder, seen = client_of(host, "eve"), []
     with WorkCounter(host.loop) as work:
-        publisher.publish_run(flooder, [Message(b"all", b"", b"", b"%d" % number) for number in range(20)], True)
+        publisher.publish_run(flooder, [Message(b"all", b"", b"", b"%d" % number) for number in range(50)], True)
         assert list(publisher.slowed) == [flooder.id]
         assert host.broker.parts[MqttSessions].copies.waiting_bytes < 100_000
         terms = Terms(lambda _: seen.append(_stats(scene)["copies"]))
         publisher.publish(other.client, Message(b"one", b"", b"", b""), True, terms)
         host.loop.run()
     assert work.most <= TURN_CALLS_MAX
-    assert seen[0] < _stats(scene)["copies"] == 6001
-    assert Device(host, "299").payloads() == [b"%d" % number for number in range(20)]
+    assert seen[0] < _stats(scene)["copies"] == 15_001
+    assert Device(host, "299").payloads() == [b"%d" % number for number in range(50)]
 
 
 def test_slowed_publisher_continues(shared_mqtt: ServerProcess, dial: Dial, own_name: str) -> None:
@@ -65,6 +66,23 @@ def test_wills_and_expiry_of_many_sessions(scene: Scene) -> None:
         scene.host.advance(3)
     assert work.most <= TURN_CALLS_MAX
     assert (_stats(scene)["wills"], _stats(scene)["stored"]) == (500, 0)
+
+
+@pytest.mark.parametrize("scene", ["cluster"], indirect=True)
+def test_sessions_of_a_slot_load_in_steps(scene: Scene) -> None:
+    host = scene.host
+    assert isinstance(host, ClusterBroker)
+    offline(host, "edge", *map(str, range(8000)))
+    with WorkCounter(host.loop) as work:
+        for slot in range(SLOTS):
+            host.cluster.remove_leader(slot)
+        host.broker.publisher.publish(host.client(), Message(b"7999", b"", b"", b"x"), True)
+        for slot in range(SLOTS):
+            host.cluster.elect(slot, "a")
+        host.advance(1)
+    assert work.most <= TURN_CALLS_MAX
+    device = Device(host, "edge")
+    assert (len(device.session.filters), device.payloads()) == (8000, [b"x"])
 
 
 def test_session_with_many_filters(scene: Scene) -> None:

@@ -199,6 +199,7 @@ class SessionBrokers:
         updates, is_new_link = _updates.decode(body)
         for update in updates:
             self._accept(update)
+            self._sessions.on_interrupted(update.interrupted)
             if update.taken is not None:
                 self._host.on_taken(*update.taken)
         if is_new_link:
@@ -293,6 +294,8 @@ class SessionBrokers:
         node, version = _readers.decode(body)
         if node != self.node and node not in self._requests.linked_nodes:  # it would miss the next change
             raise error("UNAVAILABLE", reason=f"there is no connection to broker {node}")
+        if not self._host.served[slot].is_loaded:
+            raise error("UNAVAILABLE", reason="the sessions of the slot are not loaded yet")
         known = self._directory.slot(slot)
         self._after_earlier_messages(node, done, _encode((known.version, None if known.version == version else known.entries())))
 
@@ -300,7 +303,7 @@ class SessionBrokers:
         reading, known = self._readings.pop(slot), self._directory.slot(slot)
         if failure is None:
             version, entries = _filters.decode(body)
-            if entries is not None and version > known.version:
+            if entries is not None and version > known.version and slot not in self._host.served:
                 self._directory.replace(slot, version, entries)
             for update in reading.updates:
                 self._accept(update)

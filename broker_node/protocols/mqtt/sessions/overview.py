@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.protocols.mqtt.mailbox_topics import without_token
-from broker_node.protocols.mqtt.sessions.session_queue import subject_in
+from broker_node.protocols.mqtt.sessions.session_queue import parts_of
 from broker_node.protocols.mqtt.sessions.session_rows import Head
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import to_topic
@@ -53,7 +53,7 @@ def _messages(queue: Mailbox, clock: Clock) -> Iterator[dict[str, Any]]:
         for row in queue.backend.store.scan(Table.MESSAGE, start, stop, _MESSAGES_MAX, _READ_BYTES):
             message = unpack_message(*row)
             if not 0 < message.expires_ms <= clock.wall_ms():
-                subject = subject_in(message.header)
+                subject = parts_of(message.header)[1]
                 yield {
                     "topic": to_topic(subject) or subject.decode(errors="replace"),
                     "priority": NAMES[tier],

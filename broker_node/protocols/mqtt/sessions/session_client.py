@@ -32,7 +32,7 @@ class ConnectedSession:
 
     __slots__ = ("_change", "_filters", "_has_will", "_is_sending", "_newest", "_on_lost", "_owner", "_queue_id", "_saved",
                  "_waiting", "address", "expiry_s", "filters", "has_existed", "holder", "is_open", "is_persistent",
-                 "received", "released", "stamp", "stop_reason")  # fmt: skip
+                 "last_id", "received", "released", "stamp", "stop_reason")  # fmt: skip
 
     def __init__(self, owner: Owner, request: Open, on_lost: Callable[[Reason], None]) -> None:
         self.address = request.address
@@ -50,7 +50,7 @@ class ConnectedSession:
         self._on_lost: Callable[[Reason], None] | None = on_lost
         self._has_will = request.will is not None
         self.stamp = self._newest = NO_VERSION  # of this connection, and of the latest one that is known
-        self._queue_id = 0
+        self._queue_id = self.last_id = 0
         self._saved: PacketIds | None = None
         self._change: Change | None = None  # not sent yet
         self._waiting: list[Done] = []  # for this change
@@ -63,7 +63,7 @@ class ConnectedSession:
 
     def begin(self, result: Result, done: Callable[[ConnectedSession], None]) -> None:
         """The leader has given the session to this connection."""
-        self.is_open, self.stamp, self._queue_id = True, result.stamp, result.queue_id
+        self.is_open, self.stamp, self._queue_id, self.last_id = True, result.stamp, result.queue_id, result.last_id
         self.is_persistent, self.has_existed, self.stop_reason = bool(result.queue_id), result.has_existed, result.stop_reason
         self._filters |= {wanted.pattern: wanted for wanted in result.filters}
         self.received, self.released = set(result.packet_ids.received), set(result.packet_ids.released)
@@ -103,7 +103,11 @@ class ConnectedSession:
     # --- Changes --------------------------------------------------------------------------------------------------
 
     def subscribe(self, filters: Sequence[Filter], done: Done) -> None:
-        self._request({wanted.pattern: wanted for wanted in filters}, done)
+        """In a cluster, a known filter goes to the leader too: a former one may not have told it to all brokers."""
+        if self.is_open and not self.holder.node and all(self._filters.get(each.pattern) == each for each in filters):
+            done(None)
+        else:
+            self._request({wanted.pattern: wanted for wanted in filters}, done)
 
     def unsubscribe(self, patterns: Sequence[str], done: Done) -> None:
         self._request(dict.fromkeys(patterns), done)

@@ -10,31 +10,33 @@ from __future__ import annotations
 import itertools
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import Final
+from zlib import crc32
 
+import msgspec
 from msgspec.structs import replace
 
 from broker_node.client import Client
-from broker_node.protocols.mqtt.sessions.session_filters import Targets
+from broker_node.protocols.mqtt.sessions.session_filters import Targets, Way
 from broker_node.protocols.mqtt.sessions.session_host import Done, SessionHost
 from broker_node.protocols.mqtt.sessions.session_queue import copy_of
 from broker_node.protocols.mqtt.sessions.session_rows import Copy, Result, Store
-from broker_node.protocols.mqtt.turns import MqttTurns
 from broker_node.protocols.mqtt.wire.topics import to_topic
 from mq9.errors import Mq9Error
+from mq9.limits import MQTT_RUN_MAX
 from mq9.nats.frames import Publish as Message
 
 _COPY_BYTES: Final = 1024  # what a message counts besides its content
 _SLOT_BYTES: Final = 128  # and for each slot, or each session of a new `Targets`
 _BATCH_BYTES: Final = 1024 * 1024  # of all copies in a batch, except the last one
-_BATCH_COPIES: Final = 256  # about 3 ms on the leader
+_BATCH_COPIES: Final = 1024  # about 5 ms on the leader
+_MESSAGE_COPIES: Final = 2  # each message of a batch needs the time of so many more
 _CLIENT_BYTES_MAX: Final = 4 * 1024 * 1024  # of all copies that wait for one client
 
 
-class Publication(NamedTuple):
+class Publication(msgspec.Struct):
     """Consecutive messages of a client with one subject, and QoS 1 or 2."""
 
     client: Client
@@ -45,11 +47,12 @@ class Publication(NamedTuple):
     once_id: bytes = b""  # see `Copy`
 
 
-@dataclass(slots=True, eq=False)
-class _Outcome:
-    """Waits for all parts of a publication."""
+class _Outcome(msgspec.Struct, eq=False):
+    """Waits for all parts of consecutive publications of a client to the same sessions."""
 
-    publication: Publication
+    client: Client
+    ways: list[Way]
+    waiting: list[Done]
     number: int
     copies: list[Copy]
     size_bytes: int  # in memory
@@ -58,12 +61,12 @@ class _Outcome:
     failure: Mq9Error | None = None
 
 
-@dataclass(slots=True, eq=False)
-class _Part:
+class _Part(msgspec.Struct, eq=False):
     """The copies of a publication for one slot."""
 
     outcome: _Outcome
     queues: list[tuple[bytes, int]]
+    pattern: str  # see `Copy`
     next_copy: int = 0
     next_queue: int = 0
 
@@ -78,14 +81,21 @@ def _size_of(copy: Copy) -> int:
 class Copies:
     """`waiting_bytes` is the memory of the messages that wait. If it is high, the broker stops reading all clients."""
 
-    def __init__(self, host: SessionHost, turns: MqttTurns, slowed: dict[int, list[Callable[[], None]]]) -> None:
-        """`slowed`: see `Publisher`."""
+    def __init__(
+        self,
+        host: SessionHost,
+        slowed: dict[int, list[Callable[[], None]]],
+        groups_of: Callable[[bytes], set[bytes]],
+    ) -> None:
+        """`slowed`: see `Publisher`. `groups_of`: the queue groups with a connected member for a subject."""
         self.waiting_bytes = 0
         self._host = host
-        self._turns = turns
+        self._turns = host.turns
         self._slowed = slowed
+        self._groups_of = groups_of
         self._work: dict[int, int] = {}  # the sum of `work_bytes`, by client
         self._last_targets: Targets | None = None
+        self._open: _Outcome | None = None  # the latest one, while none of its copies has left
         self._numbers = itertools.count()
         self._lanes: dict[int, _Lane] = {}  # of the slots with a batch on its way
         self._held: list[tuple[int, Done]] = []  # the sizes and the next steps of publications, until `is_current`
@@ -108,30 +118,60 @@ class Copies:
             then(failure)
         self._held = []
 
-    def add(self, publication: Publication) -> int:
-        """Send a copy to each session with a matching filter. Returns their number."""
-        host, client, subject = self._host, publication.client, publication.messages[0].subject
+    def add(self, publication: Publication, groups: set[bytes] | None = None) -> int:
+        """Send a copy to each session with a matching filter. Returns their number. `groups`: see `DeviceTerms`."""
+        host, subject = self._host, publication.messages[0].subject
         targets = host.directory.match(subject, publication.sender) if host.directory.count else None
         if targets is None or (not publication.sender and to_topic(subject) is None):
             publication.done(None)
             return 0
-        now_ms, by_slot, count = host.clock.wall_ms(), targets.by_slot(publication.qos), len(targets.routes)
-        copies = [copy_of(message, now_ms, publication.once_id) for message in publication.messages]
-        size_bytes = sum(map(_size_of, copies))
-        lists_bytes, self._last_targets = _SLOT_BYTES * (len(by_slot) if targets is self._last_targets else count), targets
-        outcome = _Outcome(publication, next(self._numbers), copies, size_bytes + lists_bytes, size_bytes * count, len(by_slot))
-        self._count(outcome, 1)
-        for slot, queues in by_slot.items():
-            if slot not in self._lanes:
-                self._lanes[slot] = defaultdict(deque)
-                self._turns.run_later(client.account.name, partial(self._send, slot))
-            self._lanes[slot][client.account.name].append(_Part(outcome, queues))
+        ways, count = targets.ways(publication.qos), len(targets.routes) + len(targets.groups)
+        if targets.groups:
+            ways = ways + self._shared_ways(publication, targets, self._groups_of(subject) if groups is None else groups)
+        lists, self._last_targets = len(ways) if targets is self._last_targets else count, targets
+        if ways:
+            self._begin(publication, ways, count, _SLOT_BYTES * lists)
+        else:
+            publication.done(None)
         return count
 
-    def _count(self, outcome: _Outcome, sign: int) -> None:
-        self.waiting_bytes += sign * outcome.size_bytes
-        client_id = outcome.publication.client.id
-        if work_bytes := self._work.pop(client_id, 0) + sign * outcome.work_bytes:
+    def add_one(self, publication: Publication, address: bytes, pattern: str) -> None:
+        """Send a copy for one filter of one session."""
+        self._begin(publication, [(self._host.brokers.slot_of(address), [(address, publication.qos)], pattern)], 1, _SLOT_BYTES)
+
+    def _shared_ways(self, publication: Publication, targets: Targets, served: set[bytes]) -> list[Way]:
+        """One copy for each group whose members are all offline. Empty parts wait for the copies that members here have begun."""
+        turn = crc32(publication.once_id or b"%d" % next(self._numbers))  # a repetition has the same member
+        chosen = [members[turn % len(members)] for name, members in targets.groups.items() if name not in served]
+        ways = [(each.slot, [(each.entry.address, min(each.entry.qos, publication.qos))], each.entry.pattern) for each in chosen]
+        return ways + [(slot, [], "") for slot in targets.shared_slots if served and slot in self._lanes]
+
+    def _begin(self, publication: Publication, ways: list[Way], count: int, lists_bytes: int) -> None:
+        now_ms, client, outcome = self._host.clock.wall_ms(), publication.client, self._open
+        if outcome is None or outcome.ways is not ways or outcome.client is not client or len(outcome.copies) >= MQTT_RUN_MAX:
+            outcome = self._open = _Outcome(client, ways, [], next(self._numbers), [], 0, 0, len(ways))
+            self._enter_lanes(outcome)
+        size_bytes = 0
+        for message in publication.messages:
+            outcome.copies.append(copy := copy_of(message, now_ms, publication.once_id))
+            size_bytes += _size_of(copy)
+        outcome.waiting.append(publication.done)
+        self._count(outcome, size_bytes + lists_bytes, size_bytes * count)
+
+    def _enter_lanes(self, outcome: _Outcome) -> None:
+        account = outcome.client.account.name
+        for slot, queues, pattern in outcome.ways:
+            if slot not in self._lanes:
+                self._lanes[slot] = defaultdict(deque)
+                self._turns.run_later(account, partial(self._send, slot))
+            self._lanes[slot][account].append(_Part(outcome, queues, pattern))
+
+    def _count(self, outcome: _Outcome, size_bytes: int, more_work_bytes: int) -> None:
+        self.waiting_bytes += size_bytes
+        outcome.size_bytes += size_bytes
+        outcome.work_bytes += more_work_bytes
+        client_id = outcome.client.id
+        if work_bytes := self._work.pop(client_id, 0) + more_work_bytes:
             self._work[client_id] = work_bytes
         if work_bytes > _CLIENT_BYTES_MAX:
             self._slowed.setdefault(client_id, [])
@@ -140,7 +180,7 @@ class Copies:
                 resume()
 
     def _send(self, slot: int) -> None:
-        lane, brokers = self._lanes[slot], self._host.brokers
+        lane, brokers, self._open = self._lanes[slot], self._host.brokers, None
         batch: list[tuple[int, Copy]] = []
         finished: list[_Part] = []
         room, room_bytes = _BATCH_COPIES, _BATCH_BYTES
@@ -150,8 +190,9 @@ class Copies:
             copy = part.outcome.copies[part.next_copy]
             size_bytes = _size_of(copy)
             count = min(left := len(part.queues) - part.next_queue, room, room_bytes // size_bytes + 1)
-            batch.append((part.outcome.number, replace(copy, queues=part.queues[part.next_queue : part.next_queue + count])))
-            room, room_bytes = room - count, room_bytes - size_bytes * count
+            if queues := part.queues[part.next_queue : part.next_queue + count]:
+                batch.append((part.outcome.number, replace(copy, queues=queues, pattern=part.pattern)))
+            room, room_bytes = room - count - _MESSAGE_COPIES, room_bytes - size_bytes * count
             if count < left:
                 part.next_queue += count
             elif copy is not part.outcome.copies[-1]:
@@ -169,6 +210,7 @@ class Copies:
         if failure is not None:  # later messages must not overtake these
             parts += itertools.chain(*lane.values())
             lane.clear()
+            self._open = None
         if lane:
             self._turns.run_later(next(iter(lane)), partial(self._send, slot))
         else:
@@ -178,5 +220,6 @@ class Copies:
             outcome.parts -= 1
             outcome.failure = outcome.failure or failure
             if not outcome.parts:
-                self._count(outcome, -1)
-                outcome.publication.done(outcome.failure)
+                self._count(outcome, -outcome.size_bytes, -outcome.work_bytes)
+                for done in outcome.waiting:
+                    done(outcome.failure)

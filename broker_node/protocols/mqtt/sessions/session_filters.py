@@ -10,12 +10,21 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, cast
 
+from broker_node.protocols.mqtt.mailbox_topics import is_mailbox_topic
 from broker_node.protocols.mqtt.sessions.session_rows import NO_VERSION, Version
 from broker_node.protocols.mqtt.wire.packets import Filter
-from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, SHARE_PREFIX, is_hidden, starts_with_wildcard, to_subjects
+from broker_node.protocols.mqtt.wire.topics import (
+    is_hidden,
+    queue_of,
+    split_share,
+    starts_with_wildcard,
+    to_subjects,
+)
 from broker_node.pubsub.sublist import Match, Sublist, Subscription
 
 _CACHED_MAX: Final = 16  # results of `match`; each can name all sessions
+
+Way = tuple[int, list[tuple[bytes, int]], str]  # a slot, and `queues` and `pattern` of its `Copy`
 
 
 class Entry(NamedTuple):
@@ -28,11 +37,11 @@ class Entry(NamedTuple):
 
 
 def entries_of(address: bytes, filters: Iterable[tuple[str, Filter | None]]) -> list[Entry]:
-    """The changes of the directory for new and removed filters. Mailboxes and shared subscriptions need no copies."""
+    """The changes of the directory for new and removed filters. Mailboxes need no copies."""
     return [
         Entry(address, pattern, 0, False) if wanted is None else Entry(address, pattern, wanted.qos, wanted.no_local)
         for pattern, wanted in filters
-        if not pattern.startswith((MAILBOX_PREFIX, SHARE_PREFIX))
+        if not is_mailbox_topic(pattern)
     ]
 
 
@@ -43,7 +52,8 @@ class _Route:
 
     def __init__(self, slot: int, entry: Entry) -> None:
         self.slot, self.entry = slot, entry
-        self.subscriptions = tuple(Subscription(self, subject, b"", b"") for subject in to_subjects(entry.pattern))
+        group, pattern = split_share(entry.pattern)
+        self.subscriptions = tuple(Subscription(self, each, queue_of(group, pattern), b"") for each in to_subjects(pattern))
 
     def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
         """Never called: the subscriptions only serve `match`."""
@@ -63,12 +73,18 @@ class SlotFilters:
 class Targets:
     """The sessions that need a copy of a message. Many publications share one such object."""
 
-    __slots__ = ("_by_qos", "no_local", "routes")
+    __slots__ = ("_by_qos", "groups", "no_local", "routes", "shared_slots")
 
     def __init__(self, match: Match, sender: bytes, *, needs_name: bool) -> None:
         self.routes: dict[bytes, _Route] = {}  # by session: its matching filter with the highest QoS
         self.no_local: set[bytes] = set()  # the result is another one if one of these sessions publishes
-        self._by_qos: dict[int, dict[int, list[tuple[bytes, int]]]] = {}
+        self._by_qos: dict[int, list[Way]] = {}
+        self.groups: dict[bytes, list[_Route]] = {  # the members of each shared subscription, by its queue group
+            members[0].queue: cast("list[_Route]", [sub.client for sub in members])
+            for members in match.queues
+            if not (needs_name and members[0].subject.partition(b".")[0] in (b"*", b">"))
+        }
+        self.shared_slots = {route.slot for members in self.groups.values() for route in members}
         routes = self.routes
         for route in cast("list[_Route]", [sub.client for sub in match.plain]):
             address, pattern, qos, no_local = route.entry
@@ -78,12 +94,13 @@ class Targets:
             if not is_excluded and (address not in routes or routes[address].entry.qos < qos):
                 routes[address] = route
 
-    def by_slot(self, qos: int) -> dict[int, list[tuple[bytes, int]]]:
-        """The values of `Copy.queues` for a publication with this QoS."""
+    def ways(self, qos: int) -> list[Way]:
+        """To the sessions of `routes`, for a publication with this QoS."""
         if qos not in self._by_qos:
-            slots = self._by_qos[qos] = defaultdict(list)
+            slots = defaultdict(list)
             for address, route in self.routes.items():
                 slots[route.slot].append((address, 1 if qos == 1 else route.entry.qos))
+            self._by_qos[qos] = [(slot, queues, "") for slot, queues in slots.items()]
         return self._by_qos[qos]
 
 
@@ -104,7 +121,7 @@ class FilterDirectory:
     def match(self, subject: bytes, sender: bytes = b"") -> Targets | None:
         """None: no session needs a copy."""
         match = self._subjects.match(subject)
-        if match is None or not match.plain:
+        if match is None or not match.size:
             return None
         needs_name = is_hidden(subject)
         if (targets := self._targets.get((match, needs_name))) is None:
@@ -113,7 +130,7 @@ class FilterDirectory:
             targets = self._targets[match, needs_name] = Targets(match, b"", needs_name=needs_name)
         if sender in targets.no_local:
             targets = Targets(match, sender, needs_name=needs_name)
-        return targets if targets.routes else None
+        return targets if targets.routes or targets.groups else None
 
     def apply(self, slot: int, changes: Iterable[Entry]) -> None:
         """Add, replace and remove filters. A repetition changes nothing."""

@@ -11,6 +11,7 @@ import msgspec
 
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, FilterDirectory
 from broker_node.protocols.mqtt.sessions.session_rows import Replied, SessionRequest, Version, Will
+from broker_node.protocols.mqtt.turns import MqttTurns
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.limits import MQTT_FILTER_BYTES_MAX
@@ -30,6 +31,7 @@ class Update(msgspec.Struct, array_like=True):
     version: Version
     changes: list[Entry] = []
     taken: tuple[bytes, Version] | None = None  # connections of this session with a lower stamp must end
+    interrupted: dict[bytes, bool] = {}  # see `MqttSessions`. Any broker sends them, without a version
 
 
 class Brokers(Protocol):
@@ -74,6 +76,7 @@ class SessionHost:
     """The state of one broker."""
 
     clock: Clock
+    turns: MqttTurns
     publish_will: Callable[[Will, bytes, Done], None]  # also gets the address of its session
     remove_groups: Callable[[bytes, Iterable[str]], None]  # of an ended session, in the mailboxes that its patterns name
     on_taken: Callable[[bytes, Version], None]  # see `Update.taken`

@@ -1,22 +1,26 @@
 """The queues of the persistent sessions of one partition: stores copies of messages, and drops old ones when a queue is full.
 
-The header of a copy begins with the line `mqtt-copy: QOS SUBJECT`.
+The header of a copy begins with the line `mqtt-copy: QOS SUBJECT`. That of a copy for one filter has `+` in place of the
+space, and then the line `mqtt-filter: PATTERN`, in hexadecimal.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
+from zlib import crc32
 
 from broker_node.access.control import Need
 from broker_node.access.stops import Activity
 from broker_node.base.subjects import JS_ACK_PREFIX
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.admission import CLIENT, NewMessage, Offer, Origin, admit
+from broker_node.mailbox.writing.writer import stage_plain
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
-from broker_node.protocols.mqtt.wire.messages import queue_options
+from broker_node.protocols.mqtt.wire.messages import BARE_FLAGS, queue_options
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, message_key, tier_range
 from broker_node.storage.records import MessageHead, unpack_head
@@ -25,11 +29,13 @@ from mq9.errors import Forbidden, Mq9Error, StorageError, error
 from mq9.limits import DEDUP_WINDOW_S_MIN, HEADERS_BYTES_MAX, MQTT_QUEUE_BYTES_MAX, MQTT_QUEUE_MESSAGES_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.headers import NO_OPTIONS, SendOptions, without_lines
+from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:
     from broker_node.partition import Partition
 
 _START: Final = b"NATS/1.0\r\nmqtt-copy: "
+_FILTER: Final = b"mqtt-filter: "
 _OPTION_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-(?!(?:priority|ttl|sealed):)[^\r\n]*")
 _has_options: Final = re.compile(rb"(?i)mq9-|mqtt-expires-at").search
 _STEP: Final = 250  # messages that are read together
@@ -40,14 +46,20 @@ QUEUE: Final = Origin(name="the queue of a session", permits=None, grant="subscr
 COLLECTING: Final = Activity("MQTT session")
 
 
-def subject_in(header: bytes) -> bytes:
-    """The subject of a message in a queue."""
-    return header[len(_START) + 2 : header.index(b"\r\n", len(_START))]
+@lru_cache(maxsize=64)  # most topics have always the same header
+def parts_of(header: bytes) -> tuple[int, bytes, str, bytes]:
+    """Of a message in a queue: its QoS, its subject, `Copy.pattern`, and the header of its publisher."""
+    first, _, lines = header[len(_START) :].partition(b"\r\n")
+    pattern = ""
+    if first[1:2] == b"+":
+        line, _, lines = lines.partition(b"\r\n")
+        pattern = bytes.fromhex(line.removeprefix(_FILTER).decode()).decode()
+    return int(first[:1]), first[2:], pattern, b"" if lines == b"\r\n" else b"NATS/1.0\r\n" + lines
 
 
-def qos_in(header: bytes) -> int:
-    """The QoS of a message in a queue: that of its publisher, or the lower one of the filters."""
-    return header[len(_START)] - ord("0")
+def is_urgent(header: bytes) -> bool:
+    """Whether a message with this header overtakes the normal ones of a queue."""
+    return b"9-" in header and copy_of(Message(b"", b"", header, b""), 0).tier < NORMAL
 
 
 def is_only_live(reply: bytes, header: bytes) -> bool:
@@ -58,7 +70,7 @@ def is_only_live(reply: bytes, header: bytes) -> bool:
 def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
     """A copy for no queue yet. Of the options of a SEND, only the priority and the time to live apply."""
     header, options = message.header, NO_OPTIONS
-    if _has_options(header):
+    if header not in BARE_FLAGS and _has_options(header):
         options = CLIENT.parse(b"NATS/1.0\r\n%b\r\n" % queue_options(header, now_ms))
         header = without_lines(header, _OPTION_LINES)
     lines = header.partition(b"\r\n")[2] or b"\r\n"
@@ -84,18 +96,15 @@ class Queues:
         addresses = {address for copy in request.copies for address, _ in copy.queues}
         queues = {address: queue for address in addresses if (queue := self._find(address, request.idempotency_id))}
         full = set(filter(self._is_full, {queue.definition.account for queue in queues.values()}))
-        limits = {
-            each: min(each.size_bytes, self._bytes_max) if each.definition.account in full else self._bytes_max
-            for each in queues.values()
-        }
+        limits = {each: min(each.size_bytes, self._bytes_max) for each in queues.values() if each.definition.account in full}
         with partition.durable.commit.atomic():
             for copy in request.copies:
                 self._stage(copy, queues, now_ms)
-            for queue, bytes_max in limits.items():
+            for queue in queues.values():
+                queue.staged_ops += 1
                 if request.idempotency_id:
                     ids.stage(queue, request.idempotency_id, queue.last_id, now_ms + 1000 * DEDUP_WINDOW_S_MIN)
-                queue.after_commit(self._on_stored, queue, queue.last_id, bytes_max)
-        partition.durable.commit.then(done, NO_RESULT)
+            partition.durable.commit.then(self._on_stored, {queue: queue.last_id for queue in queues.values()}, limits, done)
 
     def _find(self, address: bytes, idempotency_id: bytes) -> Mailbox | None:
         """A queue that does not have the batch yet."""
@@ -119,10 +128,11 @@ class Queues:
     def _stage(self, copy: Copy, queues: dict[bytes, Mailbox], now_ms: int) -> None:
         """Stage the copy for each session, unless it has ended, has the copy already, or may not receive it."""
         writer = self._partition.writer
+        once_id = copy.once_id + b"%x" % crc32(copy.pattern.encode()) if copy.once_id and copy.pattern else copy.once_id
         admitted: dict[tuple[int, Author | None], NewMessage | None] = {}  # the result does not depend on the queue
         for address, qos in copy.queues:
             head = self._head_of(address)
-            if head is None or address not in queues or (copy.once_id and self._find(address, copy.once_id) is None):
+            if head is None or address not in queues or (once_id and self._find(address, once_id) is None):
                 continue
             queue, key = queues[address], (qos, head.author)
             if key not in admitted:
@@ -130,15 +140,32 @@ class Queues:
             if (message := admitted[key]) is None:
                 self._on_forbidden(address, head.author, copy.subject)
                 continue
-            writer.stage(queue, message, now_ms)
-            if copy.once_id:
-                writer.ids.stage(queue, copy.once_id, queue.last_id, now_ms + writer.dedup_window_ms)
+            if message.options is NO_OPTIONS:
+                stage_plain(queue, max(queue.last_ms, now_ms), message.header, message.reply, message.payload)
+                queue.staged_ops -= 1  # the whole batch counts as one
+            else:
+                writer.stage(queue, message, now_ms)
+            if once_id:
+                writer.ids.stage(queue, once_id, queue.last_id, now_ms + writer.dedup_window_ms)
             self._host.copies += 1
 
     def _admit(self, queue: Mailbox, copy: Copy, qos: int, author: Author | None) -> NewMessage | None:
-        header = b"%b%d %b\r\n%b" % (_START, qos, copy.subject, copy.lines)
+        if copy.pattern:
+            header = b"%b%d+%b\r\n%b%b\r\n%b" % (
+                _START,
+                qos,
+                copy.subject,
+                _FILTER,
+                copy.pattern.encode().hex().encode(),
+                copy.lines,
+            )
+        else:
+            header = b"%b%d %b\r\n%b" % (_START, qos, copy.subject, copy.lines)
+        # With QoS 2, the expiry of MQTT ends no delivery that has begun. So only the broker of the client applies it.
+        ttl_ms = copy.ttl_ms if qos == 1 or b"mq9-ttl" in copy.lines.lower() else 0
         offer = Offer(QUEUE, queue, queue.address, header, copy.reply, copy.payload, author)
-        offer.subject, offer.options = copy.subject, SendOptions(copy.tier, ttl_ms=copy.ttl_ms)
+        offer.subject = copy.subject
+        offer.options = SendOptions(copy.tier, ttl_ms=ttl_ms) if ttl_ms or copy.tier != NORMAL else NO_OPTIONS
         try:
             return admit(self._partition.mailboxes, offer)
         except Forbidden:
@@ -154,16 +181,23 @@ class Queues:
     def stop_reason(self, address: bytes) -> str:
         return self._partition.mailboxes.stops.reason(COLLECTING, address, address.decode())
 
-    def _on_stored(self, failure: Mq9Error | None, queue: Mailbox, last_id: int, bytes_max: int) -> None:
-        self._partition.writer.on_committed(failure, queue, b"", last_id, None)
-        if failure is None and not queue.is_removed and self._is_over(queue, bytes_max):
-            try:
-                self._partition.check_open()
-                self._trim(queue, bytes_max)
-            except StorageError as damage:
-                self._partition.mailboxes.report_damage(queue, damage)
-            except Mq9Error:
-                return  # the next leader makes room with its next message
+    def _on_stored(
+        self, failure: Mq9Error | None, last_ids: dict[Mailbox, int], limits: dict[Mailbox, int], done: Replied
+    ) -> None:
+        """`limits`: the bytes of the queues that must not grow."""
+        on_committed = self._partition.writer.on_committed
+        for queue, last_id in last_ids.items():
+            queue.staged_ops -= 1
+            on_committed(failure, queue, b"", last_id, None)
+            if failure is None and not queue.is_removed and self._is_over(queue, bytes_max := limits.get(queue, self._bytes_max)):
+                try:
+                    self._partition.check_open()
+                    self._trim(queue, bytes_max)
+                except StorageError as damage:
+                    self._partition.mailboxes.report_damage(queue, damage)
+                except Mq9Error:
+                    continue  # the next leader makes room with its next message
+        done(failure, NO_RESULT)
 
     def remove(self, address: bytes, msg_ids: list[int]) -> None:
         """The client has these messages with QoS 2. Its ACK can get lost, but it must never get them again."""

@@ -18,7 +18,7 @@ import msgspec
 
 from broker_node.mailbox.model import QUEUE_PREFIX
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish
-from broker_node.storage.interface import Table
+from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import slot_of, slot_range
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Actor, Author, Principal
@@ -38,7 +38,7 @@ ID_RANGE: Final = 1 << 16  # an entry of `PacketIds.released` is a packet id plu
 _DIGEST_BYTES: Final = 16
 _START: Final = struct.Struct(">HB")
 _CONNECTION: Final = struct.Struct(">QQ")
-_ALL: Final = 1 << 62
+_PAGE_ROWS: Final = 256
 
 
 def address_of(user: str, client_id: str) -> bytes:
@@ -161,6 +161,7 @@ class Copy(msgspec.Struct, array_like=True):
     ttl_ms: int
     once_id: bytes  # identifies a message with QoS 2 that its client can repeat
     queues: list[tuple[bytes, int]]  # the address, and the QoS
+    pattern: str = ""  # the one filter for which it is: a shared one, or one that gets it as a retained message
 
 
 class Store(msgspec.Struct, array_like=True, tag=3):
@@ -183,6 +184,7 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
     filters: tuple[Filter, ...] = ()
     packet_ids: PacketIds = msgspec.field(default_factory=PacketIds)
     stop_reason: str = ""
+    last_id: int = 0  # of the queue; 0: it is empty
 
 
 NO_RESULT: Final = Result()
@@ -215,7 +217,7 @@ class Rows:
         """The address, the end of the key and the value of stored rows: of all sessions, or of one. Skips damaged rows."""
         slots = range(SLOTS) if self._partition.slot is None else (self._partition.slot,)
         for start in [self._key(kind, address, end)] if address else [_START.pack(slot, kind) for slot in slots]:
-            for key, row in self._backend.store.scan(Table.MQTT_SESSION, start, start + b"\xff" * 33, _ALL):
+            for key, row in self._scan(start, start + b"\xff" * 33):
                 try:
                     value = msgspec.msgpack.decode(unseal(key, row), type=form)
                 except StorageError as failure:
@@ -224,3 +226,11 @@ class Rows:
                     continue
                 digest = key[_START.size : _START.size + _DIGEST_BYTES]
                 yield QUEUE_PREFIX + digest.hex().encode(), key[_START.size + _DIGEST_BYTES :], value
+
+    def _scan(self, start: bytes, stop: bytes) -> Iterator[Row]:
+        while True:
+            rows = self._backend.store.scan(Table.MQTT_SESSION, start, stop, _PAGE_ROWS)
+            yield from rows
+            if len(rows) < _PAGE_ROWS:
+                return
+            start = rows[-1][0] + b"\0"

@@ -9,9 +9,11 @@ Every request can be repeated. A session with many filters ends in steps: meanwh
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import math
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -45,7 +47,7 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 from broker_node.protocols.mqtt.sessions.session_wills import Wills
 from broker_node.protocols.mqtt.turns import portions
 from broker_node.protocols.mqtt.wire.packets import Filter
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import MQTT_RETRY_S
 
 if TYPE_CHECKING:
@@ -56,6 +58,7 @@ Process = tuple[str, int]  # the name of a broker, and `SessionHost.process`
 _LEVEL_BYTES: Final = 256  # count for each level of a filter, because it is a node of a tree
 _SESSION_WORK: Final = 40  # for the timers: the commit and the directory need time later
 _FILTER_WORK: Final = 8
+_LOAD_WORK: Final = 200  # rows, sessions or levels of filters in one step: about 2 ms
 
 
 def _size_of(patterns: Iterable[str]) -> int:
@@ -100,12 +103,10 @@ class SlotSessions(PartitionPart):
         self._queues = Queues(partition, host, self._head_of)
         self._sessions: dict[bytes, _Session] = {}
         self._is_closed = False
-        if self._rows.exist():
-            self._load()
-        entries = [entry for address, each in self._sessions.items() for entry in entries_of(address, each.filters.items())]
-        host.directory.replace(self._slot, host.next_version(self._slot), entries)
+        self.is_loaded = False  # until then, the brokers repeat their requests
+        self._removed: list[Mailbox] = []  # meanwhile
         host.served[self._slot] = self
-        host.brokers.on_opened(self._slot)
+        self._load_next(self._load_all())
 
     def close(self) -> None:
         """The partition closes. Its filters stay in the directory, so that copies wait for the next leader."""
@@ -117,6 +118,9 @@ class SlotSessions(PartitionPart):
 
     def run(self, request: SessionRequest, done: Replied) -> None:
         """Calls `done` once, also with an error."""
+        if not self.is_loaded:
+            done(_moved(), NO_RESULT)
+            return
         try:
             self._partition.check_open()  # the request may have waited for its turn
             match request:
@@ -150,16 +154,63 @@ class SlotSessions(PartitionPart):
 
     # --- The state in memory --------------------------------------------------------------------------------------
 
-    def _load(self, only: bytes = b"") -> None:
-        """Read all sessions, or one again after its commit has failed."""
-        self._forget(only)
+    def _load_next(self, work: Iterator[int]) -> None:
+        """One step of the loading. A single broker has no clients yet, and must know all filters before the first one."""
+        room = _LOAD_WORK if self._partition.slot is not None else math.inf
+        for amount in work:
+            if (room := room - amount) <= 0:
+                self._host.turns.run_later("", partial(self._load_later, work))
+                return
+        self.is_loaded = True
+        while self._removed:
+            self.on_removed(self._removed.pop())
+
+    def _load_later(self, work: Iterator[int]) -> None:
+        try:
+            if not self._is_closed:
+                self._load_next(work)
+        except StorageError as failure:
+            self._partition.on_damaged(failure)
+
+    def _load_all(self) -> Iterator[int]:
+        """Yields amounts of work. The directory is complete before the timer of a session can change it."""
+        host, known = self._host, self._host.directory.slot(self._slot)
+        found: dict[bytes, _Session] = {}
+        outdated, has_rows = set(known.routes), self._rows.exist()
+        if has_rows:
+            yield from self._read(found)
+        for address, session in found.items():
+            for portion in portions(entries_of(address, session.filters.items()), attrgetter("pattern")):
+                outdated.difference_update([entry[:2] for entry in portion])
+                host.directory.apply(self._slot, portion)
+                yield _size_of(entry.pattern for entry in portion) // _LEVEL_BYTES
+        host.directory.apply(self._slot, [Entry(address, pattern, 0, False) for address, pattern in outdated])
+        known.version = host.next_version(self._slot)
+        host.brokers.on_opened(self._slot)
+        if has_rows:
+            self._wills.load()
+        for address, session in found.items():
+            self._add(address, session, 0.0)
+            yield 1
+
+    def _load_again(self, address: bytes) -> None:
+        """The commit of this session has failed."""
+        self._forget(address)
+        found: dict[bytes, _Session] = {}
+        if sum(self._read(found, address)) and found:
+            self._add(address, found[address], MQTT_RETRY_S)
+        self._wills.load(address)
+
+    def _read(self, found: dict[bytes, _Session], only: bytes = b"") -> Iterator[int]:
+        """Fill `found`, and yield 1 for each row."""
         for address, _, head in self._rows.read(Kind.HEAD, Head, only):
-            self._set_head(address, head, MQTT_RETRY_S if only else 0.0)
+            found[address] = _Session(head)
+            yield 1
         for address, _, wanted in self._rows.read(Kind.FILTER, Filter, only):
-            if (session := self._sessions.get(address)) is not None:
+            if (session := found.get(address)) is not None:
                 session.filters[wanted.pattern] = wanted
-                self._count_filters(session, _size_of([wanted.pattern]))
-        self._wills.load(only)
+                session.filter_bytes += _size_of([wanted.pattern])
+            yield 1
 
     def _head_of(self, address: bytes) -> Head | None:
         session = self._sessions.get(address)
@@ -168,10 +219,9 @@ class SlotSessions(PartitionPart):
     def _has(self, address: bytes, holder: object) -> bool:
         return address in self._sessions and self._sessions[address].head.holder == holder
 
-    def _set_head(self, address: bytes, head: Head, wait_s: float = 0.0) -> None:
+    def _add(self, address: bytes, session: _Session, wait_s: float) -> None:
         """`wait_s`: the session does not end earlier."""
-        session = self._forget(address) or _Session(head)
-        self._sessions[address], session.head = session, head
+        self._sessions[address], head = session, session.head
         self._count(session, 1)
         self.is_used = True
         clock, timers, holder = self._partition.clock, self._partition.timers, head.holder
@@ -209,7 +259,9 @@ class SlotSessions(PartitionPart):
 
     def _save_head(self, address: bytes, head: Head) -> None:
         self._rows.put(Kind.HEAD, address, head)
-        self._set_head(address, head)
+        session = self._forget(address) or _Session(head)
+        session.head = head
+        self._add(address, session, 0.0)
 
     # --- Connecting -----------------------------------------------------------------------------------------------
 
@@ -232,11 +284,10 @@ class SlotSessions(PartitionPart):
                     queue = self._begin(request, queue if is_kept else None)
                 except Mq9Error as failure:  # a former session that is not kept has ended all the same
                     step.done, step.stamp = partial(_fail, done, failure), None if is_kept else stamp
-            if (session := self._sessions.get(address)) is not None:
-                state = session.head.has_existed, tuple(session.filters.values())
-                step.result = Result(
-                    (), stamp, queue.id if queue is not None else 0, *state, stop_reason=self._queues.stop_reason(address)
-                )
+            if (session := self._sessions.get(address)) is not None and queue is not None:
+                state = queue.id, session.head.has_existed, tuple(session.filters.values())
+                last_id = queue.last_id if queue.messages else 0
+                step.result = Result((), stamp, *state, stop_reason=self._queues.stop_reason(address), last_id=last_id)
             else:
                 step.result = Result((), stamp)
             self._commit.then(self._on_durable, step)
@@ -381,7 +432,9 @@ class SlotSessions(PartitionPart):
 
     def on_removed(self, mailbox: Mailbox) -> None:
         """If an operator has removed a queue, its session ends too."""
-        if mailbox.definition.is_mqtt_queue and (head := self._head_of(mailbox.address)) is not None and head.has_queue:
+        if not self.is_loaded and mailbox.address not in self._sessions:
+            self._removed.append(mailbox)
+        elif mailbox.definition.is_mqtt_queue and (head := self._head_of(mailbox.address)) is not None and head.has_queue:
             self._stage(mailbox.address, self._end)
 
     # --- After the commit -----------------------------------------------------------------------------------------
@@ -389,7 +442,7 @@ class SlotSessions(PartitionPart):
     def _on_durable(self, failure: Mq9Error | None, step: _Step) -> None:
         if failure is not None or self._is_closed:
             if self._partition.slot is None and not self._is_closed:  # in a cluster, the slot gets a new partition
-                self._load(step.address)
+                self._load_again(step.address)
             step.done(failure or _moved(), NO_RESULT)
             return
         host, known = self._host, self._host.directory.slot(self._slot)

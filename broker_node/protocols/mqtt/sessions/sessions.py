@@ -10,9 +10,10 @@ Decision 0057 explains the design. In a cluster, protocols/mqtt/sessions/directo
 from __future__ import annotations
 
 import itertools
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_node.client import Client
 from broker_node.mailbox.mailboxes import ignore_result
@@ -24,6 +25,7 @@ from broker_node.protocols.mqtt.sessions.session_host import Done, SessionHost, 
 from broker_node.protocols.mqtt.sessions.session_queue import is_only_live
 from broker_node.protocols.mqtt.sessions.session_rows import (
     NO_RESULT,
+    NO_VERSION,
     Change,
     Check,
     End,
@@ -41,13 +43,15 @@ from broker_node.protocols.mqtt.wire.messages import flags_in
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
 from broker_node.pubsub.publisher import Terms
 from mq9.errors import Mq9Error, error
-from mq9.features import FEATURE_LEVEL, MQTT
+from mq9.features import FEATURE_LEVEL, MQTT, MQTT_FILTER_COPIES
 from mq9.limits import MQTT_RETRY_S, MQTT_SESSION_EXPIRY_S_MAX
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:
     from broker_node.broker import Broker
     from broker_node.protocols.mqtt.interfaces import Session
+
+_INTERRUPTED_MAX: Final = 100_000  # 15 MB; the oldest ones are forgotten
 
 
 class _OneBroker:
@@ -104,13 +108,15 @@ class MqttSessions:
     has_replies = False
 
     def __init__(self, broker: Broker) -> None:
-        self.host = SessionHost(broker.clock, self._publish_will, partial(remove_groups, broker), self._on_taken)
+        self.turns = broker.parts.add(MqttTurns(broker.clock, broker.hooks))
+        self.host = SessionHost(broker.clock, self.turns, self._publish_will, partial(remove_groups, broker), self._on_taken)
         self.host.brokers = _OneBroker(self.host)
         self.directory = self.host.directory
         self.directory.on_changed = partial(broker.publisher.use, self)
-        self.turns = broker.parts.add(MqttTurns(broker.clock, broker.hooks))
-        self.copies = broker.publisher.barrier = Copies(self.host, self.turns, broker.publisher.slowed)
+        self.copies = broker.publisher.barrier = Copies(self.host, broker.publisher.slowed, broker.core.queue_groups)
         self.broker = broker
+        # By `once_id`: publications with QoS 2 whose connection has ended before the PUBREC, and whether they are stored.
+        self.interrupted: OrderedDict[bytes, bool] = OrderedDict()
         self._numbers = itertools.count(1)
         self._connections: dict[bytes, list[ConnectedSession]] = {}  # by address; also those that wait for `Open`
         self._unsaved_ends: dict[int, list[Change]] = {}  # by slot
@@ -225,6 +231,20 @@ class MqttSessions:
 
     # --- Publications ---------------------------------------------------------------------------------------------
 
+    def report_interrupted(self, found: dict[bytes, bool]) -> None:
+        """Add to `interrupted` on all brokers."""
+        self.on_interrupted(found)
+        self.host.brokers.announce(Update(0, NO_VERSION, NO_VERSION, interrupted=found), None)
+
+    def on_interrupted(self, found: dict[bytes, bool]) -> None:
+        self.interrupted.update(found)
+        while len(self.interrupted) > _INTERRUPTED_MAX:
+            self.interrupted.popitem(last=False)
+
+    def can_keep(self, client: Client) -> bool:
+        """Whether the queue of this client takes retained and shared messages."""
+        return self.host.brokers.feature_level >= MQTT_FILTER_COPIES and client.account.name not in self.broker.accounts.full
+
     def wants(self, subject: bytes) -> bool:
         """With the next three methods, the sessions are a `Sink` of the publisher."""
         return self.directory.match(subject) is not None
@@ -239,9 +259,12 @@ class MqttSessions:
         return sum(self.copies.add(Publication(client, list(same), qos, b"", ignore_result)) for qos, same in runs if qos) > 0
 
     def store(self, client: Client, message: Message, terms: Terms, done: Done | None) -> None:
-        qos, sender = (terms.qos, terms.sender) if isinstance(terms, DeviceTerms) else (_qos_in(message), b"")
-        if qos and not is_only_live(message.reply, message.header):
-            self.copies.add(Publication(client, (message,), qos, sender, done or ignore_result, terms.once_id))
+        if not isinstance(terms, DeviceTerms):
+            terms = DeviceTerms(once_id=terms.once_id, qos=_qos_in(message))
+        if terms.qos and not is_only_live(message.reply, message.header):
+            self.copies.add(
+                Publication(client, (message,), terms.qos, terms.sender, done or ignore_result, terms.once_id), terms.groups
+            )
         elif done is not None:
             done(None)
 

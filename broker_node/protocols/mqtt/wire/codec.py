@@ -6,6 +6,7 @@ its topics: topics.py does this.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from broker_node.protocols.mqtt.wire.fields import (
@@ -39,10 +40,12 @@ from broker_node.protocols.mqtt.wire.packets import (
     Reason,
     SubAck,
     Subscribe,
+    Unfinished,
     UnsubAck,
     Unsubscribe,
 )
-from mq9.limits import MQTT_CONNECT_BYTES_MAX
+from broker_node.protocols.mqtt.wire.topics import SHARE_PREFIX
+from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_FILTERS_MAX
 
 # The first byte of each packet: its type, and the flags that it must have. Only PUBLISH has flags with a meaning.
 _CONNECT: Final = 0x10
@@ -58,7 +61,14 @@ _PINGRESP: Final = 0xD0
 _DISCONNECT: Final = 0xE0
 _AUTH: Final = 0xF0
 _ACK_BYTES: Final = {kind: first for first, kind in _ACKS.items()}
-_TLS_HANDSHAKE: Final = 0x16
+_BRIDGE: Final = 0x80 | V3  # the protocol level of a bridge of mosquitto
+_FILTERS_MAX: Final = 2 * MQTT_FILTERS_MAX  # of one packet: a client also repeats those that were refused
+_STEP_FILTERS: Final = 512  # that are read together
+_STRANGERS: Final = {  # by their first byte
+    0x16: ": the client uses TLS, and this port does not",
+    ord("C"): ": the client may speak NATS; see --port",
+    ord("G"): ": the client may use WebSocket; see --mqtt-ws-port",
+}
 
 # The properties that a client can send in each packet.
 _OF_MESSAGE: Final = frozenset(("payload_format", "message_expiry_s", "content_type", "response_topic", "correlation_data"))
@@ -81,12 +91,13 @@ _RETURN_CODES: Final = {
     Reason.NOT_AUTHORIZED: 5,
 }
 _SERVER_UNAVAILABLE: Final = 3
+_RESULTS_V3: Final = bytes(min(each, Reason.UNSPECIFIED_ERROR) for each in range(256))  # its SUBACK has one code for all failures
 
 
 class Parser:
     """The input of one connection. After an error, it must not be used again."""
 
-    __slots__ = ("_bytes_max", "_data", "_later", "_missing", "_position", "version")
+    __slots__ = ("_bytes_max", "_data", "_is_bridge", "_later", "_missing", "_position", "_steps", "_topic", "version")
 
     def __init__(self, bytes_max: int) -> None:
         """`bytes_max`: the size of the largest packet after the CONNECT."""
@@ -96,6 +107,9 @@ class Parser:
         self._position = 0  # of the next packet in `_data`
         self._later = bytearray()  # input after `_data`; the two are joined when a packet is complete
         self._missing = 0  # the size that `_later` needs for this
+        self._steps: Iterator[Incoming | Unfinished] | None = None  # read the rest of a packet with filters
+        self._is_bridge = False
+        self._topic = "", b"\0\0"  # of the last PUBLISH, and its field
 
     @property
     def buffered(self) -> int:
@@ -109,8 +123,12 @@ class Parser:
         else:
             self._data = data
 
-    def next_packet(self) -> Incoming | None:
+    def next_packet(self) -> Incoming | Unfinished | None:
         """The next packet, or None if it is not complete. Raises MqttError."""
+        if self._steps is not None:
+            return self._step(self._steps)
+        if self.version and (usual := self._usual()) is not None:
+            return usual
         while len(self._later) >= self._missing:
             data, first = self._data, self._position
             start, end = self._find_body()
@@ -127,12 +145,34 @@ class Parser:
                 break
         return None
 
+    def _usual(self) -> Ack | Publish | None:
+        """The fast path: a complete confirmation without a reason, or a short PUBLISH with the last topic and no properties."""
+        data, at = self._data, self._position
+        if at + 4 >= len(data):
+            return None
+        first, low, high, last = data[at : at + 4]
+        if low == 2 and first in _ACKS and (high or last):
+            self._position = at + 4
+            return Ack(_ACKS[first], high << 8 | last)
+        start, end = (at + 2, at + 2 + low) if low < 0x80 else (at + 3, at + low - 125 + (high << 7))
+        if not _PUBLISH <= first < _PUBLISH + 6 or high >= 0x80 or end >= len(data) or end - at > self._bytes_max:
+            return None
+        topic, field = self._topic
+        qos, is_v5, after = first >> 1 & 3, self.version == V5, start + len(field)
+        payload_at = after + (2 if qos else 0) + is_v5
+        if payload_at > end or data[start:after] != field or (is_v5 and data[payload_at - 1]):
+            return None
+        packet_id = data[after] << 8 | data[after + 1] if qos else 0
+        if qos and not packet_id:
+            return None
+        self._position = end
+        return Publish(topic, data[payload_at:end], qos, first & 1 == 1, False, packet_id)
+
     def _find_body(self) -> tuple[int, int]:
         """Where the body of the next packet starts and ends. If its length is incomplete, it ends after the next byte."""
         data, first = self._data, self._position
         if not self.version and first < len(data) and data[first] != _CONNECT:
-            hint = ": the client uses TLS, and this port does not" if data[first] == _TLS_HANDSHAKE else ""
-            raise protocol_error(f"the first packet is no CONNECT of MQTT{hint}")
+            raise protocol_error(f"the first packet is no CONNECT of MQTT{_STRANGERS.get(data[first], '')}")
         size = 0
         for index, byte in enumerate(data[first + 1 : first + 1 + VARINT_BYTES_MAX]):
             size |= (byte & 0x7F) << 7 * index
@@ -145,9 +185,16 @@ class Parser:
             raise malformed("a length has more than four bytes")
         return len(data) + 1, len(data) + 1
 
-    def _read(self, first: int, body: Reader) -> Incoming:
+    def _step(self, steps: Iterator[Incoming | Unfinished]) -> Incoming | Unfinished:
+        packet = next(steps)
+        self._steps = steps if isinstance(packet, Unfinished) else None
+        return packet
+
+    def _read(self, first: int, body: Reader) -> Incoming | Unfinished:
         if first & 0xF0 == _PUBLISH:
             return self._publish(first, body)
+        if first in (_SUBSCRIBE, _UNSUBSCRIBE):
+            return self._step(self._subscribe(body) if first == _SUBSCRIBE else self._unsubscribe(body))
         packet = self._other(first, body)
         if body.has_more:
             raise malformed("a packet is longer than its fields")
@@ -158,10 +205,6 @@ class Parser:
             return Ack(_ACKS[first], body.packet_id(), *self._outcome(body, _OF_ACK))
         if first == _PINGREQ:
             return Ping()
-        if first == _SUBSCRIBE:
-            return self._subscribe(body)
-        if first == _UNSUBSCRIBE:
-            return self._unsubscribe(body)
         if first == _DISCONNECT:
             return Disconnect(*self._outcome(body, _OF_DISCONNECT))
         if first == _CONNECT:
@@ -183,6 +226,7 @@ class Parser:
         if qos == 3 or (is_duplicate and not qos):
             raise malformed("a PUBLISH has QoS 3, or the flag DUP with QoS 0")
         topic = body.text()
+        self._topic = topic, write_text(topic)
         packet_id = body.packet_id() if qos else 0
         properties = self._properties(body, _OF_PUBLISH)
         return Publish(topic, body.rest(), qos, bool(first & 1), is_duplicate, packet_id, properties)
@@ -193,6 +237,8 @@ class Parser:
         name, level = body.binary(), body.byte()
         if name not in (b"MQTT", b"MQIsdp"):  # the second one is 3.1
             raise malformed("the name of the protocol is not MQTT")
+        if level == _BRIDGE:
+            self._is_bridge, level = True, V3
         if name != b"MQTT" or level not in (V3, V5):
             self.version = V3  # clients of all versions understand this refusal
             raise MqttError(Reason.UNSUPPORTED_PROTOCOL_VERSION, "the broker supports MQTT 3.1.1 and 5.0")
@@ -210,7 +256,7 @@ class Parser:
         packet.password = body.binary() if has_password else None
         return packet
 
-    def _subscribe(self, body: Reader) -> Subscribe:
+    def _subscribe(self, body: Reader) -> Iterator[Subscribe | Unfinished]:
         packet = Subscribe(body.packet_id(), [])
         (subscription_id,) = self._properties(body, _OF_SUBSCRIBE).subscription_ids or (0,)
         while body.has_more:
@@ -220,30 +266,39 @@ class Parser:
                 raise malformed("the options of a filter have reserved bits")
             if 3 in (qos, retain_handling):
                 raise protocol_error("the QoS or the retain handling of a filter is 3")
+            if self._is_bridge:  # No Local, or its messages would travel in a circle; and Retain As Published
+                options |= 4 * (not pattern.startswith(SHARE_PREFIX)) | 8
             packet.filters.append(Filter(pattern, qos, bool(options & 4), bool(options & 8), retain_handling, subscription_id))
-            check_count(len(packet.filters), "filters")
+            check_count(len(packet.filters), _FILTERS_MAX, "filters")
+            if not len(packet.filters) % _STEP_FILTERS:
+                yield Unfinished()
         if not packet.filters:
             raise protocol_error("a SUBSCRIBE has no filter")
-        return packet
+        yield packet
 
-    def _unsubscribe(self, body: Reader) -> Unsubscribe:
+    def _unsubscribe(self, body: Reader) -> Iterator[Unsubscribe | Unfinished]:
         packet = Unsubscribe(body.packet_id(), [])
         self._properties(body, frozenset())
         while body.has_more:
             packet.patterns.append(body.text())
-            check_count(len(packet.patterns), "filters")
+            check_count(len(packet.patterns), _FILTERS_MAX, "filters")
+            if not len(packet.patterns) % _STEP_FILTERS:
+                yield Unfinished()
         if not packet.patterns:
             raise protocol_error("an UNSUBSCRIBE has no filter")
-        return packet
+        yield packet
 
 
 def encode(packet: Outgoing, version: int) -> bytes:
     """The bytes of a packet. For 3.1.1, they are without what only 5.0 has; a `Disconnect` has none at all."""
     is_v5 = version == V5
+    if isinstance(packet, Ack) and not (is_v5 and (packet.reason or packet.properties is not NO_PROPERTIES)):
+        return (_ACK_BYTES[packet.kind] << 24 | 2 << 16 | packet.packet_id).to_bytes(4)
     if isinstance(packet, Publish):
-        head = write_text(packet.topic)
+        head = packet.topic.encode()
+        head = len(head).to_bytes(2) + head
         if packet.qos:
-            head += write_u16(packet.packet_id)
+            head += packet.packet_id.to_bytes(2)
         if is_v5:
             head += write_properties(packet.properties)
         first = _PUBLISH | (packet.is_duplicate and packet.qos > 0) << 3 | packet.qos << 1 | packet.retain
@@ -257,12 +312,10 @@ def encode(packet: Outgoing, version: int) -> bytes:
 def _parts_v3(packet: Outgoing) -> tuple[int, bytes]:
     """The first byte and the body of a packet."""
     match packet:
-        case Ack():
-            return _ACK_BYTES[packet.kind], write_u16(packet.packet_id)
         case ConnAck():
             return _CONNACK, bytes((packet.has_session, _RETURN_CODES.get(packet.reason, _SERVER_UNAVAILABLE)))
         case SubAck():
-            return _SUBACK, write_u16(packet.packet_id) + bytes(min(each, Reason.UNSPECIFIED_ERROR) for each in packet.results)
+            return _SUBACK, write_u16(packet.packet_id) + bytes(packet.results).translate(_RESULTS_V3)
         case UnsubAck():
             return _UNSUBACK, write_u16(packet.packet_id)
     return _PINGRESP, b""
@@ -272,8 +325,7 @@ def _parts_v5(packet: Outgoing) -> tuple[int, bytes]:
     """See `_parts_v3`."""
     match packet:
         case Ack():
-            has_outcome = packet.reason or packet.properties is not NO_PROPERTIES
-            outcome = write_byte(packet.reason) + write_properties(packet.properties) if has_outcome else b""
+            outcome = write_byte(packet.reason) + write_properties(packet.properties)
             return _ACK_BYTES[packet.kind], write_u16(packet.packet_id) + outcome
         case ConnAck():
             return _CONNACK, bytes((packet.has_session, packet.reason)) + write_properties(packet.properties)

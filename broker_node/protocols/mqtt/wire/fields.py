@@ -23,10 +23,10 @@ def protocol_error(text: str) -> MqttError:
     return MqttError(Reason.PROTOCOL_ERROR, text)
 
 
-def check_count(count: int, what: str) -> None:
-    """Raise MqttError if a packet has so many items that it would delay other clients."""
-    if count > MQTT_PACKET_ITEMS_MAX:
-        raise MqttError(Reason.PACKET_TOO_LARGE, f"a packet may have {MQTT_PACKET_ITEMS_MAX} {what}")
+def check_count(count: int, count_max: int, what: str) -> None:
+    """Raise MqttError if a packet has too many items."""
+    if count > count_max:
+        raise MqttError(Reason.PACKET_TOO_LARGE, f"a packet may have {count_max} {what}")
 
 
 class Reader:
@@ -109,7 +109,7 @@ class Reader:
             value = known.kind.read(section)
             if known.name == "user":
                 user.append(value)
-                check_count(len(user), "user properties")
+                check_count(len(user), MQTT_PACKET_ITEMS_MAX, "user properties")
             elif known.name in values:
                 raise protocol_error(f"the property {number} is repeated")
             elif known.valid is not None and value not in known.valid:

@@ -37,7 +37,7 @@ _FLAGS: Final = {
     (qos, retain): b"%b%d\r\n%b" % (_START, qos, b"mqtt-retain: 1\r\n" * retain) for qos in range(3) for retain in (False, True)
 }
 _BARE: Final = {flags: lines + b"\r\n" for flags, lines in _FLAGS.items()}  # of messages without properties
-_BARE_FLAGS: Final = {b"": (1, False)} | {header: flags for flags, header in _BARE.items()}
+BARE_FLAGS: Final = {b"": (1, False)} | {header: flags for flags, header in _BARE.items()}
 _OWN_BYTES_MAX: Final = HEADERS_BYTES_MAX - 2048  # the rest is for the lines that a queue adds
 _FIELD_BYTES_MAX: Final = 65_535  # of a string in a packet
 _LINES_MAX: Final = MQTT_PACKET_ITEMS_MAX + 64  # all properties of a client, and the lines of the broker
@@ -131,7 +131,7 @@ def _user_lines(pairs: Pairs, *, is_for_mailbox: bool) -> list[bytes]:
 
 def flags_in(header: bytes) -> tuple[int, bool]:
     """The QoS and the flag RETAIN with which a message was published."""
-    flags = _BARE_FLAGS.get(header)
+    flags = BARE_FLAGS.get(header)
     if flags is None:
         qos = _QOS.search(header)
         return int(qos[1]) if qos else 1, _is_retained(header) is not None
@@ -162,7 +162,7 @@ def packet_of(
 
     `of_mailbox`: the topic is below `$mq9/`, so that the `mq9-` headers are user properties too.
     """
-    flags = _BARE_FLAGS.get(header)
+    flags = BARE_FLAGS.get(header)
     if flags is not None and not reply:
         return Publish(topic, payload, *flags)
     lines = [(line[1], line[2].strip(b" \t")) for line in islice(_LINES.finditer(header), _LINES_MAX)]
@@ -182,6 +182,12 @@ def packet_of(
         user=_user_properties(lines, values.get(b"mqtt-user"), of_mailbox=of_mailbox),
     )
     return Publish(topic, payload, *flags_in(header), properties=properties)
+
+
+def last_valid_ms(header: bytes, now_ms: int) -> int:
+    """The present time, or the earlier one at which the message has expired."""
+    times = [value.strip() for name, value in _OPTIONS.findall(header) if name.lower() == b"mqtt-expires-at"]
+    return min([now_ms, *map(int, filter(_is_time, times))])
 
 
 def with_checked_response(packet: Publish, reply: bytes) -> Publish:

@@ -187,5 +187,9 @@ class Disconnect(msgspec.Struct):
     properties: Properties = NO_PROPERTIES
 
 
+class Unfinished(msgspec.Struct):
+    """The parser has read a part of a packet with many filters. Other clients can have their turn."""
+
+
 Incoming = Connect | Publish | Ack | Subscribe | Unsubscribe | Ping | Disconnect
 Outgoing = ConnAck | Publish | Ack | SubAck | UnsubAck | Ping | Disconnect

@@ -10,6 +10,8 @@ Each topic has its own subject. Some subjects have no topic, such as `a/b` and `
 from __future__ import annotations
 
 import re
+from functools import lru_cache
+from hashlib import blake2b
 from typing import Final
 
 from broker_node.protocols.mqtt.wire.packets import MqttError, Reason
@@ -17,6 +19,7 @@ from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_SUBJECT_BYTES_MAX
 
 MAILBOX_PREFIX: Final = "$mq9/"
 SHARE_PREFIX: Final = "$share/"
+BRIDGE_PREFIX: Final = "$SYS/broker/connection/"  # a bridge of mosquitto publishes its state here
 
 _INBOX: Final = "_INBOX"
 _CHARACTERS: Final = {".": "//", " ": "/_"} | {chr(code): f"/{code:02x}" for code in (*range(1, 0x20), 0x7F)}
@@ -27,9 +30,12 @@ _LEVELS: Final = {token: level for level, token in _TOKENS.items()}
 _WILDCARDS: Final = {"+": "*", "#": ">"}
 _ESCAPED: Final = re.compile(r"/(?:[/_]|[0-9a-f]{2})")
 _SPECIAL_IN_TOPIC: Final = re.compile(r"[\x00-\x20\x7f.*>+#]|//|^/|/$")
+_is_usual_filter: Final = re.compile(r"(?a)[\w-]++(?:/[\w-]++|/\+){0,16}(?:/#)?").fullmatch
+_USUAL_TOKENS: Final = bytes.maketrans(b"/+#", b".*>")
 _SPECIAL_IN_SUBJECT: Final = re.compile(r"[\x00-\x20\x7f/+#]")
 
 
+@lru_cache(maxsize=1024)  # at most 4 MB
 def to_subject(topic: str) -> bytes:
     """The subject of a topic. Raises MqttError if a client may not publish to such a topic."""
     if topic and _SPECIAL_IN_TOPIC.search(topic) is None:
@@ -57,6 +63,9 @@ def to_topic(subject: bytes) -> str | None:
 
 def to_subjects(pattern: str) -> list[bytes]:
     """The subscriptions of a filter without `$share`: two for `a/#`, which also matches `a`. Raises MqttError."""
+    if _is_usual_filter(pattern):
+        subject = _limited(pattern, Reason.TOPIC_FILTER_INVALID).translate(_USUAL_TOKENS)
+        return [subject, subject[:-2]] if pattern[-1] == "#" else [subject]
     _limited(pattern, Reason.TOPIC_FILTER_INVALID)
     levels = pattern.split("/")
     has_wildcard_in_level = any(len(level) > 1 and ("+" in level or "#" in level) for level in levels)
@@ -75,6 +84,23 @@ def split_share(pattern: str) -> tuple[str, str]:
     if not group or not rest or "+" in group or "#" in group:
         raise MqttError(Reason.TOPIC_FILTER_INVALID, "a shared subscription is $share/GROUP/FILTER, without + or # in GROUP")
     return group, rest
+
+
+def queue_of(group: str, pattern: str) -> bytes:
+    """The queue group of a shared subscription, or nothing. NATS would join those with one name whose filters overlap."""
+    if group and has_wildcard(pattern):
+        return b"%b/%b" % (to_subject(group), blake2b(pattern.encode(), digest_size=8).hexdigest().encode())
+    return to_subject(group) if group else b""
+
+
+def has_wildcard(pattern: str) -> bool:
+    """Whether a valid filter matches several topics."""
+    return "+" in pattern or "#" in pattern
+
+
+def is_reserved(topic: str) -> bool:
+    """Whether no client may publish to this topic."""
+    return topic.startswith("$") and not topic.startswith((MAILBOX_PREFIX, BRIDGE_PREFIX))
 
 
 def starts_with_wildcard(pattern: str) -> bool:

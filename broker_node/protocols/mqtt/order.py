@@ -1,0 +1,167 @@
+"""Keeps the live messages of a persistent session behind the earlier ones that come through its queue.
+
+The subscriptions of the client see both kinds in the order of publication. A message for the queue leaves only a place in the
+line, and is recognised by its content when the queue delivers it. A live message waits until no place is before it.
+
+A place can stay empty, for example because its message has expired. It ends when the queue has passed its time by
+MQTT_ORDER_WAIT_S, or when the line needs too much memory.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final
+
+from broker_node.base.loop_hooks import Cancellable
+from broker_node.protocols.mqtt.interfaces import Session
+from broker_node.protocols.mqtt.outbox import Outbox, size_of
+from broker_node.protocols.mqtt.turns import MqttTurns
+from broker_node.protocols.mqtt.wire.packets import Publish
+from mq9.limits import MQTT_ORDER_WAIT_S, MQTT_WAITING_BYTES_MAX
+from mq9.protocol.message import Fetched
+from mq9.protocol.priority import NORMAL
+from mq9.shares import Shares
+
+if TYPE_CHECKING:
+    from broker_node.broker import Broker
+
+_BYTES_MAX: Final = MQTT_WAITING_BYTES_MAX // 2
+_PLACE_BYTES: Final = 400
+_BLOCK_BYTES: Final = 2048  # the line reserves its memory in blocks, and the timer returns what is unused
+_STEP: Final = 256  # entries that leave together
+
+_Key = int | str  # of a place: the hash of its message. Of a live message: its topic
+_Entry = tuple[_Key, float, int, Publish | None]  # also the time of its arrival, its size, and the live message
+
+
+class Order:
+    """The line of one connection."""
+
+    __slots__ = ("_account", "_all_waiting", "_backlog_id", "_broker", "_bytes", "_count", "_has_backlog", "_is_idle", "_line",
+                 "_numbers", "_outbox", "_reached_s", "_reserved_bytes", "_timer", "held", "is_busy")  # fmt: skip
+
+    def __init__(self, broker: Broker, session: Session, outbox: Outbox, all_waiting: Shares, account: str) -> None:
+        self.held = 0  # live messages in the line
+        self.is_busy = False  # some of them wait only for their turn, so the queue must wait too
+        self._broker, self._outbox = broker, outbox
+        self._all_waiting, self._account = all_waiting, account
+        self._line: OrderedDict[int, _Entry] = OrderedDict()  # by number
+        self._numbers: dict[_Key, list[int]] = {}
+        self._count = self._bytes = self._reserved_bytes = 0
+        self._backlog_id = session.last_id  # these messages are older than the connection, and before the whole line
+        self._has_backlog = session.last_id > 0
+        self._is_idle = False
+        self._reached_s = 0.0  # the queue has delivered what it had at this time
+        self._timer: Cancellable | None = None
+
+    def close(self) -> None:
+        self._reserve(-self._reserved_bytes)
+        self._line, self._numbers, self._bytes, self.held, self._has_backlog = OrderedDict(), {}, 0, 0, False
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def has_room(self) -> bool:
+        """Whether more retained messages can follow, without displacing others in the queue. After False, `on_room` follows."""
+        settings = self._broker.settings
+        is_short = 2 * len(self._line) < settings.max_mailbox_messages
+        return is_short and 2 * self._bytes < min(_BYTES_MAX, settings.max_mailbox_bytes) and not self._has_backlog
+
+    # --- Arrivals -------------------------------------------------------------------------------------------------
+
+    def expect(self, packet: Publish, size_bytes: int = 0) -> int:
+        """This message is on its way to the queue. Returns the number of its place."""
+        return self._add(hash((packet.topic, packet.payload)), _PLACE_BYTES + size_bytes, None)
+
+    def send(self, packet: Publish) -> None:
+        """Send a live message when its turn has come."""
+        if self._line or self._has_backlog:
+            self.held += 1
+            self._add(packet.topic, _PLACE_BYTES + size_of(packet), packet)
+        else:
+            self._outbox.send_live(packet)
+
+    def _add(self, key: _Key, size_bytes: int, packet: Publish | None) -> int:
+        self._count = number = self._count + 1
+        self._line[number] = key, self._broker.clock.monotonic_s(), size_bytes, packet
+        self._numbers.setdefault(key, []).append(number)
+        self._bytes += size_bytes
+        if self._timer is None:
+            self._watch()
+        while self._bytes > self._reserved_bytes:
+            if self._reserved_bytes < _BYTES_MAX and self._all_waiting.has_room(self._account, _BLOCK_BYTES):
+                self._reserve(_BLOCK_BYTES)
+            else:
+                self._leave(next(iter(self._line)))
+        return number
+
+    def _reserve(self, size_bytes: int) -> None:
+        self._reserved_bytes += size_bytes
+        self._all_waiting.add(self._account, size_bytes)
+
+    # --- The progress of the queue --------------------------------------------------------------------------------
+
+    def on_stored(self, item: Fetched, packet: Publish) -> int:
+        """The client gets this message of the queue next. Returns the number of its place, or 0. `proceed` must follow."""
+        if item.tier >= NORMAL and item.msg_id >= self._backlog_id:
+            self._has_backlog = False
+        numbers = self._numbers.get(hash((packet.topic, packet.payload)))
+        if numbers is None or item.msg_id <= self._backlog_id:
+            return 0
+        number = numbers[0]
+        arrived_s = self._leave(number)
+        if item.tier >= NORMAL:
+            self._reached_s = arrived_s
+        if self.held:  # the places before them belong to other publishers, or stay empty
+            for _ in range(_STEP):
+                if (earlier := self._numbers.get(packet.topic, (number,))[0]) >= number:
+                    break
+                self._leave(earlier)
+        return number
+
+    def on_round(self, *, is_idle: bool) -> None:
+        """`is_idle`: the queue has no more messages, or cannot be read."""
+        self._is_idle = is_idle
+        self._has_backlog &= not is_idle
+        self.proceed()
+
+    def proceed(self) -> None:
+        """Send the live messages at the head of the line."""
+        for _ in range(_STEP):
+            if not self._line or self._has_backlog or self.is_busy:
+                return
+            _, arrived_s, _, packet = self._line[number := next(iter(self._line))]
+            if packet is None and arrived_s + MQTT_ORDER_WAIT_S > self._reached_s:
+                return
+            self._leave(number)
+        self.is_busy = True
+        self._broker.parts[MqttTurns].run_later(self._account, self._continue)
+
+    def _continue(self) -> None:
+        self.is_busy = False
+        self.proceed()
+        self._outbox.on_room()
+
+    def _leave(self, number: int) -> float:
+        """Remove the first entry of a key. Returns the time of its arrival."""
+        key, arrived_s, size_bytes, packet = self._line.pop(number)
+        numbers = self._numbers[key]
+        del numbers[0]
+        if not numbers:
+            del self._numbers[key]
+        self._bytes -= size_bytes
+        if packet is not None:
+            self.held -= 1
+            self._outbox.send_live(packet, arrived_s)
+        return arrived_s
+
+    def _watch(self) -> None:
+        self._timer = self._broker.hooks.call_later(MQTT_ORDER_WAIT_S / 2, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._reserve(self._bytes - self._reserved_bytes)
+        if self._line:
+            self._watch()
+            if self._is_idle:
+                self._reached_s = self._broker.clock.monotonic_s()
+            self._outbox.on_room()  # the next round calls `proceed`
