@@ -232,3 +232,14 @@ def test_many_filters_are_read_in_steps() -> None:
     parser.feed(written(Unsubscribe(1, ["a"] * (2 * MQTT_FILTERS_MAX + 1)), V5))
     with pytest.raises(MqttError, match="filters"):
         list(iter(parser.next_packet, None))
+
+
+@pytest.mark.parametrize("version", [V3, V5])
+def test_fast_path_agrees_with_the_other_one(version: int) -> None:
+    """A packet at the end of the input does not take it. Each variant has one changed bit."""
+    start = written(Connect(version, "", True, 0), version) + written(Publish("t", b""), version)
+    for packet in (Publish("t", b""), Publish("t", b"x" * 130, 1, packet_id=1), Ack(AckKind.PUBACK, 1)):
+        for bit in range(72):
+            data = bytearray(start + written(packet, version) + b"\xc0\0" * 3)
+            data[len(start) + bit // 8] ^= 1 << bit % 8
+            assert _parse(bytes(data), []) == _parse(bytes(data), list(range(len(start), len(data))))

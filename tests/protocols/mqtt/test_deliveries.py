@@ -194,9 +194,10 @@ def test_qos_2_is_repeated_before_it_is_stored(scene: Scene) -> None:
     slot = cluster.slot(address_of("", "60").decode())
     name = next(each for each in "uvwxyz" if cluster.slot(address_of("", each).decode()) != slot)
     cluster.remove_leader(slot)
-    for host in scene.brokers:
-        till = SimulatedDevice(host, name)
-        till.conversation.on_publications([Publish("sale", b"x", 2, packet_id=1)])
+    sale = Publish("sale", b"x", 2, packet_id=1)
+    SimulatedDevice(scene.host, name).conversation.on_publications([sale])
+    till = SimulatedDevice(scene.brokers[-1], name)
+    till.conversation.on_publications([sale])
     cluster.run()
     assert len(till.packets) == 1, "only the CONNACK"
     cluster.elect(slot, "b")

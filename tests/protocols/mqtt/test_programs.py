@@ -44,6 +44,8 @@ def test_bridge_connects_without_the_grant_for_its_state(scene: Scene, caplog: p
     [reply] = SimulatedDevice(scene.host, user="eve", will=Publish("$SYS/broker/connection/site/state", b"0")).packets
     assert isinstance(reply, ConnAck)
     assert "connects without" in caplog.text
+    scene.grant("eve may publish $SYS.broker.connection.>")
+    assert SimulatedDevice(scene.host, user="eve").publish("$SYS/broker/connection/site/state", retain=True) == 0
 
 
 @pytest.mark.parametrize("is_clean", [True, False])
@@ -72,6 +74,7 @@ def test_log_names_wrong_ports_and_refused_filters(shared_mqtt: ServerProcess, d
     device.subscribe(f"$mq9/secret{own_name}")
     time.sleep(0.6)  # as a NATS client waits for INFO, and longer than the check of a load balancer
     silent.close()
+    stranger.close()
     dial(shared_mqtt).connect().flush()
     for text in ("it speaks MQTT", "may be a NATS client", f"{own_name}/#/a: a filter must", "missing mailbox"):
         assert text in shared_mqtt.log

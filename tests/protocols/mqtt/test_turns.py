@@ -108,13 +108,13 @@ def test_session_that_has_begun_to_end_is_not_continued(scene: Scene) -> None:
 
 def test_no_local_holds_in_a_later_turn(scene: Scene) -> None:
     other, device = (SimulatedDevice(scene.host, name, session_expiry_s=0) for name in ("other", "own"))
-    other.subscribe(*[f"$share/{number}/a" for number in range(3000)], qos=0)
+    other.subscribe(*[f"$share/{number}/a" for number in range(5000)], qos=0)
     device.request(Subscribe(1, [Filter("a", no_local=True)]))
     with WorkCounter(scene.host.loop):
         for each in (other, device):
             each.conversation.on_publications([Publish("a", b"")])
         assert len(scene.host.broker.fanout.waiting) == 2
-    assert (len(other.take()), len(device.take())) == (6000, 1)
+    assert (len(other.take()), len(device.take())) == (10_000, 1)
 
 
 def _retain(host: InProcessBroker, topics: list[str]) -> SimulatedDevice:
