@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
@@ -69,10 +68,10 @@ def test_no_reply_exceeds_the_maximum_packet_size(shared_mqtt: ServerProcess, di
 def test_log_names_wrong_ports_and_refused_filters(shared_mqtt: ServerProcess, dial: Dial, own_name: str) -> None:
     silent, stranger = dial(shared_mqtt), shared_mqtt.dial()
     stranger.send(written(Connect(V3, own_name, True, 0), V3))
-    device = dial(shared_mqtt).connect()
+    device = dial(shared_mqtt).connect(keep_alive_s=1)
     device.subscribe(f"{own_name}/#/a")
     device.subscribe(f"$mq9/secret{own_name}")
-    time.sleep(0.6)  # as a NATS client waits for INFO, and longer than the check of a load balancer
+    device.until_closed()  # so the broker has seen the other client wait longer than the check of a load balancer
     silent.close()
     stranger.close()
     dial(shared_mqtt).connect().flush()
