@@ -184,9 +184,10 @@ class MailboxFeeds:
     def _step(self) -> None:
         self._is_scheduled = False
         feeds = list(self._feeds.values())
-        if any(feed.state is State.ASKING for feed in feeds):
+        states = [feed.state for feed in feeds]
+        if State.ASKING in states:
             self._deliver(feeds, CRITICAL)
-        else:
+        elif states.count(State.IDLE) < len(feeds):
             levels = [feed.level for feed in feeds if feed.state in (State.NEW, State.BUSY)]
             self._deliver(feeds, min(levels, default=TIERS))
             for feed in feeds:
@@ -204,11 +205,11 @@ class MailboxFeeds:
         for feed in list(self._feeds.values()):
             if feed.state is State.BUSY and feed.level == TIERS:
                 feed.wait(max(room, 1))
-        if any(feed.found for feed in self._feeds.values()):
-            return  # a mailbox of this broker has replied at once, and the next step sends its messages
         busy = {pattern: feed for pattern, feed in self._feeds.items() if feed.state in (State.NEW, State.BUSY)}
         if room <= 0 or not busy:
             return
+        if any(feed.found for feed in busy.values()):
+            return  # a mailbox of this broker has replied at once, and the next step sends its messages
         first = min(busy, key=lambda pattern: busy[pattern].level)
         self._feeds[first] = self._feeds.pop(first)
         for pattern, feed in busy.items():
