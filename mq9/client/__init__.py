@@ -12,6 +12,7 @@ task.py         a task as its caller sees it; task_group.py has many of them
 running_task.py a task as its function sees it; live_output.py sends what the function emits
 time_limits.py  the time limit of an attempt
 background.py   the thread that works while the program blocks its event loop
+calls.py        calls to this thread; direct.py avoids them, and green.py adapts them to gevent and eventlet
 reading.py      the part of a client on this thread
 inflight.py     the messages that a consumer has fetched and not acknowledged: a state machine, no IO
 tail.py         reads a mailbox without a consumer group

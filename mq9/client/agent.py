@@ -12,11 +12,11 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
 from mq9.client.agent_mailbox import AgentMailbox
+from mq9.client.calls import Call
 from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
 from mq9.client.message import AgentAddress, MailboxInfo, Message
 from mq9.errors import Mq9Error, NotFound, error
@@ -60,13 +60,13 @@ class Agent:
         self._report: dict[str, Any] = {"instance": secrets.token_hex(8), "program": Path(sys.argv[0] if sys.argv else "").name}
         self._has_warned = False
         self._others_until_s = 0.0  # the other programs that were seen probably still run
-        self._heartbeats: Future[None] | None = None
+        self._heartbeats: Call[None] | None = None
 
     async def __aenter__(self) -> Self:
         await self._look_for_others(self._client)
         await self._register()
         reading = self._client._read()  # noqa: SLF001  # for this package
-        self._heartbeats = asyncio.run_coroutine_threadsafe(self._stay_registered(reading.client), reading.loop)
+        self._heartbeats = Call(reading.loop, self._stay_registered(reading.client))
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None = None, *_: object) -> None:

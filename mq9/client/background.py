@@ -2,7 +2,7 @@
 
 A program may block its event loop, for example with a synchronous call of a language model. Meanwhile, its messages must stay
 leased, and finished ones must be acknowledged. So everything that reads mailboxes runs on the event loop of this thread. The
-thread runs while there are clients that need it.
+thread runs while there are clients that need it. After monkey patching it stays, because patched sockets give each thread a hub.
 
 After a `fork`, the child has no such thread. Its copies of the sockets are closed at once, so that the server notices when the
 parent ends. `process_number` has changed, and each connection opens again when the child uses it.
@@ -20,6 +20,9 @@ from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
+from mq9.client import green
+from mq9.client.calls import BackgroundLoop
+
 Result = TypeVar("Result")
 
 JOIN_S: Final = 5.0  # the thread ends within milliseconds, unless the machine is very busy
@@ -31,13 +34,17 @@ class BackgroundThread:
     """A thread with an event loop."""
 
     def __init__(self) -> None:
-        # Not the loop of a policy, such as uvloop: this class must know what a `fork` does to it.
-        self.loop: asyncio.AbstractEventLoop = asyncio.SelectorEventLoop()
+        self.loop: asyncio.AbstractEventLoop = BackgroundLoop()
         self.users = 0
-        self._thread = threading.Thread(target=self._run, name="mq9-client", daemon=True)
-        self._thread.start()
+        self._id = 0
+        if green.library():
+            green.start_thread(self._run, ())
+        else:
+            self._thread = threading.Thread(target=self._run, name="mq9-client", daemon=True)
+            self._thread.start()
 
     def _run(self) -> None:
+        self._id = green.thread_id()
         self.loop.run_forever()
         self.loop.run_until_complete(self._finish())
         self.loop.close()
@@ -54,7 +61,7 @@ class BackgroundThread:
     @property
     def is_current(self) -> bool:
         """Whether the caller runs on this thread."""
-        return threading.current_thread() is self._thread
+        return green.thread_id() == self._id
 
     def stop(self) -> None:
         """End the thread, and wait for it."""
@@ -63,7 +70,7 @@ class BackgroundThread:
             self._thread.join(JOIN_S)
 
 
-_lock = threading.Lock()
+_lock = green.thread_lock()
 _thread: BackgroundThread | None = None
 _process_number = 0
 _inherited: list[BackgroundThread] = []  # Python must not clean them up: the parent still uses their selectors
@@ -84,7 +91,7 @@ def release(thread: BackgroundThread) -> None:
     global _thread
     with _lock:
         thread.users -= 1
-        if thread.users or thread is not _thread:
+        if thread.users or thread is not _thread or green.library():
             return
         _thread = None
     thread.stop()
@@ -98,7 +105,7 @@ def process_number() -> int:
 def _on_forked() -> None:
     """This is the child: forget the thread, and close the sockets without a word to the server."""
     global _lock, _thread, _process_number
-    _lock = threading.Lock()  # another thread of the parent may have held the old one
+    _lock = green.thread_lock()  # another thread of the parent may have held the old one
     _process_number += 1
     if open_sockets:
         nothing = os.open(os.devnull, os.O_RDWR)

@@ -32,6 +32,7 @@ from mq9.certificates import Files, Renewed, client_tls
 from mq9.client.background import process_number, run_on
 from mq9.client.credentials import signed_fields
 from mq9.client.exchange import Exchange
+from mq9.client.green import log_in_program
 from mq9.client.link import Link
 from mq9.client.pubsub import Msg, PubSub
 from mq9.client.retry import Attempts, Closed, LinkRejected, ResponseLost
@@ -59,7 +60,7 @@ SUBJECT_BYTES_MAX: Final = 1024  # four times the longest address; servers close
 def _filter_log(record: logging.LogRecord) -> bool:
     """The log of a program has more readers than its mailboxes."""
     record.msg, record.args = hide_owner_tokens(record.getMessage()), None
-    return True
+    return log_in_program(record)
 
 
 log.addFilter(_filter_log)  # for the whole package, which uses one log
@@ -274,20 +275,22 @@ class Connection:
 
     async def _connect_to(self, server: Server) -> Link:
         options = self._options
+        if self._certificates is not None and not issubclass(type(self._certificates.latest()), ssl.SSLContext):
+            self._certificates = _read_certificates(options)  # monkey patching has replaced the class
         tls = options.get("tls") if self._certificates is None else self._certificates.latest()
         if tls is None and any(url.startswith(("tls://", "wss://")) for url in self.urls):
             tls = ssl.create_default_context()
         tls_name = options.get("tls_hostname") or server.tls_name or server.host
         link = Link(server, self)
         async with asyncio.timeout(self._timeout_s / len(self.urls)):
-            await link.open(tls, tls_name, partial(self._connect_fields, server))
+            await link.open(tls, tls_name, partial(self.connect_fields, server))
         return link
 
     @property
     def _timeout_s(self) -> float:
         return self._options.get("connect_timeout_s", CONNECT_TIMEOUT_S)
 
-    def _connect_fields(self, server: Server, info: Mapping[str, Any]) -> dict[str, object]:
+    def connect_fields(self, server: Server, info: Mapping[str, Any]) -> dict[str, object]:
         """The fields of CONNECT. A server without `auth_required` may still give more permissions to known users."""
         given = self._options
         version = sys.modules["mq9"].__version__  # not an import, because this package imports the client

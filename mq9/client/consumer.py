@@ -23,6 +23,7 @@ import anyio
 
 from mq9.client.acks import AckSender
 from mq9.client.background import Signal, call_on, run_on
+from mq9.client.calls import Call
 from mq9.client.commands import Batch, CommandClient
 from mq9.client.functions import Function
 from mq9.client.inflight import STALLED_S, InflightMessages, Returned
@@ -542,7 +543,7 @@ class Consumer:
         self._window.on_dropped()
         self._on_room()
         if fence and fence != message.fence:  # the next attempt has arrived meanwhile, and no worker has got it
-            asyncio.run_coroutine_threadsafe(self._release((fence, message.msg_id)), self._reading.loop)
+            Call(self._reading.loop, self._release((fence, message.msg_id)))
 
     async def _release(self, message: Returned) -> None:
         self._unhandled["release"].append(message)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self
 
 from mq9.client.background import acquire, release, running_loop
+from mq9.client.calls import Call
 from mq9.client.reference import PartChecker, Reference, too_large
 from mq9.errors import Mq9Error, error
 
@@ -53,11 +54,9 @@ class Download:
         if self.store.would_deadlock():
             raise error("INVALID_REQUEST", reason="this would block the client: use `async for` or `await content.aread()`")
         thread = acquire()
-        future = asyncio.run_coroutine_threadsafe(self.read(), thread.loop)
         try:
-            return future.result()
+            return Call(thread.loop, self.read()).result()
         finally:
-            future.cancel()  # after Ctrl-C
             release(thread)
 
 

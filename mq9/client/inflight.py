@@ -26,11 +26,11 @@ lock protects each method that needs more than one operation on a dict.
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Container, Iterable
 from typing import Final
 
+from mq9.client import green
 from mq9.client.leases import Lease
 from mq9.client.message import Message
 from mq9.client.time_limits import EARLIER_S, must_not_wait, time_limit_s
@@ -48,7 +48,7 @@ class InflightMessages:
 
     def __init__(self, limit: int, workers: int) -> None:
         """`limit` is the largest window. `workers` handle messages at the same time."""
-        self.lock = threading.RLock()
+        self.lock = green.thread_rlock()
         self._limit = max(limit, workers)
         self._workers = workers
         self.is_unbuffered = False  # since a message that must not wait

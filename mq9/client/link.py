@@ -73,6 +73,7 @@ class Link(asyncio.BufferedProtocol):
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.last_error = ""  # why the link is lost, for example the text of the last -ERR
         self.server_errors = 0  # how many -ERR the server has sent
+        self.tls: tuple[ssl.SSLContext, str] | None = None  # after INFO, with the name in the certificate
         self._loop = asyncio.get_running_loop()
         self._events = events
         self._parser = ReplyParser()
@@ -124,7 +125,7 @@ class Link(asyncio.BufferedProtocol):
         transport = await self._loop.start_tls(self._transport, self, context, server_hostname=tls_name)
         if transport is None:
             raise ConnectionError("the connection was closed during the TLS handshake")
-        self._transport = transport
+        self._transport, self.tls = transport, (context, tls_name)
 
     async def _until(self, event: asyncio.Future[None]) -> None:
         """Wait for an event of the handshake. Raises the reason if the server closes the connection before."""

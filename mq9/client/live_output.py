@@ -12,13 +12,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import threading
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
+from mq9.client import green
 from mq9.client.background import Signal, call_on
 from mq9.client.commands import CommandClient
 from mq9.client.leases import Lease
@@ -64,7 +64,7 @@ class PartSender:
         self._loop = loop
         self._task = task
         self._lease = lease
-        self._lock = threading.Lock()
+        self._lock = green.thread_lock()
         self._unsent: deque[bytes] = deque()
         self._unsent_bytes = 0
         self._number = 1  # of the first unsent part
@@ -84,11 +84,13 @@ class PartSender:
                 return
             self._unsent.append(part)
             self._unsent_bytes += len(part)
+            is_full = self._unsent_bytes > UNSENT_BYTES_MAX
             while self._unsent_bytes > UNSENT_BYTES_MAX:
                 self._take_oldest()
-                self._warn("the function emits them faster than the broker takes them")
             was_idle = self._idle.is_set()
             self._idle.clear()
+        if is_full:
+            self._warn("the function emits them faster than the broker takes them")
         if was_idle:
             call_on(self._loop, self._start)
 

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final, Self
 
+from mq9.client import green
 from mq9.client.termination import DEFAULT_HANDLERS, GRACE_S, end_program, interrupt_main_thread, is_default
 
 LEAVE_S: Final = 0.1  # for closing the generator of a loop
@@ -32,7 +33,7 @@ class LoopSignals:
         self._timer: threading.Timer | None = None
 
     def __enter__(self) -> Self:
-        if threading.current_thread() is threading.main_thread():
+        if green.is_main():
             self._handlers = {number: each for number in DEFAULT_HANDLERS if is_default(number, each := signal.getsignal(number))}
             for number in self._handlers:
                 signal.signal(number, self._on_signal)

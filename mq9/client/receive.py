@@ -34,14 +34,14 @@ log = logging.getLogger("mq9.client")
 WAIT_S: Final = 5.0  # one FETCH waits this long
 INBOXES_MAX: Final = 100  # mailboxes with an unacknowledged message; with more, the client acknowledges the oldest one
 
-# The thread that waits for a call of the synchronous client.
-calling_thread: ContextVar[threading.Thread | None] = ContextVar("calling_thread", default=None)
+# The thread or greenlet that waits for a call of the synchronous client.
+calling_thread: ContextVar[object] = ContextVar("calling_thread", default=None)
 
 
 class Receiver(NamedTuple):
     """Who receives a message, and works on it."""
 
-    worker: asyncio.Task[Any] | threading.Thread | None
+    worker: Any  # a task, a thread, a greenlet, or None
     loop: asyncio.AbstractEventLoop | None  # its end also ends the work
 
     @staticmethod
@@ -54,7 +54,9 @@ class Receiver(NamedTuple):
     def is_busy(self) -> bool:
         """Whether it may still work on its message."""
         worker = self.worker
-        return worker.is_alive() if isinstance(worker, threading.Thread) else worker is not None and not worker.done()
+        if asyncio.isfuture(worker):
+            return not worker.done()
+        return worker.is_alive() if isinstance(worker, threading.Thread) else bool(worker)  # a greenlet is true until its end
 
 
 class Inbox:

@@ -16,7 +16,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
-from mq9.client import termination
+from mq9.client import green, termination
 from mq9.client.background import call_on, process_number
 
 if TYPE_CHECKING:
@@ -45,12 +45,12 @@ class ReceiveLoops:
 
     def install(self) -> None:
         """The program calls `receive` in this thread."""
-        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        if green.is_main() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._on_signal)
 
     def uninstall(self) -> None:
         """A client has closed in this thread."""
-        is_own = threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == self._on_signal
+        is_own = green.is_main() and signal.getsignal(signal.SIGTERM) == self._on_signal
         if is_own and not self.is_ending and not self._open_inboxes():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeGuard, TypeVar, Unpack
 
 import msgspec
 
+from mq9.client import green
 from mq9.client.commands import CommandClient
 from mq9.client.content import Content, Download
 from mq9.client.leases import Lease
@@ -87,7 +88,7 @@ class RunningTask:
         self._sends: list[dict[str, Any]] = []
         self._head = message._head  # noqa: SLF001  # for this package
         self._reading = reading
-        self._lock = threading.Lock()  # any thread can emit the first part
+        self._lock = green.thread_lock()  # any thread can emit the first part
         self._output: PartSender | None = None  # from the first part on
 
     # --- For the function -------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
@@ -22,8 +22,8 @@ class Server:
     host: str
     port: int
     path: str = ""  # of a WebSocket
-    user: str | None = None
-    password: str | None = None
+    user: str | None = field(default=None, repr=False)
+    password: str | None = field(default=None, repr=False)
     tls_name: str = ""  # the name in the certificate, if it is not the host
 
     @property
@@ -58,7 +58,7 @@ def server_list(servers: str | Iterable[str]) -> list[str]:
 def redacted(url: str) -> str:
     """`url` without user, password and token, for messages and logs."""
     scheme, _, rest = url.partition("://")
-    return f"{scheme}://{rest.rpartition('@')[2]}"
+    return f"{scheme}://{rest.rpartition('@')[2].partition('?')[0]}"
 
 
 class Servers:

@@ -21,8 +21,10 @@ from contextvars import Context
 from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
 
+from mq9.client import green
 from mq9.client.agent import Agent
 from mq9.client.background import acquire, process_number, release, running_loop
+from mq9.client.calls import Call
 from mq9.client.client import DRAIN_TIMEOUT_S, Client
 from mq9.client.commands import TIMEOUT_S
 from mq9.client.connection import ConnectOptions
@@ -84,14 +86,10 @@ class SyncClient:
         if self._is_closed or self._thread.is_current:
             work.close()
             raise error("INVALID_REQUEST", reason="the client is closed, or was called from its own thread")
-        token = calling_thread.set(threading.current_thread())  # the task on the loop gets a copy of this context
-        future = asyncio.run_coroutine_threadsafe(work, self._thread.loop)
+        token = calling_thread.set(green.current())  # the task on the loop gets a copy of this context
+        call = Call(self._thread.loop, work)
         calling_thread.reset(token)
-        try:
-            return future.result()
-        except (KeyboardInterrupt, SystemExit):
-            future.cancel()
-            raise
+        return call.result()
 
     def __enter__(self) -> Self:
         return self
@@ -189,7 +187,10 @@ class SyncClient:
         async def work() -> None:
             await self._client.work(mail_address, function, concurrency=concurrency, **options)
 
-        if running_loop() is None:
+        if green.library():
+            with green.private_loop(), asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+                runner.run(work())
+        elif running_loop() is None:
             asyncio.run(work())
         else:  # a thread can have only one running event loop, for example that of a notebook
             with ThreadPoolExecutor(1) as threads:

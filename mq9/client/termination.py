@@ -19,16 +19,19 @@ import _thread
 import asyncio
 import contextlib
 import logging
+import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
-from concurrent.futures import Future, wait
 from functools import partial
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from mq9.client import green
 from mq9.client.background import call_on
+from mq9.client.calls import Call
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
@@ -90,9 +93,9 @@ class Termination:
         await asyncio.sleep(GRACE_S + INTERRUPT_AFTER_S - TELL_AFTER_S)
         interrupt_main_thread(number)
 
-    def abandon(self) -> Future[None]:
+    def abandon(self) -> Call[None]:
         """Return the messages of functions that the second signal ends. Whatever they do, the background thread can do this."""
-        return asyncio.run_coroutine_threadsafe(self._consumer.abandon(), self._consumer.background)
+        return Call(self._consumer.background, self._consumer.abandon())
 
     async def wait(self) -> None:
         """Wait until the consumer has ended."""
@@ -111,7 +114,7 @@ class _Program:
 
     def add(self, termination: Termination) -> None:
         """Handle the signals for one more consumer, if the client may do this."""
-        if threading.current_thread() is not threading.main_thread():
+        if not green.is_main():
             return
         if not self._waiting:
             self._received = None
@@ -147,7 +150,10 @@ class _Program:
         if number == signal.SIGINT:
             _hide_interrupt()
         if self._received:
-            wait([termination.abandon() for termination in self._waiting], ABANDON_TIMEOUT_S)
+            end_s = time.monotonic() + ABANDON_TIMEOUT_S
+            for call in [termination.abandon() for termination in self._waiting]:
+                with contextlib.suppress(Exception):  # the program ends in any case
+                    call.result(max(0, end_s - time.monotonic()))
             end_program(number)
         self._received = number
         if number == signal.SIGINT:
@@ -194,10 +200,12 @@ def interrupt_main_thread(number: signal.Signals) -> None:
 
     Windows cannot interrupt such a call: there, the handler runs after it.
     """
-    if hasattr(signal, "pthread_kill"):
-        signal.pthread_kill(threading.main_thread().ident or 0, number)
-    else:
+    if not hasattr(signal, "pthread_kill"):
         _thread.interrupt_main(number)
+    elif green.library():  # `threading` has only the id of a greenlet
+        os.kill(os.getpid(), number)
+    else:
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
 
 
 def end_program(number: int) -> NoReturn:

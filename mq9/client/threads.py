@@ -10,8 +10,9 @@ import contextlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Executor, Future, InvalidStateError
-from queue import SimpleQueue
 from typing import Any, Final, ParamSpec, TypeVar
+
+from mq9.client.green import Handover
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")
@@ -25,7 +26,7 @@ class FunctionThreads(Executor):
     def __init__(self, count: int, name: str) -> None:
         self._count: Final = count
         self._name: Final = name
-        self._calls: SimpleQueue[_Call | None] = SimpleQueue()
+        self._calls: Handover[_Call | None] = Handover()
         self._unfinished: set[Future[Any]] = set()
         self._threads = 0
 

@@ -142,3 +142,7 @@ class Window:
             self._end()
         if self._closing:
             await asyncio.wait(self._closing, timeout=CLOSE_TIMEOUT_S)
+
+    def forget(self) -> None:
+        """After `close`: the window does not open again, so the connection expects nothing more for it."""
+        self._client._connection.exchange.end_request(self._token)  # noqa: SLF001  # for this package

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from typing import Any
 
@@ -33,6 +34,11 @@ def wait_at_gate(task: Any) -> str:
         return str(message.payload)
 
 
+def own_loop() -> str:
+    return asyncio.run(asyncio.sleep(0, "free"))
+
+
+app.task(name="own_loop")(own_loop)
 app.task(name="add")(add)
 app.task(name="total")(total)
 app.task(name="third_attempt", bind=True)(third_attempt)

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import secrets
+import socket
+import subprocess
+import sys
+import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,8 +22,12 @@ from kombu.exceptions import ChannelError, OperationalError
 
 import mq9
 from mq9.access.identities import new_api_key
+from mq9.client.direct import OPEN_AFTER
+from mq9.integrations.celery.chords import TALLY_AFTER
+from mq9.integrations.celery.masks import without_secrets
 from mq9.integrations.celery.router import Binding
-from mq9.integrations.celery.target import read_target, without_secrets
+from mq9.integrations.celery.scheduled import delayed_tasks
+from mq9.integrations.celery.target import read_target
 from tests.support.certificates import Authority
 from tests.support.server import ServerProcess
 
@@ -69,6 +77,17 @@ def receive(connection: Any, queues: list[Any], count: int, **options: Any) -> l
 def stored(connection: Any, queue: str) -> list[Any]:
     """Takes all messages of a queue."""
     return [message.payload for message in iter(lambda: connection.default_channel.basic_get(queue, no_ack=True), None)]
+
+
+def until(condition: Callable[[], object]) -> None:
+    end_s = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < end_s
+        time.sleep(0.005)  # the background thread and the broker report no such event
+
+
+def disconnect(link: Any) -> None:
+    link.soon(link.client._connection.exchange.link.abort)
 
 
 def test_every_queue_name_has_its_own_mailbox(connection: Any) -> None:
@@ -185,7 +204,11 @@ def test_distant_task_waits_in_the_broker(shared_server: ServerProcess, namespac
     with mq9.connect_sync(shared_server.url) as client:
         info = client.mailbox_info(f"{namespace}.queue.celery")
     assert (info.messages, info.delayed) == (1, 1)
-    assert app.control.purge() == 1
+    with app.connection() as connection:
+        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 2
+        link = connection.transport.link
+        assert [each["headers"]["task"] for each in link.call(delayed_tasks, link, "celery", "one")] == ["later"]
+    assert app.control.purge() == 2
     assert app.control.purge() == 0
 
 
@@ -222,6 +245,95 @@ def test_chord_counts_a_repeated_task_once(app: Any, connection: Any) -> None:
     assert [body[0] for body in stored(connection, "celery")] == [[["a", "b", "c"]]]
 
 
+@pytest.mark.slow
+def test_growing_chord_reads_only_its_newest_entries(app: Any, connection: Any) -> None:
+    link, sizes, count = app.backend.results.link, [], 3 * TALLY_AFTER
+    read_all = link.read_all
+
+    async def counting(address: str, **options: Any) -> Any:
+        sizes.append(len(entries := await read_all(address, **options)))
+        return entries
+
+    link.read_all = counting
+    app.backend.set_chord_size("group", 1)
+    for index in range(count):
+        for _ in range(2):
+            app.backend.add_to_chord("group", app.AsyncResult(f"task{index + 1}"))
+        finish(app, index, index)
+    assert max(sizes) < 2 * TALLY_AFTER
+    finish(app, 0, 0)
+    assert stored(connection, "celery") == []
+    finish(app, count, count)
+    assert [body[0] for body in stored(connection, "celery")] == [[list(range(count + 1))]]
+
+
+def test_lifetimes_above_a_year_are_accepted(app: Any, connection: Any) -> None:
+    app.conf.result_expires = timedelta(days=730)
+    app.backend.mark_as_done("kept", 1)
+    assert app.AsyncResult("kept").result == 1
+    app.backend.set_chord_size("group", 1)
+    finish(app, 0, "a")
+    send(connection, "celery", "message", expiration=730 * 86_400)
+    assert len(stored(connection, "celery")) == 2
+
+
+@pytest.mark.parametrize("role", ["worker", "sender", "sender that declares"])
+def test_bindings_survive_an_empty_broker(url: str, namespace: str, connection: Any, role: str) -> None:
+    queue = Queue("feeds", Exchange("jobs", "topic"), "feed.#")
+    with Connection(url) as other:
+        queue(connection if role == "sender" else other).declare()
+        if role == "worker":
+            other.Consumer([queue], on_message=lambda _: None).consume()
+        elif role == "sender":
+            other.Producer().publish(0, exchange="jobs", routing_key="unbound")
+        link = other.transport.link
+        link.call(link.client.mailbox_remove, f"{namespace}.bindings")
+        disconnect(link)
+        if role == "worker":
+            until(connection.default_channel.list_bindings)
+        else:
+            other.Producer().publish(1, exchange="jobs", routing_key="feed.new")
+            assert stored(connection, "feeds") == [1]
+
+
+def test_busy_sender_loses_nothing_with_its_second_connection(connection: Any) -> None:
+    send(connection, "jobs", 1, headers={"task": "any"})
+    link = connection.transport.link
+    until(lambda: link.try_find(link.target.name("queue", "jobs"), "none") == [])
+    send(connection, "jobs", 2, headers={"task": "any"})
+    connection.Producer().publish(0, routing_key="missing", headers={"task": "any"})
+    link._direct._socket.shutdown(socket.SHUT_RD)  # the broker gets the next task, but its reply is lost
+    send(connection, "jobs", 3, 4, headers={"task": "any"})
+    assert (stored(connection, "jobs"), stored(connection, "missing")) == ([1, 2, 3, 4], [0])
+
+
+def test_busy_backend_keeps_the_first_success(app: Any) -> None:
+    app.backend.store_result("task", None, "STARTED")
+    until(lambda: app.backend.results.try_get(app.backend.get_key_for_task("task")))
+    for value in (1, 2):
+        app.backend.mark_as_done("task", value)
+    assert app.AsyncResult("task").get(timeout=WAIT_S) == 1
+
+
+def test_window_keeps_the_limit_and_repeats_lost_acknowledgements(url: str, connection: Any) -> None:
+    messages: list[Any] = []
+    with Connection(url) as worker, worker.Consumer([Queue("jobs")], on_message=messages.append, prefetch_count=2):
+        link = worker.transport.link
+        for number in range(3):
+            send(connection, "jobs", number)
+            worker.drain_events(timeout=WAIT_S)
+            if not number:
+                messages.pop().ack()
+        assert worker.default_channel._reader._pushes is not None
+        send(connection, "jobs", 3)
+        assert stored(connection, "jobs") == [3]
+        link.soon(lambda: (messages[0].ack(), disconnect(link)))  # before the frame is written
+        until(lambda: link.client.generation == 2)
+    assert stored(connection, "jobs") == [2]
+    link = connection.transport.link
+    until(lambda: not link.call(link.client.mailbox_info, link.target.name("queue", "jobs")).groups[0].unacked)
+
+
 def test_failed_task_fails_its_chord(app: Any, connection: Any) -> None:
     app.backend.set_chord_size("group", 1)
     finish(app, 0, KeyError("gone"), "FAILURE")
@@ -243,6 +355,7 @@ def test_one_of_several_servers_is_enough(shared_server: ServerProcess, namespac
         ("mq9://host?lease=5", "unknown option 'lease'"), ("mq9://host?lease_s=soon", "number of seconds"),
         ("mq9://host/My-App", "namespace"), ("mq9://me:sec/ret@host", "%2F"), ("mq9://me:s?ret@host", "%3F"),
         ("mq9://host?tls=true", "mq9s://"), ("mq9://host?priorities=high", "'rabbitmq' or 'redis'"),
+        ("mq9://me:s?ret=1@host", "%3F"), ("mq9://host?tls_key=-----BEGIN secret", "path of a file"),
         ("redis://:secret@host", "must begin with mq9://"),
     ],
 )  # fmt: skip
@@ -253,10 +366,24 @@ def test_wrong_url_names_its_cause(wrong: str, text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "secret", ["mq9://secret@a,b/x", "mq9://me:secret@a", "mq9://a?token=secret", "mq9://a?password=p@secret"]
-)
+    "secret",
+    [
+        "mq9://secret@a,b/x", "mq9://me:secret@a", "mq9://a?token=secret", "mq9://a?password=p@secret", "mq9://secret:@a",
+        "mq9://secret@a:1,secret@b:2", "mq9://me:secret;secret@a", "mq9://a?password=p&secret=1", "mq9://a?credentials=secret",
+        "mq9s://secret@a;mq9s://secret@b", "mq9://me:secret/secret#secret@a",
+    ],
+)  # fmt: skip
 def test_logs_show_no_secret(secret: str) -> None:
-    assert "secret" not in without_secrets(secret) + Connection(secret).as_uri()
+    app = Celery(broker=secret, backend=secret, set_as_current=False)
+    app.conf.update(broker_transport_options={"credentials": "secret"}, other_urls=[secret])
+    assert "secret" not in without_secrets(secret) + Connection(secret).as_uri() + app.conf.humanize()
+
+
+@pytest.mark.slow
+def test_report_hides_the_key_of_a_backend_that_is_not_loaded() -> None:
+    program = "from celery import Celery; print(Celery(broker='memory://', backend='mq9://secret@a').bugreport())"
+    report = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert (report.count("mq9://**@a"), "secret" in report) == (2, False)
 
 
 def test_missing_broker_is_an_operational_error() -> None:
@@ -279,6 +406,8 @@ def test_tls_keys_and_grants(start_server: MakeServer, tmp_path: Path, caplog: p
         jobs(reader).declare()
         sender.Producer().publish("hello", routing_key="jobs", declare=[jobs])
         assert stored(reader, "jobs") == ["hello"]
+        send(sender, "jobs", *range(OPEN_AFTER), headers={"task": "any"})
+        until(lambda: sender.transport.link.try_send("celery.queue.jobs", b"", {"msg_id": "direct"}))
         with pytest.raises(OperationalError, match=r"celery\.queue\.jobs"):
             receive(sender, [jobs], 1)
         Queue("events", Exchange("events", "fanout"), exclusive=True)(sender).declare()

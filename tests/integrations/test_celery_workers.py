@@ -40,7 +40,7 @@ def start_worker(server: ServerProcess, tmp_path: Path) -> Iterator[StartWorker]
         values = {
             "BROKER": url_of(server) + query,
             "BACKEND": backend or url_of(server),
-            "PYTHONPATH": str(Path(__file__).parent),
+            "PYTHONPATH": os.pathsep.join([str(Path(__file__).parent), *sys.path]),
         }
         command = [sys.executable, "-m", "celery", "-A", "celery_program", "worker", "-n", f"w{len(workers)}@test", *arguments]
         workers.append(Process(command, tmp_path / f"worker{len(workers)}.log", {**os.environ, **values}))
@@ -69,7 +69,7 @@ def open_gate(app: Any) -> None:
 
 @pytest.mark.slow
 def test_unchanged_program_runs(app: Any, start_worker: StartWorker) -> None:
-    start_worker("--concurrency=2", "--task-events", "--max-tasks-per-child=5")
+    start_worker("--concurrency=2", "--task-events", "--max-tasks-per-child=5", query="?token=hidden")
 
     def add(*arguments: object) -> Any:
         return app.signature("add", arguments)
@@ -81,6 +81,10 @@ def test_unchanged_program_runs(app: Any, start_worker: StartWorker) -> None:
     with pytest.raises(TypeError):
         add(1, "a").delay().get(WAIT_S)
     assert app.control.ping(["w0@test"], timeout=WAIT_S) == [{"w0@test": {"ok": "pong"}}]
+    later, inspect = app.send_task("add", (7, 8), countdown=3600), app.control.inspect(["w0@test"], timeout=WAIT_S)
+    assert [(each["request"]["id"], each["request"]["args"]) for each in inspect.scheduled()["w0@test"]] == [(later.id, [7, 8])]
+    for shown in map(str, (inspect.stats(), inspect.conf(), inspect.report())):
+        assert ("mq9://" in shown, "hidden" in shown) == (True, False)
     with app.connection() as connection:
         events: list[Any] = []
         receiver = app.events.Receiver(connection, handlers={"task-succeeded": events.append}, routing_key="task.#")
@@ -141,3 +145,11 @@ def test_worker_stops_while_the_broker_is_gone(server: ServerProcess, app: Any, 
     server.kill()
     os.killpg(worker.pid, signal.SIGTERM)
     assert worker.wait(WAIT_S) == 0, worker.log
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_greenlets_see_no_event_loop(app: Any, start_worker: StartWorker, pool: str) -> None:
+    start_worker(f"--pool={pool}", "--concurrency=10", "--without-mingle")
+    assert app.send_task("own_loop").get(WAIT_S) == "free"
+    assert chord([app.signature("add", (n, 0)) for n in range(50)], app.signature("total"), app=app).delay().get(WAIT_S) == 1225

@@ -27,13 +27,16 @@ from celery.result import GroupResult, allow_join_result
 from kombu.utils.encoding import ensure_bytes
 
 from mq9.client.background import process_number
+from mq9.client.green import Handover
 from mq9.client.objects import all_results
 from mq9.client.pubsub import Msg, Subscription
 from mq9.client.wire import MailboxOptions
 from mq9.errors import Mq9Error, NotFound, UnavailableError
 from mq9.integrations.celery.chords import ChordLog
-from mq9.integrations.celery.link import BrokerUnavailable, Link, for_celery
-from mq9.integrations.celery.target import Target, digest, read_target, without_secrets
+from mq9.integrations.celery.link import BrokerUnavailable, Link, for_celery, lifetime_s
+from mq9.integrations.celery.masks import without_secrets
+from mq9.integrations.celery.target import Target, digest, read_target
+from mq9.nats.replies import publish
 
 log = logging.getLogger("mq9.celery")
 
@@ -52,7 +55,7 @@ _links: Final[dict[tuple[Target, int], Link]] = {}  # one for each process: Cele
 
 
 class Results:
-    """The stored values by key. The methods run on the background thread."""
+    """The stored values by key. The methods with `async` run on the background thread."""
 
     def __init__(self, link: Link) -> None:
         self.link = link
@@ -65,6 +68,17 @@ class Results:
 
     def subject(self, key: bytes) -> str:
         return f"{self.link.target.namespace}.state.{digest(self._place(key)[1])}"
+
+    def try_get(self, key: bytes) -> list[bytes] | None:
+        return self.link.try_find(*self._place(key))
+
+    def try_set(self, key: bytes, value: bytes, ttl_s: float, msg_id: str) -> bool:
+        address, name = self._place(key)
+        news = publish(self.subject(key).encode(), b"", b"", self._published(value))
+        return self.link.try_send(address, value, {"key": name, "ttl_s": ttl_s, "msg_id": msg_id}, news)
+
+    def _published(self, value: bytes) -> bytes:
+        return value if len(value) <= min(PUBLISHED_BYTES_MAX, self.link.client.objects.payload_max) else b""
 
     async def get(self, key: bytes) -> bytes | None:
         for _ in range(2):
@@ -79,11 +93,10 @@ class Results:
             values += await all_results(map(self.get, keys[start : start + READS_AT_ONCE]))
         return values
 
-    async def set(self, key: bytes, value: bytes, ttl_s: float | None) -> None:
+    async def set(self, key: bytes, value: bytes, ttl_s: float, msg_id: str) -> None:
         address, name = self._place(key)
-        await self.link.send(address, value, RESULTS, key=name, ttl_s=ttl_s or None)
-        is_small = len(value) <= min(PUBLISHED_BYTES_MAX, self.link.client.objects.payload_max)
-        await self.link.nats.publish(self.subject(key), value if is_small else b"")
+        await self.link.send(address, value, RESULTS, key=name, ttl_s=ttl_s, msg_id=msg_id)
+        await self.link.nats.publish(self.subject(key), self._published(value))
 
     async def delete(self, key: bytes) -> None:
         address, name = self._place(key)
@@ -118,8 +131,10 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
         self._process = process_number()
         self._wanted: set[bytes] = set()
         self._new: set[bytes] = set()
+        self.last_sent = "none"  # this task has probably no result yet
         self._checked_s = 0.0
-        self._arrived: queue.Queue[bytes | Mq9Error] = queue.Queue()
+        self._is_waiting = False
+        self._arrived: Handover[bytes | Mq9Error | None] = Handover()
         self._watches: dict[bytes, Watch] = {}  # only for the background thread
         self._reading: asyncio.Task[None] | None = None
 
@@ -130,6 +145,9 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
         key = self.backend.get_key_for_task(task_id)
         self._wanted.add(key)
         self._new.add(key)
+        if self._is_waiting:  # another greenlet or thread, which must subscribe now
+            self._is_waiting = False
+            self._arrived.put(None)
 
     def cancel_for(self, task_id: str) -> None:
         key = self.backend.get_key_for_task(task_id)
@@ -147,17 +165,34 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
             for meta in result._iter_meta():  # noqa: SLF001  # for backends
                 self.on_state_change(meta, None)
 
+    def _take_stored(self) -> bool:
+        """A single task that has ended needs no subscription."""
+        if len(self._new) == 1:
+            for key in self._new - {self.backend.get_key_for_task(self.last_sent)}:
+                for meta in map(self.backend.decode_result, self.backend.results.try_get(key) or ()):
+                    if meta["status"] in states.READY_STATES:
+                        self._new.discard(key)
+                        self.on_state_change(meta, None)
+                        return True
+        return False
+
     def drain_events(self, timeout: float | None = None) -> None:
-        if self._new or time.monotonic() - self._checked_s >= CHECK_S:
-            self._checked_s = time.monotonic()
-            self.backend.results.link.call(self._watch)
+        if self._take_stored():
+            return
+        self._is_waiting = True
         try:
-            value = self._arrived.get(timeout=CHECK_S if timeout is None else min(timeout, CHECK_S))
+            if self._new or (self._watches and time.monotonic() - self._checked_s >= CHECK_S):
+                self._checked_s = time.monotonic()
+                self.backend.results.link.call(self._watch)
+            value = self._arrived.get(CHECK_S if timeout is None else min(timeout, CHECK_S))
         except queue.Empty:
             return
+        finally:
+            self._is_waiting = False
         if isinstance(value, Mq9Error):
             raise for_celery(value) from value
-        self.on_state_change(self.backend.decode_result(value), None)
+        if value is not None:
+            self.on_state_change(self.backend.decode_result(value), None)
 
     # --- On the background thread ---------------------------------------------------------------------------------
 
@@ -229,7 +264,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def as_uri(self, include_password: bool = False) -> str:
-        return str(self.url) if include_password else ";".join(map(without_secrets, self.url.split(";")))
+        return str(self.url) if include_password else without_secrets(self.url)
 
     @property
     def results(self) -> Results:
@@ -240,23 +275,34 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         """A worker waits for a broker that starts again. Other programs get an error at once if they were never connected."""
         return self.results.link.call(function, *arguments, is_patient=get_current_worker_task() is not None)
 
+    def on_task_call(self, producer: Any, task_id: str) -> dict[str, Any]:
+        self.result_consumer.last_sent = task_id
+        return {}
+
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         return isinstance(exc, BrokerUnavailable)
 
     # --- Values ---------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        return self._call(self.results.get, ensure_bytes(key))
+        found = self.results.try_get(ensure_bytes(key))
+        return self._call(self.results.get, ensure_bytes(key)) if found is None else next(iter(found), None)
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
         return self._call(self.results.get_all, [ensure_bytes(key) for key in keys])
 
     def set(self, key: bytes, value: bytes | str) -> None:
-        self._call(self.results.set, ensure_bytes(key), ensure_bytes(value), self.expires)
+        self._set(key, value, self.expires)
+
+    def _set(self, key: bytes, value: bytes | str, expires_s: float | None) -> None:
+        results = self.results
+        arguments = ensure_bytes(key), ensure_bytes(value), lifetime_s(expires_s), results.link.client.next_id()
+        if not results.try_set(*arguments):
+            self._call(results.set, *arguments)
 
     def _set_with_state(self, key: bytes, value: bytes | str, state: str) -> None:
         own_s = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
-        self._call(self.results.set, key, ensure_bytes(value), self.expires if own_s is None else self.prepare_expires(own_s))
+        self._set(key, value, self.expires if own_s is None else self.prepare_expires(own_s))
 
     def delete(self, key: bytes) -> None:
         self._call(self.results.delete, ensure_bytes(key))

@@ -6,24 +6,29 @@ After a `fork`, the child gets a client of its own with its first call, and neve
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import io
+import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar, Unpack
 
 from kombu.exceptions import OperationalError
 
 from mq9.client.background import BackgroundThread, acquire, process_number, release
+from mq9.client.calls import Call
 from mq9.client.client import Client
 from mq9.client.content import LOADED_BYTES_MAX
+from mq9.client.direct import Direct
+from mq9.client.green import log_in_program
 from mq9.client.message import Message, Receipt
 from mq9.client.pubsub import PubSub
 from mq9.client.retry import Attempts
-from mq9.client.wire import MailboxOptions, SendOptions
+from mq9.client.wire import MailboxOptions, SendOptions, json_body, json_messages, send_headers, subject
 from mq9.errors import Mq9Error, NotFound, UnavailableError, error
 from mq9.integrations.celery.target import Target
-from mq9.limits import FETCH_MESSAGES_MAX
+from mq9.limits import FETCH_MESSAGES_MAX, TTL_S_MAX
+
+logging.getLogger("mq9.celery").addFilter(log_in_program)  # for the whole package, which uses one log
 
 Result = TypeVar("Result")
 
@@ -44,6 +49,11 @@ def for_celery(failure: Mq9Error) -> OperationalError:
     return OperationalError(f"mq9: {failure.text}")
 
 
+def lifetime_s(wanted_s: float | None) -> float:
+    """What must stay longer than the broker can count has no end, which is 0."""
+    return wanted_s if wanted_s and wanted_s <= TTL_S_MAX else 0
+
+
 class Link:
     """One connection. Methods with `async` run on the background thread; `call` waits for one of them."""
 
@@ -51,6 +61,7 @@ class Link:
         self.target = target
         self.client: Client
         self._thread: BackgroundThread
+        self._direct: Direct
         self._opening: asyncio.Lock
         self._process: int
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -58,6 +69,7 @@ class Link:
 
     def _begin(self) -> None:
         self.client = Client(self.target.servers, timeout_s=self.target.timeout_s, **self.target.connect_options)
+        self._direct = Direct(self.client._connection)  # noqa: SLF001  # our client
         self._thread, self._opening, self._process = acquire(), asyncio.Lock(), process_number()
 
     @property
@@ -91,13 +103,22 @@ class Link:
                 await (Attempts(self.target.timeout_s).run(self.open) if is_patient else self.open())
             return await function(*arguments)
 
-        future = asyncio.run_coroutine_threadsafe(run(), self._thread.loop)
         try:
-            return future.result()
+            return Call(self._thread.loop, run()).result()
         except Mq9Error as failure:
             raise for_celery(failure) from failure
-        finally:
-            future.cancel()  # after Ctrl-C or a time limit
+
+    def try_send(self, address: str, payload: bytes, options: SendOptions, then: bytes = b"") -> bool:
+        """The fast way of `send`: see `Direct`. After False, use the usual one, with the same `msg_id`."""
+        return self._direct.request(subject("MSG.SEND", address), payload, send_headers(options), then) is not None
+
+    def try_find(self, address: str, key: str) -> list[bytes] | None:
+        """The fast way of `find`: no payload or one. After None, use the usual way."""
+        reply = self._direct.request(subject("MSG.QUERY", address), json_body({"key": key, "encoding": "base64"}), {})
+        if reply is None:
+            return None
+        found = json_messages(reply)
+        return None if any(each.is_reference for each in found) else [each.payload for each in found]
 
     def soon(self, function: Callable[..., object], *arguments: Any) -> None:
         """Call a function on the background thread, and do not wait."""
@@ -114,15 +135,15 @@ class Link:
     def finish(self, function: Callable[[], Coroutine[Any, Any, object]]) -> None:
         """Run the last work of something that closes, for CLOSE_S at most."""
         if self.is_current:
-            future = asyncio.run_coroutine_threadsafe(function(), self._thread.loop)
+            call = Call(self._thread.loop, function())
             if not self._thread.is_current:  # the garbage collector can close something on any thread
-                with contextlib.suppress(concurrent.futures.TimeoutError):
-                    future.result(CLOSE_S)
-                future.cancel()
+                with contextlib.suppress(TimeoutError):
+                    call.result(CLOSE_S)
 
     def close(self) -> None:
         if self.is_current:
             self.finish(self._close)
+            self._direct.close()
             self._process = CLOSED
             release(self._thread)
 
@@ -134,6 +155,12 @@ class Link:
     async def open(self) -> None:
         async with self._opening:
             await self.client.connect()
+
+    async def wait_reconnected(self, generation: int) -> None:
+        """Wait until the client has a later connection than this one, or is closed."""
+        exchange = self.client._connection.exchange  # noqa: SLF001  # our client
+        while self.client.is_connected and self.client.generation == generation:
+            await (asyncio.wait([exchange.link.lost]) if exchange.link else exchange.connected.wait())
 
     async def create(self, address: str, options: MailboxOptions) -> None:
         await self.client.mailbox_create(address, **options | MailboxOptions(exist_ok=True))
@@ -159,13 +186,13 @@ class Link:
             return None
         return found[-1] if found else None
 
-    async def read_all(self, address: str, tags: list[str] | None = None) -> list[Message]:
+    async def read_all(self, address: str, tags: list[str] | None = None, after_id: int = 0) -> list[Message]:
         """The messages of a mailbox in which all have the same priority."""
         messages: list[Message] = []
         with contextlib.suppress(NotFound):
             while page := await self.client.fetch(
                 address, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=0, tags=tags, deliver="from_id",
-                from_id=messages[-1].msg_id + 1 if messages else 0,
+                from_id=(messages[-1].msg_id if messages else after_id) + 1,
             ):  # fmt: skip
                 messages += page
         return messages

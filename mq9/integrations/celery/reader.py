@@ -2,6 +2,7 @@
 
 One FETCH waits at the broker for each mailbox, and asks for as many messages as the prefetch limit has room for. Several of them
 can return together. What the program does not take within UNTAKEN_S goes back to the broker, so that other workers get it.
+A channel with one mailbox that it has emptied uses a window instead: pushes.py.
 
     background thread   fetches, and appends to `_ready`; renews leases; sends outcomes
     the program         `take` moves a delivery from `_ready` to `_unacked`; `settle` removes it
@@ -18,6 +19,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from kombu.utils.json import loads
@@ -28,6 +30,8 @@ from mq9.client.retry import PAUSE_MAX_S
 from mq9.client.wire import MailboxOptions
 from mq9.errors import CapacityError, Mq9Error, NotFound, UnavailableError
 from mq9.integrations.celery.link import Link, for_celery
+from mq9.integrations.celery.pushes import Pushes
+from mq9.limits import FETCH_MESSAGES_MAX
 
 log = logging.getLogger("mq9.celery")
 
@@ -79,6 +83,7 @@ class Reader:
         # Only the background thread uses the rest.
         self._queues: dict[str, Mailboxes] = {}
         self._feeds: dict[str, asyncio.Task[None]] = {}  # by address
+        self._pushes: Pushes | None = None
         self._held: dict[Identity, Delivery] = {}
         self._finished: dict[Identity, None] = {}
         self._outcomes: dict[tuple[Lease, str], list[int]] = {}
@@ -91,7 +96,7 @@ class Reader:
 
     def set_prefetch(self, count: int) -> None:
         self._prefetch, self._is_wanted = count, True
-        self._link.soon(self._on_room)
+        self._link.soon(self._on_change)
 
     def take(self) -> Delivery | None:
         """The next message, if the prefetch limit permits one. Raises the error that has ended the reading of a queue."""
@@ -131,12 +136,13 @@ class Reader:
     def start(self, queue: str, mailboxes: Mailboxes) -> None:
         self._queues[queue] = mailboxes
         self._tick()
+        self._on_change()
 
     def stop(self, queue: str) -> None:
         """A FETCH that waits cannot be taken back. So the feed continues until its reply, and returns the messages."""
         self._queues.pop(queue, None)
         self._release_ready(lambda delivery: delivery.queue == queue)
-        self._changed.set()
+        self._on_change()
 
     async def get(self, queue: str, mailboxes: Mailboxes) -> Delivery | None:
         """One message, without waiting."""
@@ -152,7 +158,9 @@ class Reader:
         self._queues.clear()
         self._ready.clear()
         self._unacked.clear()
-        self._changed.set()
+        self._on_change()
+        if self._pushes is not None:
+            await self._pushes.ended.wait()
         if self._held:
             for delivery in tuple(self._held.values()):
                 self._settle(delivery, "release")
@@ -180,6 +188,7 @@ class Reader:
         oldest_s = time.monotonic() - UNTAKEN_S
         if self._release_ready(lambda delivery: delivery.arrived_s < oldest_s):
             self._is_wanted = False
+            self._on_change()
             self._wake()
         if self._queues and self._client.is_connected:
             self._timer = asyncio.get_running_loop().call_later(UNTAKEN_S / 2, self._tick)
@@ -204,6 +213,12 @@ class Reader:
         if self._ready:
             self._wake()
 
+    def _on_change(self) -> None:
+        """The window may need another size, or have to end."""
+        self._on_room()
+        if self._pushes is not None:
+            self._pushes.wake()
+
     async def _feed(self, queue: str, address: str) -> None:
         """Fetch from one mailbox while it belongs to a queue that the channel consumes."""
         is_missing = has_warned = False
@@ -217,8 +232,11 @@ class Reader:
                 try:
                     if is_missing:
                         await self._link.create(address, options)
-                    self._offer(await self._accept(queue, address, await self._fetch(address, room, WAIT_S)))
+                    prefetch, messages = self._prefetch, await self._fetch(address, room, WAIT_S)
+                    self._offer(await self._accept(queue, address, messages))
                     is_missing = has_warned = False
+                    if len(messages) < room and self._fits_window(queue, prefetch):
+                        await self._take_pushes(queue, address, prefetch)
                 except NotFound:
                     is_missing = True
                 except (UnavailableError, CapacityError) as failure:
@@ -232,6 +250,23 @@ class Reader:
             self._wake()
         finally:
             del self._feeds[address]
+
+    def _fits_window(self, queue: str, prefetch: int) -> bool:
+        """A window cannot share the limit with other mailboxes. Celery changes the limit for each task with an ETA."""
+        is_alone = len(self._feeds) == 1 and queue in self._queues
+        return is_alone and self._is_wanted and 0 < prefetch == self._prefetch <= FETCH_MESSAGES_MAX
+
+    async def _take_pushes(self, queue: str, address: str, prefetch: int) -> None:
+        earlier = set(self._held.values())
+        pushes = self._pushes = Pushes(self._link, address, GROUP, prefetch, partial(self._report, outcome="done"))
+        try:
+            while pushes.is_running:
+                earlier = {each for each in earlier if self._held.get(each.identity) is each}
+                for messages, subject in await pushes.next(len(earlier) if self._fits_window(queue, prefetch) else prefetch):
+                    self._offer(await self._accept(queue, address, messages, subject))
+        finally:
+            self._pushes = None
+            pushes.ended.set()
 
     async def _fetch(self, address: str, count: int, wait_s: float) -> list[Message]:
         return await self._client.fetch(
@@ -249,12 +284,13 @@ class Reader:
         if deliveries:
             self._wake()
 
-    async def _accept(self, queue: str, address: str, messages: list[Message]) -> list[Delivery]:
+    async def _accept(self, queue: str, address: str, messages: list[Message], subject: bytes = b"") -> list[Delivery]:
         """Keep the lease of fetched messages. Returns those that are new for the program."""
         if not messages:
             return []
         lease = Lease(address, GROUP, self._link.target.lease_s, lambda msg_id, _: self._on_lost(queue, address, msg_id))
         lease.begin(messages[0].fence, time.monotonic(), self._client.generation)
+        lease.outcome = subject
         lease.unfinished = dict.fromkeys(message.msg_id for message in messages)
         self._keeper.keep(lease)
         deliveries = []
@@ -303,6 +339,8 @@ class Reader:
     def _report(self, lease: Lease, msg_id: int, outcome: str) -> None:
         """The outcomes of one iteration of the event loop share a request."""
         lease.unfinished.pop(msg_id, None)
+        if self._pushes is not None and self._pushes.report(lease, msg_id, outcome):
+            return
         if not self._outcomes:
             asyncio.get_running_loop().call_soon(self._flush)
         self._outcomes.setdefault((lease, outcome), []).append(msg_id)
@@ -324,5 +362,5 @@ class Reader:
             except UnavailableError:
                 continue  # the call has waited until its deadline
             except Mq9Error as failure:
-                log.info("mq9: the outcome of the messages %s of %s came too late: %s", msg_ids, lease.mail_address, failure)
+                log.debug("mq9: the outcome of the messages %s of %s came too late: %s", msg_ids, lease.mail_address, failure)
             return

@@ -5,6 +5,8 @@ live    a subscription, for a temporary queue with a binding: remote control, ev
 reply   mailboxes that expire, for a temporary queue without a binding: the results of `rpc://`. The lifetime of a mailbox cannot
         be extended. So each day has its own, which lives for two days, and the reader reads those of today and yesterday.
 
+A broker can return without its data. Celery does not notice a reconnect, so the router then declares its bindings again.
+
 Methods with `async` run on the background thread.
 """
 
@@ -28,15 +30,16 @@ from kombu.utils.json import dumps
 
 from mq9.client.content import Content, Download
 from mq9.client.message import Priority
-from mq9.client.objects import FileReader
+from mq9.client.objects import FileReader, all_results
 from mq9.client.pubsub import Msg, Subscription
 from mq9.client.reference import OBJECT, read_reference
+from mq9.client.retry import PAUSE_MAX_S
 from mq9.client.wire import MailboxOptions, SendOptions
-from mq9.errors import Forbidden, Mq9Error, NotFound
-from mq9.integrations.celery.link import Link
+from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError
+from mq9.integrations.celery.link import Link, lifetime_s
 from mq9.integrations.celery.reader import GROUP, Envelope, read_envelope
 from mq9.integrations.celery.target import digest
-from mq9.limits import DELAY_S_MAX, FETCH_MESSAGES_MAX, GROUP_LAG_COUNT_MAX
+from mq9.limits import DELAY_S_MAX, FETCH_MESSAGES_MAX, GROUP_LAG_COUNT_MAX, RECONNECT_S
 
 log = logging.getLogger("mq9.celery")
 
@@ -99,6 +102,10 @@ class Router:
         self._wake = wake
         self._bindings_address = f"{link.target.namespace}.bindings"
         self._bindings: dict[str, tuple[float, list[Binding]]] = {}  # by exchange, with the time of the request
+        self._declared: set[Binding] = set()  # by this connection
+        self._generation = link.client.generation  # of the connection over which they were declared
+        self._former: tuple[float, list[Binding]] = 0, []  # until when those before the last reconnect apply too
+        self._keeping: asyncio.Task[None] | None = None
 
     # --- Queues ---------------------------------------------------------------------------------------------------
 
@@ -124,7 +131,7 @@ class Router:
         return 0
 
     async def size(self, queue: str) -> int | None:
-        """The number of messages that wait for a worker; None if there is no such queue."""
+        """The number of messages that wait for a worker or for their ETA; None if there is no such queue."""
         if queue in self.live:
             return len(self.live[queue].messages)
         size = 0 if queue in self.replies else None
@@ -133,11 +140,11 @@ class Router:
                 info = await self._link.client.mailbox_info(address)
                 group = next((each for each in info.groups if each.name == GROUP), None)
                 waiting = info.messages - (group.unacked if group else 0)
-                size = (size or 0) + (group.lag if group and group.lag < GROUP_LAG_COUNT_MAX else waiting)
+                size = (size or 0) + info.delayed + (group.lag if group and group.lag < GROUP_LAG_COUNT_MAX else waiting)
         return size
 
     async def purge(self, queue: str) -> int:
-        """Acknowledge what waits now. The mailbox stays, because workers have leases in it."""
+        """Remove what is delayed, and acknowledge what waits now. The mailbox stays, because workers have leases in it."""
         client, count, size = self._link.client, 0, await self.size(queue) or 0
         if queue in self.live:
             self.live[queue].messages.clear()
@@ -145,10 +152,19 @@ class Router:
         for address in self.mailboxes(queue):
             fetch = partial(client.fetch, address, group_name=GROUP, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=0, hold=True)
             with contextlib.suppress(NotFound):
+                count += await self._purge_delayed(address)
                 while count <= size and (messages := await fetch()):
                     await client.ack(address, GROUP, [message.msg_id for message in messages])
                     count += len(messages)
         return count
+
+    async def _purge_delayed(self, address: str) -> int:
+        if (await self._link.client.mailbox_info(address)).delayed:
+            try:
+                return (await self._link.client.mailbox_purge(address, "delayed"))["delayed"]
+            except (Forbidden, RequestError) as failure:  # without the right `manage`, or with a broker of an earlier release
+                log.warning("mq9: the tasks with an ETA stay in %s: %s", address, failure)
+        return 0
 
     async def delete(self, queue: str) -> None:
         if (live := self.live.pop(queue, None)) is not None:
@@ -162,6 +178,7 @@ class Router:
             with contextlib.suppress(NotFound):
                 await self._link.client.mailbox_remove(address)
         self._stored.discard(queue)
+        self._declared = {each for each in self._declared if each.queue != queue}
 
     # --- Bindings -------------------------------------------------------------------------------------------------
 
@@ -176,6 +193,37 @@ class Router:
         except Forbidden:
             if binding.kind != "direct":  # Celery sends to the queues of a direct exchange by their names
                 raise
+        self._declared.add(binding)
+
+    def keep_bindings(self) -> None:
+        """On the background thread: a consumer needs its bindings at once after each reconnect."""
+        self._keeping = self._keeping or self._link.spawn(self._keep_bindings())
+
+    async def _keep_bindings(self) -> None:
+        while self._link.client.is_connected:
+            await self._link.wait_reconnected(self._generation)
+            try:
+                await self._bind_again()
+            except Mq9Error as failure:
+                log.warning("mq9: cannot declare the bindings, and will try again: %s", failure)
+                await asyncio.sleep(PAUSE_MAX_S)  # the broker needs time, or an operator
+
+    async def _bind_again(self) -> None:
+        """Other workers can return a moment later. Until then, their bindings apply as this connection has last read them."""
+        generation = self._link.client.generation
+        self._former = time.monotonic() + RECONNECT_S, [each for _, known in self._bindings.values() for each in known]
+        await all_results(map(self.bind, tuple(self._declared)))
+        self._generation = generation
+
+    async def _read_bindings(self, exchange: str) -> list[Binding]:
+        bindings = await self.stored_bindings(f"x{digest(exchange)}")
+        if self._generation != self._link.client.generation:
+            await self._bind_again()
+            return await self._read_bindings(exchange)
+        if time.monotonic() < self._former[0]:
+            bindings += {each for each in self._former[1] if each.exchange == exchange}.difference(bindings)
+        self._bindings[exchange] = time.monotonic(), bindings
+        return bindings
 
     async def bind_live(self, binding: Binding, *, is_shared: bool) -> None:
         """A shared queue subscribes only when it is consumed, because a process that only declares it would get messages."""
@@ -199,6 +247,8 @@ class Router:
 
     async def unbind(self, binding: Binding) -> None:
         self._bindings.pop(binding.exchange, None)
+        self._declared.discard(binding)
+        self._former = self._former[0], [each for each in self._former[1] if each != binding]
         if binding.queue in self.live:
             self.live[binding.queue].bindings.discard(binding)
         elif found := await self._link.find(self._bindings_address, digest(json.dumps(binding))):
@@ -233,6 +283,14 @@ class Router:
 
     # --- Publishing -----------------------------------------------------------------------------------------------
 
+    def try_publish(self, envelope: Envelope, payload: bytes, msg_id: str) -> bool:
+        """The fast way for a task to one queue, on the thread of the program. After False, call `publish`."""
+        route = envelope["properties"]["delivery_info"]
+        if route["exchange"] or not _is_task(envelope):
+            return False
+        address = self._target.name("queue", route["routing_key"] or "")
+        return self._link.try_send(address, payload, self._send_options(envelope, msg_id))
+
     async def publish(self, envelope: Envelope, payload: bytes, msg_id: str) -> None:
         """Returns when all stored queues have the message. A second call with the same `msg_id` stores nothing."""
         route = envelope["properties"]["delivery_info"]
@@ -246,8 +304,7 @@ class Router:
             return  # a worker must not stop for each of its events
         read_s, bindings = self._bindings.get(exchange, (0.0, []))
         if not is_event or exchange not in self._bindings or time.monotonic() - read_s > BINDINGS_FRESH_S:
-            bindings = await self.stored_bindings(f"x{digest(exchange)}")
-            self._bindings[exchange] = time.monotonic(), bindings
+            bindings = await self._read_bindings(exchange)
         for queue in {binding.queue for binding in bindings if binding.matches(routing_key)}:
             await self._link.send(self._target.name("queue", queue), payload, STORED, **options)
         if exchange.endswith(CONTROL) or not any(binding.kind == "direct" for binding in bindings):  # it can have live queues
@@ -291,7 +348,7 @@ class Router:
         }
         if not _is_task(envelope):  # a task that has expired goes to a worker, which sets its state
             if properties.get("expiration") is not None:
-                options["ttl_s"] = max(float(properties["expiration"]), 1) / 1000
+                options["ttl_s"] = lifetime_s(max(float(properties["expiration"]), 1) / 1000)
         elif (left_s := _seconds_until(envelope["headers"].get("eta"))) > self._target.eta_in_worker_s:
             options["delay_s"] = min(left_s - self._target.eta_in_worker_s, DELAY_S_MAX)
         return options

@@ -10,7 +10,7 @@ import math
 import re
 import ssl
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, cast
 from urllib.parse import parse_qsl, unquote
 
@@ -27,12 +27,12 @@ NAMESPACE_CHARS_MAX: Final = 32
 HASH_CHARS: Final = 16
 
 CONNECT_OPTIONS: Final = ("token", "user", "password", "credentials", "tls", "tls_ca", "tls_cert", "tls_key", "tls_hostname")
-SECRET_OPTIONS: Final = ("token", "password")
 DURATIONS: Final = ("timeout_s", "lease_s", "eta_in_worker_s")
 OPTIONS: Final = (*CONNECT_OPTIONS, *DURATIONS, "priorities")
 # The keys of `broker_use_ssl`. For Redis, they begin with `ssl_`.
 SSL_OPTIONS: Final = {"ca_certs": "tls_ca", "certfile": "tls_cert", "keyfile": "tls_key", "server_hostname": "tls_hostname"}
 
+_KEY_TEXT: Final = re.compile(r"\n|---+ ?BEGIN|^\s*S[A-Z2-7]{57}|^mq9_[^./]{20,}$")  # PEM, a seed or an API key
 _WORD: Final = re.compile(r"[a-z0-9]+")
 
 
@@ -42,7 +42,7 @@ class Target:
 
     servers: tuple[str, ...]
     namespace: str
-    connect: tuple[tuple[str, Any], ...]
+    connect: tuple[tuple[str, Any], ...] = field(repr=False)
     timeout_s: float
     lease_s: float = 60.0
     eta_in_worker_s: float = 60.0
@@ -77,7 +77,7 @@ def read_target(urls: Iterable[str], options: Mapping[str, Any], timeout_s: floa
     for url in urls:
         scheme, login, hosts, path, query = _split(url)
         if scheme not in ("mq9", "mq9s"):
-            raise ImproperlyConfigured(f"{without_secrets(url)}: all URLs of the list must begin with mq9:// or mq9s://")
+            raise ImproperlyConfigured("all URLs of the list must begin with mq9:// or mq9s://; in a password, write ; as %3B")
         given |= _url_options(login, query)
         has_tls = scheme == "mq9s" or bool(use_ssl) or any(name.startswith("tls") for name in given)
         servers += [f"{'tls' if has_tls else 'nats'}://{host}" for host in (hosts or "127.0.0.1").split(",")]
@@ -89,24 +89,14 @@ def read_target(urls: Iterable[str], options: Mapping[str, Any], timeout_s: floa
         raise ImproperlyConfigured(reason) from None
     if not isinstance(given.get("tls"), ssl.SSLContext | None):
         raise ImproperlyConfigured("the mq9 option `tls` must be an ssl.SSLContext; to turn TLS on, write mq9s://")
+    for name in ("credentials", "tls_cert", "tls_key"):
+        if _KEY_TEXT.search(str(given.get(name))):  # the error for a missing file would show it
+            raise ImproperlyConfigured(f"the mq9 option `{name}` must be the path of a file, and not its content")
     if (priorities := given.get("priorities", "rabbitmq")) not in ("rabbitmq", "redis"):
         raise ImproperlyConfigured(f"the mq9 option `priorities` must be 'rabbitmq' or 'redis', not {priorities!r}")
     durations = {"timeout_s": timeout_s} | {name: _seconds(name, given[name]) for name in DURATIONS if name in given}
     connect = tuple((name, given[name]) for name in CONNECT_OPTIONS if name in given)
     return Target(tuple(servers), _namespace(namespaces - {""}), connect, priorities=priorities, **durations)
-
-
-def without_secrets(url: str) -> str:
-    """The URL for logs. A user without a password is a key."""
-    scheme, _, rest = url.partition("://")
-    login, _, rest = rest.rpartition("@")
-    if "?" in login:  # the @ can be the end of a password, or in the middle of an option
-        return f"{scheme}://**"
-    place, _, query = rest.partition("?")
-    user, colon, _ = login.partition(":")
-    shown = "&".join(f"{name}={'**' if name in SECRET_OPTIONS else value}" for name, value in parse_qsl(query))
-    hidden = f"{user}:**@" if colon else "**@"
-    return f"{scheme}://{hidden if login else ''}{place}{'?' if shown else ''}{shown}"
 
 
 def _split(url: str) -> tuple[str, str, str, str, str]:
@@ -120,10 +110,11 @@ def _split(url: str) -> tuple[str, str, str, str, str]:
 
 def _url_options(login: str, query: str) -> dict[str, str]:
     options = dict(parse_qsl(query))
-    if any("@" in name for name, _ in parse_qsl(query, keep_blank_values=True)):
+    if "@" in query and any(name not in OPTIONS for name, _ in parse_qsl(query, keep_blank_values=True)):
         raise ImproperlyConfigured("in the password of an mq9 URL, write ? as %3F")
     if unknown := sorted(options.keys() - OPTIONS):
-        raise ImproperlyConfigured(f"the mq9 URL has the unknown option {unknown[0]!r}; the options are {', '.join(OPTIONS)}")
+        name = "**" if options.keys() & {"token", "password"} else unknown[0]  # it can be the rest of a secret with &
+        raise ImproperlyConfigured(f"the mq9 URL has the unknown option {name!r}; the options are {', '.join(OPTIONS)}")
     user, colon, password = login.partition(":")
     if user and colon:
         return {"user": unquote(user), "password": unquote(password)} | options

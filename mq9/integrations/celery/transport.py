@@ -22,9 +22,11 @@ from kombu.transport import virtual
 
 import mq9
 from mq9.integrations.celery.link import BrokerUnavailable, Link
+from mq9.integrations.celery.masks import mask_worker_stats, without_secrets
 from mq9.integrations.celery.reader import Envelope, Reader
 from mq9.integrations.celery.router import CONTROL, Binding, Router, encode
-from mq9.integrations.celery.target import digest, read_target, without_secrets
+from mq9.integrations.celery.scheduled import extend_scheduled
+from mq9.integrations.celery.target import digest, read_target
 
 TIMEOUT_S: Final = 5.0  # of one attempt to publish; Celery makes four
 PUBLISH_ID: Final = "mq9_publish_id"
@@ -127,7 +129,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         properties = {name: value for name, value in message["properties"].items() if name != PUBLISH_ID}
         envelope = {**message, "properties": {**properties, "delivery_info": dict(properties["delivery_info"])}}
         self._inplace_augment_message(envelope, exchange, routing_key)
-        self._link.call(self._router.publish, envelope, encode(envelope), msg_id)
+        payload = encode(envelope)
+        if not self._router.try_publish(envelope, payload, msg_id):
+            self._link.call(self._router.publish, envelope, payload, msg_id)
 
     # --- Consuming ------------------------------------------------------------------------------------------------
 
@@ -142,6 +146,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             self._wake()
         else:
             self._link.soon(self._reader.start, queue, partial(self._router.mailboxes, queue))
+            self._link.soon(self._router.keep_bindings)
         return consumer_tag
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -251,13 +256,15 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         self._is_awake = False
         self._hub: Any = None
         _enable_worker_steps()
+        mask_worker_stats()
+        extend_scheduled()
 
     def driver_version(self) -> str:
         return mq9.__version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        url = self._urls()[0]
-        return url if include_password else without_secrets(url)
+        urls = self._urls()
+        return urls[0] if include_password else without_secrets(";".join(urls)).partition(";")[0]
 
     def _urls(self) -> list[str]:
         """kombu has a URL, several of them, or only the parts of one."""
@@ -311,6 +318,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
             if not self.verify_connection(connection):
                 raise BrokerUnavailable("mq9: the connection is closed")
             left_s = None if deadline_s is None else max(0, deadline_s - time.monotonic())
+            if self._hub is None and type(self._sockets[0]) is not socket.socket:  # it is from before monkey patching
+                self._sockets = socket.socket(fileno=self._sockets[0].detach()), self._sockets[1]
             self._sockets[0].settimeout(left_s)
             try:
                 self._sockets[0].recv(64)

@@ -1,0 +1,110 @@
+"""The event loop of the background thread, and how code without `async` calls it. Both work after monkey patching: green.py."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import select
+import selectors
+from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError
+from contextvars import ContextVar
+from functools import partial
+from queue import Empty
+from typing import Any, Final, Generic, TypeVar
+
+from mq9.client import green
+
+Result = TypeVar("Result")
+
+_call: Final[ContextVar[Call[Any] | None]] = ContextVar("call", default=None)  # that has started the current task
+
+
+class Call(Generic[Result]):
+    """Work that runs on the event loop of another thread, with the context of the caller."""
+
+    __slots__ = ("_loop", "_task", "is_awaited", "jobs")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Result]) -> None:
+        self.jobs: green.Handover[Callable[[], None] | None] = green.Handover()  # for the caller; None at the end
+        self.is_awaited = True
+        self._loop = loop
+        self._task: asyncio.Task[Result]
+        loop.call_soon_threadsafe(self._start, work)
+
+    def _start(self, work: Coroutine[Any, Any, Result]) -> None:
+        if green.library():
+            _call.set(self)
+        self._task = self._loop.create_task(work)
+        self._task.add_done_callback(lambda _: self.jobs.put(None))
+
+    def result(self, timeout_s: float | None = None) -> Result:
+        """Wait for the result. Whatever ends the wait cancels the work: TimeoutError, Ctrl-C, or the end of a greenlet."""
+        try:
+            while (job := self.jobs.get(timeout_s)) is not None:
+                job()
+        except Empty:
+            self.cancel()
+            raise TimeoutError from None
+        except BaseException:  # the caller gets it
+            self.cancel()
+            raise
+        finally:
+            self.is_awaited = False
+        if self._task.cancelled():
+            raise CancelledError
+        return self._task.result()
+
+    def cancel(self) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop has ended
+            self._loop.call_soon_threadsafe(self._cancel)
+
+    def _cancel(self) -> None:
+        """After the first step of the task, as in asyncio, so that the work can clean up."""
+        self._loop.call_soon(self._task.cancel)
+        self._task.add_done_callback(lambda task: task.cancelled() or task.exception())  # marks it as retrieved
+
+
+class BackgroundLoop(asyncio.SelectorEventLoop):
+    """Not the loop of a policy, such as uvloop: the client must know what a `fork` does to it."""
+
+    def __init__(self) -> None:
+        super().__init__(_original_selector() if green.library() else None)
+
+    async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
+        """Not in the pool of asyncio: its threads stay, and fail at their end if the program has patched meanwhile."""
+        return await self._run_job(partial(green.original("socket", "getaddrinfo"), host, port, **options), None)
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Result], *args: Any) -> asyncio.Future[Result]:  # type: ignore[override]  # any arguments
+        """A file can be a patched socket, which only greenlets of its own thread can read. So the caller does it."""
+        if executor is not None or not green.library():
+            return super().run_in_executor(executor, func, *args)
+        return self._run_job(partial(func, *args), _call.get())
+
+    def _run_job(self, function: Callable[[], Result], call: Call[Any] | None) -> asyncio.Future[Result]:
+        future: asyncio.Future[Result] = self.create_future()
+
+        def job() -> None:
+            try:
+                end = partial(future.set_result, function())
+            except Exception as failure:  # noqa: BLE001  # the future gets it
+                end = partial(future.set_exception, failure)
+            self.call_soon_threadsafe(lambda: future.done() or end())
+
+        if call is not None and call.is_awaited:
+            call.jobs.put(job)
+        else:
+            green.start_thread(job, ())
+        return future
+
+
+def _original_selector() -> selectors.BaseSelector:
+    """The libraries remove or change all public classes of `selectors`."""
+    if not hasattr(select, "POLLIN"):  # Windows: the patched one works with a hub in the background thread
+        return selectors.DefaultSelector()
+
+    class Selector(selectors._PollLikeSelector):  # noqa: SLF001  # see above
+        _selector_cls = green.original("select", "poll")
+        _EVENT_READ, _EVENT_WRITE = select.POLLIN, select.POLLOUT
+
+    return Selector()

@@ -1,0 +1,151 @@
+"""A second connection, on which a thread without `async` waits for its reply itself.
+
+The way to the background thread and back costs more than a small request. This connection exists only while there are many
+requests, and handles only their success. In all other cases, the caller repeats the request in the usual way, with the same id.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import sys
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import nullcontext
+from typing import Final, TypeVar
+
+from mq9.client import green
+from mq9.client.background import call_on, open_sockets, process_number
+from mq9.client.connection import SILENCE_S, Connection
+from mq9.client.link import Link
+from mq9.client.pubsub import Msg
+from mq9.client.spans import trace_request
+from mq9.errors import Mq9Error
+from mq9.nats import replies
+from mq9.nats.frames import Ping, Pong, ProtocolError
+
+Frame = TypeVar("Frame")
+
+OPEN_AFTER: Final = 20  # requests within IDLE_S
+IDLE_S: Final = 5.0  # without a request, nobody answers a PING, or notices that the broker wants to stop
+PAUSE_S: Final = 30.0  # after a failure
+BYTES_MAX: Final = 64 * 1024  # of a payload, and of one read
+
+
+class Direct:
+    """See the module. It uses the server of `connection`. All threads can call it, but it serves one at a time."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._process = process_number()
+        self._lock = green.thread_lock()
+        self._times_s: deque[float] = deque(maxlen=OPEN_AFTER)  # of the latest requests
+        self._paused_until_s = 0.0
+        self._socket: socket.socket | None = None
+        self._link: Link | None = None  # of the first connection, when this one was opened
+        self._frames: Iterator[replies.ServerFrame]
+        self._inbox = b""
+
+    def request(self, subject: str, payload: bytes, headers: dict[str, str], then: bytes = b"") -> bytes | None:
+        """The reply, if it is a success; the frames of `then` follow it. With None, the broker may have got the request."""
+        if not self._can_send(payload) or not self._lock.acquire(blocking=False):
+            return None
+        try:
+            return self._request(subject, payload, headers, then) if self._prepare() else None
+        except BaseException as failure:  # also after Ctrl-C or a time limit, the reply must not reach the next request
+            self._close()
+            self._paused_until_s = time.monotonic() + PAUSE_S
+            if isinstance(failure, OSError | ProtocolError | Mq9Error):
+                return None
+            raise
+        finally:
+            self._lock.release()
+
+    def _can_send(self, payload: bytes) -> bool:
+        """Greenlets share the writes of the first connection."""
+        return (
+            len(payload) <= min(BYTES_MAX, self._connection.payload_max // 2)
+            and self._process == process_number()
+            and not (self._connection.is_closed or green.library())
+        )
+
+    def _prepare(self) -> bool:
+        """Open or close the socket if this is due. Returns whether it is open."""
+        now_s, link = time.monotonic(), self._connection.exchange.link
+        self._times_s.append(now_s)
+        if link is not self._link:
+            self._close()
+        is_busy = len(self._times_s) == OPEN_AFTER and now_s - self._times_s[0] < IDLE_S
+        if self._socket is None and is_busy and now_s >= self._paused_until_s and link and not link.server.is_websocket:
+            self._open(link)
+        return self._socket is not None
+
+    def _open(self, link: Link) -> None:
+        self._socket, self._link = socket.create_connection((link.server.host, link.server.port), SILENCE_S), link
+        open_sockets.add(self._socket.fileno())
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._frames = self._read_frames()
+        info = self._next(replies.Info).fields
+        if link.tls is not None:
+            self._socket = link.tls[0].wrap_socket(self._socket, server_hostname=link.tls[1], do_handshake_on_connect=False)
+            self._socket.do_handshake()
+        self._inbox = f"{self._connection.nats.new_inbox()}.".encode()
+        greeting = replies.connect(self._connection.connect_fields(link.server, info))
+        self._socket.sendall(greeting + replies.subscribe(self._inbox + b"*", b"", b"1") + replies.PING)
+        self._next(Pong)
+        call_on(link.lost.get_loop(), self._close_when_idle, link, self._socket)
+
+    def _request(self, subject: str, payload: bytes, headers: dict[str, str], then: bytes) -> bytes | None:
+        assert self._socket is not None
+        inbox = self._inbox + secrets.token_hex(16).encode()
+        with trace_request(subject, payload, headers, None) if "opentelemetry.trace" in sys.modules else nullcontext() as trace:
+            self._socket.sendall(replies.publish(subject.encode(), inbox, replies.header_block(headers), payload))
+            reply = self._next(replies.Delivery)
+            if trace is not None:
+                trace(Msg(reply, self._connection.nats))
+        if reply.subject != inbox:
+            raise ConnectionError("the reply is for another request")
+        if not reply.payload.startswith(b'{"error":""'):
+            return None
+        if then:
+            self._socket.sendall(then)
+        return reply.payload
+
+    def _read_frames(self) -> Iterator[replies.ServerFrame]:
+        parser = replies.ReplyParser()
+        while self._socket is not None and (data := self._socket.recv(BYTES_MAX)):
+            for frame in parser.feed(data):
+                if type(frame) is Ping:
+                    self._socket.sendall(replies.PONG)
+                else:
+                    yield frame
+
+    def _next(self, kind: type[Frame]) -> Frame:
+        for frame in self._frames:
+            if isinstance(frame, kind):
+                return frame
+            if isinstance(frame, replies.ServerError):
+                break
+        raise ConnectionError("the server has sent an error, or closed the connection")
+
+    def _close_when_idle(self, link: Link, opened: socket.socket) -> None:
+        """On the background thread."""
+        if self._socket is opened:
+            if link.lost.done() or time.monotonic() - self._times_s[-1] >= IDLE_S:
+                self.close()
+            link.lost.get_loop().call_later(IDLE_S / 10, self._close_when_idle, link, opened)
+
+    def close(self) -> None:
+        """Close the socket, unless a request uses it."""
+        if self._lock.acquire(blocking=False):
+            try:
+                self._close()
+            finally:
+                self._lock.release()
+
+    def _close(self) -> None:
+        opened, self._socket = self._socket, None
+        if opened is not None:
+            open_sockets.discard(opened.fileno())
+            opened.close()

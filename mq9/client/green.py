@@ -1,0 +1,205 @@
+"""Programs in which gevent or eventlet has replaced threads, locks and sockets ("monkey patching").
+
+The background thread stays a thread of the operating system. As a greenlet, it would renew no lease while the program computes,
+and all other greenlets would see its event loop as running. So both sides share only what this module provides: the locks of
+these libraries do not work between threads, and a wait for an ordinary one would stop all greenlets.
+
+A program can patch at any time, so nothing here is decided at the import.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+import socket
+import sys
+import threading
+import time
+from _queue import Empty, SimpleQueue  # both libraries replace the class in `queue`
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from importlib import import_module
+from typing import Any, Final, Generic, TypeVar
+
+Item = TypeVar("Item")
+
+WAIT_S_MAX: Final = 60.0  # without a timer, gevent takes the wait for another thread for a deadlock
+
+
+def library() -> str:
+    """The name of the library that has patched this program, or an empty text."""
+    if getattr(sys.modules.get("gevent.monkey"), "saved", None):
+        return "gevent"
+    return "eventlet" if getattr(sys.modules.get("eventlet.patcher"), "already_patched", None) else ""
+
+
+def original(module: str, name: str) -> Any:
+    """An object of a loaded module of the standard library, as it is without patches."""
+    patcher = library()
+    if patcher == "gevent":
+        return sys.modules["gevent.monkey"].get_original(module, name)
+    return getattr(sys.modules["eventlet.patcher"].original(module) if patcher else sys.modules[module], name)
+
+
+# Code that holds such a lock must not wait, or write to a log: another greenlet could then stop the whole thread.
+thread_lock: Final[Callable[[], threading.Lock]] = original("_thread", "allocate_lock")
+thread_rlock: Final[Callable[[], threading.RLock]] = original("_thread", "RLock")
+thread_id: Final[Callable[[], int]] = original("_thread", "get_ident")
+start_thread: Final[Callable[[Callable[[], object], tuple[()]], int]] = original("_thread", "start_new_thread")
+
+_local: Final = original("_thread", "_local")()
+
+
+def current() -> Any:
+    """The greenlet of the caller or, without patches, its thread."""
+    return sys.modules["greenlet"].getcurrent() if library() else threading.current_thread()
+
+
+def is_main() -> bool:
+    """Whether the caller is the main thread, and its first greenlet."""
+    if library() == "eventlet":  # its `current_thread` never returns its `main_thread`
+        return current().parent is None and thread_id() == original("threading", "main_thread")().ident
+    return threading.current_thread() is threading.main_thread()
+
+
+class Hub:
+    """The scheduler of the greenlets of one thread. With `call`, any thread lets it call a function that does not wait."""
+
+    latest: Hub | None = None  # the one that the program has used last
+
+    def __init__(self) -> None:
+        self.process = os.getpid()
+        package = import_module(library())
+        self.spawn = package.spawn
+        if library() == "gevent":
+            self.greenlet = package.get_hub()
+            self.semaphore = import_module("gevent.lock").Semaphore
+            self.call = self.greenlet.loop.run_callback_threadsafe
+        else:
+            self.greenlet = package.hubs.get_hub().greenlet
+            self.semaphore = package.Semaphore
+            self.call = self._send
+            self._calls: deque[Callable[[], object]] = deque()
+            self._reader, self._writer = socket.socketpair()
+            self._writer.setblocking(False)
+            self.spawn(self._receive, package.hubs.trampoline)
+
+    @staticmethod
+    def here() -> Hub:
+        """That of the calling thread."""
+        hub: Hub | None = getattr(_local, "hub", None)
+        if hub is None or hub.process != os.getpid():
+            hub = _local.hub = Hub()
+        Hub.latest = hub
+        return hub
+
+    def _send(self, function: Callable[[], object]) -> None:
+        self._calls.append(function)
+        with contextlib.suppress(BlockingIOError):  # enough bytes wait
+            self._writer.send(b"!")
+
+    def _receive(self, wait: Callable[..., None]) -> None:
+        while True:
+            wait(self._reader, read=True)
+            if self.process != os.getpid():  # greenlets survive a `fork`, but the bytes are for the parent
+                return
+            self._reader.recv(4096)
+            while self._calls:
+                self._calls.popleft()()
+
+
+def _on_forked() -> None:
+    """eventlet lets a child share the epoll of its parent. There, it would remove the socket of the parent's `Hub`."""
+    if library() == "eventlet" and hasattr(_local, "hub"):
+        hub = sys.modules["eventlet.hubs"].get_hub()
+        if hasattr(getattr(hub, "poll", None), "fileno"):
+            hub.poll = type(hub.poll)()
+            for descriptor in {*hub.listeners[hub.READ], *hub.listeners[hub.WRITE]}:
+                hub.register(descriptor, new=True)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_on_forked)
+
+
+class Handover(Generic[Item]):
+    """A queue between any threads and greenlets. Signal handlers can use it too."""
+
+    __slots__ = ("_items", "_wakes")
+
+    def __init__(self) -> None:
+        self._items: SimpleQueue[Item] = SimpleQueue()
+        self._wakes: list[Callable[[], object]] = []  # one for each greenlet that waits
+
+    def put(self, item: Item) -> None:
+        self._items.put(item)
+        self._wake_one()
+
+    def _wake_one(self) -> None:
+        if self._wakes and not self._items.empty():
+            with contextlib.suppress(IndexError):  # another thread was faster
+                self._wakes.pop()()
+
+    def get(self, timeout_s: float | None = None) -> Item:
+        """The oldest item. Raises `queue.Empty` after the timeout."""
+        if not library() or (hub := Hub.here()).greenlet is current():  # the hub cannot let others run
+            return self._items.get(timeout=timeout_s)
+        end_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        while True:
+            woken = hub.semaphore(0)
+            wake = partial(hub.call, woken.release)
+            self._wakes.append(wake)
+            try:
+                if self._items.empty():
+                    woken.acquire(timeout=max(0, min(end_s - time.monotonic(), WAIT_S_MAX)))
+                return self._items.get_nowait()
+            except Empty:
+                if time.monotonic() >= end_s:
+                    raise
+            finally:
+                with contextlib.suppress(ValueError):  # it was called
+                    self._wakes.remove(wake)
+                self._wake_one()
+
+
+def log_in_program(record: logging.LogRecord) -> bool:
+    """A filter that passes the records of other threads to a greenlet, because handlers have patched locks and sockets."""
+    hub = Hub.latest
+    if hub is None or hub.process != os.getpid() or hasattr(_local, "hub"):
+        return True
+    hub.call(partial(hub.spawn, logging.getLogger(record.name).callHandlers, record))
+    return False
+
+
+@contextlib.contextmanager
+def private_loop() -> Iterator[None]:
+    """In this block, the calling greenlet has a running event loop of its own. asyncio has only one for each thread."""
+    greenlet = sys.modules["greenlet"]
+    if not hasattr(_local, "loops"):
+        _local.loops = {}
+        greenlet.settrace(partial(_on_switch, _local.loops, greenlet.gettrace()))
+    loops, own = _local.loops, current()
+    loops[own] = _swap_loop(None)
+    try:
+        yield
+    finally:
+        _swap_loop(loops.pop(own))
+
+
+def _on_switch(loops: dict[object, Any], earlier: Callable[..., None] | None, event: str, both: tuple[object, object]) -> None:
+    """`loops` has the loop of each greenlet that waits in `private_loop`; for one that runs, the loop of all others."""
+    for each in both:
+        if each in loops:
+            loops[each] = _swap_loop(loops[each])
+    if earlier is not None:
+        earlier(event, both)
+
+
+def _swap_loop(loop: asyncio.AbstractEventLoop | None) -> asyncio.AbstractEventLoop | None:
+    earlier = asyncio._get_running_loop()  # noqa: SLF001  # asyncio exports both for event loops
+    asyncio._set_running_loop(loop)  # noqa: SLF001  # the same
+    return earlier
