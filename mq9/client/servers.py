@@ -49,7 +49,9 @@ def server_list(servers: str | Iterable[str]) -> list[str]:
         except ValueError:  # the port is not a number
             is_valid = False
         if not is_valid:
-            raise error("INVALID_REQUEST", reason=f"not a server URL: {redacted(url)}")
+            is_cut = "@" not in url and any("@" in each for each in urls)  # it can be a password up to its comma
+            shown = "one of the list; in a password, write a comma as %2C" if is_cut else redacted(url)
+            raise error("INVALID_REQUEST", reason=f"not a server URL: {shown}")
     if not urls:
         raise error("INVALID_REQUEST", reason="no server URL")
     return urls

@@ -9,7 +9,6 @@ from typing import Any
 NAME, WHEN, URL, CA = sys.argv[1:]
 library: Any = import_module(NAME)
 patch = import_module("gevent.monkey").patch_all if NAME == "gevent" else library.monkey_patch
-blocking_sleep = import_module("time").sleep
 if WHEN == "early":
     patch()
 asyncio, logging, mq9, os, signal, socket = map(import_module, ("asyncio", "logging", "mq9", "os", "signal", "socket"))
@@ -20,6 +19,10 @@ if WHEN == "late":
 
 def result(greenlet: Any) -> Any:
     return greenlet.get() if NAME == "gevent" else greenlet.wait()
+
+
+async def echo(text: str) -> str:
+    return text
 
 
 def double(number: int, task: Any) -> int:
@@ -41,7 +44,7 @@ def check_waits() -> None:
         for box in boxes:
             other.send(box, str(box))
     assert [result(each).text for each in waiting] == boxes
-    assert asyncio.run(asyncio.sleep(0, "free")) == "free"
+    assert asyncio.run(echo("free")) == "free"
 
 
 def check_file_from_a_socket() -> None:
@@ -55,13 +58,12 @@ def check_file_from_a_socket() -> None:
 
 def check_background() -> None:
     """It runs while a greenlet blocks all others, leaves its log records to them, and reconnects."""
-    threads, has_run = [], []
+    threads, has_run = [], import_module("_queue").SimpleQueue()
     handler = logging.Handler()
     handler.emit = lambda _: threads.append(import_module("threading").get_native_id())
     logging.getLogger("mq9.client").addHandler(handler)
-    client._thread.loop.call_soon_threadsafe(lambda: has_run.append(logging.getLogger("mq9.client").warning("hello")))
-    while not has_run:
-        blocking_sleep(0.01)  # stands for a computation
+    client._thread.loop.call_soon_threadsafe(lambda: has_run.put(logging.getLogger("mq9.client").warning("hello")))
+    has_run.get(timeout=30)  # no library patches this wait
     client._thread.loop.call_soon_threadsafe(client._client._connection.exchange.link.abort)
     client.mailbox_create()
     assert threads == [import_module("threading").get_native_id()]
@@ -79,7 +81,7 @@ def check_fork() -> None:
 def submit(address: str) -> None:
     try:
         assert client.submit_many(address, range(6)).results(timeout_s=30) == [0, 2, 4, 6, 8, 10]
-        sys.stdout.write(asyncio.run(asyncio.sleep(0, "done")))
+        sys.stdout.write(asyncio.run(echo("done")))
     finally:
         import_module("mq9.client.termination").interrupt_main_thread(signal.SIGTERM)
 

@@ -232,3 +232,10 @@ async def test_forbidden_subject_fails_only_its_own_call(
                 await waiting  # the error of one call does not affect the other
     finally:
         server.stop()
+
+
+@pytest.mark.parametrize("url", ["nats://me:secret,x@host", "ws://host:port/?token=secret"])
+def test_wrong_url_shows_no_secret(url: str) -> None:
+    with pytest.raises(mq9.RequestError, match="not a server URL") as caught:
+        mq9.connect(url)
+    assert "secret" not in str(caught.value)

@@ -35,7 +35,10 @@ def wait_at_gate(task: Any) -> str:
 
 
 def own_loop() -> str:
-    return asyncio.run(asyncio.sleep(0, "free"))
+    async def answer() -> str:
+        return "free"
+
+    return asyncio.run(answer())
 
 
 app.task(name="own_loop")(own_loop)

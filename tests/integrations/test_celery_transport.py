@@ -6,6 +6,7 @@ import secrets
 import socket
 import subprocess
 import sys
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -83,7 +84,7 @@ def until(condition: Callable[[], object]) -> None:
     end_s = time.monotonic() + WAIT_S
     while not condition():
         assert time.monotonic() < end_s
-        time.sleep(0.005)  # the background thread and the broker report no such event
+        threading.Event().wait(0.005)  # the background thread and the broker report no such event
 
 
 def disconnect(link: Any) -> None:
@@ -315,7 +316,7 @@ def test_busy_backend_keeps_the_first_success(app: Any) -> None:
     assert app.AsyncResult("task").get(timeout=WAIT_S) == 1
 
 
-def test_window_keeps_the_limit_and_repeats_lost_acknowledgements(url: str, connection: Any) -> None:
+def test_window_keeps_the_limit_and_repeats_lost_acks(url: str, connection: Any) -> None:
     messages: list[Any] = []
     with Connection(url) as worker, worker.Consumer([Queue("jobs")], on_message=messages.append, prefetch_count=2):
         link = worker.transport.link
@@ -327,7 +328,7 @@ def test_window_keeps_the_limit_and_repeats_lost_acknowledgements(url: str, conn
         assert worker.default_channel._reader._pushes is not None
         send(connection, "jobs", 3)
         assert stored(connection, "jobs") == [3]
-        link.soon(lambda: (messages[0].ack(), disconnect(link)))  # before the frame is written
+        link.soon(lambda: messages[0].ack() or disconnect(link))  # before the frame is written
         until(lambda: link.client.generation == 2)
     assert stored(connection, "jobs") == [2]
     link = connection.transport.link
