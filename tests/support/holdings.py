@@ -67,6 +67,7 @@ OF_REQUESTS: Final[Holdings] = {
     "Consumer": "_waiting _unconfirmed",
     "Consumers": "_removing",
     "Outlet": "_due",
+    "IntoStreams": "_unconfirmed",
     "Steps": "_waiting held_bytes",
     "StreamReader": "watchers",
     "Streams": "last_matches",
