@@ -179,7 +179,7 @@ class AccessControl:
         self.checks: Checks | None = None  # the content policy; None: the document has no `check` line
         self.findings: Counter[tuple[str, Action]] = Counter()  # how often it has found each kind, and what it did
         self.on_changed: Callable[[], None] = lambda: None  # the connection manager checks its clients again
-        self.watchers: dict[Callable[[], None], None] = {}  # these are called too; each must be quick
+        self.watchers: set[Callable[[], None]] = set()  # these are called too; each must be quick
         # Whether a client may write the first document. In a cluster without a password, everybody could do it.
         self.can_begin = bool(settings.node_id and (settings.password or settings.token))
         self._file = Path(settings.access_file) if settings.access_file else None

@@ -88,7 +88,7 @@ class Stops:
             self._logged_s[activity] = now_s
             log.warning("%s has stopped: %r", f"{activity.name} {name!r}" if name else activity.name, refusal.reason)
         stops[activity, name] = Stop(activity, address, name, author, needs, resume, refusal.reason)
-        self._access.watchers[self._check_soon] = None
+        self._access.watchers.add(self._check_soon)
         self._check_at(refusal.until_ms)
         return False
 
@@ -115,7 +115,7 @@ class Stops:
         """Forget all stops."""
         self._stops.clear()
         self._unchecked.clear()
-        self._access.watchers.pop(self._check_soon, None)
+        self._access.watchers.discard(self._check_soon)
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._due_s = None, inf

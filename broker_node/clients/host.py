@@ -13,6 +13,7 @@ from broker_node.clients.connection import ConnectionHost
 from broker_node.clients.turns import Turns
 from broker_node.commands.audit import Audit
 from broker_node.extension import Api
+from broker_node.pubsub.fanout import Fanout
 from broker_node.pubsub.publisher import Publisher
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
@@ -34,6 +35,7 @@ class Commands(Protocol):
     access: AccessControl
     audit: Audit | None
     publisher: Publisher
+    fanout: Fanout
     apis: list[Api]
     request_prefixes: tuple[bytes, ...]
 

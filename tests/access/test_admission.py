@@ -56,6 +56,7 @@ CALLS: Final[dict[str, dict[str, str]]] = {
     },
     "new_message": {
         "protocols/jetstream/streams/stream_trimmer.py": "a marker without content",
+        "protocols/jetstream/snapshots/restore.py": "an empty message that is removed at once",
     },
 }
 
