@@ -104,7 +104,7 @@ class Stops:
     def forget(self, activity: Activity, address: bytes, name: str) -> None:
         """It was removed or replaced. This is not needed when its mailbox is removed, or its partition closes."""
         stops = self._stops.get(address)
-        if stops is not None and stops.pop((activity, name), None) and not stops:
+        if stops is not None and stops.pop((activity, name), None) is not None and not stops:
             self.forget_mailbox(address)
 
     def forget_mailbox(self, address: bytes) -> None:

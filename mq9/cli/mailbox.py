@@ -17,6 +17,7 @@ from mq9.cli.parameters import argument, option
 
 if TYPE_CHECKING:
     from mq9.client.message import MailboxInfo
+    from mq9.client.purge import MailboxReport
     from mq9.client.wire import MailboxSettings
 
 app = click.Group(help="Create, change, list, describe and remove mailboxes.")
@@ -157,10 +158,13 @@ async def ls(
 async def info(session: MailboxSession, address: Annotated[str, argument("Address of the mailbox.")]) -> None:
     """Describe one mailbox and its consumer groups."""
     async with session.open(address) as client:
-        _describe(await client.mailbox_info(address), as_json=session.json)
+        from mq9.client.purge import mailbox_report  # noqa: PLC0415  # as for session.client()
+
+        report = await mailbox_report(client, address)
+        _describe(report, _problems(report), as_json=session.json)
 
 
-def _describe(mailbox: MailboxInfo, *, as_json: bool) -> None:
+def _describe(mailbox: MailboxInfo, problems: dict[str, str] | None = None, *, as_json: bool) -> None:
     if as_json:
         output.json_line(_to_builtins(mailbox))
         return
@@ -174,7 +178,7 @@ def _describe(mailbox: MailboxInfo, *, as_json: bool) -> None:
         "retry delay": ", ".join(f"{each:.10g} s" for each in mailbox.retry_delay_s) or "-",
         "attempt timeout": f"{mailbox.attempt_timeout_s:.10g} s" if mailbox.attempt_timeout_s else "-",
         "key limit": mailbox.key_limit or "-", "rate limit": f"{mailbox.rate_limit:g}/s" if mailbox.rate_limit else "-",
-        "overtake limit": mailbox.overtake_limit or "-", **_problems(mailbox),
+        "overtake limit": mailbox.overtake_limit or "-", **(problems or {}),
     })  # fmt: skip
     if mailbox.groups:
         output.line("")
@@ -182,7 +186,7 @@ def _describe(mailbox: MailboxInfo, *, as_json: bool) -> None:
         output.table(("GROUP", "LAG", "UNACKED", "LAST USED"), rows)
 
 
-def _problems(mailbox: MailboxInfo) -> dict[str, str]:
+def _problems(mailbox: MailboxReport) -> dict[str, str]:
     """They are fields and no tables, because in a pipe their rows would look like those of groups."""
     return {
         f"unused of {each.user or 'the operator'}": f"{output.size_text(each.bytes)} in {each.uploads} uploads and "
@@ -200,7 +204,9 @@ async def purge(
 ) -> None:
     """Remove unused uploads and empty task groups, and print their numbers. Readable messages stay."""
     async with session.open(address) as client:
-        removed = await client.mailbox_purge(address, *what, user=of)
+        from mq9.client.purge import mailbox_purge  # noqa: PLC0415  # as for session.client()
+
+        removed = await mailbox_purge(client, address, *what, user=of)
     text = ", ".join(f"{count} {kind.replace('_', ' ')}" for kind, count in removed.items())
     output.result({"removed": removed}, f"removed {text}", as_json=session.json)
 

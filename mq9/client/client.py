@@ -18,7 +18,6 @@ from mq9.client.delays import DelayCommands
 from mq9.client.functions import Function
 from mq9.client.message import Message
 from mq9.client.older_forms import accepts_handler, accepts_older
-from mq9.client.purge import PurgeCommands
 from mq9.client.reading import Reading
 from mq9.client.receive import Receiver
 from mq9.client.receive_signals import receive_loops
@@ -34,7 +33,7 @@ from mq9.protocol.address import public_address
 DRAIN_TIMEOUT_S: Final = 30.0  # after a signal, functions have less time: see termination.py
 
 
-class Client(ScheduleCommands, DelayCommands, PurgeCommands, WebhookCommands):
+class Client(ScheduleCommands, DelayCommands, WebhookCommands):
     """One connection to a broker. Any number of tasks of one event loop can share it.
 
         async with mq9.connect(url) as client: ...

@@ -269,24 +269,6 @@ class GroupInfo(msgspec.Struct, frozen=True):
     used_at: int = 0
 
 
-class UnusedInfo(msgspec.Struct, frozen=True):
-    """The uploads without a message, and the task groups without a task, that one user has in a mailbox."""
-
-    user: str = ""
-    bytes: int = 0
-    uploads: int = 0
-    task_groups: int = 0
-
-
-class StopInfo(msgspec.Struct, frozen=True):
-    """Something that has stopped, such as a schedule, because its user lacks a right."""
-
-    kind: str = ""
-    name: str = ""
-    user: str = ""
-    reason: str = ""
-
-
 class MailboxInfo(msgspec.Struct, frozen=True):
     """The state of one mailbox. `created_at` and `expires_at` (0: never) are in seconds since 1970.
     `messages` counts the readable messages, `delayed` those that are not due yet. To make room, the broker has removed
@@ -316,8 +298,6 @@ class MailboxInfo(msgspec.Struct, frozen=True):
     attempt_timeout_s: float = msgspec.field(name="attempt_timeout", default=0)
     ack_wait_s: float = msgspec.field(name="ack_wait", default=0)
     retry_delay_s: tuple[float, ...] = msgspec.field(name="retry_delay", default=())
-    unused: tuple[UnusedInfo, ...] = ()
-    stopped: tuple[StopInfo, ...] = ()
     ttl = RenamedAttribute("ttl_s")
 
 

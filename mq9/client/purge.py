@@ -1,27 +1,55 @@
-"""The command that removes what fills a mailbox, although no reader sees it."""
+"""For the command line and Celery: what fills a mailbox or has stopped in it, although no reader sees it."""
 
 from __future__ import annotations
 
+import msgspec
+
 from mq9.client.commands import CommandClient
+from mq9.client.message import MailboxInfo
 
 
-class PurgeCommands(CommandClient):
-    """A part of `Client`."""
+class UnusedInfo(msgspec.Struct, frozen=True):
+    """The uploads without a message, and the task groups without a task, that one user has in a mailbox."""
 
-    async def mailbox_purge(
-        self, mail_address: str, *what: str, user: str | None = None, timeout_s: float | None = None
-    ) -> dict[str, int]:
-        """Remove what fills a mailbox, of all users or of one. Returns the number for each kind. Raises NotFound.
+    user: str = ""
+    bytes: int = 0
+    uploads: int = 0
+    task_groups: int = 0
 
-        The kinds are "uploads" that no message uses and "empty_task_groups" (the default is both), "idle_task_groups" with the
-        results of their tasks, and "delayed" messages. `timeout_s` is the deadline of each request.
-        """
-        removed = dict.fromkeys(what or ("uploads", "empty_task_groups"), 0)
-        for kind in removed:
-            after = None
-            while after != "":
-                fields = {"what": kind, "user": user, "after": after}
-                reply = await self.command("MAILBOX.PURGE", mail_address, fields=fields, timeout_s=timeout_s)
-                removed[kind] += reply["removed"]
-                after = reply["next"]
-        return removed
+
+class StopInfo(msgspec.Struct, frozen=True):
+    """Something that has stopped, such as a schedule, because its user lacks a right."""
+
+    kind: str = ""
+    name: str = ""
+    user: str = ""
+    reason: str = ""
+
+
+class MailboxReport(MailboxInfo, frozen=True):
+    """All fields of MAILBOX.INFO."""
+
+    unused: tuple[UnusedInfo, ...] = ()
+    stopped: tuple[StopInfo, ...] = ()
+
+
+async def mailbox_report(client: CommandClient, mail_address: str) -> MailboxReport:
+    """Raises NotFound."""
+    return msgspec.convert(await client.command("MAILBOX.INFO", mail_address, fields={}), MailboxReport)
+
+
+async def mailbox_purge(client: CommandClient, mail_address: str, *what: str, user: str | None = None) -> dict[str, int]:
+    """Remove what fills a mailbox, of all users or of one. Returns the number for each kind. Raises NotFound.
+
+    The kinds are "uploads" that no message uses and "empty_task_groups" (the default is both), "idle_task_groups" with the
+    results of their tasks, and "delayed" messages.
+    """
+    removed = dict.fromkeys(what or ("uploads", "empty_task_groups"), 0)
+    for kind in removed:
+        after = None
+        while after != "":
+            fields = {"what": kind, "user": user, "after": after}
+            reply = await client.command("MAILBOX.PURGE", mail_address, fields=fields)
+            removed[kind] += reply["removed"]
+            after = reply["next"]
+    return removed

@@ -135,7 +135,6 @@ class SyncClient:
     mailbox_info: Final = _sync(Client.mailbox_info)
     mailbox_update: Final = _sync(Client.mailbox_update)
     mailbox_remove: Final = _sync(Client.mailbox_remove)
-    mailbox_purge: Final = _sync(Client.mailbox_purge)
     group_remove: Final = _sync(Client.group_remove)
     send: Final = _sync(Client.send)
     fetch: Final = _sync(Client.fetch)

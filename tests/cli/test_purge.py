@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import mq9
+from mq9.client.purge import mailbox_purge
 from tests.cli.conftest import Cli
 
 
@@ -16,6 +17,6 @@ async def test_info_shows_what_purge_removes(cli: Cli, box: str) -> None:
         await client.send(box, "later", delay_s=3600)
         assert "in 0 uploads and 1 empty task groups" in cli.ok("mailbox", "info", box).out
         assert cli.ok("mailbox", "purge", box, "--of", "nobody").out == "removed 0 uploads, 0 empty task groups\n"
-        assert await client.mailbox_purge(box) == {"uploads": 0, "empty_task_groups": 1}
+        assert await mailbox_purge(client, box) == {"uploads": 0, "empty_task_groups": 1}
         assert cli.ok("mailbox", "purge", box, "--what", "delayed", "--json").json == {"removed": {"delayed": 1}}
         assert (await client.mailbox_info(box)).bytes == 0

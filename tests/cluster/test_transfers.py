@@ -203,7 +203,7 @@ def test_messages_wait_for_a_slot_without_a_leader(exchange: Exchange) -> None:
     exchange.cluster.advance(FORWARD_WAIT_S + 1)
     assert [each.code for each in results if each is not None] == ["UNAVAILABLE"]
     exchange.cluster.elect(slot, name)
-    exchange.cluster.advance(RETRY_S)
+    exchange.cluster.advance(5 * RETRY_S)  # the pauses have grown
     assert exchange.stored() == exchange.expected
     assert exchange.expected.total() == 10
 

@@ -14,31 +14,33 @@ from typing import Any, Final
 MASK: Final = "**"
 SECRET_OPTIONS: Final = ("token", "password", "credentials", "tls_key", "keyfile", "ssl_keyfile")
 
-_SCHEME: Final = r"(?i)mq9s?://"
-_PLACE: Final = r"(?:(?:[\w.-]++|\[[\w:.%]+\])(?::\d{1,5})?+,?)*(?:/[\w-]*)?"  # hosts and namespace
-_PUBLIC_OPTION: Final = r"(?:\w+_s|priorities|tls_ca|tls_cert|tls_hostname)=[\w./-]*"
+_has_scheme: Final = re.compile(r"(?i)mq9s?://").search
+_is_place: Final = re.compile(r"(?:(?:[\w.-]++|\[[\w:.%]+\])(?::\d{1,5})?+,?)*(?:/[\w-]*)?").fullmatch  # hosts and namespace
+_is_public_option: Final = re.compile(r"(?:\w+_s|priorities|tls_ca|tls_cert|tls_hostname)=[\w./-]*").fullmatch
+_split_urls: Final = re.compile(r";(?=\s*\w+://)").split
+_match_user: Final = re.compile(r"(?!mq9_)[\w.-]+:(?=.)").match
 
 
 def without_secrets(urls: str) -> str:
     """One URL, or several with `;`. Only what is certainly no secret stays, also if a password lacks its escapes."""
-    return ";".join(map(_mask_url, re.split(r";(?=\s*\w+://)", urls)))
+    return ";".join(map(_mask_url, _split_urls(urls)))
 
 
 def _mask_url(url: str) -> str:
     scheme, _, rest = url.partition("://")
     login, _, rest = rest.rpartition("@")
     place, _, query = rest.partition("?")
-    if "?" in login or not re.fullmatch(_PLACE, place):  # the @ can be the end of a password, or in the middle of an option
+    if "?" in login or not _is_place(place):  # the @ can be the end of a password, or in the middle of an option
         return f"{scheme}://{MASK}"
-    user = re.match(r"(?!mq9_)[\w.-]+:(?=.)", login)  # a user without a password is a key
-    options = "&".join(each if re.fullmatch(_PUBLIC_OPTION, each) else MASK for each in query.split("&"))
+    user = _match_user(login)  # a user without a password is a key
+    options = "&".join(each if _is_public_option(each) else MASK for each in query.split("&"))
     return "".join((scheme, "://", user[0] if user else "", login and f"{MASK}@", place, query and f"?{options}"))
 
 
 def _has_url(value: object) -> bool:
     if isinstance(value, Mapping | list | tuple):
         return any(map(_has_url, value.values() if isinstance(value, Mapping) else value))
-    return isinstance(value, str) and re.search(_SCHEME, value) is not None
+    return isinstance(value, str) and _has_scheme(value) is not None
 
 
 def _masked(value: Any) -> Any:

@@ -32,6 +32,7 @@ from mq9.client.content import Content, Download
 from mq9.client.message import Priority
 from mq9.client.objects import FileReader, all_results
 from mq9.client.pubsub import Msg, Subscription
+from mq9.client.purge import mailbox_purge
 from mq9.client.reference import OBJECT, read_reference
 from mq9.client.retry import PAUSE_MAX_S
 from mq9.client.wire import MailboxOptions, SendOptions
@@ -161,7 +162,7 @@ class Router:
     async def _purge_delayed(self, address: str) -> int:
         if (await self._link.client.mailbox_info(address)).delayed:
             try:
-                return (await self._link.client.mailbox_purge(address, "delayed"))["delayed"]
+                return (await mailbox_purge(self._link.client, address, "delayed"))["delayed"]
             except (Forbidden, RequestError) as failure:  # without the right `manage`, or with a broker of an earlier release
                 log.warning("mq9: the tasks with an ETA stay in %s: %s", address, failure)
         return 0

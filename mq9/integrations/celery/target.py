@@ -32,7 +32,7 @@ OPTIONS: Final = (*CONNECT_OPTIONS, *DURATIONS, "priorities")
 # The keys of `broker_use_ssl`. For Redis, they begin with `ssl_`.
 SSL_OPTIONS: Final = {"ca_certs": "tls_ca", "certfile": "tls_cert", "keyfile": "tls_key", "server_hostname": "tls_hostname"}
 
-_KEY_TEXT: Final = re.compile(r"\n|---+ ?BEGIN|^\s*S[A-Z2-7]{57}|^mq9_[^./]{20,}$")  # PEM, a seed or an API key
+_KEY_TEXT: Final = re.compile(r"\n|--- ?BEGIN|^\s*S[A-Z2-7]{57}|^mq9_[^./]{20,}$")  # PEM, a seed or an API key
 _WORD: Final = re.compile(r"[a-z0-9]+")
 
 
