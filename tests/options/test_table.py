@@ -48,6 +48,13 @@ def cells(*decisions: str) -> list[tuple[str, str, str]]:
     ]
 
 
+def one_kind_quick(cases: list[tuple[str, str, str]]) -> list[object]:
+    """Where a cell has a task, its other kinds are slow tests."""
+    return [
+        pytest.param(*each, marks=pytest.mark.slow) if each[2] != TASK and (*each[:2], TASK) in cases else each for each in cases
+    ]
+
+
 @asynccontextmanager
 async def scene_for(option: str, event: str, kind: str, directory: Path, *, is_control: bool = False) -> AsyncIterator[Scene]:
     async with opened(kind, OPTIONS[option].sending, OPTIONS[option].settings, directory) as scene:
@@ -71,7 +78,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(("option", "event", "kind"), cells("yes", "reset"))
+@pytest.mark.parametrize(("option", "event", "kind"), one_kind_quick(cells("yes", "reset")))
 async def test_option_applies_after_the_event(option: str, event: str, kind: str, directory: Path) -> None:
     assert await applies(option, event, kind, directory)
 
@@ -80,6 +87,7 @@ async def test_option_applies_after_the_event(option: str, event: str, kind: str
 @pytest.mark.parametrize(
     ("option", "event", "kind"), [each for each in cells("yes", "reset") if each[1] in ("restart", "replacement")]
 )
+@pytest.mark.slow
 async def test_probe_fails_without_the_option(option: str, event: str, kind: str, directory: Path) -> None:
     """The control. It also shows that a message inherits nothing from the one that it replaces."""
     assert not await applies(option, event, kind, directory, is_control=True)

@@ -55,7 +55,7 @@ LATER: Final = ("dead letter", "alternative")  # the broker passes these message
 NO_QUARANTINE: Final = (*LATER, "task", "task of a peer", "schedule")
 
 
-@pytest.fixture(params=["one broker", "cluster"])
+@pytest.fixture(params=["one broker", pytest.param("cluster", marks=pytest.mark.slow)])
 def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
     """In the cluster, the clients are connected to the broker that does not lead the mailbox `target`."""
     settings = settings_for(WAYS.get(request.node.callspec.params.get("name")))

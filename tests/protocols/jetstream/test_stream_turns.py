@@ -120,3 +120,16 @@ def test_many_schedules_load_and_run_in_steps(js: JsClient) -> None:
 
 def test_a_request_with_too_many_values_is_not_decoded(js: JsClient) -> None:
     assert js.api("STREAM.NAMES", {"x": [[]] * 20_000})["error"]["err_code"] == 10025
+
+
+def test_publisher_waits_for_a_chain_of_republishing() -> None:
+    with open_scene("server") as scene:
+        client, loop, most_bytes = scene.connect(), scene.host.loop, 0
+        for name in range(4):
+            client.request(f"$JS.API.STREAM.CREATE.S{name}", {"republish": {"src": f"S{name}", "dest": f"S{name + 1}"}})
+        with WorkCounter(loop):
+            client.connection.data_received(b"PUB S0 1\r\nx\r\nPING\r\n" * 3000)
+            while loop.turn():
+                most_bytes = max(most_bytes, scene.host.broker.parts[StreamHost].republishing.held_bytes.used)
+        assert most_bytes < 1500 * 1024  # half of the messages
+        assert client.request("$JS.API.STREAM.INFO.S3")["state"]["messages"] == 3000

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Final
 
 from broker_node.base.steps import Steps
 from broker_node.base.subjects import JS_API_PREFIX, JS_PREFIX, JS_REQUESTS
@@ -17,6 +18,8 @@ from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.republish import for_next_stream, memory_of
 from broker_node.pubsub.publisher import Done, Terms
 from mq9.nats.frames import Publish
+
+_BACKLOG_BYTES: Final = 512 * 1024  # about 500 small messages
 
 
 class StreamEntrance:
@@ -36,8 +39,25 @@ class StreamEntrance:
         """A request, or a permitted message that `stream` stores."""
         if stream:
             self._broker.on_request(client, routes.publication_route(stream, message.subject, message.header), message, None)
+            if self._republishing.held_bytes.used > _BACKLOG_BYTES:
+                self._slow_down(client.id, self._directory.account_of(stream.decode()))
         else:
             self._broker.on_request(client, routes.resolve(message.subject, message.payload), message, self._admit)
+
+    def _slow_down(self, client_id: int, account: str) -> None:
+        """Read nothing from a publisher while much republishing of this account waits. At the limit, all clients would wait."""
+        slowed, steps = self._broker.publisher.slowed, self._republishing
+
+        def check() -> None:
+            if steps.held_bytes.of(account) > _BACKLOG_BYTES:
+                slowed.setdefault(client_id, [])
+                steps.run_later(account, check)
+            else:
+                for resume in slowed.pop(client_id, ()):
+                    resume()
+
+        if client_id not in slowed:
+            check()
 
     def _admit(self, request: Request) -> None:
         self._directory.requests += request.subject.startswith(JS_API_PREFIX)
