@@ -11,6 +11,7 @@ attempt finds it again. tests/access/test_later.py needs a situation for each `A
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -21,12 +22,15 @@ from broker_node.access.control import AccessControl, Need
 from broker_node.base.timers import RUN_MAX, Timer, TimerHeap
 from mq9.access.principal import Author
 from mq9.clock import Clock
+from mq9.protocol.address import HIDDEN
 
 log = logging.getLogger("mq9.access")
 
 SHOWN_MAX: Final = 100  # in one reply
 _CHECKS_PER_TURN: Final = 20  # each can resume its activity
 _LOG_PAUSE_S: Final = 1.0  # one change of the grants can stop thousands of consumers
+_PLACE: Final = re.compile(r"( may not \w+ )\S+")
+_MAILBOX: Final = re.compile(r"( may not (?:send|receive|manage) )(?!\$js\.)\S+")  # the log contains no address
 
 
 class Activity(NamedTuple):
@@ -50,6 +54,10 @@ class Stop:
     def describe(self) -> dict[str, str]:
         """For the owner and the operator."""
         return {"kind": self.activity.name, "name": self.name, "user": self.author.name, "reason": self.reason}
+
+    def describe_in_public(self) -> dict[str, str]:
+        """For the monitoring, which has no login: without names of mailboxes, streams and subjects."""
+        return {"kind": self.activity.name, "reason": _PLACE.sub(rf"\1{HIDDEN}", self.reason)}
 
 
 class Stops:
@@ -86,7 +94,8 @@ class Stops:
         stops, now_s = self._stops.setdefault(address, {}), self._clock.monotonic_s()
         if (activity, name) not in stops and now_s >= self._logged_s.get(activity, -inf) + _LOG_PAUSE_S:
             self._logged_s[activity] = now_s
-            log.warning("%s has stopped: %r", f"{activity.name} {name!r}" if name else activity.name, refusal.reason)
+            reason = _MAILBOX.sub(rf"\1{HIDDEN}", refusal.reason)
+            log.warning("%s has stopped: %r", f"{activity.name} {name!r}" if name else activity.name, reason)
         stops[activity, name] = Stop(activity, address, name, author, needs, resume, refusal.reason)
         self._access.watchers.add(self._check_soon)
         self._check_at(refusal.until_ms)

@@ -372,8 +372,13 @@ def count_stops(server: Server) -> int:
 
 
 def _stopped(server: Server) -> Page:
-    stops = (stop for partition in server.broker.cluster.partitions() for stop in partition.mailboxes.stops)
-    return {"stopped_total": count_stops(server), "stopped": [stop.describe() for stop in islice(stops, SHOWN_MAX)]}
+    """With the id of a mailbox, the operator gets the whole reason from MAILBOX.INFO."""
+    stops = ((each.mailboxes, stop) for each in server.broker.cluster.partitions() for stop in each.mailboxes.stops)
+    rows = []
+    for mailboxes, stop in islice(stops, SHOWN_MAX):
+        mailbox = mailboxes.active.get(stop.address)
+        rows.append(stop.describe_in_public() | ({} if mailbox is None else {"id": str(mailbox.id)}))
+    return {"stopped_total": count_stops(server), "stopped": rows}
 
 
 def _held(server: Server) -> dict[str, int]:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import json
+import urllib.request
+
 import pytest
 
 from broker_node.access.control import Need
 from broker_node.access.stops import Activity
 from mq9.access.grants import OPERATIONS
+from mq9.access.identities import new_api_key
 from mq9.access.policy import OPERATOR
 from mq9.access.principal import Author
+from mq9.protocol.address import HIDDEN
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.support.later import Scene, open_scene
 
@@ -28,7 +33,7 @@ def test_stop_ends_when_a_never_line_expires(scene: Scene, caplog: pytest.LogCap
     author, stops, resumed = scene.client().access.author, scene.host.broker.partition.mailboxes.stops, []
     scene.grant("eve may send box", "eve never send box until=2027-01-15T08:01")
     assert not stops.permits(THING, b"box", "one", author, NEEDS, lambda: resumed.append("one"))
-    assert "thing 'one' has stopped: 'eve may not send box'" in caplog.text
+    assert f"thing 'one' has stopped: 'eve may not send {HIDDEN}'" in caplog.text
     scene.host.advance(59)
     assert (resumed, len(stops)) == ([], 1)
     scene.host.advance(2)
@@ -67,3 +72,23 @@ def test_no_line_applies_to_the_operator(scene: Scene) -> None:
     author = scene.host.broker.access.access_of(OPERATOR, "192.0.2.1").author
     needs = [Need(operation, where.encode(), is_unconditional=True) for operation in OPERATIONS for where in places]
     assert scene.host.broker.access.refusal(author, needs) is None
+
+
+@pytest.mark.slow
+def test_monitoring_leads_the_operator_to_the_reason(start_server, tmp_path) -> None:
+    key, user = new_api_key("eve")
+    document = f"{user}\neve may manage $js.PAY\neve may subscribe salaries\n"
+    (tmp_path / "access").write_text(document)
+    server = start_server(access_file=str(tmp_path / "access"), token="t" * 20, monitor_port=0)
+    eve, operator = server.raw(auth_token=key), server.raw(auth_token="t" * 20)
+    assert "error" not in eve.call(b"$JS.API.STREAM.CREATE.PAY", {"subjects": ["salaries"]})
+    change = {"document": document + "eve never subscribe salaries\n", "previous": document}
+    assert not operator.call(b"$mq9.AI.ACCESS.SET", change)["error"]
+    assert operator.call(b"$JS.API.STREAM.INFO.PAY", {})["stopped"]
+    with urllib.request.urlopen(f"{server.monitor_url}/metrics") as page:
+        assert b"mq9_stopped 1" in page.read()
+    with urllib.request.urlopen(f"{server.monitor_url}/backlogz") as page:
+        [stop] = json.load(page)["brokers"][0]["stopped"]
+    assert (stop["kind"], stop["reason"]) == ("stream", f"eve may not subscribe {HIDDEN}")
+    [stop] = operator.call(f"$mq9.AI.MAILBOX.INFO.$mailboxes.{stop['id']}".encode(), {})["stopped"]
+    assert stop["reason"] == "eve may not subscribe salaries"

@@ -38,7 +38,8 @@ function peerProblems({ other_clusters: peers = [] }) {
 
 /** What lacks a right of its user. One missing grant can stop many things, so equal texts appear once. */
 function stops({ brokers = [] }) {
-  const texts = brokers.flatMap(each => each.stopped ?? []).map(each => `Stopped (${each.kind}): ${each.reason}`);
+  const where = ({ id }) => (id ? `; see mq9 mailbox info '$mailboxes.${id}'` : "");
+  const texts = brokers.flatMap(each => each.stopped ?? []).map(each => `Stopped (${each.kind}): ${each.reason}${where(each)}`);
   return [...new Set(texts)].map(text => [text, ""]);
 }
 
