@@ -29,7 +29,6 @@ log = logging.getLogger("mq9.access")
 SHOWN_MAX: Final = 100  # in one reply
 _CHECKS_PER_TURN: Final = 20  # each can resume its activity
 _LOG_PAUSE_S: Final = 1.0  # one change of the grants can stop thousands of consumers
-_PLACE: Final = re.compile(r"( may not \w+ )\S+")
 _MAILBOX: Final = re.compile(r"( may not (?:send|receive|manage) )(?!\$js\.)\S+")  # the log contains no address
 
 
@@ -56,8 +55,9 @@ class Stop:
         return {"kind": self.activity.name, "name": self.name, "user": self.author.name, "reason": self.reason}
 
     def describe_in_public(self) -> dict[str, str]:
-        """For the monitoring, which has no login: without names of mailboxes, streams and subjects."""
-        return {"kind": self.activity.name, "reason": _PLACE.sub(rf"\1{HIDDEN}", self.reason)}
+        """For the monitoring, which has no login: without names of users, mailboxes and subjects."""
+        operation = self.reason.partition(" may not ")[2].partition(" ")[0]
+        return {"kind": self.activity.name, "reason": f"its user may not {operation}" if operation else "its user was removed"}
 
 
 class Stops:

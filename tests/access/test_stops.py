@@ -85,10 +85,10 @@ def test_monitoring_leads_the_operator_to_the_reason(start_server, tmp_path) -> 
     change = {"document": document + "eve never subscribe salaries\n", "previous": document}
     assert not operator.call(b"$mq9.AI.ACCESS.SET", change)["error"]
     assert operator.call(b"$JS.API.STREAM.INFO.PAY", {})["stopped"]
-    with urllib.request.urlopen(f"{server.monitor_url}/metrics") as page:
+    with urllib.request.urlopen(f"{server.monitor_url}/metrics") as page:  # noqa: S310  # a local broker
         assert b"mq9_stopped 1" in page.read()
-    with urllib.request.urlopen(f"{server.monitor_url}/backlogz") as page:
+    with urllib.request.urlopen(f"{server.monitor_url}/backlogz") as page:  # noqa: S310  # the same
         [stop] = json.load(page)["brokers"][0]["stopped"]
-    assert (stop["kind"], stop["reason"]) == ("stream", f"eve may not subscribe {HIDDEN}")
+    assert (stop["kind"], stop["reason"]) == ("stream", "its user may not subscribe")
     [stop] = operator.call(f"$mq9.AI.MAILBOX.INFO.$mailboxes.{stop['id']}".encode(), {})["stopped"]
     assert stop["reason"] == "eve may not subscribe salaries"
