@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from mq9.meta.shards import shard_of, shards_in
 from mq9.v1 import meta_pb2 as meta
 
 
@@ -25,6 +26,10 @@ class View:
     @property
     def is_bootstrapped(self) -> bool:
         return bool(self.config.cluster_id)
+
+    def shards(self) -> list[meta.Slot]:
+        """The first slot of each shard, in their order."""
+        return sorted(shards_in(self.slots.values()), key=lambda slot: slot.slot)
 
     def is_serving(self, broker: str) -> bool:
         """Whether the broker is known and not fenced."""
@@ -84,17 +89,18 @@ class Change:
         return self.brokers[name]
 
     def peek_slot(self, number: int) -> meta.Slot:
-        """The slot with the changes so far. The caller must not change it. Raises Refused if there is
-        none."""
+        """The first slot in the shard of this one, with the changes so far. The caller must not change it. Raises Refused if
+        there is none."""
         slot = self.slots.get(number) or self.before.slots.get(number)
         if slot is None:
             raise Refused(meta.INVALID, f"there is no slot {number}")
-        return slot
+        return self.peek_slot(number - slot.slots_before) if slot.slots_before else slot
 
     def slot(self, number: int) -> meta.Slot:
-        """A slot, to be changed. It gets a new `ver`."""
+        """The same slot, to be changed. It gets a new `ver`."""
+        before = self.peek_slot(number)
+        number = before.slot
         if number not in self.slots:
-            before = self.peek_slot(number)
             self.slots[number] = meta.Slot()
             self.slots[number].CopyFrom(before)
             self.slots[number].mod_rev = self.rev
@@ -108,6 +114,14 @@ class Change:
         if (slot.epoch, slot.ver) != (epoch, ver):
             raise Refused(meta.STALE, f"slot {number} is at epoch {slot.epoch}, version {slot.ver}")
         return self.slot(number)
+
+    def copy_to_shards(self) -> None:
+        """The rule has ended: give the other slots of each changed shard the state of the first one."""
+        for first in shards_in(self.slots.values()):
+            for place, number in enumerate(shard_of(first)[1:], 1):
+                copy = self.slots[number] = meta.Slot()
+                copy.CopyFrom(first)
+                copy.slot, copy.slots_before, copy.slots_after = number, place, first.slots_after - place
 
     def is_serving(self, name: str) -> bool:
         """Whether the broker is known and not fenced."""

@@ -23,7 +23,7 @@ from collections.abc import Container, Iterable
 
 from meta_service.change import Change, Refused, holders, start_epoch
 from mq9 import limits
-from mq9.features import MOVES_KEEP_COPIES, VERIFIED_REPLICAS
+from mq9.features import MOVES_KEEP_COPIES, SHARDS, VERIFIED_REPLICAS
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -126,8 +126,8 @@ def register(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
         drain=is_draining, state=meta.DRAINING if is_draining else meta.ALIVE, feature_level=op.feature_level,
     )  # fmt: skip
     _raise_feature_level(change)
-    for number in sorted(change.before.slots):
-        slot = change.peek_slot(number)
+    for slot in change.before.shards():
+        number = slot.slot
         if before is None or op.node not in holders(slot):
             continue
         if slot.lost_disk:
@@ -247,8 +247,8 @@ def fence(change: Change, op: pb.Fence) -> pb.CommandResult:
         _remove(change, op.node)
         return pb.CommandResult(outcome=meta.OK)
     change.broker(op.node).state = meta.FENCED
-    for number in sorted(change.before.slots):
-        slot = change.peek_slot(number)
+    for slot in change.before.shards():
+        number = slot.slot
         if op.node not in slot.isr:
             continue
         if slot.primary in {op.node, ""}:
@@ -269,8 +269,8 @@ def demote(change: Change, op: pb.Depose) -> pb.CommandResult:
     change.check_session(op.node, op.incarnation)
     if not op.hold_ms:
         raise Refused(meta.INVALID, "a broker whose lease has ended must be fenced")
-    for number in sorted(change.before.slots):
-        slot = change.peek_slot(number)
+    for slot in change.before.shards():
+        number = slot.slot
         if slot.primary == op.node:
             _elect_without(change, number, op.node, op.hold_ms)
         elif op.node in slot.isr and slot.primary and change.is_serving(slot.primary):
@@ -330,6 +330,10 @@ def assign(change: Change, op: pb.Assign) -> pb.CommandResult:
         if not all(change.is_serving(name) for name in each.replicas):
             raise Refused(meta.STALE, f"a replica for slot {each.slot} is not serving")
         _check_storage(change, each.replicas)
+        others = [change.peek_slot(each.slot + 1 + place) for place in range(each.slots_after)]
+        if others and (not change.has_feature(SHARDS) or any(other.replicas for other in others)):
+            raise Refused(meta.REFUSED, f"slot {each.slot} cannot form a shard with the next {len(others)} slots")
+        slot.slots_after = len(others)
         slot.replicas[:] = slot.isr[:] = each.replicas
         start_epoch(slot, each.replicas[0])
     change.may_lose_data = True
@@ -408,8 +412,8 @@ def unclean_elect(change: Change, op: meta.UncleanElect) -> pb.CommandResult:
         raise Refused(meta.REFUSED, f"{op.to} is no replica of slot {op.slot}, or is not serving")
     slot.isr[:], slot.eligible[:] = [op.to], []
     slot.lost_disk = b""
-    if op.slot in change.before.marks:
-        change.marks[op.slot] = meta.LogPosition()
+    if slot.slot in change.before.marks:
+        change.marks[slot.slot] = meta.LogPosition()
     start_epoch(slot, op.to)
     change.may_lose_data = True
     return _one(slot)

@@ -20,7 +20,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from meta_service import elections, offsets, rules
+from meta_service import elections, offsets, reshaping, rules
 from meta_service.change import Change, Refused, View, check
 from meta_service.disk import BROKERS, CLIENTS, CONFIG, NODE, SLOTS, STATE_TABLES, Disk, Snapshot
 from meta_service.journal import INDEX
@@ -42,7 +42,7 @@ RULES: dict[str, Callable[[Change, Any], pb.CommandResult]] = {
     "assign": rules.assign, "drain": rules.drain, "forget": rules.forget, "transfer": rules.transfer,
     "start_move": rules.start_move, "finish_move": rules.finish_move, "cancel_move": rules.cancel_move,
     "unclean_elect": rules.unclean_elect, "configure": rules.configure, "elect": rules.elect,
-    "depose": rules.demote, "positions": elections.report,
+    "depose": rules.demote, "positions": elections.report, "reshape": reshaping.reshape,
 }  # fmt: skip  # by the name of the operation in MetaCommand; a rule gets the message of the operation
 
 
@@ -149,6 +149,7 @@ class State:
         change = Change(self.view, index)
         try:
             result = RULES[op](change, argument)
+            change.copy_to_shards()
             check(change)
         except Refused as refused:
             return pb.CommandResult(outcome=refused.outcome, text=str(refused))

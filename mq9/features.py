@@ -50,13 +50,15 @@ Add the level to the list below, and compare the level of the cluster with it wh
    COUNTED_USERS: rows count the schedules, uploads and empty task groups of each user. Brokers of level 4 would not update them.
    PURGED_RANGES: the rows of purged messages stay for a while. Brokers of level 4 would read them.
    MQTT_FILTER_COPIES: the queue of a session has retained messages. Brokers of level 4 would send them without their flag.
+6. SHARDS: neighbouring slots share a log, and rows of idempotency ids. Brokers of level 5 expect both for each slot.
+   OPEN_WINDOWS: the window of a client of another broker stays open at the leader. Brokers of level 5 reply once.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 5  # of this release
+FEATURE_LEVEL: Final = 6  # of this release
 OWNER_TOKENS: Final = 2
 ACCESS_DOCUMENT: Final = 2
 ACCOUNTS: Final = 2
@@ -98,3 +100,5 @@ WITHOUT_STORAGE: Final = 5
 COUNTED_USERS: Final = 5
 PURGED_RANGES: Final = 5
 MQTT_FILTER_COPIES: Final = 5
+SHARDS: Final = 6
+OPEN_WINDOWS: Final = 6

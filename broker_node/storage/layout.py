@@ -188,6 +188,11 @@ def slot_range(slot: int | None) -> tuple[bytes, bytes]:
     return (b"", b"\xff" * 9) if slot is None else (_U16.pack(slot), _U16.pack(slot + 1))
 
 
+def shard_range(shard: range | None) -> tuple[bytes, bytes]:
+    """The same for the slots of a shard."""
+    return slot_range(None) if shard is None else (_U16.pack(shard.start), _U16.pack(shard.stop))
+
+
 def mailbox_id(address: bytes, sequence: int, slot: int | None = None) -> int:
     """The id of the mailbox with this `sequence`. `slot` as for `mailbox_key`."""
     return (slot_of(address) if slot is None else slot) << SEQUENCE_BITS | sequence

@@ -70,7 +70,7 @@ class Broker(_message.Message):
     def __init__(self, id: _Optional[str] = ..., incarnation: _Optional[int] = ..., disk_id: _Optional[bytes] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., state: _Optional[_Union[BrokerState, str]] = ..., drain: _Optional[bool] = ..., mod_rev: _Optional[int] = ..., feature_level: _Optional[int] = ..., without_storage: _Optional[bool] = ..., tls_name: _Optional[str] = ...) -> None: ...
 
 class Slot(_message.Message):
-    __slots__ = ("slot", "epoch", "ver", "primary", "replicas", "isr", "adding", "removing", "lost_disk", "hold_ms", "mod_rev", "eligible", "reports")
+    __slots__ = ("slot", "epoch", "ver", "primary", "replicas", "isr", "adding", "removing", "lost_disk", "hold_ms", "mod_rev", "eligible", "reports", "slots_before", "slots_after", "origin", "origin_epoch")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     VER_FIELD_NUMBER: _ClassVar[int]
@@ -84,6 +84,10 @@ class Slot(_message.Message):
     MOD_REV_FIELD_NUMBER: _ClassVar[int]
     ELIGIBLE_FIELD_NUMBER: _ClassVar[int]
     REPORTS_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_AFTER_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_EPOCH_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     ver: int
@@ -97,7 +101,11 @@ class Slot(_message.Message):
     mod_rev: int
     eligible: _containers.RepeatedScalarFieldContainer[str]
     reports: _containers.RepeatedCompositeFieldContainer[ReplicaReport]
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., ver: _Optional[int] = ..., primary: _Optional[str] = ..., replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., lost_disk: _Optional[bytes] = ..., hold_ms: _Optional[int] = ..., mod_rev: _Optional[int] = ..., eligible: _Optional[_Iterable[str]] = ..., reports: _Optional[_Iterable[_Union[ReplicaReport, _Mapping]]] = ...) -> None: ...
+    slots_before: int
+    slots_after: int
+    origin: bytes
+    origin_epoch: int
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., ver: _Optional[int] = ..., primary: _Optional[str] = ..., replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., lost_disk: _Optional[bytes] = ..., hold_ms: _Optional[int] = ..., mod_rev: _Optional[int] = ..., eligible: _Optional[_Iterable[str]] = ..., reports: _Optional[_Iterable[_Union[ReplicaReport, _Mapping]]] = ..., slots_before: _Optional[int] = ..., slots_after: _Optional[int] = ..., origin: _Optional[bytes] = ..., origin_epoch: _Optional[int] = ...) -> None: ...
 
 class LogPosition(_message.Message):
     __slots__ = ("epoch", "offset")
@@ -446,10 +454,12 @@ class HandOver(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., to: _Optional[str] = ...) -> None: ...
 
 class HandOverReply(_message.Message):
-    __slots__ = ("slots",)
+    __slots__ = ("slots", "reshapes")
     SLOTS_FIELD_NUMBER: _ClassVar[int]
+    RESHAPES_FIELD_NUMBER: _ClassVar[int]
     slots: _containers.RepeatedCompositeFieldContainer[HandOver]
-    def __init__(self, slots: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ...) -> None: ...
+    reshapes: _containers.RepeatedCompositeFieldContainer[Reshape]
+    def __init__(self, slots: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., reshapes: _Optional[_Iterable[_Union[Reshape, _Mapping]]] = ...) -> None: ...
 
 class CommitOffsetsRequest(_message.Message):
     __slots__ = ("request", "slots")
@@ -482,7 +492,7 @@ class GetOffsetsReply(_message.Message):
     def __init__(self, rev: _Optional[int] = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ...) -> None: ...
 
 class AdminRequest(_message.Message):
-    __slots__ = ("request", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "balance")
+    __slots__ = ("request", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "balance", "reshape")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
     FORGET_FIELD_NUMBER: _ClassVar[int]
@@ -493,6 +503,7 @@ class AdminRequest(_message.Message):
     UNCLEAN_ELECT_FIELD_NUMBER: _ClassVar[int]
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     BALANCE_FIELD_NUMBER: _ClassVar[int]
+    RESHAPE_FIELD_NUMBER: _ClassVar[int]
     request: RequestId
     drain: Drain
     forget: ForgetBroker
@@ -503,7 +514,8 @@ class AdminRequest(_message.Message):
     unclean_elect: UncleanElect
     configure: Configure
     balance: Balance
-    def __init__(self, request: _Optional[_Union[RequestId, _Mapping]] = ..., drain: _Optional[_Union[Drain, _Mapping]] = ..., forget: _Optional[_Union[ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[Configure, _Mapping]] = ..., balance: _Optional[_Union[Balance, _Mapping]] = ...) -> None: ...
+    reshape: Reshape
+    def __init__(self, request: _Optional[_Union[RequestId, _Mapping]] = ..., drain: _Optional[_Union[Drain, _Mapping]] = ..., forget: _Optional[_Union[ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[Configure, _Mapping]] = ..., balance: _Optional[_Union[Balance, _Mapping]] = ..., reshape: _Optional[_Union[Reshape, _Mapping]] = ...) -> None: ...
 
 class Drain(_message.Message):
     __slots__ = ("node", "cancel")
@@ -600,6 +612,26 @@ class AccessChange(_message.Message):
     document: str
     previous: bytes
     def __init__(self, document: _Optional[str] = ..., previous: _Optional[bytes] = ...) -> None: ...
+
+class Reshape(_message.Message):
+    __slots__ = ("shards", "cuts")
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    CUTS_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedCompositeFieldContainer[ShardEnd]
+    cuts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, shards: _Optional[_Iterable[_Union[ShardEnd, _Mapping]]] = ..., cuts: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ShardEnd(_message.Message):
+    __slots__ = ("slot", "epoch", "ver", "offset")
+    SLOT_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    VER_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    slot: int
+    epoch: int
+    ver: int
+    offset: int
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., ver: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class AdminReply(_message.Message):
     __slots__ = ("rev", "result")

@@ -104,7 +104,7 @@ class EpochStart(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., start: _Optional[int] = ...) -> None: ...
 
 class Append(_message.Message):
-    __slots__ = ("slot", "epoch", "previous", "offset", "rows", "committed", "history", "repair", "probe", "incarnation", "ver", "entries")
+    __slots__ = ("slot", "epoch", "previous", "offset", "rows", "committed", "history", "repair", "probe", "incarnation", "ver", "entries", "slots_after")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
@@ -117,6 +117,7 @@ class Append(_message.Message):
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     VER_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_AFTER_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     previous: int
@@ -129,7 +130,8 @@ class Append(_message.Message):
     incarnation: int
     ver: int
     entries: bytes
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., previous: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[bytes] = ..., committed: _Optional[int] = ..., history: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., repair: _Optional[bool] = ..., probe: _Optional[int] = ..., incarnation: _Optional[int] = ..., ver: _Optional[int] = ..., entries: _Optional[bytes] = ...) -> None: ...
+    slots_after: int
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., previous: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[bytes] = ..., committed: _Optional[int] = ..., history: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., repair: _Optional[bool] = ..., probe: _Optional[int] = ..., incarnation: _Optional[int] = ..., ver: _Optional[int] = ..., entries: _Optional[bytes] = ..., slots_after: _Optional[int] = ...) -> None: ...
 
 class AppendAck(_message.Message):
     __slots__ = ("slot", "epoch", "offset", "result", "position", "probe", "keys", "incarnation", "stored", "reads_entries")

@@ -178,7 +178,7 @@ class SnapshotRow(_message.Message):
     def __init__(self, table: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class MetaCommand(_message.Message):
-    __slots__ = ("version", "client", "seq", "now_ms", "barrier", "found", "register", "fence", "alter_isr", "offsets", "assign", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "elect", "depose", "positions")
+    __slots__ = ("version", "client", "seq", "now_ms", "barrier", "found", "register", "fence", "alter_isr", "offsets", "assign", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "elect", "depose", "positions", "reshape")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
@@ -201,6 +201,7 @@ class MetaCommand(_message.Message):
     ELECT_FIELD_NUMBER: _ClassVar[int]
     DEPOSE_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    RESHAPE_FIELD_NUMBER: _ClassVar[int]
     version: int
     client: str
     seq: int
@@ -223,7 +224,8 @@ class MetaCommand(_message.Message):
     elect: Elect
     depose: Depose
     positions: _meta_pb2.PositionsRequest
-    def __init__(self, version: _Optional[int] = ..., client: _Optional[str] = ..., seq: _Optional[int] = ..., now_ms: _Optional[int] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., found: _Optional[_Union[Found, _Mapping]] = ..., register: _Optional[_Union[_meta_pb2.RegisterRequest, _Mapping]] = ..., fence: _Optional[_Union[Fence, _Mapping]] = ..., alter_isr: _Optional[_Union[_meta_pb2.AlterIsrRequest, _Mapping]] = ..., offsets: _Optional[_Union[_meta_pb2.CommitOffsetsRequest, _Mapping]] = ..., assign: _Optional[_Union[Assign, _Mapping]] = ..., drain: _Optional[_Union[_meta_pb2.Drain, _Mapping]] = ..., forget: _Optional[_Union[_meta_pb2.ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[_meta_pb2.TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[_meta_pb2.StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[_meta_pb2.FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[_meta_pb2.CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[_meta_pb2.UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[_meta_pb2.Configure, _Mapping]] = ..., elect: _Optional[_Union[Elect, _Mapping]] = ..., depose: _Optional[_Union[Depose, _Mapping]] = ..., positions: _Optional[_Union[_meta_pb2.PositionsRequest, _Mapping]] = ...) -> None: ...
+    reshape: _meta_pb2.Reshape
+    def __init__(self, version: _Optional[int] = ..., client: _Optional[str] = ..., seq: _Optional[int] = ..., now_ms: _Optional[int] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., found: _Optional[_Union[Found, _Mapping]] = ..., register: _Optional[_Union[_meta_pb2.RegisterRequest, _Mapping]] = ..., fence: _Optional[_Union[Fence, _Mapping]] = ..., alter_isr: _Optional[_Union[_meta_pb2.AlterIsrRequest, _Mapping]] = ..., offsets: _Optional[_Union[_meta_pb2.CommitOffsetsRequest, _Mapping]] = ..., assign: _Optional[_Union[Assign, _Mapping]] = ..., drain: _Optional[_Union[_meta_pb2.Drain, _Mapping]] = ..., forget: _Optional[_Union[_meta_pb2.ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[_meta_pb2.TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[_meta_pb2.StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[_meta_pb2.FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[_meta_pb2.CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[_meta_pb2.UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[_meta_pb2.Configure, _Mapping]] = ..., elect: _Optional[_Union[Elect, _Mapping]] = ..., depose: _Optional[_Union[Depose, _Mapping]] = ..., positions: _Optional[_Union[_meta_pb2.PositionsRequest, _Mapping]] = ..., reshape: _Optional[_Union[_meta_pb2.Reshape, _Mapping]] = ...) -> None: ...
 
 class Barrier(_message.Message):
     __slots__ = ()
@@ -266,16 +268,18 @@ class Assign(_message.Message):
     def __init__(self, assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("slot", "epoch", "ver", "replicas")
+    __slots__ = ("slot", "epoch", "ver", "replicas", "slots_after")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     VER_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_AFTER_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     ver: int
     replicas: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., ver: _Optional[int] = ..., replicas: _Optional[_Iterable[str]] = ...) -> None: ...
+    slots_after: int
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., ver: _Optional[int] = ..., replicas: _Optional[_Iterable[str]] = ..., slots_after: _Optional[int] = ...) -> None: ...
 
 class Elect(_message.Message):
     __slots__ = ("slot", "epoch", "ver", "hold_ms")

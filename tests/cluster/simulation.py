@@ -123,6 +123,7 @@ class World:
         change = Change(self.view, self.rev)
         try:
             result = rule(change, op)
+            change.copy_to_shards()
             check(change)
         except Refused as refused:
             return raft.CommandResult(outcome=refused.outcome, text=str(refused))
