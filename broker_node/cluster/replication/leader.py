@@ -55,6 +55,7 @@ from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
 from mq9.errors import StorageError
 from mq9.limits import REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHARED_ENTRY_BYTES_MAX, SHORTAGE_WAIT_S, UNCOMMITTED_S_MAX
+from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
@@ -121,6 +122,7 @@ class Leader:
         self.node = host.session.node
         self.view = view  # the newest state of the slot in the meta service; always of this epoch
         self.slot = view.slot
+        self.shard = shard_of(view)
         self.epoch = view.epoch
         self.log = slot_log
         self.commit = SlotCommit(self)  # changes that are not in an entry yet
