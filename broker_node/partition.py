@@ -1,8 +1,8 @@
-"""A partition: the mailboxes of one slot (without a cluster: of all slots) and the components that use them.
+"""A partition: the mailboxes of one shard (without a cluster: of all slots) and the components that use them.
 
 Handlers of mailbox commands use a partition and nothing else. A broker in a cluster has one partition for
-each slot that it leads. It opens the partition when it may serve the slot, and closes it when it may not. A
-change of leader therefore never has to separate the state of one slot from shared state.
+each shard that it leads. It opens the partition when it may serve the shard, and closes it when it may not. A
+change of leader therefore never has to separate the state of one shard from shared state.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import Commit, GroupCommit
 from broker_node.storage.interface import Row, Store
-from broker_node.storage.layout import mailbox_key, slot_of
+from broker_node.storage.layout import slot_of
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
 from broker_node.v1.wire import new_push_subscription
@@ -76,12 +76,13 @@ class Partition:
         commit: Commit,
         extensions: Iterable[Extension],
         *,
-        slot: int | None = None,
+        shard: range | None = None,
         slots: int = SLOTS,
     ) -> None:
-        """The caller closes `store` and its `commit`. `slot` is one of `slots`, or None for all of them."""
+        """The caller closes `store` and its `commit`. `shard` has some of the `slots`; None is for a single server."""
         self.settings, self.clock, hooks, self._owner = host.settings, host.clock, host.hooks, host.owner
-        self.slot = slot
+        self.shard = shard
+        self.slot = self._first_slot = None if shard is None else shard.start
         self.hooks = hooks
         self._timer: Cancellable | None = None
         self._timer_due_s = 0.0
@@ -90,12 +91,14 @@ class Partition:
         self._is_closed = False
         self.parts = Parts()
         self._attached: list[PartitionPart] = []
-        self.durable = StorageBackend(store, commit, host.accounts, is_memory=False, slot=slot, archive=host.archive)
+        self.durable = StorageBackend(
+            store, commit, host.accounts, is_memory=False, shard=shard, slots=slots, archive=host.archive
+        )
         in_memory = MemoryStore(host.memory)
         self._memory_commit = GroupCommit(
             in_memory, self.clock, call_soon=hooks.call_soon, call_soon_threadsafe=hooks.call_soon_threadsafe, mode="inline"
         )
-        self.memory = StorageBackend(in_memory, self._memory_commit, host.accounts, is_memory=True, slot=slot)
+        self.memory = StorageBackend(in_memory, self._memory_commit, host.accounts, is_memory=True, shard=shard, slots=slots)
         self.mailboxes = Mailboxes(host, self.durable, self.memory, self, slots)
         self.audit = self.mailboxes.audit  # None: there is no audit log
         self.timers = self.mailboxes.timers
@@ -133,6 +136,10 @@ class Partition:
             raise
 
     # --- For handlers ---------------------------------------------------------------------------------------------
+
+    def slot_of(self, address: bytes) -> int | None:
+        """The slot of a mailbox or a name, which need not be in this shard. None on a single server."""
+        return self.durable.slot_of(address)
 
     def run_when_visible(self, mailbox: Mailbox, run: Callable[[], None], fail: Callable[[Mq9Error], None]) -> None:
         """Call `run` when all earlier messages are visible. `fail` gets the Mq9Error that it raises."""
@@ -192,7 +199,7 @@ class Partition:
                 if mailbox is None:
                     yield 1  # it has another name, or has expired
                 else:
-                    position = bytes((number,)) + mailbox_key(address, backend.slot)
+                    position = bytes((number,)) + backend.mailbox_key(address)
                     full = describe(mailbox, self.groups, self.clock, for_owner=False) if page.full else None
                     found.append((position, full or summarize(mailbox)))
                     if len(found) >= page.limit:
@@ -216,16 +223,27 @@ class Partition:
 
     def check_open(self) -> None:
         """Raise UNAVAILABLE if the partition was closed because another broker may serve its slot."""
-        if self._is_closed and self.slot is not None:
+        if self._is_closed and self.shard is not None:
             raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
 
     def has_owner_tokens(self) -> bool:
         """Whether all brokers know owner tokens, so that no broker would ignore them."""
         return self._owner.feature_level >= OWNER_TOKENS
 
-    def prepare_hand_over(self) -> bool:
-        """Stage what the next leader of the slot needs, so that no client loses anything. False: the slot must stay here now."""
-        if self.memory.mailboxes or self.push_dispatcher.is_waiting():
+    def prepare_reshape(self) -> bool:
+        """Whether all rows are in their slots, so that the shard can be split or merged."""
+        return True
+
+    def kept_slots(self) -> list[int]:
+        """The slots with memory mailboxes, which cannot move to another broker."""
+        return sorted(slot for slot, count in self.memory.mailbox_counts.items() if count and slot is not None)
+
+    def prepare_hand_over(self, *, stays: bool = False) -> bool:
+        """Stage what the next partition needs, so that no client loses anything. False: this one must stay open for now.
+
+        `stays`: the next partition is on this broker, and gets the memory mailboxes.
+        """
+        if (self.memory.mailboxes and not stays) or self.push_dispatcher.is_waiting():
             return False
         self.save_parts()
         return stage_deliveries(self.fetcher.leases)
@@ -294,7 +312,7 @@ class Partition:
             self.push_dispatcher.add(push)
         except StorageError:
             # In a cluster the subscription stays, and moves with its slot to a broker with an intact mailbox.
-            if self.slot is None:
+            if self.shard is None:
                 raise
 
     def subscription_of(self, sub: Subscription) -> PushSubscription | None:
@@ -417,11 +435,11 @@ class Partition:
 
     def on_damaged(self, failure: StorageError) -> None:
         """A record cannot be read."""
-        self._owner.on_damaged(self.slot, failure)
+        self._owner.on_damaged(self._first_slot, failure)
 
     def has_intact_replica(self) -> bool:
         """Whether another broker has all data of the slot."""
-        return self._owner.has_intact_replica(self.slot)
+        return self._owner.has_intact_replica(self._first_slot)
 
     def count_mailboxes(self) -> int:
         """Mailboxes of the broker, which has one limit for all partitions."""
@@ -464,7 +482,7 @@ class Partition:
         self.fetcher.close()
         self.fetcher.leases.close()
         self.tasks.watches.close()
-        self.mailboxes.outputs.drop_slot(self.slot)
+        self.mailboxes.outputs.drop_shard(self.shard)
         self.push_dispatcher.close()
         self.transfers.close()
         self.contexts.close()

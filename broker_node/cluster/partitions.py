@@ -1,4 +1,4 @@
-"""The partitions of the slots that this broker leads and may serve.
+"""The partitions of the shards that this broker leads and may serve.
 
 The replicator opens and closes them. They report damaged records to the leader of their slot, which hands the
 slot over to a broker with an intact copy. Until there is one, the readable part of the data stays available.
@@ -30,9 +30,9 @@ COLLECT_AFTER_S: Final = 60.0  # a collection of all objects stops a large broke
 
 
 class SlotLeader(Protocol):
-    """The replication of one slot that this broker leads (replication/leader.py)."""
+    """The replication of one shard that this broker leads (replication/leader.py)."""
 
-    slot: int
+    shard: range
     damage: StorageError | None  # the first record of the slot that could not be read
 
     @property
@@ -71,14 +71,15 @@ class ServedPartitions:
         self._events = events
         self._host = broker.partition_host(self)
         self.mixed_sends = MixedSends(self._host, broker.commit)
-        self._leaders: dict[int, SlotLeader] = {}
-        self._partitions: dict[int, Partition] = {}
-        self.slots = self._partitions.keys()  # those that are served
+        self._leaders: dict[int, SlotLeader] = {}  # by first slot
+        self._partitions: dict[int, Partition] = {}  # the same
+        self._by_slot: dict[int, Partition] = {}
+        self.slots = self._by_slot.keys()  # those that are served
         self._will_collect = False
 
     def get(self, slot: int) -> Partition | None:
         """The partition of a slot, while the lease of this broker is valid."""
-        partition = self._partitions.get(slot)
+        partition = self._by_slot.get(slot)
         return partition if partition is not None and self._view.may_serve() else None
 
     def all(self) -> Collection[Partition]:
@@ -89,34 +90,43 @@ class ServedPartitions:
 
     def open(self, leader: SlotLeader) -> None:
         """All data of the slot is committed: serve it, if it can be read."""
-        slot = leader.slot
+        shard, slot = leader.shard, leader.shard.start
         self._leaders[slot] = leader
         on_damaged = partial(self.on_damaged, slot)
         try:
             partition = Partition(
-                self._host, self._broker.store, leader.commit, self._broker.extensions, slot=slot, slots=self._view.slots
+                self._host, self._broker.store, leader.commit, self._broker.extensions, shard=shard, slots=self._view.slots
             )
         except StorageError as failure:
             on_damaged(failure)
             return
         try:
-            self._broker.registry.load_slot(slot, on_damaged)
+            for each in shard:
+                self._broker.registry.load_slot(each, on_damaged)
         except StorageError as failure:
             on_damaged(failure)
         if leader.damage is not None and leader.has_intact_replica():  # else clients learn that damaged agents do not exist
-            self._broker.registry.unload_slot(slot)
+            for each in leader.shard:
+                self._broker.registry.unload_slot(each)
             partition.close()
             return
         self._partitions[slot] = partition
+        self._by_slot.update(dict.fromkeys(shard, partition))
         self._events.on_opened(partition)
 
-    def close(self, slot: int) -> None:
-        """Another broker may serve the slot."""
-        self._leaders.pop(slot, None)
+    def drop_memory(self, shard: range) -> None:
+        """Another broker has got these slots: the memory mailboxes that `close` has kept end."""
+
+    def close(self, slot: int, *, keeps_memory: bool = False) -> None:
+        """Stop serving the shard that begins with this slot."""
+        leader = self._leaders.pop(slot, None)
         partition = self._partitions.pop(slot, None)
-        if partition is not None:  # None: it could not be opened
+        if leader is not None and partition is not None:  # None: it could not be opened
+            for each in leader.shard:
+                del self._by_slot[each]
             self._events.on_closing(partition)
-            self._broker.registry.unload_slot(slot)
+            for each in leader.shard:
+                self._broker.registry.unload_slot(each)
             partition.close()
             if not self._will_collect:
                 self._will_collect = True
@@ -134,13 +144,16 @@ class ServedPartitions:
     def feature_level(self) -> int:
         return self._view.feature_level
 
+    def _leader_of(self, slot: int | None) -> SlotLeader | None:
+        return next((leader for leader in self._leaders.values() if slot in leader.shard), None)
+
     def on_damaged(self, slot: int | None, failure: StorageError) -> None:
-        leader = self._leaders.get(slot) if slot is not None else None
+        leader = self._leader_of(slot)
         if leader is not None and failure.code == "DATA_DAMAGED":
             leader.report_damage(failure)
 
     def has_intact_replica(self, slot: int | None) -> bool:
-        leader = self._leaders.get(slot) if slot is not None else None
+        leader = self._leader_of(slot)
         return leader is not None and leader.has_intact_replica()
 
     def on_public_change(self, mailbox: Mailbox, event: str) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from broker_node.storage.interface import Batch, Store, StoreStat, Table
-from broker_node.storage.layout import account_key, slot_range
+from broker_node.storage.layout import account_key, shard_range
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Principal
 from mq9.access.quotas import Quota
@@ -24,6 +24,8 @@ from mq9.shares import Shares, share_of_one
 log = logging.getLogger("mq9.quotas")
 
 _UNSAVED_BYTES_MAX: Final = 1 << 20  # a crash loses smaller changes of the bytes, so that few commits write an ACCOUNT row
+
+AccountInSlot = tuple[str, int]  # a single server has only the slot 0
 
 
 class AccountRow(msgspec.Struct, array_like=True):
@@ -75,7 +77,7 @@ class Accounts:
         self._changed.add(name)
 
     def add_bytes(self, account: str, difference: int) -> None:
-        """The account has so many more bytes in its agents. They are counted when the agents are loaded, so no row has them."""
+        """The account has so many more bytes. Those of agents are counted when the agents are loaded, so no row has them."""
         if account and difference:
             self.add(AccountRow(account), 0, difference)
 
@@ -97,65 +99,80 @@ class Accounts:
         self._changed.clear()
 
 
-class SlotAccounts:
-    """The accounts in one slot, or without a cluster in all slots."""
+class ShardAccounts:
+    """The accounts in the slots of one partition."""
 
-    def __init__(self, accounts: Accounts, store: Store, slot: int | None) -> None:
+    def __init__(self, accounts: Accounts, store: Store, shard: range | None) -> None:
         self._accounts = accounts
         self._store = store
-        self._slot = slot
-        self._rows: dict[str, AccountRow] = {}
-        self._saved_bytes: dict[str, int] = {}
-        self._unsaved: set[str] = set()
+        self._shard = shard
+        self._rows: dict[AccountInSlot, AccountRow] = {}
+        self._saved_bytes: dict[AccountInSlot, int] = {}
+        self._unsaved: set[AccountInSlot] = set()
         self.load()
 
     def load(self) -> None:
         """Read the rows: at the start, and after a commit has failed."""
         self.close()
-        for key, value in self._store.scan(Table.ACCOUNT, *slot_range(self._slot), 1 << 62):
+        for key, value in self._store.scan(Table.ACCOUNT, *shard_range(self._shard), 1 << 62):
             try:
                 row = _rows.decode(unseal(key, value))
             except StorageError as failure:  # no reason to reject all clients: the account has more room than it should
                 log.warning("damaged record of a quota: %s; run `mq9 verify`", failure.text)
                 continue
-            self._rows[row.name] = row
-            self._saved_bytes[row.name] = row.size_bytes
+            account = row.name, int.from_bytes(key[:2])
+            self._rows[account] = row
+            self._saved_bytes[account] = row.size_bytes
             self._accounts.add(row, row.mailboxes, row.size_bytes)
 
-    def add_mailbox(self, account: Principal) -> None:
+    def add_mailbox(self, account: Principal, slot: int) -> None:
         """The account creates a mailbox. Raises LIMIT_EXCEEDED if it has too many."""
         if account.name:
             self._accounts.check_mailboxes(account)
-            self._rows.setdefault(account.name, AccountRow(account.name)).groups = tuple(account.groups)
-            self.add(account.name, 1, 0)
+            self._row((account.name, slot)).groups = tuple(account.groups)
+            self.add((account.name, slot), 1, 0)
 
-    def add(self, name: str, mailboxes: int, size_bytes: int) -> None:
-        """Count mailboxes or bytes of an account. Negative numbers remove them."""
-        if not name:
-            return
-        row = self._rows.get(name) or self._rows.setdefault(name, AccountRow(name))
-        row.add(mailboxes, size_bytes)
-        self._accounts.add(row, mailboxes, size_bytes)
-        if mailboxes or abs(row.size_bytes - self._saved_bytes.get(name, 0)) > _UNSAVED_BYTES_MAX:
-            self._unsaved.add(name)
+    def _row(self, account: AccountInSlot) -> AccountRow:
+        return self._rows.setdefault(account, AccountRow(account[0]))
+
+    def add(self, account: AccountInSlot, mailboxes: int, size_bytes: int) -> None:
+        """Count mailboxes of an account, with their bytes. Negative numbers remove them."""
+        if account[0]:
+            row = self._row(account)
+            row.add(mailboxes, size_bytes)
+            self._accounts.add(row, mailboxes, size_bytes)
+            self._unsaved.add(account)
+
+    def add_bytes(self, more_bytes: dict[AccountInSlot, int]) -> None:
+        """Count the bytes of one commit, which can change mailboxes in many slots."""
+        sums: dict[str, int] = {}
+        for account, size_bytes in more_bytes.items():
+            if name := account[0]:
+                row = self._rows.get(account) or self._row(account)
+                row.size_bytes += size_bytes
+                sums[name] = sums.get(name, 0) + size_bytes
+                if abs(row.size_bytes - self._saved_bytes.get(account, 0)) > _UNSAVED_BYTES_MAX:
+                    self._unsaved.add(account)
+        for name, size_bytes in sums.items():
+            self._accounts.add_bytes(name, size_bytes)
 
     def write(self, batch: Batch) -> None:
         """Put the changed rows into the open batch."""
-        for name in self._unsaved:
-            row = self._rows[name]
-            key = account_key(name, self._slot)
+        for account in self._unsaved:
+            row = self._rows[account]
+            key = account_key(*account)
             if row.mailboxes > 0:
                 batch.put(Table.ACCOUNT, key, seal(key, msgspec.msgpack.encode(row)))
-                self._saved_bytes[name] = row.size_bytes
+                self._saved_bytes[account] = row.size_bytes
             else:
                 batch.delete(Table.ACCOUNT, key)
                 self._accounts.add(row, -row.mailboxes, -row.size_bytes)
-                del self._rows[name]
-                self._saved_bytes.pop(name, None)
+                del self._rows[account]
+                self._saved_bytes.pop(account, None)
         self._unsaved.clear()
 
     def close(self) -> None:
-        """Subtract the slot from the sums."""
+        """Subtract the slots from the sums."""
         for row in self._rows.values():
             self._accounts.add(row, -row.mailboxes, -row.size_bytes)
         self._rows.clear()

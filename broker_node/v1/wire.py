@@ -56,7 +56,7 @@ def _may_use(mailboxes: Mailboxes, client: Client, permission: str, tail: bytes,
     The command was permitted for the address before the priority, which belongs to another mailbox. In a cluster, this address
     also selects the slot, so the last token always is the priority.
     """
-    is_single = mailboxes.durable.slot is None
+    is_single = mailboxes.durable.shard is None
     return is_single and (client.access is None or client.access.decide(permission, tail, is_owner=is_owner).is_permitted)
 
 

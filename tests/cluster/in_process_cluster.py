@@ -44,6 +44,10 @@ class StubLeader:
     damage: StorageError | None = None
     reports: list[StorageError] = field(default_factory=list)
     is_intact_elsewhere: bool = False
+    shard: range = range(0)  # empty: only `slot`
+
+    def __post_init__(self) -> None:
+        self.shard = self.shard or range(self.slot, self.slot + 1)
 
     def report_damage(self, failure: StorageError) -> None:
         self.reports.append(failure)
@@ -67,7 +71,7 @@ class ClusterBroker(InProcessBroker):
         self.lease = True
         self.shortages: dict[int, str] = {}  # slots with too few brokers -> the text for clients
         self.feature_level = FEATURE_LEVEL
-        self.commits: dict[int, GroupCommit] = {}
+        self.commits: dict[int, GroupCommit] = {}  # by the first slot of the shard
         self.links: MemoryLinks = cluster.network.join(name)
         self._clients = 0
         self.settings = Settings(storage="memory", commit="inline", disk_reserve=0, embedding="none", **settings)  # type: ignore[arg-type]
@@ -146,21 +150,26 @@ class ClusterBroker(InProcessBroker):
     # --- For tests ------------------------------------------------------------------------------------------------
 
     def learn_leaders(self, slots: Iterable[int]) -> None:
-        """Get the present leaders of these slots from the meta service."""
-        for slot in slots:
+        """Get the present leaders of the shards of these slots from the meta service."""
+        shards = {each: self.cluster.shard(slot) for slot in slots for each in self.cluster.shard(slot)}
+        for slot in shards:
             self.known[slot] = self.cluster.leaders[slot]
-        self.router.on_slots_changed([meta.Slot(slot=slot) for slot in slots])
+        self.router.on_slots_changed(
+            [meta.Slot(slot=slot, slots_before=slot - shard[0], slots_after=shard[-1] - slot) for slot, shard in shards.items()]
+        )
 
     def open_slot(self, slot: int) -> None:
-        """Serve a slot."""
-        commit = self.commits[slot] = GroupCommit(
+        """Serve the shard of a slot."""
+        shard = self.cluster.shard(slot)
+        commit = self.commits[shard.start] = GroupCommit(
             self.cluster.store, self.clock, call_soon=self.loop.call_soon, call_soon_threadsafe=self.loop.call_soon, mode="inline"
         )
-        self.router.partitions_here.open(StubLeader(slot, commit))
+        self.router.partitions_here.open(StubLeader(shard.start, commit, shard=shard))
 
-    def close_slot(self, slot: int) -> None:
-        """Stop serving a slot. Staged changes are committed, as if they had been replicated in time."""
-        self.router.partitions_here.close(slot)
+    def close_slot(self, slot: int, *, keeps_memory: bool = False) -> None:
+        """Stop serving the shard of a slot. Staged changes are committed, as if they had been replicated in time."""
+        slot = self.cluster.shard(slot).start
+        self.router.partitions_here.close(slot, keeps_memory=keeps_memory)
         self.commits.pop(slot).close()
 
 
@@ -168,19 +177,22 @@ class InProcessCluster:
     """Several brokers. They lead the slots in turn."""
 
     has_interest = False  # whether the brokers know the subscriptions of each other
+    shards: tuple[range, ...] = tuple(range(slot, slot + 1) for slot in range(SLOTS))
 
-    def __init__(self, names: str = "ab", store: Any = None, **settings: object) -> None:
-        """`store` replaces the one in memory."""
+    def __init__(self, names: str = "ab", store: Any = None, shards: Any = None, **settings: object) -> None:
+        """`store` replaces the one in memory. `shards` has the leader of each range, for all slots."""
         self.clock = ManualClock()
         self.loop = ManualLoop(self.clock)
         self.store = store or MemoryStore()
         self.network = MemoryNetwork(self.loop.call_soon)
-        self.leaders = {slot: (names[slot % len(names)], 1) for slot in range(SLOTS)}
+        shards = shards or {shard: names[shard.start % len(names)] for shard in self.shards}
+        self.shards = tuple(shards)
+        self.leaders: dict[int, tuple[str, int]] = {slot: (name, 1) for shard, name in shards.items() for slot in shard}
         self.brokers = {name: ClusterBroker(self, name, **settings) for name in names}
         for broker in self.brokers.values():
             broker.learn_leaders(range(SLOTS))
-        for slot, (name, _) in self.leaders.items():
-            self.brokers[name].open_slot(slot)
+        for shard, name in shards.items():
+            self.brokers[name].open_slot(shard.start)
         self.network.connect_all()
         self.loop.run()
 
@@ -202,15 +214,22 @@ class InProcessCluster:
     def slot(self, address: str) -> int:
         return slot_of(address.encode(), SLOTS)
 
-    def remove_leader(self, slot: int) -> None:
+    def shard(self, slot: int) -> range:
+        """The shard of a slot. The following methods apply to all its slots."""
+        return next(shard for shard in self.shards if slot in shard)
+
+    def remove_leader(self, slot: int, *, keeps_memory: bool = False) -> None:
         """The leader stops serving the slot. The other brokers do not know this yet."""
         name, epoch = self.leaders[slot]
-        self.leaders[slot] = ("", epoch + 1)
-        self.brokers[name].close_slot(slot)
+        self.leaders.update(dict.fromkeys(self.shard(slot), ("", epoch + 1)))
+        self.brokers[name].close_slot(slot, keeps_memory=keeps_memory)
 
     def elect(self, slot: int, name: str) -> None:
         """This broker serves the slot from now on. It learns this first, then all others do."""
-        self.leaders[slot] = (name, self.leaders[slot][1] + 1)
+        shard = self.shard(slot)
+        self.leaders.update(dict.fromkeys(shard, (name, max(self.leaders[each][1] for each in shard) + 1)))
+        for other in self.brokers.keys() - {name}:
+            self.brokers[other].router.partitions_here.drop_memory(shard)
         self.brokers[name].learn_leaders([slot])
         self.brokers[name].open_slot(slot)
         self.announce(slot)
@@ -224,6 +243,27 @@ class InProcessCluster:
     def move(self, slot: int, name: str) -> None:
         self.remove_leader(slot)
         self.elect(slot, name)
+
+    def reshape(self, shards: dict[range, str]) -> None:
+        """Split and merge: these shards, each with its leader, replace those that have their slots.
+
+        If a partition refuses the hand-over, it closes as after a failure.
+        """
+        slots = sorted(slot for shard in shards for slot in shard)
+        old = list(dict.fromkeys(map(self.shard, slots)))
+        assert [slot for shard in old for slot in shard] == slots
+        for shard in old:
+            partition = self[self.leaders[shard.start][0]].partition(shard.start)
+            assert partition is not None
+            deadline_s = self.clock.monotonic_s() + 60
+            while not partition.prepare_reshape():
+                assert self.clock.monotonic_s() < deadline_s
+                self.advance(0.01)
+            partition.prepare_hand_over(stays=True)
+            self.remove_leader(shard.start, keeps_memory=True)
+        self.shards = (*(shard for shard in self.shards if shard not in old), *shards)
+        for shard, name in shards.items():
+            self.elect(shard.start, name)
 
     def close(self) -> None:
         """Fails if a broker keeps something of its clients."""

@@ -24,7 +24,7 @@ from broker_node.storage.layout import (
     archive_content_key,
     archive_key,
     pack_u64,
-    slot_range,
+    shard_range,
     tier_range,
     unpack_message_key,
     unpack_u64,
@@ -62,7 +62,7 @@ class MailboxWalk:
 
     def next(self) -> int | None:
         """The id of the next mailbox; None at the end of a round, and until the next one begins."""
-        start, stop = slot_range(self._backend.slot)
+        start, stop = shard_range(self._backend.shard)
         if not self._position:
             now_s = self._clock.monotonic_s()
             if now_s < self._next_round_s:

@@ -90,7 +90,7 @@ class AckProcessor:
             if not in_time:
                 return 0
             ack = ack._replace(msg_ids=in_time)
-        if (not ack.fence and mailbox.backend.slot is None) or group.are_joined(ack.msg_ids, ack.fence):
+        if (not ack.fence and mailbox.slot is None) or group.are_joined(ack.msg_ids, ack.fence):
             return len(ack.msg_ids)  # without a fence and a cluster, such requests succeed, whatever the messages are
         msg_ids: set[int] = set()
         for msg_id in ack.msg_ids:
@@ -116,7 +116,7 @@ class AckProcessor:
         if group is None:
             done(None)
             return
-        if mailbox.backend.slot is not None and (ack.outcome in (Outcome.DONE, Outcome.DEAD) or ack.delay_s):
+        if mailbox.slot is not None and (ack.outcome in (Outcome.DONE, Outcome.DEAD) or ack.delay_s):
             lost_id = self._find_lost(mailbox, group, ack)
             if lost_id:
                 done = partial(_report_lost, done, lost_id)

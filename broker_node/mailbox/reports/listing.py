@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import msgspec
 from sortedcontainers import SortedSet
 
-from broker_node.storage.layout import slot_range
+from broker_node.storage.layout import shard_range
 from mq9.errors import Mq9Error
 from mq9.limits import QUERY_SCAN_MAX
 
@@ -49,9 +49,9 @@ class PublicIndex:
     is only in memory: the first list fills it from the store, in steps (`Mailboxes.index_public`).
     """
 
-    def __init__(self, slot: int | None) -> None:
+    def __init__(self, shard: range | None) -> None:
         self.addresses: SortedSet[bytes] = SortedSet()
-        self.next_key: bytes = slot_range(slot)[0]  # the MAILBOX rows before this key are indexed
+        self.next_key: bytes = shard_range(shard)[0]  # the MAILBOX rows before this key are indexed
         self.is_complete = False
 
     def find_next(self, after: bytes, prefix: bytes) -> bytes | None:

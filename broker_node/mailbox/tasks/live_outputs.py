@@ -113,9 +113,10 @@ class LiveOutputs:
         for entry in list(self._entries.get(_key(mailbox), {}).values()):
             self._drop(entry)
 
-    def drop_slot(self, slot: int | None) -> None:
-        """Another broker may get the next parts for this slot."""
-        for entry in [entry for key, entries in self._entries.items() if key[0] == slot for entry in entries.values()]:
+    def drop_shard(self, shard: range | None) -> None:
+        """Another broker may get the next parts for these slots."""
+        keys = [key for key in self._entries if shard is None or key[0] in shard]
+        for entry in [entry for key in keys for entry in self._entries[key].values()]:
             self._drop(entry)
 
     def _drop(self, entry: _Entry) -> None:
@@ -130,4 +131,4 @@ class LiveOutputs:
 
 
 def _key(mailbox: Mailbox) -> _MailboxKey:
-    return mailbox.backend.slot, mailbox.id
+    return mailbox.slot, mailbox.id

@@ -25,7 +25,7 @@ from broker_node.mailbox.writing.staged_rows import Rows, is_staged, read_row, s
 from broker_node.mailbox.writing.unused import count_unused
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import ExpiryKind, TaskGroupRow, expiry_key, pack_u64, task_key
+from broker_node.storage.layout import ExpiryKind, TaskGroupRow, pack_u64, task_key
 from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import GROUP_QUESTIONS
@@ -376,10 +376,9 @@ class TaskGroups:
     def _put(mailbox: Mailbox, group: bytes, head: GroupHead, rows: Rows, due_ms: int) -> None:
         backend, target = mailbox.backend, pack_u64(mailbox.id) + group
         if head.due_ms not in (0, due_ms):
-            backend.commit.batch.delete(Table.EXPIRY, expiry_key(backend.expiry_slot, head.due_ms, ExpiryKind.TASK_GROUP, target))
+            backend.delete_expiry(head.due_ms, ExpiryKind.TASK_GROUP, target)
         if due_ms not in (0, head.due_ms):
-            key = expiry_key(backend.expiry_slot, due_ms, ExpiryKind.TASK_GROUP, target)
-            backend.commit.batch.put(Table.EXPIRY, key, seal(key, b""))
+            backend.put_expiry(due_ms, ExpiryKind.TASK_GROUP, target)
         head.due_ms = due_ms
         key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
         rows[Table.TASK_GROUP, key] = seal(key, _encode(head))

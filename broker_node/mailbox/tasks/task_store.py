@@ -29,7 +29,6 @@ from broker_node.storage.layout import (
     ExpiryKind,
     TaskRow,
     delay_id_key,
-    expiry_key,
     pack_u64,
     task_key,
     task_order_key,
@@ -316,7 +315,7 @@ class TaskStore:
 
     def _schedule(self, mailbox: Mailbox, task: Task) -> None:
         """Update the EXPIRY row, if the next time has changed."""
-        head, batch = task.head, mailbox.backend.commit.batch
+        head = task.head
         if head.has_ended:
             due_ms = 0 if head.task_group else head.updated_ms + keep_ms(mailbox)  # its group deletes it
         else:
@@ -325,10 +324,9 @@ class TaskStore:
             return
         target = pack_u64(mailbox.id) + task.id
         if head.due_ms:
-            batch.delete(Table.EXPIRY, expiry_key(mailbox.backend.expiry_slot, head.due_ms, ExpiryKind.TASK, target))
+            mailbox.backend.delete_expiry(head.due_ms, ExpiryKind.TASK, target)
         if due_ms:
-            key = expiry_key(mailbox.backend.expiry_slot, due_ms, ExpiryKind.TASK, target)
-            batch.put(Table.EXPIRY, key, seal(key, b""))
+            mailbox.backend.put_expiry(due_ms, ExpiryKind.TASK, target)
         head.due_ms = due_ms
 
     @staticmethod
@@ -360,7 +358,7 @@ class TaskStore:
         batch.delete(Table.TASK_ORDER, task_order_key(mailbox.id, task.head.updated_ms, task.id))
         if task.head.due_ms:
             target = pack_u64(mailbox.id) + task.id
-            batch.delete(Table.EXPIRY, expiry_key(mailbox.backend.expiry_slot, task.head.due_ms, ExpiryKind.TASK, target))
+            mailbox.backend.delete_expiry(task.head.due_ms, ExpiryKind.TASK, target)
         self._outputs.drop(mailbox, task.id)
         if task.head.opening.author is not None:
             forget_stops(self._stops, mailbox, task.head.opening.author)

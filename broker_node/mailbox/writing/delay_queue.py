@@ -30,7 +30,6 @@ from broker_node.storage.layout import (
     ExpiryKind,
     delay_id_key,
     delayed_key,
-    expiry_key,
     mailbox_range,
     pack_u64,
     unpack_delayed_key,
@@ -319,11 +318,8 @@ def _id_row(mailbox: Mailbox, delay_id: int, delay: Delay | None) -> Rows:
 
 
 def _set_expiry(mailbox: Mailbox, delay_id: int, time_ms: int, *, is_set: bool) -> None:
-    key = expiry_key(mailbox.backend.expiry_slot, time_ms, ExpiryKind.DELAYED, delay_id_key(mailbox.id, delay_id))
-    if is_set:
-        mailbox.backend.commit.batch.put(Table.EXPIRY, key, seal(key, b""))
-    else:
-        mailbox.backend.commit.batch.delete(Table.EXPIRY, key)
+    stage = mailbox.backend.put_expiry if is_set else mailbox.backend.delete_expiry
+    stage(time_ms, ExpiryKind.DELAYED, delay_id_key(mailbox.id, delay_id))
 
 
 def _count(mailbox: Mailbox, sign: int, record: bytes) -> None:

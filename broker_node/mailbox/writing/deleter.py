@@ -21,7 +21,6 @@ from broker_node.storage.layout import (
     TIERS,
     ExpiryKind,
     compaction_key,
-    expiry_key,
     message_key,
     unpack_compaction_value,
 )
@@ -90,7 +89,7 @@ class MessageDeleter:
         mailbox.staged_deletions.add(msg_id)
         mailbox.after_ack_commit(_on_durable, mailbox, (msg_id,))
         if expires_ms:
-            batch.delete(Table.EXPIRY, expiry_key(mailbox.backend.expiry_slot, expires_ms, ExpiryKind.MESSAGE, row_key))
+            mailbox.backend.delete_expiry(expires_ms, ExpiryKind.MESSAGE, row_key)
         if key and key not in mailbox.staged_keys:
             key_row_key = compaction_key(mailbox.id, key)
             row = mailbox.backend.store.get(Table.KEY, key_row_key)

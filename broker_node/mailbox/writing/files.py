@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.writing.unused import count_unused
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import ExpiryKind, expiry_key, pack_u64
+from broker_node.storage.layout import ExpiryKind, pack_u64
 from broker_node.storage.object_rows import (
     Link,
     ObjectHead,
@@ -299,11 +299,8 @@ def _set_head(backend: StorageBackend, digest: bytes, head: ObjectHead, due_ms: 
 
 
 def _set_expiry(backend: StorageBackend, time_ms: int, kind: ExpiryKind, target: bytes, *, is_set: bool) -> None:
-    key = expiry_key(backend.expiry_slot, time_ms, kind, target)
-    if is_set:
-        backend.commit.batch.put(Table.EXPIRY, key, seal(key, b""))
-    else:
-        backend.commit.batch.delete(Table.EXPIRY, key)
+    stage = backend.put_expiry if is_set else backend.delete_expiry
+    stage(time_ms, kind, target)
 
 
 def _read(backend: StorageBackend, key: bytes) -> bytes | None:

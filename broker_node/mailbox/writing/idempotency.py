@@ -24,7 +24,7 @@ from broker_node.mailbox.host import PartitionOwner
 from broker_node.mailbox.model import IdRow, Mailbox, StorageBackend
 from broker_node.mailbox.writing.older_ids import OlderIds
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import SEQUENCE_BITS, ExpiryKind, expiry_key, has_owner, ids_key, without_owner
+from broker_node.storage.layout import SEQUENCE_BITS, ExpiryKind, has_owner, ids_key, without_owner
 from broker_node.storage.records import seal, unseal
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError
@@ -188,8 +188,7 @@ class IdempotencyIds:
             batch.put(_IDS, row.key, seal(row.key, b"".join(row.entries.values())))
             if row.until_ms > row.expiry_ms:
                 row.expiry_ms = row.until_ms + _EXPIRY_STEP_MS  # not rounded, so that new EXPIRY rows are on the same page
-                key = expiry_key(backend.expiry_slot, row.expiry_ms, _OF_IDS, row.key)
-                batch.put(_EXPIRY, key, seal(key, b""))
+                backend.put_expiry(row.expiry_ms, _OF_IDS, row.key)
         backend.changed_id_rows = []
 
     def expire(self, backend: StorageBackend, kind: int, row_key: bytes) -> None:

@@ -16,11 +16,10 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
     ExpiryKind,
     dedup_key,
-    expiry_key,
     is_shared_ids,
     ownerless_ids_ranges,
+    shard_range,
     shared_ids_key,
-    slot_range,
     without_owner,
 )
 from broker_node.storage.records import seal, unseal
@@ -40,14 +39,14 @@ class OlderIds:
     def exist(self, backend: StorageBackend) -> bool:
         """Whether there may be rows of earlier releases."""
         if backend.older_ids_ms and backend.older_ids_ms <= (now_ms := self._clock.wall_ms()):
-            has_rows = backend.store.keys(Table.DEDUP, *slot_range(backend.slot), 1)
+            has_rows = backend.store.keys(Table.DEDUP, *shard_range(backend.shard), 1)
             backend.older_ids_ms = now_ms + _SEARCH_STEP_MS if has_rows else 0
         return backend.older_ids_ms > 0
 
     def has_ownerless(self, backend: StorageBackend) -> bool:
         """Whether there may be ids without an owner."""
         if backend.ownerless_ids_ms and backend.ownerless_ids_ms <= (now_ms := self._clock.wall_ms()):
-            ranges = ownerless_ids_ranges(backend.ids_scope) if backend.in_memory is None else [slot_range(backend.slot)]
+            ranges = ownerless_ids_ranges(backend.ids_scope) if backend.in_memory is None else [shard_range(backend.shard)]
             has_rows = any(backend.store.keys(Table.IDS, *each, 1) for each in ranges)
             backend.ownerless_ids_ms = now_ms + _SEARCH_STEP_MS if has_rows else 0
         return backend.ownerless_ids_ms > 0
@@ -78,8 +77,7 @@ class OlderIds:
         for end, msg_id, until_ms, mailbox in entries:
             row_key = dedup_key(mailbox, start + bytes((end,)))
             batch.put(Table.DEDUP, row_key, seal(row_key, _SINGLE.pack(msg_id, until_ms)))
-            key = expiry_key(backend.expiry_slot, until_ms, ExpiryKind.DEDUP, row_key)
-            batch.put(Table.EXPIRY, key, seal(key, b""))
+            backend.put_expiry(until_ms, ExpiryKind.DEDUP, row_key)
 
     def expire(self, backend: StorageBackend, row_key: bytes) -> None:
         """Delete a row whose entries have ended."""

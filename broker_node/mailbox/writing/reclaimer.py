@@ -20,14 +20,14 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.deleter import MessageDeleter
+from broker_node.mailbox.writing.expired_rows import ExpiredRows
 from broker_node.mailbox.writing.files import ROWS_PER_LINK
 from broker_node.mailbox.writing.retention import Retention
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
     ExpiryKind,
-    expired_range,
     mailbox_range,
-    slot_range,
+    shard_range,
     unpack_expiry_key,
     unpack_u64,
 )
@@ -47,7 +47,7 @@ _MAILBOX_TABLES: Final = (
 _TURN: Final = 100  # rows that are examined between two checks of the time
 _ROWS_PER_EXPIRED: Final = 2  # a scan reads this many rows in the time in which one is deleted
 _KEYS_PER_ROW: Final = 4  # a key is deleted this much faster than an expired message
-_SLOT_REST_S: Final = 1.0  # after a search in a slot has found nothing: a broker of a cluster has up to 256 of them
+_SHARD_REST_S: Final = 1.0  # after a search in a shard has found nothing: a broker of a cluster has up to 256 of them
 
 
 class Reclaimer:
@@ -62,7 +62,7 @@ class Reclaimer:
         self.tasks = tasks
         self.retention = retention
         self.running: set[StorageBackend] = set()  # backends whose last deletions are not durable, or not complete
-        self.positions: dict[StorageBackend, bytes] = {}  # the changes for all EXPIRY rows before this key are staged
+        self.expired = {backend: ExpiredRows(backend) for backend in (mailboxes.durable, mailboxes.memory)}
         self.rests_until_s: dict[StorageBackend, float] = {}
         # Extensions add a function that gets the key of each row of a removed mailbox, and deletes what refers to it.
         self.before_deletion: dict[Table, Callable[[StorageBackend, bytes], None]] = {}
@@ -91,24 +91,23 @@ class Reclaimer:
     @staticmethod
     def _owner(backend: StorageBackend) -> int:
         """The id under which this backend takes turns with the scans of clients. No connection has a negative id."""
-        return -1 - 2 * (backend.slot or 0) - backend.is_memory
+        return -1 - 2 * (backend.shard.start if backend.shard else 0) - backend.is_memory
 
     def _has_work(self, backend: StorageBackend) -> bool:
         """Whether there may be something to delete. A broker with many idle partitions asks this often."""
         if backend.crowded or not backend.is_writable or self.mailboxes.full_accounts or self.mailboxes.audit is not None:
             return True
-        keys, clock = backend.store.keys, self.mailboxes.clock
+        clock = self.mailboxes.clock
         now_s = clock.monotonic_s()
         if now_s < self.rests_until_s.get(backend, now_s):
             return False
         try:
-            expired = keys(Table.EXPIRY, *expired_range(backend.expiry_slot, clock.wall_ms()), 1)
-            if expired or keys(Table.TRASH, *slot_range(backend.slot), 1):
+            if backend.next_expiry_ms <= clock.wall_ms() or backend.store.keys(Table.TRASH, *shard_range(backend.shard), 1):
                 return True
         except StorageError:
             return True  # `_reclaim` reports it
-        if backend.slot is not None:
-            self.rests_until_s[backend] = now_s + _SLOT_REST_S
+        if backend.shard is not None:
+            self.rests_until_s[backend] = now_s + _SHARD_REST_S
         return False
 
     def _run(self, backend: StorageBackend) -> None:
@@ -131,10 +130,11 @@ class Reclaimer:
                 break
         audit = self.mailboxes.audit if backend is self.mailboxes.durable else None
         old = audit.delete_old(RECLAIM_PER_TICK) if audit is not None else 0
+        self.expired[backend].end_pass()
         if expired or removed or relieved or old:
             backend.commit.then(self._on_committed, backend, max(expired, removed, relieved) >= RECLAIM_PER_TICK)
         else:
-            self._end(backend)
+            self.running.discard(backend)
 
     def _try(self, part: Callable[[StorageBackend, int], int], backend: StorageBackend, limit: int) -> int:
         """Run a part. If a table cannot be read, the next step tries again."""
@@ -147,11 +147,6 @@ class Reclaimer:
         self.mailboxes.counters.reclaimed += used
         return used
 
-    def _end(self, backend: StorageBackend) -> None:
-        """The next step begins again with the earliest EXPIRY row."""
-        self.positions.pop(backend, None)
-        self.running.discard(backend)
-
     def _on_committed(self, failure: Mq9Error | None, backend: StorageBackend, has_more: bool) -> None:
         if failure is not None:
             self._on_failed(backend, failure)
@@ -160,25 +155,20 @@ class Reclaimer:
         if has_more and not self.is_closed:
             self._run(backend)
         else:
-            self._end(backend)
+            self.running.discard(backend)
 
     def _on_failed(self, backend: StorageBackend, failure: Mq9Error) -> None:
         self._log_failure(failure)
-        self._end(backend)
+        self.expired[backend].reset()
+        self.running.discard(backend)
 
     def expire_now(self, backend: StorageBackend) -> bool:
-        """A message finds no room: delete some expired data at once. Returns whether there may be more.
-
-        `_reclaim` may see the same rows again before this is durable, which changes nothing.
-        """
-        used = self._try(self._expire, backend, RECLAIM_PER_TICK)
-        if used:
-            backend.commit.then(self._on_expired_now, backend)
+        """A message finds no room: delete some expired data at once. Returns whether there may be more."""
+        used = 0
+        while used < RECLAIM_PER_TICK and (more := self._try(self._expire, backend, RECLAIM_PER_TICK - used)):
+            used += more
+        self.expired[backend].end_pass()
         return used >= RECLAIM_PER_TICK
-
-    def _on_expired_now(self, failure: Mq9Error | None, backend: StorageBackend) -> None:
-        if failure is not None:
-            self.positions.pop(backend, None)
 
     def _log_failure(self, failure: Mq9Error) -> None:
         """Log a failure once. The next step retries."""
@@ -198,8 +188,8 @@ class Reclaimer:
 
     def _expire(self, backend: StorageBackend, limit: int) -> int:
         """Delete the next `limit` expired things. Returns how many rows this has read or changed."""
-        start, stop = expired_range(backend.expiry_slot, self.mailboxes.clock.wall_ms())
-        rows = backend.store.scan(Table.EXPIRY, max(start, self.positions.get(backend, b"")), stop, limit)
+        expired = self.expired[backend]
+        rows = expired.read(self.mailboxes.clock.wall_ms(), limit)
         if not rows:
             return 0
         count = others = 0
@@ -208,7 +198,7 @@ class Reclaimer:
         for row_key, row in rows:
             if others >= RECLAIM_PER_TICK:  # one row of a task group causes so many changes
                 break
-            self.positions[backend] = row_key + b"\0"
+            expired.skip(row_key)
             count += 1
             try:
                 unseal(row_key, row)  # a damaged key may name any message: raise before anything is deleted
@@ -277,7 +267,7 @@ class Reclaimer:
     def _empty_trash(self, backend: StorageBackend, limit: int) -> int:
         """Delete up to `limit` rows of removed mailboxes. Returns their number."""
         used = 0
-        for trash_key, row in backend.store.scan(Table.TRASH, *slot_range(backend.slot), 16):
+        for trash_key, row in backend.store.scan(Table.TRASH, *shard_range(backend.shard), 16):
             try:
                 unseal(trash_key, row)
             except StorageError as failure:

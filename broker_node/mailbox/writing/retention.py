@@ -33,7 +33,7 @@ from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.writing.deleter import MessageDeleter
 from broker_node.mailbox.writing.unused import read_unused, unused_of
 from broker_node.storage.interface import Row, Table
-from broker_node.storage.layout import TIERS, mailbox_range, slot_range, tier_range, unpack_u64
+from broker_node.storage.layout import TIERS, mailbox_range, shard_range, tier_range, unpack_u64
 from broker_node.storage.records import MessageHead, unpack_head
 from mq9.errors import StorageError, error
 from mq9.features import COUNTED_USERS
@@ -196,7 +196,7 @@ class Retention:
 
     def _relieve_all(self, backend: StorageBackend) -> Iterator[int]:
         """The disk or an account is full: search the next mailboxes with groups for messages that can be removed."""
-        start, stop = slot_range(backend.slot)
+        start, stop = shard_range(backend.shard)
         start = max(start, self._walks.get(backend, b"\0"))
         for _ in range(_MAILBOXES_PER_TURN):
             keys = backend.store.keys(Table.GROUP, start, stop, 1)

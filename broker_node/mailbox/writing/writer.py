@@ -26,7 +26,6 @@ from broker_node.storage.layout import (
     ExpiryKind,
     compaction_key,
     compaction_value,
-    expiry_key,
     message_key,
     unpack_compaction_value,
 )
@@ -253,8 +252,7 @@ class MessageWriter:
         if has_lines and (digest := digest_in(header)) and self.mailboxes.owner.feature_level >= FAIR_KEYS:
             stage_key(mailbox, tier, msg_id, digest)
         if message.expires_ms:
-            row = expiry_key(mailbox.backend.expiry_slot, message.expires_ms, ExpiryKind.MESSAGE, row_key)
-            batch.put(Table.EXPIRY, row, seal(row, b""))
+            mailbox.backend.put_expiry(message.expires_ms, ExpiryKind.MESSAGE, row_key)
         if message.key:
             row = compaction_key(mailbox.id, message.key)
             batch.put(Table.KEY, row, seal(row, compaction_value(tier, msg_id)))
