@@ -217,17 +217,19 @@ class MailboxRouter:
     # --- Events of the partitions here ----------------------------------------------------------------------------
 
     def on_opened(self, partition: Partition) -> None:
-        assert partition.slot is not None
+        assert partition.shard is not None
         if self._tick_timer is None:
             self._tick()
-        self.subscriptions.on_slot_opened(partition.slot)
-        self.forwarder.retry_slot(partition.slot)
+        for slot in partition.shard:
+            self.subscriptions.on_slot_opened(slot)
+            self.forwarder.retry_slot(slot)
 
     def on_closing(self, partition: Partition) -> None:
-        assert partition.slot is not None
+        assert partition.shard is not None
         self.subscribers.on_closing(partition)
         self.remote_requests.on_closing(partition)
-        self.subscriptions.on_closing(partition.slot, partition)
+        for slot in partition.shard:
+            self.subscriptions.on_closing(slot, partition)
 
     def on_public_change(self, mailbox: dict[str, Any], event: str) -> None:
         """Notify the other brokers, which have subscribers of the public directory too."""

@@ -276,7 +276,7 @@ class Fetcher:
 
     def _check_served(self, mailbox: Mailbox) -> None:
         """Raise an error if the mailbox was removed, or moved to another broker, while the request waited."""
-        if self.is_closed and self.mailboxes.durable.slot is not None:
+        if self.is_closed and self.mailboxes.durable.shard is not None:
             raise _stopping()
         if mailbox.is_removed:
             raise error("MAILBOX_NOT_FOUND", name=mailbox.name)
