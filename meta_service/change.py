@@ -158,7 +158,7 @@ def check(change: Change) -> None:
     numbers."""
     for number, after in sorted(change.slots.items()):
         before = change.before.slots.get(number) or meta.Slot()
-        is_clean = not change.may_lose_data and number not in change.compared
+        is_clean = not change.may_lose_data and number - after.slots_before not in change.compared
         for invariant, holds in _invariants(before, after, is_clean=is_clean).items():
             if not holds:
                 raise RuleBroken(f"{invariant}; slot {number} before: {before}; after: {after}")

@@ -360,13 +360,9 @@ META_STREAMS_MAX: Final = 4_096  # heartbeat and watch streams of one meta node
 # --- Brokers of a cluster -------------------------------------------------------------------------------------
 PEER_QUEUE_BYTES_MAX: Final = 8 * 1024 * 1024  # unsent bytes to one peer; with more, the broker delays less urgent data
 PEER_MESSAGE_BYTES_MAX: Final = 96 * 1024 * 1024  # one gRPC message: the largest payload or repair with its envelope
-BUSY_ENTRIES: Final = 32  # uncommitted entries of a broker; with more, small changes wait for the last entry of their slot
-HELD_BYTES_MAX: Final = 16 * 1024  # of such changes in one slot; larger ones gain little
-HELD_CHANGES_MAX: Final = 64  # the same in changes
-SHARED_ENTRY_BYTES_MAX: Final = 8 * 1024  # of an entry that shares a message with others; those of 4,096 slots must fit into it
-SLOT_LOG_BYTES_MAX: Final = 8 * 1024 * 1024  # keys in the log of one slot; a replica that is further behind receives a snapshot
+SLOT_LOG_BYTES_MAX: Final = 8 * 1024 * 1024  # keys in a log, for each of its slots; a replica further behind receives a snapshot
 SLOT_LOG_ENTRIES_MAX: Final = 20_000  # the same in commits, because a broker reads the logs of all its slots when it starts
-REPAIR_BYTES_MAX: Final = 16 * 1024 * 1024  # values sent in one step to a replica that is behind; for more it receives a snapshot
+REPAIR_BYTES_MAX: Final = 16 * 1024 * 1024  # values sent in one step to a replica that is behind; more are sent in parts
 COPY_ROWS: Final = 1000  # rows in one part of a snapshot; the leader reads them in one step
 COPY_BYTES: Final = 1024 * 1024  # the same in bytes
 COPIES_PER_PEER_MAX: Final = 4  # snapshots that one replica receives at the same time

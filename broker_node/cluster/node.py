@@ -369,7 +369,8 @@ class ClusterNode:
         return known.epoch if known is not None else 0
 
     def replicas(self, slot: int) -> list[ReplicaState]:
-        leader = self.replicator.leaders.get(slot)
+        known = self.session.slots.get(slot)
+        leader = None if known is None else self.replicator.leaders.get(slot - known.slots_before)
         return [] if leader is None else leader.replica_states()
 
     def link(self, node: str) -> Link | None:
@@ -435,9 +436,10 @@ class ClusterNode:
             "brokers_without_storage": len(session.brokers) - len(storing),
             "peers_up": sorted(self.peers.up()),
             "slots": self.slots,
-            "slots_led": len(replicator.leaders),
-            "slots_served": len(self.router.partitions()),
-            "slots_followed": len(replicator.followers),
+            "shards_led": len(replicator.leaders),
+            "slots_led": sum(len(leader.shard) for leader in replicator.leaders.values()),
+            "slots_served": len(self.router.partitions_here.slots),
+            "slots_followed": sum(len(follower.log.shard) for follower in replicator.followers.values()),
             "slow_brokers": sorted(replicator.slow_brokers.names),
             **self.router.stats(),
         }

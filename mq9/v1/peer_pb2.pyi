@@ -104,7 +104,7 @@ class EpochStart(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., start: _Optional[int] = ...) -> None: ...
 
 class Append(_message.Message):
-    __slots__ = ("slot", "epoch", "previous", "offset", "rows", "committed", "history", "repair", "probe", "incarnation", "ver", "entries", "slots_after")
+    __slots__ = ("slot", "epoch", "previous", "offset", "rows", "committed", "history", "repair", "probe", "incarnation", "ver", "origin_epoch")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
@@ -116,8 +116,7 @@ class Append(_message.Message):
     PROBE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     VER_FIELD_NUMBER: _ClassVar[int]
-    ENTRIES_FIELD_NUMBER: _ClassVar[int]
-    SLOTS_AFTER_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_EPOCH_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     previous: int
@@ -129,12 +128,11 @@ class Append(_message.Message):
     probe: int
     incarnation: int
     ver: int
-    entries: bytes
-    slots_after: int
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., previous: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[bytes] = ..., committed: _Optional[int] = ..., history: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., repair: _Optional[bool] = ..., probe: _Optional[int] = ..., incarnation: _Optional[int] = ..., ver: _Optional[int] = ..., entries: _Optional[bytes] = ..., slots_after: _Optional[int] = ...) -> None: ...
+    origin_epoch: int
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., previous: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[bytes] = ..., committed: _Optional[int] = ..., history: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., repair: _Optional[bool] = ..., probe: _Optional[int] = ..., incarnation: _Optional[int] = ..., ver: _Optional[int] = ..., origin_epoch: _Optional[int] = ...) -> None: ...
 
 class AppendAck(_message.Message):
-    __slots__ = ("slot", "epoch", "offset", "result", "position", "probe", "keys", "incarnation", "stored", "reads_entries")
+    __slots__ = ("slot", "epoch", "offset", "result", "position", "probe", "keys", "incarnation")
     class Result(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACCEPTED: _ClassVar[AppendAck.Result]
@@ -157,8 +155,6 @@ class AppendAck(_message.Message):
     PROBE_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
-    STORED_FIELD_NUMBER: _ClassVar[int]
-    READS_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     offset: int
@@ -167,12 +163,10 @@ class AppendAck(_message.Message):
     probe: int
     keys: bytes
     incarnation: int
-    stored: bytes
-    reads_entries: bool
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., offset: _Optional[int] = ..., result: _Optional[_Union[AppendAck.Result, str]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., probe: _Optional[int] = ..., keys: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., stored: _Optional[bytes] = ..., reads_entries: _Optional[bool] = ...) -> None: ...
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., offset: _Optional[int] = ..., result: _Optional[_Union[AppendAck.Result, str]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., probe: _Optional[int] = ..., keys: _Optional[bytes] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class CopyRows(_message.Message):
-    __slots__ = ("slot", "epoch", "copy", "part", "first", "last", "rows")
+    __slots__ = ("slot", "epoch", "copy", "part", "first", "last", "rows", "keeps_rows", "offset")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     COPY_FIELD_NUMBER: _ClassVar[int]
@@ -180,6 +174,8 @@ class CopyRows(_message.Message):
     FIRST_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_ROWS_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     copy: int
@@ -187,7 +183,9 @@ class CopyRows(_message.Message):
     first: bool
     last: bool
     rows: bytes
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., copy: _Optional[int] = ..., part: _Optional[int] = ..., first: _Optional[bool] = ..., last: _Optional[bool] = ..., rows: _Optional[bytes] = ...) -> None: ...
+    keeps_rows: bool
+    offset: int
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., copy: _Optional[int] = ..., part: _Optional[int] = ..., first: _Optional[bool] = ..., last: _Optional[bool] = ..., rows: _Optional[bytes] = ..., keeps_rows: _Optional[bool] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ClientGone(_message.Message):
     __slots__ = ("client",)

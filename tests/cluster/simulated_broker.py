@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from google.protobuf.message import Message
@@ -13,12 +14,13 @@ from broker_node.cluster.membership.lease import Lease
 from broker_node.cluster.replication.host import Changes
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replicator import OPEN_S_PER_TICK, TICK_S, Replicator
+from broker_node.cluster.replication.reshaping import Reshaping
 from broker_node.cluster.replication.slot_commit import SlotCommit
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import message_key, pack_u64, unpack_u64
 from broker_node.storage.records import seal, unseal
-from meta_service import elections, rules
+from meta_service import elections, reshaping, rules
 from mq9.errors import Mq9Error, StorageError
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
@@ -145,8 +147,6 @@ class Partition:
         batch.put(Table.STATE, self.key, seal(self.key, pack_u64(self.count)))
         self.world.unanswered[self] += 1
         self.commit.then(self._on_committed, key, acknowledged)
-        if not self.commit._is_scheduled and not self.commit.is_ended:
-            self.world.count("held")
 
     def _on_committed(self, failure: Mq9Error | None, key: bytes, acknowledged: set[bytes]) -> None:
         self.world.unanswered[self] -= 1
@@ -187,6 +187,7 @@ class Broker:
         self._lease_timer_s = 0.0
         self._calls: deque[Callable[[], object]] = deque()  # that wait for the event loop; the first one may run now
         self.partitions: dict[int, Partition] = {}
+        self._shards: dict[int, range] = {}
         self.commit = GroupCommit(
             cast("Store", SlowStore(self)),
             self.clock,
@@ -250,19 +251,24 @@ class Broker:
     # --- For the replicator ---------------------------------------------------------------------------------------
 
     def open(self, leader: Leader) -> None:
-        slot = leader.slot
-        if slot in self.partitions:
-            raise InvariantError(f"{self.name} opened slot {slot} twice")
-        self.world.check_complete(self.name, slot)
+        self._shards[leader.slot] = leader.shard
+        for slot in leader.shard:
+            if slot in self.partitions:
+                raise InvariantError(f"{self.name} opened slot {slot} twice")
+            self.world.check_complete(self.name, slot)
+            self.world.at(self.clock.monotonic_s(), partial(self.world.check_one_serves, slot))
         try:
-            self.partitions[slot] = Partition(self.world, self.store, slot, leader.commit)
+            self.partitions |= {slot: Partition(self.world, self.store, slot, leader.commit) for slot in leader.shard}
         except StorageError as failure:
             leader.report_damage(failure)
-        self.world.at(self.clock.monotonic_s(), lambda: self.world.check_one_serves(slot))
         self.clock.ahead_s += self.world.random.choice((0, 0, 0.02, OPEN_S_PER_TICK, 0.5))
 
-    def close(self, slot: int) -> None:
-        self.partitions.pop(slot, None)
+    def drop_memory(self, shard: range) -> None:
+        """There are no mailboxes in memory."""
+
+    def close(self, slot: int, *, keeps_memory: bool = False) -> None:
+        for each in self._shards.pop(slot):
+            self.partitions.pop(each, None)
 
     def request_isr(self, change: meta.IsrChange, on_result: OnResult) -> None:
         request = meta.AlterIsrRequest(node=self.name, incarnation=self.session.incarnation, changes=[change])
@@ -285,6 +291,28 @@ class Broker:
             world.later(lambda: self.run(lambda: on_done(is_stored)))
 
         world.later(send)
+
+    # --- Splits and merges ----------------------------------------------------------------------------------------
+
+    def reshape(self, shards: list[int], cuts: list[int]) -> None:
+        """As in `HandOvers`, but without a look at the replicas, and with requests that are late, lost or repeated."""
+        if self.session.lease_holds() and all(slot in self.replicator.serving for slot in shards):
+            self._continue(Reshaping(self.replicator, [self.replicator.leaders[slot] for slot in shards], cuts))
+
+    def _continue(self, attempt: Reshaping) -> None:
+        world, request = self.world, attempt.step()
+
+        def send() -> None:
+            outcome = world.command(reshaping.reshape, request).outcome
+            if outcome == meta.OK:
+                world.count("split" if request.cuts else "merged")
+            if world.random.random() < 0.7:
+                world.later(lambda: self.run(lambda: attempt.on_reply(outcome)))
+
+        if request is not None and world.reaches_meta(self.name):
+            world.at(world.now_s + world.random.choice(world.reply_s), send)
+        if not attempt.is_over:
+            world.at(world.now_s + (0.02 if request is None else 0.2), lambda: self.run(lambda: self._continue(attempt)))
 
     # --- Links ----------------------------------------------------------------------------------------------------
 

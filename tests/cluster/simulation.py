@@ -28,6 +28,7 @@ from typing import Any
 import pytest
 
 from broker_node.cluster.replication import leader, slot_log, snapshot
+from broker_node.cluster.replication.shard_logs import stored_shards
 from broker_node.cluster.replication.slot_log import SLOT_TABLES
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import pack_u64, slot_range, unpack_u64
@@ -36,13 +37,14 @@ from broker_node.storage.records import unseal
 from meta_service import rules
 from meta_service.change import Change, Refused, check, holders
 from meta_service.change import View as MetaView
-from mq9 import limits
 from mq9.features import FEATURE_LEVEL
+from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as raft
 from tests.cluster.simulated_broker import LEASE_S, Broker, InvariantError, Link, Partition
 
-SLOTS = 3
+SHARDS = 3  # at the start
+RESHAPE_CHANCE = 0.15  # before a step
 NODES = ("a", "b", "c", "d")
 REPLICAS = 3
 MIN_IN_SYNC = 2
@@ -58,6 +60,7 @@ class World:
 
     seed: int
     replicas: int = REPLICAS
+    width: int = 1  # the slots of each shard at the start
     now_s: float = 0.0
     calm_until_s: float = 0.0  # no further faults happen until then
     last_message: int = 0
@@ -72,6 +75,7 @@ class World:
         self.random = random.Random(self.seed)
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._event = 0
+        self.slots = range(SHARDS * self.width)
         self.stores: dict[str, Store] = {name: self.new_store(name) for name in NODES}
         self.disks = {name: name.encode() for name in NODES}
         self.brokers: dict[str, Broker] = {}  # those that run
@@ -85,15 +89,17 @@ class World:
         self.rev = 0
         self.changed_rev = 0  # the last command that changed something
         self.min_in_sync = min(MIN_IN_SYNC, self.replicas)
-        found = raft.Found(cluster_id=b"sim", slots=SLOTS, replication_factor=self.replicas, min_in_sync=self.min_in_sync)
+        found = raft.Found(
+            cluster_id=b"sim", slots=len(self.slots), replication_factor=self.replicas, min_in_sync=self.min_in_sync
+        )
         self.command(rules.bootstrap, found)
         for name in NODES:
             self.start(name)
-        order = [[NODES[(slot + place) % len(NODES)] for place in range(self.replicas)] for slot in range(SLOTS)]
+        order = [[NODES[(slot + place) % len(NODES)] for place in range(self.replicas)] for slot in range(SHARDS)]
         assign = raft.Assign()
-        for slot in range(SLOTS):
+        for slot, names in zip(self.slots[:: self.width], order, strict=True):
             known = self.view.slots[slot]
-            assign.assignments.add(slot=slot, epoch=known.epoch, ver=known.ver, replicas=order[slot])
+            assign.assignments.add(slot=slot, epoch=known.epoch, ver=known.ver, replicas=names, slots_after=self.width - 1)
         self.command(rules.assign, assign)
         self._fence_silent()
 
@@ -301,6 +307,7 @@ class World:
 
     def step(self) -> None:
         """One random event."""
+        self._reshape()
         chance = self.random.random()
         name = self.random.choice(NODES)
         if chance < 0.7:
@@ -348,7 +355,7 @@ class World:
             broker.paused_until_s = broker.busy_until_s
 
     def _write_and_remove(self) -> None:
-        slot = self.random.randrange(SLOTS)
+        slot = self.random.choice(self.slots)
         self.check_one_serves(slot)
         for broker in self.brokers.values():
             partition = broker.partitions.get(slot)
@@ -374,7 +381,7 @@ class World:
         self.kill_and_wipe(name)
 
     def _move(self) -> None:
-        slot = self.view.slots[self.random.randrange(SLOTS)]
+        slot = self.view.slots[self.random.choice(self.slots)]
         if self.random.random() < 0.25:
             self.transfer(slot.slot, self.random.choice(NODES))
             return
@@ -389,6 +396,17 @@ class World:
         old = slot.primary if slot.primary and self.random.random() < 0.5 else self.random.choice(list(slot.replicas))
         start = meta.StartMove(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, add=new, remove=[old])
         self.command(rules.start_move, start)
+
+    def _reshape(self) -> None:
+        """Sometimes split a shard, or merge it with the next ones."""
+        if self.width == 1 or self.random.random() > RESHAPE_CHANCE:
+            return
+        shards = self.view.shards()
+        first, *others = shards[self.random.randrange(len(shards)) :][: self.random.choice((1, 2, 2, 3))]
+        inner = [] if others else shard_of(first)[1:]
+        cuts = sorted(self.random.sample(inner, min(len(inner), self.random.choice((1, 2)))))
+        if (broker := self.brokers.get(first.primary)) is not None:
+            broker.run(lambda: broker.reshape([each.slot for each in (first, *others)], cuts))
 
     def transfer(self, slot: int, to: str) -> bool:
         """Elect this broker, if it is in sync. The old leader does not know it at once."""
@@ -430,10 +448,10 @@ class World:
     def settle(self) -> None:
         """End all faults. Then every slot must be served, and all its replicas must have the same rows."""
         self.calm_down()
-        for number in range(SLOTS):
+        for number in self.slots:
             self._check_slot(number)
         for name, broker in self.brokers.items():
-            uncommitted = broker.replicator.uncommitted_bytes or broker.replicator.uncommitted_entries
+            uncommitted = broker.replicator.uncommitted_bytes
             if uncommitted or any(self.unanswered[each] for each in broker.partitions.values()):
                 raise InvariantError(f"{name} has changes without a result at the end")
 
@@ -458,7 +476,7 @@ class World:
         for name, broker in self.view.brokers.items():
             if broker.state == meta.FENCED or broker.incarnation != self.brokers[name].session.incarnation:
                 return False  # the in-sync sets may contain a session that is about to end
-        for slot in self.view.slots.values():
+        for slot in self.view.shards():
             if not slot.primary or slot.adding or len(slot.isr) < len(slot.replicas):
                 return False
             replicator = self.brokers[slot.primary].replicator
@@ -473,6 +491,10 @@ class World:
         contents = {name: self._content(name, slot) for name in view.replicas}
         if len(view.isr) < len(view.replicas):
             raise InvariantError(f"slot {slot} has {list(view.isr)} in sync of {list(view.replicas)} at the end")
+        for name in view.replicas:
+            unused = self.stores[name].keys(Table.SLOT_LOG, *slot_range(slot), 1) if view.slots_before else []
+            if unused or shard_of(view) not in stored_shards(self.stores[name]):
+                raise InvariantError(f"slot {slot}: {name} has the log of an earlier shard")
         first = contents[view.primary]
         for name, content in contents.items():
             if content != first:
@@ -505,8 +527,7 @@ class ExceptionHandler(logging.Handler):
 
 @contextmanager
 def small_limits(seed: int) -> Iterator[None]:
-    """Two of three schedules run with small limits, so that there are snapshots, and entries that share no message. In one of
-    two, a broker with one uncommitted entry is busy, so that changes wait for it. Logged exceptions end a run."""
+    """Two of three schedules run with small limits, so that there are snapshots. Logged exceptions end a run."""
     with pytest.MonkeyPatch.context() as patch:
         if seed % 3:
             patch.setattr(slot_log, "SLOT_LOG_BYTES_MAX", 1500)
@@ -514,10 +535,7 @@ def small_limits(seed: int) -> Iterator[None]:
             patch.setattr(leader, "REPAIR_BYTES_MAX", 20_000 // (seed % 3))
             patch.setattr(snapshot, "COPY_ROWS", 5)
             patch.setattr(snapshot, "COPY_BYTES", 700)
-            patch.setattr(leader, "SHARED_ENTRY_BYTES_MAX", 200)
-        if seed % 2:
-            patch.setattr(limits, "BUSY_ENTRIES", 0)
-            patch.setattr(limits, "HELD_BYTES_MAX", 1000)
+            patch.setattr(leader, "COPY_BYTES", 700)
         logger, handler = logging.getLogger("mq9"), ExceptionHandler()
         patch.setattr(logger, "propagate", False)
         logger.addHandler(handler)
@@ -527,10 +545,15 @@ def small_limits(seed: int) -> Iterator[None]:
             logger.removeHandler(handler)
 
 
+def width_for(seed: int) -> int:
+    """In one of four schedules, each slot stays a shard, as during an upgrade."""
+    return 3 if seed % 4 else 1
+
+
 def run(seed: int, steps: int = 300, replicas: int = REPLICAS) -> World:
     """Run one schedule. Raises InvariantError."""
     with small_limits(seed):
-        return play(World(seed, replicas), steps)
+        return play(World(seed, replicas, width_for(seed)), steps)
 
 
 def play(world: World, steps: int) -> World:

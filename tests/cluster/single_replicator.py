@@ -78,5 +78,8 @@ class SingleReplicator:
     def open(self, leader: Leader) -> None:
         self.served[leader.slot] = leader.commit
 
-    def close(self, slot: int) -> None:
+    def drop_memory(self, shard: range) -> None:
+        """There are no mailboxes in memory."""
+
+    def close(self, slot: int, *, keeps_memory: bool = False) -> None:
         del self.served[slot]

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
-from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.cluster.replication.shard_logs import ShardLogs
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.records import unseal
@@ -26,7 +26,7 @@ from meta_service.elections import COMPARE_ALONE_WAIT_MS, order
 from mq9.errors import StorageError
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import Broker, InvariantError
-from tests.cluster.simulation import ALL, NODES, SESSION_S, SLOTS, World
+from tests.cluster.simulation import ALL, NODES, SESSION_S, World
 
 STEPS = 60
 FAULT_CHANCE = 0.06  # of a step
@@ -75,7 +75,7 @@ class FaultyWorld(World):
             self.kill(self.random.choice([name for name in NODES if name != victim]))
             self.write_for(self.random.uniform(1, 2 * SESSION_S), 0.5)
         self.write_for(self.random.choice((0.0, 0.1)), 0.02)  # entries that are newer than the marks, or not committed
-        if not all(self._has_other_copy(victim, slot) for slot in range(SLOTS)):
+        if not all(self._has_other_copy(victim, slot) for slot in self.slots):
             return
         share = self.random.choice((0.0, 0.5, 1.0, 1.0))
         down = [name for name in NODES if name == victim or name not in self.brokers or self.random.random() < share]
@@ -85,11 +85,11 @@ class FaultyWorld(World):
             self.count("all crashed")
             if self.random.random() < 0.5:  # the meta service too: it begins to count the sessions again
                 self.heartbeat_s = dict.fromkeys(self.heartbeat_s, self.now_s + self.random.uniform(0, SESSION_S))
-        before = [self._position(victim, slot) for slot in range(SLOTS)]
+        before = {each.slot: self._position(victim, each.slot) for each in self.view.shards()}
         self.damaged.add(victim)
         self.damage(victim)
         returns_s = RETURNS_S
-        if any(self._is_unnoticed(victim, slot, before[slot]) for slot in range(SLOTS)):
+        if any(self._is_unnoticed(victim, slot, position) for slot, position in before.items()):
             self.count("unnoticed with two copies")
             self.heal()
             for broker in self.brokers.values():
@@ -149,7 +149,9 @@ class FaultyWorld(World):
     # --- The limits of the guarantee ------------------------------------------------------------------------------
 
     def _position(self, name: str, slot: int) -> tuple[int, int]:
-        log = SlotLog(self.stores[name], slot)
+        logs = ShardLogs(self.stores[name])
+        logs.follow(Batch(), self.view.shards())
+        log = logs.by_slot[slot]
         return log.last_epoch, log.last
 
     def _has_other_copy(self, victim: str, slot: int) -> bool:
@@ -193,7 +195,7 @@ class FaultyWorld(World):
                     for key, value in broker.store.scan(Table.MESSAGE, *slot_range(slot), ALL):
                         unseal(key, value)
                 except StorageError as failure:
-                    broker.replicator.leaders[slot].report_damage(failure)
+                    broker.replicator.leaders[slot - broker.session.slots[slot].slots_before].report_damage(failure)
 
     def settle(self) -> None:
         """A changed row is repaired when it is read. So the damaged broker leads its slot at last."""
@@ -213,7 +215,7 @@ class FaultyWorld(World):
 def run(seed: int, steps: int = STEPS) -> World:
     """Run one schedule. Raises InvariantError."""
     with simulation.small_limits(seed):
-        return simulation.play(FaultyWorld(seed), steps)
+        return simulation.play(FaultyWorld(seed, width=simulation.width_for(seed)), steps)
 
 
 if __name__ == "__main__":

@@ -163,7 +163,7 @@ def test_subscription_reports_damage(cluster: InProcessCluster) -> None:
 def test_broker_with_incomplete_data_lets_another_one_lead(*, is_intact: bool) -> None:
     broker = SingleReplicator()
     batch = Batch()
-    SlotLog(broker.store, SLOT).append(batch, 1, {})
+    SlotLog(broker.store, range(SLOT, SLOT + 1)).append(batch, 1, {})
     broker.store.commit(batch)
     if not is_intact:
         damage(broker.store, Table.SLOT, SLOT)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
@@ -10,7 +9,6 @@ import pytest
 from google.protobuf.message import Message
 from msgspec import Struct
 
-from broker_node.cluster.replication.entries import SharedEntry, Stored
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Changes, Session
 from broker_node.cluster.replication.leader import ISR_RETRY_S, Leader
@@ -23,12 +21,12 @@ from broker_node.storage.layout import FORMAT_KEY, sequence_key
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.records import seal
 from mq9.errors import Mq9Error, StorageError
-from mq9.limits import BUSY_ENTRIES, HELD_CHANGES_MAX
 from mq9.testing.clock import ManualClock, ManualLoop
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
 SLOT = 7
+SHARD = range(SLOT, SLOT + 1)
 KEYS = [SLOT.to_bytes(2) + bytes(6) + number.to_bytes(9) for number in range(100)]
 INCARNATIONS = {"a": 1, "b": 2, "c": 3}
 
@@ -63,7 +61,7 @@ class StubHost:
     """The `Host` and the `Session` of one broker, with a disk. It records messages and requests."""
 
     lease_s = 1.0
-    uncommitted_bytes = uncommitted_entries = 0
+    uncommitted_bytes = 0
 
     def __init__(self, name: str) -> None:
         self.session: Session = self
@@ -80,7 +78,6 @@ class StubHost:
         self.commit = GroupCommit(self.store, self.clock, call_soon=call_soon, call_soon_threadsafe=call_soon, mode="inline")
         self.commit.set_hooks(before_seal=self._before_seal)
         self.slow_brokers = SlowBrokers(name)
-        self.shared_entries: defaultdict[str, list[SharedEntry]] = defaultdict(list)
         self.sent: list[tuple[str, str, Any]] = []
         self.isr_requests: list[list[str]] = []
         self._to_seal: list[Leader] = []
@@ -109,15 +106,8 @@ class StubHost:
         self._to_seal.append(leader)
 
     def _before_seal(self) -> None:
-        """Each entry gets a message of its own. test_shared_entries.py tests the others."""
         for leader in self._to_seal:
             leader.seal(self.commit.batch, self.now_s())
-        for node, entries in self.shared_entries.items():
-            for entry in entries:
-                message = peer.Append(slot=SLOT, epoch=entry.epoch, ver=entry.ver, previous=entry.offset - 1, offset=entry.offset)
-                message.rows = encode(entry.rows)
-                self.send(node, "appends", message)
-        self.shared_entries.clear()
 
     def _on_committed(self, failure: Mq9Error | None) -> None:
         leaders, self._to_seal = self._to_seal, []
@@ -144,8 +134,8 @@ class ReplicatedSlot:
     def __init__(self, isr: str = "abc") -> None:
         self.hosts = {name: StubHost(name) for name in INCARNATIONS}
         self.view = meta.Slot(slot=SLOT, epoch=1, ver=1, primary="a", replicas="abc", isr=isr)
-        self.leader = Leader(self.hosts["a"], self.view, SlotLog(self.hosts["a"].store, SLOT))
-        self.followers = {name: Follower(self.hosts[name], SlotLog(self.hosts[name].store, SLOT), 0) for name in "bc"}
+        self.leader = Leader(self.hosts["a"], self.view, SlotLog(self.hosts["a"].store, SHARD))
+        self.followers = {name: Follower(self.hosts[name], SlotLog(self.hosts[name].store, SHARD), 0) for name in "bc"}
         self.committed: list[bytes] = []
         self.leader.begin()
         self.run()
@@ -204,39 +194,6 @@ def test_entry_is_committed_when_the_in_sync_set_has_it() -> None:
     assert [slot.hosts[name].store.get(Table.MESSAGE, KEYS[0]) for name in "abc"] == [seal(KEYS[0], b"x")] * 3
 
 
-@pytest.mark.parametrize(
-    ("others", "changes", "entries"),
-    [(0, 5, 5), (BUSY_ENTRIES, 5, 1), (BUSY_ENTRIES, HELD_CHANGES_MAX + 3, 2)],
-    ids=["not busy", "busy", "too many to wait"],
-)
-def test_changes_share_an_entry_on_a_busy_broker(others: int, changes: int, entries: int) -> None:
-    """`others`: uncommitted entries of other slots. `entries`: how many there are before the followers reply."""
-    slot = ReplicatedSlot()
-    slot.deliver("b", "c")
-    slot.hosts["a"].uncommitted_entries += others
-    first = slot.leader.log.last
-    for key in KEYS[:changes]:
-        slot.write(key)
-    assert slot.leader.log.last - first == entries
-    slot.deliver("b", "c")
-    assert slot.committed == KEYS[:changes]
-    assert slot.leader.log.last - first == min(changes, entries + 1)
-    assert slot.hosts["a"].uncommitted_entries == others
-
-
-def test_change_that_waits_for_an_entry_fails_with_its_leader() -> None:
-    slot = ReplicatedSlot()
-    slot.deliver("b", "c")
-    slot.hosts["a"].uncommitted_entries += BUSY_ENTRIES
-    failures: list[Mq9Error] = []
-    for _ in range(2):
-        slot.leader.commit.then(failures.append)
-        slot.run()
-    slot.leader.end()
-    assert [failure.code for failure in failures] == ["UNAVAILABLE"] * 2
-    assert slot.hosts["a"].uncommitted_entries == BUSY_ENTRIES
-
-
 def test_too_small_in_sync_set_commits_nothing() -> None:
     slot = ReplicatedSlot(isr="a")
     slot.write(KEYS[0])
@@ -281,7 +238,7 @@ def test_ack_of_another_process_or_epoch_is_ignored(field: str, by: int) -> None
     assert slot.committed == []
     valid = {"incarnation": INCARNATIONS["b"], "epoch": 1}
     for values, committed in ((valid | {field: valid[field] + by}, []), (valid, [KEYS[0]])):
-        slot.leader.on_stored("b", values["incarnation"], Stored(SLOT, values["epoch"], slot.leader.log.last), 0.0)
+        slot.leader.on_ack("b", peer.AppendAck(slot=SLOT, offset=slot.leader.log.last, result=peer.AppendAck.ACCEPTED, **values))
         assert slot.committed == committed
 
 
@@ -299,13 +256,13 @@ def test_snapshot_does_not_contain_damaged_records() -> None:
     for key in KEYS[:3]:
         batch.put(Table.MESSAGE, key, seal(key, b"x"))
     host.store.commit(batch)
-    rows = decode_rows(SnapshotTransfer(1, SLOT, 1, host.store, 0).next_part().rows)
+    rows = decode_rows(SnapshotTransfer(1, 1, SlotLog(host.store, SHARD), 0).next_part().rows)
     assert list(rows[Table.MESSAGE]) == KEYS[:3]
     batch = Batch()
     batch.put(Table.MESSAGE, KEYS[1], seal(KEYS[1], b"x")[:-1] + b"y")
     host.store.commit(batch)
     with pytest.raises(Mq9Error, match="fails its checksum"):
-        SnapshotTransfer(1, SLOT, 1, host.store, 0).next_part()
+        SnapshotTransfer(1, 1, SlotLog(host.store, SHARD), 0).next_part()
 
 
 def test_damaged_leader_reports_damage_and_repairs_no_replica() -> None:
@@ -361,7 +318,7 @@ def test_replica_is_intact_when_it_has_an_entry_of_the_epoch() -> None:
 def follower_with_one_entry() -> tuple[StubHost, Follower]:
     """The entry is of epoch 5."""
     host = StubHost("b")
-    follower = Follower(host, SlotLog(host.store, SLOT), 5)
+    follower = Follower(host, SlotLog(host.store, SHARD), 5)
     first = peer.Append(slot=SLOT, epoch=5, previous=0, offset=1)
     first.rows = encode({int(Table.MESSAGE): {KEYS[0]: seal(KEYS[0], b"x")}, int(Table.META): {sequence_key(SLOT): b"1"}})
     link = StubLink()
@@ -399,7 +356,7 @@ def test_invalid_data_stays_invalid_after_a_restart() -> None:
     host, follower = follower_with_one_entry()
     follower.invalidate()
     host.loop.run()
-    restarted = Follower(host, SlotLog(host.store, SLOT), 5)
+    restarted = Follower(host, SlotLog(host.store, SHARD), 5)
     for each in (follower, restarted):
         assert each.log.needs_snapshot
         link = StubLink()
@@ -422,7 +379,7 @@ def test_slot_that_has_moved_leaves_no_rows() -> None:
     host.loop.run()
     assert calls == [True]
     assert [key for table in Table for key in host.store.keys(table, b"", b"\xff" * 40, 100)] == [FORMAT_KEY]
-    assert SlotLog(host.store, SLOT).is_empty
+    assert SlotLog(host.store, SHARD).is_empty
 
 
 def test_slot_is_incomplete_until_the_snapshot_is_complete() -> None:
@@ -430,7 +387,7 @@ def test_slot_is_incomplete_until_the_snapshot_is_complete() -> None:
     follower.wipe(lambda: None)
     host.loop.run()
     assert message_keys(host) == []
-    assert SlotLog(host.store, SLOT).needs_snapshot
+    assert SlotLog(host.store, SHARD).needs_snapshot
 
 
 def test_rows_of_a_newer_release_are_rejected() -> None:

@@ -87,14 +87,14 @@ class Scenario:
         for each in INCARNATIONS:
             self._restart(each)
         self.followers.pop(name)
-        self.leader = Leader(self.hosts[name], self.view, SlotLog(self.hosts[name].store, SLOT))
+        self.leader = Leader(self.hosts[name], self.view, SlotLog(self.hosts[name].store, range(SLOT, SLOT + 1)))
         self.leader.begin()
 
     def _restart(self, name: str) -> None:
         host = self.hosts[name]
         host.sent.clear()
         self.followers[name] = Follower(
-            host, SlotLog(host.store, SLOT), self.followers[name].epoch if name in self.followers else 0
+            host, SlotLog(host.store, range(SLOT, SLOT + 1)), self.followers[name].epoch if name in self.followers else 0
         )
 
     def _on_write(self, text: str) -> None:

@@ -7,6 +7,7 @@ Other tests remove one rule of replication each, and check that the simulation n
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -14,7 +15,6 @@ from typing import Any
 import pytest
 
 from broker_node.cluster.membership.lease import Lease
-from broker_node.cluster.replication.entries import SharedEntry
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.leader import Leader, Replica
 from broker_node.cluster.replication.replicator import Replicator
@@ -58,21 +58,31 @@ def test_no_long_schedule_loses_acknowledged_changes(part: int) -> None:
 def test_schedules_contain_every_kind_of_fault() -> None:
     """Otherwise they prove little: the last schedules contain elections, lost disks, moves and snapshots."""
     counts: dict[str, int] = {}
-    snapshots = 0
+    snapshots: Counter[bool] = Counter()
     init: Any = SnapshotTransfer.__init__
 
-    def count(self: SnapshotTransfer, *arguments: Any) -> None:
-        nonlocal snapshots
-        snapshots += 1
-        init(self, *arguments)
+    def count(self: SnapshotTransfer, *arguments: Any, keeps_rows: bool = False) -> None:
+        snapshots[keeps_rows] += 1
+        init(self, *arguments, keeps_rows=keeps_rows)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(SnapshotTransfer, "__init__", count)
         for seed in range(SCHEDULES - 60, SCHEDULES):
             for event, number in simulation.run(seed).counts.items():
                 counts[event] = counts.get(event, 0) + number
-    assert min(counts["fenced"], counts["wiped"], counts["moves ended"], snapshots) > 5
-    assert min(counts["acknowledged"], counts["held"]) > 1000
+    assert (
+        min(
+            counts["fenced"],
+            counts["wiped"],
+            counts["moves ended"],
+            counts["split"],
+            counts["merged"],
+            snapshots[True],
+            snapshots[False],
+        )
+        > 5
+    )
+    assert counts["acknowledged"] > 1000
 
 
 @pytest.mark.parametrize("is_serving", [True, False], ids=["serving", "opening"])
@@ -309,15 +319,15 @@ Mutant = Callable[[pytest.MonkeyPatch], None]
 
 def ack_before_the_disk(patch: pytest.MonkeyPatch) -> None:
     """Followers acknowledge entries that are not durable."""
-    stage_entry = Follower.stage_entry
+    stage_entry = Follower._stage_entry
 
-    def stage(self: Follower, link: PeerLink, entry: SharedEntry) -> bool:
-        is_staged = stage_entry(self, link, entry)
-        if is_staged:
-            self.on_durable(None, link, entry.epoch, entry.offset)
-        return is_staged
+    def stage(self: Follower, link: PeerLink, offset: int, data: bytes) -> None:
+        last = self.log.last
+        stage_entry(self, link, offset, data)
+        if self.log.last > last:
+            self.on_durable(None, link, self.epoch, offset)
 
-    patch.setattr(Follower, "stage_entry", stage)
+    patch.setattr(Follower, "_stage_entry", stage)
 
 
 def shrink_before_meta_agrees(patch: pytest.MonkeyPatch) -> None:
@@ -350,8 +360,8 @@ def snapshot_without_later_changes(patch: pytest.MonkeyPatch) -> None:
     on_part_stored = Leader._on_part_stored
 
     def skip_changes(self: Leader, replica: Replica, transfer: SnapshotTransfer, ack: peer.AppendAck) -> None:
-        if transfer.is_done:
-            transfer.begun_at = self.local_durable_offset
+        if transfer.has_read_tables:
+            transfer.offset = self.local_durable_offset
         on_part_stored(self, replica, transfer, ack)
 
     patch.setattr(Leader, "_on_part_stored", skip_changes)
@@ -377,16 +387,10 @@ def commit_with_one_replica(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leader, "_advance", advance)
 
 
-def held_changes_wait_for_the_next(patch: pytest.MonkeyPatch) -> None:
-    """Changes that have waited for an entry are forgotten until the slot has another change."""
-    advance = Leader._advance
-
-    def forget(self: Leader) -> None:
-        with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(self.commit, "schedule", lambda: None)
-            advance(self)
-
-    patch.setattr(Leader, "_advance", forget)
+def copy_without_its_first_part(patch: pytest.MonkeyPatch) -> None:
+    """A replica that keeps its rows does not get the oldest changes."""
+    begin_copy = Leader._begin_copy
+    patch.setattr(Leader, "_begin_copy", lambda self, replica, changes: begin_copy(self, replica, changes._replace(rows={})))
 
 
 @pytest.mark.slow
@@ -399,7 +403,7 @@ def held_changes_wait_for_the_next(patch: pytest.MonkeyPatch) -> None:
         snapshot_without_later_changes,
         serve_with_the_former_leader,
         commit_with_one_replica,
-        held_changes_wait_for_the_next,
+        copy_without_its_first_part,
     ],
 )
 def test_simulation_detects_a_removed_rule(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ from broker_node.storage.memory_store import MemoryStore
 from mq9.limits import SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
 
 SLOT = 3
+SHARD = range(SLOT, SLOT + 1)
 ROWS = {int(Table.MESSAGE): {b"key": b"value"}}
 
 
@@ -29,12 +30,12 @@ def stored(log: SlotLog) -> list[int]:
 
 def check_restart(log: SlotLog) -> None:
     """A restarted broker knows the same."""
-    restarted = SlotLog(log.store, SLOT)
+    restarted = SlotLog(log.store, SHARD)
     assert (restarted.log_start, restarted.last, restarted.needs_snapshot) == (log.log_start, log.last, False)
 
 
 def test_number_of_entries_has_a_limit() -> None:
-    log = SlotLog(MemoryStore(), SLOT)
+    log = SlotLog(MemoryStore(), SHARD)
     batch = Batch()
     for offset in range(1, SLOT_LOG_ENTRIES_MAX + 1):
         log.append(batch, offset, ROWS)
@@ -48,7 +49,7 @@ def test_number_of_entries_has_a_limit() -> None:
 
 def test_log_that_is_too_long_becomes_shorter_in_steps() -> None:
     """One commit should not delete the rows of a hundred thousand."""
-    log = SlotLog(MemoryStore(), SLOT)
+    log = SlotLog(MemoryStore(), SHARD)
     starts = []
     for offset in range(SLOT_LOG_ENTRIES_MAX + 250, SLOT_LOG_ENTRIES_MAX + 254):
         append(log, offset)
@@ -57,7 +58,7 @@ def test_log_that_is_too_long_becomes_shorter_in_steps() -> None:
 
 
 def test_size_of_the_keys_has_a_limit() -> None:
-    log = SlotLog(MemoryStore(), SLOT)
+    log = SlotLog(MemoryStore(), SHARD)
     append(log, *range(1, 300))
     batch = Batch()
     log.append(batch, 300, {int(Table.MESSAGE): {b"%500d" % key: b"" for key in range(SLOT_LOG_BYTES_MAX // 500)}})
@@ -71,23 +72,25 @@ def test_size_of_the_keys_has_a_limit() -> None:
 )
 def test_truncated_joint_entry_is_useless(offset: int, log_start: int, rows: list[int]) -> None:
     """The entries 3 to 10 are joint."""
-    log = SlotLog(MemoryStore(), SLOT)
+    log = SlotLog(MemoryStore(), SHARD)
     append(log, 1, 2, 10, 11, 12, 13)
     batch = Batch()
     log.truncate(batch, offset)
     log._stage(batch)
+    log.sweep(batch, 100)
     log.store.commit(batch)
     assert (log.last, log.log_start, stored(log)) == (offset, log_start, rows)
     check_restart(log)
 
 
 def test_slot_without_replicas_removes_its_log_in_steps() -> None:
-    log, rows = SlotLog(MemoryStore(), SLOT), Batch()
+    log, rows = SlotLog(MemoryStore(), SHARD), Batch()
     append(log, *range(1, 151))
     rows.update(ROWS)
-    for expected in (list(range(101, 152)), [], []):
+    for expected in (list(range(101, 151)), [], []):
         batch = Batch()
         log.append_unlogged(batch, rows)
+        log.sweep(batch, 100)
         log.store.commit(batch)
         assert stored(log) == expected
         check_restart(log)
@@ -97,15 +100,16 @@ def test_slot_without_replicas_removes_its_log_in_steps() -> None:
 
 
 def test_new_log_replaces_a_damaged_one() -> None:
-    log = SlotLog(MemoryStore(), SLOT)
+    log = SlotLog(MemoryStore(), SHARD)
     append(log, 1, 2, 3)
     batch = Batch()
     batch.put(Table.SLOT_LOG, log.store.keys(Table.SLOT_LOG, *slot_range(SLOT), 2)[1], b"damaged")
     log.store.commit(batch)
-    log.load()
+    log = SlotLog(log.store, SHARD)
     assert (log.needs_snapshot, log.last, log.log_start) == (True, 0, 1)
     batch = Batch()
     log.restart(batch, 7, needs_snapshot=False)
+    log.sweep(batch, 100)
     log.store.commit(batch)
     append(log, 8)
     assert (log.log_start, stored(log)) == (8, [8])

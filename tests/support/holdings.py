@@ -59,7 +59,7 @@ OF_REQUESTS: Final[Holdings] = {
     "PendingRequests": "_queues _bytes_of _places_of _accounts bytes",
     "RemoteRequestHandler": "_dropped",
     "RemoteDeliveries": "_unconfirmed _congested _questions",
-    "Replicator": "uncommitted_bytes uncommitted_entries",
+    "Replicator": "uncommitted_bytes",
     "Link": "queued_bytes",
     "PeerLinks": "_hellos",
     # JetStream

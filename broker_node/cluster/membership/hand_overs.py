@@ -1,18 +1,20 @@
-"""Hands slots over to other brokers when the meta service asks for it: without an error or a repeated message for their clients.
+"""Hands shards over, splits and merges them, when the meta service asks for it: without an error or a repeated message.
 
-Requests for a slot wait from the moment when it is closed here until the new leader has opened it. So a hand-over must be short,
-and this broker closes only few slots at a time.
+Requests for a shard wait from the moment when it is closed here until its leader has opened it. So this must be short, and this
+broker closes only few shards at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from typing import Final, Protocol
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.replication.leader import Leader, State
+from broker_node.cluster.replication.replicator import Replicator
+from broker_node.cluster.replication.reshaping import STORE_S, Reshaping
 from broker_node.partition import Partition
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
@@ -26,27 +28,15 @@ RETRY_S: Final = 5.0  # after an error: an older meta service does not know the 
 TOGETHER: Final = 4  # slots that are closed at the same time
 QUIET_S: Final = 1.0  # how long the broker waits for a moment in which clients lose nothing
 QUIET_RETRY_S: Final = 0.02
-STORE_S: Final = 1.0  # time for the last changes of a slot. Then it opens again
-TRANSFER_S: Final = 2.0  # the same for the meta service and its reply
+POLL_S: Final = 0.002  # while a shard is closed: replicas and the meta service reply within milliseconds
+TRANSFER_S: Final = 2.0  # time for the meta service and its reply
 KEEP_S: Final = 10.0  # before the next attempt with a slot that clients need here
-
-
-class SlotHost(Protocol):
-    """The slots that this broker leads (replication/replicator.py)."""
-
-    leaders: dict[int, Leader]
-
-    def close_for_hand_over(self, leader: Leader) -> None:
-        """Serve the slot no more, but continue to replicate it."""
-
-    def reopen(self, leader: Leader) -> None:
-        """The slot stays here: serve it again."""
 
 
 class HandOvers:
     """Asks the meta service for work, and does it."""
 
-    def __init__(self, session: BrokerSession, slots: SlotHost, find: Callable[[int], Partition | None], clock: Clock) -> None:
+    def __init__(self, session: BrokerSession, slots: Replicator, find: Callable[[int], Partition | None], clock: Clock) -> None:
         """`find` returns the partition of a slot that this broker serves."""
         self._session = session
         self._slots = slots
@@ -68,12 +58,15 @@ class HandOvers:
     async def _run(self) -> None:
         while True:
             try:
-                planned = await self._ask()
+                plan = await self._ask()
+                planned = plan.slots
                 for first in range(0, len(planned), TOGETHER):
                     start_s = self._now_s()
                     await asyncio.gather(*map(self._hand_over, planned[first : first + TOGETHER]))
                     await asyncio.sleep(self._now_s() - start_s)  # a busy broker gets half of the time for its clients
-                pause_s = NEXT_S if planned else ASK_S
+                for reshape in plan.reshapes:
+                    await self._reshape(reshape)
+                pause_s = NEXT_S if planned or plan.reshapes else ASK_S
             except Mq9Error as failure:
                 log.debug("no slots are handed over: %s", failure.text)
                 pause_s = RETRY_S
@@ -82,24 +75,54 @@ class HandOvers:
                 pause_s = RETRY_S
             await asyncio.sleep(pause_s)
 
-    async def _ask(self) -> list[meta.HandOver]:
+    async def _ask(self) -> meta.HandOverReply:
         now_s = self._now_s()
         self._kept_until_s = {slot: until_s for slot, until_s in self._kept_until_s.items() if now_s < until_s}
         session = self._session
         request = meta.HandOverRequest(node=session.node, incarnation=session.incarnation, kept=self._kept_until_s)
-        return list((await session.client.plan_hand_overs(request)).slots)
+        return await session.client.plan_hand_overs(request)
+
+    def _served(self, shards: Sequence[meta.HandOver | meta.ShardEnd]) -> dict[Leader, Partition]:
+        """Empty unless this broker serves all of them, in these epochs."""
+        served = {}
+        for each in shards:
+            leader, partition = self._slots.leaders.get(each.slot), self._find(each.slot)
+            if leader is None or partition is None or leader.epoch != each.epoch:
+                return {}
+            served[leader] = partition
+        return served
+
+    async def _reshape(self, planned: meta.Reshape) -> None:
+        """Split or merge, if that is harmless now. Otherwise the next plan contains it again."""
+        served = self._served(planned.shards)
+        if not served or not all(_is_in_sync(leader, node) for leader in served for node in leader.replicas):
+            return
+        prepared = [partition.prepare_reshape() for partition in served.values()]  # all work on it at the same time
+        if not all(prepared) or not all(partition.prepare_hand_over(stays=True) for partition in served.values()):
+            return
+        reshaping = Reshaping(self._slots, list(served), planned.cuts)
+        while not reshaping.is_over:
+            await asyncio.sleep(POLL_S)
+            if (request := reshaping.step()) is not None:
+                try:
+                    reshaping.on_reply((await self._session.client.admin(meta.AdminRequest(reshape=request))).result.outcome)
+                except Mq9Error as failure:
+                    log.warning("shards stay closed until the meta service replies: %s", failure.text)
+                    await asyncio.sleep(NEXT_S)
 
     async def _hand_over(self, planned: meta.HandOver) -> None:
-        """Let another broker lead a slot, if that is harmless now."""
+        """Let another broker lead a shard, if that is harmless now."""
         until_s = self._now_s() + QUIET_S
         while True:
-            leader, partition = self._slots.leaders.get(planned.slot), self._find(planned.slot)
-            if leader is None or partition is None or leader.epoch != planned.epoch or not _is_in_sync(leader, planned.to):
+            if not (served := self._served([planned])):
                 return
-            if leader.is_ready() and partition.prepare_hand_over():
+            [(leader, partition)] = served.items()
+            if not _is_in_sync(leader, planned.to):
+                return
+            if partition.prepare_hand_over():
                 break
             if self._now_s() >= until_s:
-                self._kept_until_s[planned.slot] = until_s + KEEP_S
+                self._kept_until_s.update(dict.fromkeys(partition.kept_slots() or leader.shard, until_s + KEEP_S))
                 return
             await asyncio.sleep(QUIET_RETRY_S)
         self._slots.close_for_hand_over(leader)
@@ -129,7 +152,7 @@ class HandOvers:
             async with asyncio.timeout(TRANSFER_S):
                 reply = await self._session.client.admin(meta.AdminRequest(transfer=change))
                 while reply.result.outcome == meta.OK and not leader.is_ended:  # noqa: ASYNC110  # the view arrives within milliseconds
-                    await asyncio.sleep(0.005)
+                    await asyncio.sleep(POLL_S)
         except (Mq9Error, TimeoutError):
             return  # if the change has happened, this broker will learn of it
 

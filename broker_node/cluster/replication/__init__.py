@@ -1,1 +1,1 @@
-"""Replicated slots: leader, follower, and the log between them. Knows rows, never commands."""
+"""Replicated shards: leader, follower, and the log between them. Knows rows, never commands."""

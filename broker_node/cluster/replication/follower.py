@@ -1,10 +1,11 @@
-"""Follows in one slot: stores what the leader sends, in order, and acknowledges it when it is durable.
+"""Follows in one shard: stores what the leader sends, in order, and acknowledges it when it is durable.
 
     message       is accepted if                                           reply when durable   otherwise
     entry         it begins where the log ends, and the data is complete   ACCEPTED             MISMATCH
     probe         always                                                   PROBED
     repair        it follows the last reply to a probe, or a snapshot      ACCEPTED             MISMATCH
-    first part    the data of the slot is not being deleted                PART_STORED          none
+    first part    the data of the shard is not being deleted                PART_STORED          none
+    first part    ... and if it keeps the rows, it follows a probe         PART_STORED          none
     other part    it is the next part of the same snapshot                 PART_STORED          none
     any           its epoch is not older than the newest known one                              STALE_EPOCH
     any           this release knows the tables of its rows                                     FAILED
@@ -20,7 +21,6 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from broker_node.cluster.replication.entries import SharedEntry
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.slot_commit import ignore
 from broker_node.cluster.replication.slot_log import (
@@ -33,29 +33,33 @@ from broker_node.cluster.replication.slot_log import (
     pack_history,
     unpack_history,
 )
+from broker_node.cluster.replication.snapshot import copy_history
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.interface import TABLE_COUNT, Table
-from broker_node.storage.layout import sequence_key, slot_range
+from broker_node.storage.layout import sequence_key, shard_range
 from mq9.errors import Mq9Error, StorageError
 from mq9.v1 import peer_pb2 as peer
 
 log = logging.getLogger("mq9.cluster")
 
 _DELETED_ROWS_MAX: Final = 5000  # in one commit
+_ACCEPTED: Final = peer.AppendAck.ACCEPTED
 _TABLES: Final = frozenset(range(TABLE_COUNT))
 
 
 class Follower:
-    """One slot that this broker does not lead."""
+    """One shard that this broker does not lead."""
 
     def __init__(self, host: Host, slot_log: SlotLog, epoch: int) -> None:
         self.host = host
         self.log = slot_log
         self.slot = slot_log.slot
         self.epoch = max(epoch, slot_log.epoch)  # the newest that this broker knows; never decreases
-        self.ver = 0  # the newest version of the slot in which a leader sent something to this broker
-        self.is_wiping = False  # the data of the slot is being deleted
+        self.ver = 0  # the newest version of the shard in which a leader sent something to this broker
+        self.is_wiping = False  # the data of the shard is being deleted
         self._replied_probe = 0  # the last probe that has a reply, until another message makes the reply obsolete; 0: none
+        self._common = 0  # the offset in this reply
+        self._is_ended = False
         self._snapshot = 0  # the snapshot that is being received; 0: none
         self._part = 0  # its next part
         self._is_outdated = False  # a leader sent data of a newer release
@@ -66,21 +70,25 @@ class Follower:
             self.epoch = epoch
             self._replied_probe = self._snapshot = 0
 
+    def end(self) -> None:
+        """The shard was split or merged: this follower replies and writes no more."""
+        self._is_ended = True
+        self.observe_epoch(self.epoch + 1)
+
     # --- Entries --------------------------------------------------------------------------------------------------
 
     def on_append(self, link: PeerLink, message: peer.Append) -> None:
         """A leader sent an entry, a repair or a probe."""
-        if not (message.repair or message.probe):
-            data = message.rows
-            entry = SharedEntry(self.slot, message.epoch, message.ver, message.offset, decode_rows(data), len(data))
-            if self.stage_entry(link, entry):
-                self.host.commit.then(self.on_durable, link, self.epoch, entry.offset)
-        elif self._accept_leader(link, message.epoch, message.ver):
-            if message.repair:
-                self._apply_repair(link, message)
-            else:
-                self._replied_probe = 0
-                self.host.commit.then(self._reply_to_probe, link, message)
+        epoch, ver = message.epoch, message.ver
+        if (epoch != self.epoch or ver > self.ver) and not self._accept_leader(link, epoch, ver):
+            return
+        if message.repair:
+            self._apply_repair(link, message)
+        elif message.probe:
+            self._replied_probe = 0
+            self.host.commit.then(self._reply_to_probe, link, message)
+        else:
+            self._stage_entry(link, message.offset, message.rows)
 
     def _accept_leader(self, link: PeerLink, epoch: int, ver: int) -> bool:
         """False: the leader is replaced, and gets STALE_EPOCH."""
@@ -91,22 +99,16 @@ class Follower:
         self.ver = max(self.ver, ver)
         return True
 
-    def stage_entry(self, link: PeerLink, entry: SharedEntry) -> bool:
-        """Put an entry into the open commit; the caller must acknowledge it. False: it is rejected with a reply."""
-        slot_log, epoch, rows = self.log, entry.epoch, entry.rows
-        if (epoch != self.epoch or entry.ver > self.ver) and not self._accept_leader(link, epoch, entry.ver):
-            return False
-        if entry.offset != slot_log.last + 1 or slot_log.needs_snapshot or self.is_wiping:
+    def _stage_entry(self, link: PeerLink, offset: int, data: bytes) -> None:
+        slot_log = self.log
+        if offset != slot_log.last + 1 or slot_log.needs_snapshot or self.is_wiping:
             self._reply(link, peer.AppendAck.MISMATCH, slot_log.last)
-            return False
-        if not _TABLES.issuperset(rows):
-            self._reject_tables(link)
-            return False
-        self._replied_probe = 0
-        if slot_log.epoch < epoch:
-            slot_log.begin_epoch(epoch)
-        slot_log.append(self.host.commit.batch, entry.offset, rows, entry.size_bytes)
-        return True
+        elif (rows := self._read_rows(link, data)) is not None:
+            self._replied_probe = 0
+            if slot_log.epoch < self.epoch:
+                slot_log.begin_epoch(self.epoch)
+            slot_log.append(self.host.commit.batch, offset, rows, len(data))
+            self.host.commit.then(self.on_durable, link, self.epoch, offset)
 
     def _read_rows(self, link: PeerLink, data: bytes) -> Rows | None:
         """The rows of a message. None: they are rejected."""
@@ -130,7 +132,10 @@ class Follower:
         if failure is not None:
             self._reply(link, peer.AppendAck.FAILED)
         else:
-            self._reply(link, peer.AppendAck.ACCEPTED, offset)
+            incarnation = self.host.session.incarnation
+            link.send(
+                "acks", peer.AppendAck(slot=self.slot, epoch=epoch, offset=offset, result=_ACCEPTED, incarnation=incarnation)
+            )
 
     def _reply_to_probe(self, failure: Mq9Error | None, link: PeerLink, probe: peer.Append) -> None:
         """Everything before the probe is durable: reply with the position."""
@@ -149,7 +154,7 @@ class Follower:
                 keys = encode(self.log.keys_after(common)[0])
             except StorageError:
                 position.needs_snapshot = True
-        self._replied_probe = probe.probe
+        self._replied_probe, self._common = probe.probe, common
         self._reply(link, peer.AppendAck.PROBED, common, probe.probe, position, keys)
 
     def _apply_repair(self, link: PeerLink, message: peer.Append) -> None:
@@ -180,7 +185,7 @@ class Follower:
         ack = peer.AppendAck(
             slot=self.slot, epoch=self.epoch, offset=offset, result=result, position=position, probe=probe, keys=keys
         )
-        ack.incarnation, ack.reads_entries = self.host.session.incarnation, position is not None
+        ack.incarnation = self.host.session.incarnation
         link.send("acks", ack)
 
     # --- Snapshots ------------------------------------------------------------------------------------------------
@@ -193,9 +198,12 @@ class Follower:
         self.observe_epoch(message.epoch)
         if self.is_wiping:
             return
-        if message.first:
+        if message.first and message.keeps_rows:
+            if message.copy == self._replied_probe:
+                self._snapshot, self._part, self._replied_probe = message.copy, 0, 0
+                self._store_part(link, message)
+        elif message.first:
             self._snapshot, self._part = message.copy, 0
-            self._replied_probe = 0
             self.wipe(lambda: self._store_part(link, message))
         elif message.part == self._part:
             self._store_part(link, message)
@@ -203,7 +211,11 @@ class Follower:
     def _store_part(self, link: PeerLink, message: peer.CopyRows) -> None:
         if message.copy == self._snapshot and (rows := self._read_rows(link, message.rows)) is not None:
             self._part = message.part + 1
-            self.host.commit.batch.update(rows)
+            batch = self.host.commit.batch
+            batch.update(rows)
+            if message.offset:
+                self.log.truncate(batch, self._common)
+                self.log.restart(batch, message.offset, needs_snapshot=True, history=copy_history(self.epoch))
             self.host.commit.then(self._on_part_durable, link, message.copy, message.part)
 
     def _on_part_durable(self, failure: Mq9Error | None, link: PeerLink, snapshot: int, part: int) -> None:
@@ -217,29 +229,32 @@ class Follower:
         self.host.commit.then(ignore)
 
     def wipe(self, then: Callable[[], None], *, forget: bool = False) -> None:
-        """Delete all data of the slot, in several commits, and call `then`.
+        """Delete all data of the shard, in several commits, and call `then`.
 
         The first commit stores that the data is incomplete. With `forget`, the last one deletes this row too.
         """
-        self.is_wiping = True
+        self.is_wiping, self._replied_probe = True, 0
+        if forget:
+            self._snapshot = 0
         self.log.restart(self.host.commit.batch, 0, needs_snapshot=True)
         self.host.commit.then(self._wipe_step, then, forget)
 
     def _wipe_step(self, failure: Mq9Error | None, then: Callable[[], None], forget: bool) -> None:
-        if failure is not None:
+        if failure is not None or self._is_ended:
             self.is_wiping = False
             return
         batch = self.host.commit.batch
         room = _DELETED_ROWS_MAX
         for table in (*SLOT_TABLES, Table.SLOT_LOG):
-            keys = self.host.store.keys(table, *slot_range(self.slot), room) if room else []
+            keys = self.host.store.keys(table, *shard_range(self.log.shard), room) if room else []
             for key in keys:
                 batch.delete(table, key)
             room -= len(keys)
         if room < _DELETED_ROWS_MAX:
             self.host.commit.then(self._wipe_step, then, forget)
             return
-        batch.delete(Table.META, sequence_key(self.slot))
+        for slot in self.log.shard:
+            batch.delete(Table.META, sequence_key(slot))
         if forget:
             self.log.erase(batch)
         self.is_wiping = False

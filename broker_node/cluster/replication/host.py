@@ -1,14 +1,12 @@
-"""What the replication of one slot needs of its broker. The replicator implements it, and so do tests."""
+"""What the replication of one shard needs of its broker. The replicator implements it, and so do tests."""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.message import Message
 
-from broker_node.cluster.replication.entries import SharedEntry
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
@@ -37,7 +35,7 @@ class Session(Protocol):
         """Whether this broker may serve now. `Replicator.on_lease_changed` runs later if the event loop is busy."""
 
     def reregister(self) -> None:
-        """Give up all slots that this broker leads, and register as a new incarnation."""
+        """Give up all shards that this broker leads, and register as a new incarnation."""
 
     def request_isr(self, change: meta.IsrChange, on_result: Callable[[meta.IsrChange, meta.SlotResult | None], None]) -> None:
         """Request a change of an in-sync set. The result is None if it is unknown."""
@@ -58,8 +56,6 @@ class Host(Protocol):
     now_s: Callable[[], float]  # monotonic
     slow_brokers: SlowBrokers  # the leaders add what they measure
     uncommitted_bytes: int  # of all changes that leaders here have not committed; the leaders count them
-    uncommitted_entries: int  # that they have sealed and not committed
-    shared_entries: defaultdict[str, list[SharedEntry]]  # by replica: it sends them when all leaders have sealed their entries
 
     def send(self, node: str, kind: str, message: Message) -> bool:
         """Send a message to a replica. False: there is no link, or it is congested, and nothing is sent."""
@@ -80,4 +76,4 @@ class Host(Protocol):
         """Run a function that reads all rows for a repair: now, or soon."""
 
     def schedule_seal(self, leader: Leader) -> None:
-        """Changes are staged for the slot: call `leader.seal` when the broker's next commit is closed."""
+        """Changes are staged for the shard: call `leader.seal` when the broker's next commit is closed."""

@@ -1,4 +1,4 @@
-"""Leads one slot in one epoch: sends every entry to the replicas, and commits it when enough have stored it.
+"""Leads one shard in one epoch: sends every entry to the replicas, and commits it when enough have stored it.
 
 What the leader does for a replica depends on the state of the replica:
 
@@ -7,13 +7,13 @@ What the leader does for a replica depends on the state of the replica:
     PROBE        has to reply with its position        PROBED -> send a repair; REPLICATE
                                                        PROBED, but too far behind -> send a snapshot; SNAPSHOT
                                                        no reply for PROBE_RETRY_S -> send another probe
-    SNAPSHOT     receives the whole slot               PART_STORED, the last one -> send a repair; REPLICATE
+    SNAPSHOT     receives a copy in parts              PART_STORED, the last one -> send a repair; REPLICATE
     REPLICATE    receives every entry when it is made  ACCEPTED -> `match_offset` grows
                                                        MISMATCH -> send a probe; PROBE
     any                                                the link is closed or full, or FAILED -> UNREACHABLE
 
-A repair contains the present values of all rows in which the replica differs. A snapshot first deletes the
-data of the replica. Therefore a member of the in-sync set leaves the set before it receives one.
+A repair contains the present values of all rows in which the replica differs. During a snapshot, the
+data of the replica is incomplete. Therefore a member of the in-sync set leaves the set before it receives one.
 
 An entry is committed when every member of the in-sync set has stored it, this broker included, and the set
 has the required size. A broker counts as a member from the request to add it until the meta service has
@@ -30,17 +30,18 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
 import msgspec
 
-from broker_node.cluster.replication.entries import SharedEntry, Stored
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.slot_commit import SlotCommit, ignore, outcome_unknown
 from broker_node.cluster.replication.slot_log import (
+    Difference,
     Rows,
     SlotLog,
     common_point,
@@ -49,13 +50,13 @@ from broker_node.cluster.replication.slot_log import (
     pack_history,
     unpack_history,
 )
-from broker_node.cluster.replication.snapshot import SnapshotTransfer
+from broker_node.cluster.replication.snapshot import SnapshotTransfer, copy_history
 from broker_node.cluster.view import ReplicaState
 from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
 from mq9.errors import StorageError
-from mq9.limits import REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHARED_ENTRY_BYTES_MAX, SHORTAGE_WAIT_S, UNCOMMITTED_S_MAX
-from mq9.meta.shards import shard_of
+from mq9.limits import COPY_BYTES, REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHORTAGE_WAIT_S, UNCOMMITTED_S_MAX
+from mq9.meta.shards import describe_shard, shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
@@ -83,14 +84,13 @@ _REPLICATE: Final = State.REPLICATE
 
 @dataclass(slots=True)
 class Replica:
-    """Another broker that has the slot, or is to get it."""
+    """Another broker that has the shard, or is to get it."""
 
     node: str
     since_s: float  # when it entered its state; in SNAPSHOT, when it stored the last part
     behind_since_s: float  # since when it has not acknowledged the next entry
     state: State = State.UNREACHABLE
     is_in_sync: bool = False  # in the view of the meta service
-    reads_entries: bool = False  # small entries can share a message; it says so in its reply to a probe
     is_complete: bool = False  # its last reply to a probe says that it needs no snapshot
     incarnation: int = 0  # the process that `match_offset` is valid for
     match_offset: int = 0  # stored up to here, with the same entries as the leader; <= log.last
@@ -115,12 +115,12 @@ class Entry(msgspec.Struct):
 
 
 class Leader:
-    """The replication of one slot. committed <= replicated_offset <= local_durable_offset <= log.last."""
+    """The replication of one shard. committed <= replicated_offset <= local_durable_offset <= log.last."""
 
     def __init__(self, host: Host, view: meta.Slot, slot_log: SlotLog) -> None:
         self.host = host
         self.node = host.session.node
-        self.view = view  # the newest state of the slot in the meta service; always of this epoch
+        self.view = view  # the newest state of the shard in the meta service; always of this epoch
         self.slot = view.slot
         self.shard = shard_of(view)
         self.epoch = view.epoch
@@ -136,13 +136,14 @@ class Leader:
         self.pending_isr_change: meta.IsrChange | None = None  # requested; the result is unknown
         self.isr_change_sent_s = 0.0
         self.is_ended = False
-        self.damage: StorageError | None = None  # the first record of the slot that could not be read
+        self.is_closed = False  # for a hand-over, a split or a merge: the shard is not served
+        self.damage: StorageError | None = None  # the first record of the shard that could not be read
         self._probes = 0  # numbers of probes and snapshots
         self._timed: tuple[int, float] | None = None  # as in `Replica`, for the disk of this broker
         self._members: list[Replica] = []  # those that must store an entry before it is committed
         self._isr_size = self._ver = 0
         self._has_eligible = False
-        self._released_ver = 0  # the version of the slot in which this leader has asked to remove the eligible replicas
+        self._released_ver = 0  # the version of the shard in which this leader has asked to remove the eligible replicas
         self._short_since_s = math.inf  # since when fewer replicas run than a commit needs
         self._update_replicas()
 
@@ -154,16 +155,16 @@ class Leader:
             self._probe(replica)
 
     def end(self) -> None:
-        """Another broker may lead the slot: clients that wait learn that the outcome is unknown."""
+        """Another broker may lead the shard: clients that wait learn that the outcome is unknown."""
         if not self.is_ended:
             self.is_ended = True
             self._fail_pending()
-            self._count(-len(self.pending), -self.pending_bytes)
+            self._count(-self.pending_bytes)
             self.pending.clear()
             self.commit.end()
 
     def on_partition_closed(self) -> None:
-        """The slot is not served for now: clients learn the same, but the entries can still be committed."""
+        """The shard is not served for now: clients learn the same, but the entries can still be committed."""
         self._fail_pending()
         self.commit.end()
         self.commit = SlotCommit(self)
@@ -175,7 +176,7 @@ class Leader:
             entry.waiting.clear()
 
     def is_ready(self) -> bool:
-        """Whether the slot can be served: everything is committed, including the first entry of the epoch."""
+        """Whether the shard can be served: everything is committed, including the first entry of the epoch."""
         return not self.is_ended and not self.pending and self.committed >= self.epoch_start_offset
 
     # --- Entries --------------------------------------------------------------------------------------------------
@@ -183,31 +184,23 @@ class Leader:
     def seal(self, batch: Batch, now_s: float) -> int:
         """Make one entry of everything that is staged, and send it. Returns its offset."""
         staged, waiting = self.commit.take()
-        host, slot_log = self.host, self.log
+        slot_log = self.log
         size_bytes = staged.bytes_staged or 1  # a broker that stops waits for empty entries too
         rows = staged.tables if all(staged.tables.values()) else {table: each for table, each in staged.tables.items() if each}
         previous = slot_log.last
         offset = previous + 1
         self.pending.append(Entry(offset, waiting, rows, size_bytes, now_s))
         self._timed = self._timed or (offset, now_s)
-        self._count(1, size_bytes)
+        self._count(size_bytes)
         if not self.replicas:
             slot_log.append_unlogged(batch, staged)
             return offset
         slot_log.append(batch, offset, rows, size_bytes)
-        shared = SharedEntry(self.slot, self.epoch, self._ver, offset, rows, size_bytes)
-        message = None
+        message = self._append(previous, offset, encode(rows))
         for replica in self.replicas.values():
-            if replica.state is not _REPLICATE:
-                continue
-            if replica.reads_entries and size_bytes <= SHARED_ENTRY_BYTES_MAX:
-                host.shared_entries[replica.node].append(shared)
-                if replica.match_offset >= previous:
-                    replica.behind_since_s = now_s
-            else:
-                message = message or self._append(previous, offset, encode(rows))
+            if replica.state is _REPLICATE:
+                replica.timed = replica.timed or (offset, now_s)
                 self._send_entry(replica, message)
-            replica.timed = replica.timed or (offset, now_s)
         return offset
 
     def _append(self, previous: int, offset: int, rows: bytes) -> peer.Append:
@@ -227,10 +220,9 @@ class Leader:
         elif replica.match_offset >= message.previous:
             replica.behind_since_s = self.host.now_s()
 
-    def _count(self, entries: int, size_bytes: int) -> None:
+    def _count(self, size_bytes: int) -> None:
         self.pending_bytes += size_bytes
         self.host.uncommitted_bytes += size_bytes
-        self.host.uncommitted_entries += entries
 
     def on_local_commit(self, offset: int, now_s: float) -> None:
         """This broker has stored the entry."""
@@ -259,13 +251,11 @@ class Leader:
         pending = self.pending
         while pending and pending[0].offset <= stored:
             entry = pending.popleft()
-            self._count(-1, -entry.size_bytes)
+            self._count(-entry.size_bytes)
             rows = entry.rows
             if _GROUP in rows or _TRASH in rows:
                 self.host.session.on_floors_changed(self.epoch, (rows.get(_GROUP, {}), rows.get(_TRASH, {})))
             complete(entry.waiting, None)
-        if not pending:
-            self.commit.schedule()  # changes that have waited for these entries
 
     # --- Replicas -------------------------------------------------------------------------------------------------
 
@@ -307,7 +297,7 @@ class Leader:
         replica.probe = self._probes
         last = self.log.last
         probe = self._append(last, last, b"")
-        probe.probe = replica.probe
+        probe.probe, probe.origin_epoch = replica.probe, self.view.origin_epoch
         probe.incarnation = self.host.session.incarnation
         probe.history.extend(pack_history(self.log.history))
         is_sent = self.host.send(replica.node, "appends", probe)
@@ -323,25 +313,25 @@ class Leader:
         if ack.result == peer.AppendAck.ACCEPTED:
             self._on_accepted(replica, ack.offset, self.host.now_s())
         elif ack.result == peer.AppendAck.PROBED:  # or PART_STORED, which is the same number
-            try:
+            with self._reading_for(replica):
                 if replica.snapshot is not None:
                     self._on_part_stored(replica, replica.snapshot, ack)
                 else:
                     self._on_probed(replica, ack)
-            except StorageError as failure:  # this broker cannot read the slot, so it cannot bring a replica up to date
-                replica.enter(State.UNREACHABLE, self.host.now_s())
-                self.report_damage(failure)
         elif ack.result == peer.AppendAck.MISMATCH and replica.state is State.REPLICATE:
             self._probe(replica)
         elif ack.result == peer.AppendAck.FAILED:
             replica.enter(State.UNREACHABLE, self.host.now_s())
         return False
 
-    def on_stored(self, node: str, incarnation: int, stored: Stored, now_s: float) -> None:
-        """A replica has accepted an entry that shared its message."""
-        replica = self.replicas.get(node)
-        if replica is not None and incarnation == replica.incarnation and stored.epoch == self.epoch and not self.is_ended:
-            self._on_accepted(replica, stored.offset, now_s)
+    @contextmanager
+    def _reading_for(self, replica: Replica) -> Iterator[None]:
+        """If this broker cannot read the shard, it cannot bring a replica up to date."""
+        try:
+            yield
+        except StorageError as failure:
+            replica.enter(State.UNREACHABLE, self.host.now_s())
+            self.report_damage(failure)
 
     def _on_accepted(self, replica: Replica, offset: int, now_s: float) -> None:
         if replica.state is not _REPLICATE or offset <= replica.match_offset:
@@ -359,10 +349,12 @@ class Leader:
     def _on_probed(self, replica: Replica, ack: peer.AppendAck) -> None:
         if replica.state is not State.PROBE or ack.probe != replica.probe:
             return
-        position, replica.reads_entries = ack.position, ack.reads_entries
+        position, history = ack.position, unpack_history(ack.position.history)
         replica.is_complete = not position.needs_snapshot
-        common = common_point(self.log.history, self.log.last, unpack_history(position.history), position.offset)
-        if position.needs_snapshot or ack.offset != common or common + 1 < self.log.log_start:
+        common = common_point(self.log.history, self.log.last, history, position.offset)
+        if history == copy_history(self.epoch) and len(self.shard) > 1:
+            self._begin_copy(replica, Difference(position.offset, {}, is_complete=False))
+        elif position.needs_snapshot or ack.offset != common:
             self._send_snapshot(replica)
         else:
             self._repair(replica, common, ack.keys)
@@ -374,7 +366,8 @@ class Leader:
         def repair() -> None:
             is_current = not self.is_ended and self.replicas.get(replica.node) is replica and replica.probe == probe
             if is_current and replica.state in {State.PROBE, State.SNAPSHOT}:
-                self._catch_up(replica, common, keys)
+                with self._reading_for(replica):
+                    self._catch_up(replica, common, keys)
 
         self.host.run_repair(repair)
 
@@ -386,12 +379,27 @@ class Leader:
         also = decode_keys(keys) if keys else {}
         if common > self.local_durable_offset and also:
             return  # the disk of this broker is behind for a moment; `tick` sends another probe
-        stored, rows, size = self.log.values(common, also)
-        if size > REPAIR_BYTES_MAX:
+        if common + 1 < self.log.log_start:
             self._send_snapshot(replica)
             return
-        offset = max(stored, common)
-        message = self._append(common, offset, encode(rows))
+        copy = replica.snapshot
+        # A holder must stay complete, and the replica of a single slot may run a release that cannot keep its rows.
+        needs_one_step = replica.node in self._holders() or len(self.shard) == 1
+        changes = self.log.changes(
+            common, also, copy.changes_bytes if copy else REPAIR_BYTES_MAX if needs_one_step else COPY_BYTES
+        )
+        if changes.is_complete:
+            self._send_repair(replica, common, changes)
+        elif copy is not None:
+            self._send_part(replica, copy, copy.part_with(changes))
+        elif needs_one_step:
+            self._send_snapshot(replica)
+        else:
+            self._begin_copy(replica, changes)
+
+    def _send_repair(self, replica: Replica, common: int, changes: Difference) -> None:
+        offset = changes.offset
+        message = self._append(common, offset, encode(changes.rows))
         message.repair, message.probe = True, replica.probe
         message.history.extend(pack_history([(epoch, start) for epoch, start in self.log.history if start <= offset]))
         replica.enter(State.REPLICATE, self.host.now_s())
@@ -409,34 +417,37 @@ class Leader:
         elif self.host.may_send_snapshot(replica.node):
             replica.enter(State.SNAPSHOT, self.host.now_s())
             self._probes += 1
-            replica.snapshot = SnapshotTransfer(self._probes, self.slot, self.epoch, self.host.store, self.local_durable_offset)
-            log.info("sending a snapshot of slot %d to %s, which is too far behind", self.slot, replica.node)
-            self._send_part(replica, replica.snapshot)
+            replica.probe = self._probes
+            copy = replica.snapshot = SnapshotTransfer(replica.probe, self.epoch, self.log, self.local_durable_offset)
+            log.info("sending a snapshot of %s to %s, which is too far behind", describe_shard(self.shard), replica.node)
+            self._send_part(replica, copy, copy.next_part())
 
-    def _send_part(self, replica: Replica, snapshot: SnapshotTransfer) -> None:
-        if not self.host.send(replica.node, "copies", snapshot.next_part()):
-            replica.enter(State.UNREACHABLE, self.host.now_s())
+    def _begin_copy(self, replica: Replica, changes: Difference) -> None:
+        """Send the first part of the changes to a replica that keeps its rows."""
+        replica.enter(State.SNAPSHOT, self.host.now_s())
+        copy = replica.snapshot = SnapshotTransfer(replica.probe, self.epoch, self.log, changes.offset, keeps_rows=True)
+        self._send_part(replica, copy, copy.part_with(changes))
+
+    def _send_part(self, replica: Replica, copy: SnapshotTransfer, part: peer.CopyRows) -> None:
+        copy.unsent = None if self.host.send(replica.node, "copies", part) else part
 
     def _on_part_stored(self, replica: Replica, snapshot: SnapshotTransfer, ack: peer.AppendAck) -> None:
         if (ack.probe, ack.offset) != (snapshot.number, snapshot.part - 1):
             return
         replica.since_s = self.host.now_s()
-        if not snapshot.is_done:
-            self._send_part(replica, snapshot)
-        elif snapshot.begun_at + 1 < self.log.log_start:
-            self._send_snapshot(replica)  # meanwhile more was written than the log keeps
+        if snapshot.has_read_tables:
+            self._repair(replica, snapshot.offset, b"")
         else:
-            replica.probe = snapshot.number
-            self._repair(replica, snapshot.begun_at, b"")
+            self._send_part(replica, snapshot, snapshot.next_part())
 
     # --- The in-sync set ------------------------------------------------------------------------------------------
 
     def on_slot_changed(self, view: meta.Slot) -> None:
-        """The meta service has changed the slot, in the same epoch."""
+        """The meta service has changed the shard, in the same epoch."""
         if view.ver <= self.view.ver:
             return
         if view.ver > self.view.ver + 1:
-            # This broker missed changes. A broker that is being added may have left the slot in between and
+            # This broker missed changes. A broker that is being added may have left the shard in between and
             # deleted its data.
             for replica in map(self.replicas.get, view.adding):
                 if replica is not None and replica.state in {State.REPLICATE, State.PROBE}:
@@ -556,6 +567,8 @@ class Leader:
                 or (replica.state is State.REPLICATE and incarnation != replica.incarnation)
             ):
                 self._probe(replica)
+            elif replica.snapshot is not None and replica.snapshot.unsent is not None:
+                self._send_part(replica, replica.snapshot, replica.snapshot.unsent)
             elif replica.state is State.REPLICATE and replica.node not in self.view.isr:
                 self._expand_isr(replica)
         self._shrink_isr(now_s)
@@ -582,7 +595,7 @@ class Leader:
     # --- Damage -------------------------------------------------------------------------------------------------------
 
     def report_damage(self, failure: StorageError) -> None:
-        """A record cannot be read. The replicator hands the slot over when there is an intact copy."""
+        """A record cannot be read. The replicator hands the shard over when there is an intact copy."""
         if self.damage is None:
             self.damage = failure
             if not self.has_intact_replica():
@@ -600,7 +613,7 @@ class Leader:
     def has_intact_replica(self) -> bool:
         """Whether a member of the in-sync set has stored an entry of this epoch, and so all before it.
 
-        A broker that gave the slot up because of damage stays in the set until it is removed, but stores
+        A broker that gave the shard up because of damage stays in the set until it is removed, but stores
         nothing. The damage can also be in the repair that a holder needs: then its reply to the probe counts.
         """
         start, isr, holders = self.epoch_start_offset, self.view.isr, self._holders()

@@ -1,6 +1,6 @@
 """Tells the meta service how far the logs of this broker go, so that no replica leads that has lost committed entries.
 
-For a slot that this broker leads, the position is the last committed entry. For a slot without a leader, it is the end of the log
+For a shard that this broker leads, the position is the last committed entry. For a shard without a leader, it is the end of the log
 here. meta_service/elections.py uses both. One request is on its way at a time, and clients never wait for the first kind.
 """
 
@@ -28,14 +28,14 @@ class PositionReporter:
         self._host = host
         self._leaders = leaders
         self._log_of = log_of
-        self._leaderless: dict[int, tuple[int, float]] = {}  # slot -> its epoch, and since when this broker has waited
-        self._marks: dict[int, tuple[int, int]] = {}  # slot -> the committed epoch and offset that the meta service has
+        self._leaderless: dict[int, tuple[int, float]] = {}  # shard -> its epoch, and since when this broker has waited
+        self._marks: dict[int, tuple[int, int]] = {}  # shard -> the committed epoch and offset that the meta service has
         self._due_s = -math.inf
         self._is_sending = False
 
     def on_slot_changed(self, slot: meta.Slot) -> None:
-        """The follower of the slot knows the epoch already, so it stores nothing from an earlier leader any more."""
-        if slot.primary or self._host.session.node not in (*slot.replicas, *slot.adding):
+        """The follower of the shard knows the epoch already, so it stores nothing from an earlier leader any more."""
+        if slot.primary or slot.slots_before or self._host.session.node not in (*slot.replicas, *slot.adding):
             self._leaderless.pop(slot.slot, None)
         elif slot.slot not in self._leaderless or self._leaderless[slot.slot][0] != slot.epoch:
             self._leaderless[slot.slot] = slot.epoch, self._host.now_s()

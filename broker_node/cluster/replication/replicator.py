@@ -1,29 +1,33 @@
-"""The leaders and followers of all slots of this broker, and the commit that they share.
+"""The leaders and followers of all shards of this broker, and the commit that they share.
 
-The session reports changes of the slots, and the links deliver messages of other brokers. One commit of the
+The session reports changes of the shards, and the links deliver messages of other brokers. One commit of the
 broker contains the new entries of all leaders and everything that the followers have received. When it is
 durable, each leader learns that this broker has stored its entry, and each follower sends its
 acknowledgement.
 
-Three things must be true before this broker serves a slot that it leads: its lease is valid, all entries of
-the slot are committed, and no former leader can still serve the slot.
+Three things must be true before this broker serves a shard that it leads: its lease is valid, all entries of
+the shard are committed, and no former leader can still serve the shard.
+
+A shard has the number of its first slot.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterable
+from functools import cached_property
 from typing import Final, Protocol
 
 from google.protobuf.message import Message
 
-from broker_node.cluster.replication.entries import SharedEntry, Stored, read_entries, read_stored
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Session
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.position_reporter import PositionReporter
-from broker_node.cluster.replication.slot_log import SlotLog, encode
+from broker_node.cluster.replication.shard_logs import ShardLogs
+from broker_node.cluster.replication.slot_commit import ignore
+from broker_node.cluster.replication.slot_log import SlotLog
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.commit import GroupCommit
@@ -31,6 +35,7 @@ from broker_node.storage.interface import Store
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import COPIES_PER_PEER_MAX
+from mq9.meta.shards import describe_shard, shard_of, shards_in
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
@@ -41,50 +46,51 @@ REPAIR_S_PER_TICK: Final = 0.1
 OPEN_S_PER_TICK: Final = 0.05
 LEFT_OUT_PERIODS_MAX: Final = 10  # seconds without a place in any in-sync set of the other leaders
 ALONE_PERIODS_MAX: Final = 5  # seconds without a link to another broker
-HAND_OVER_INTERVAL_S: Final = 30.0  # a broker that cannot commit gives up its slots no more often than this
+HAND_OVER_INTERVAL_S: Final = 30.0  # a broker that cannot commit gives up its shards no more often than this
+_UNKNOWN: Final = meta.Slot()
 
 
 class Partitions(Protocol):
-    """The partitions of the slots that this broker serves (cluster/partitions.py)."""
+    """The partitions of the shards that this broker serves (cluster/partitions.py)."""
 
     def open(self, leader: Leader) -> None: ...
 
-    def close(self, slot: int) -> None: ...
+    def close(self, slot: int, *, keeps_memory: bool = False) -> None: ...
+
+    def drop_memory(self, shard: range) -> None: ...
 
 
 class Replicator:
-    """All slots of this broker. It is the `Host` of its leaders and followers."""
+    """All shards of this broker. It is the `Host` of its leaders and followers."""
 
     def __init__(self, store: Store, commit: GroupCommit, clock: Clock, session: Session, partitions: Partitions) -> None:
         self.store = store
         self.commit = commit
         self.session = session
         self.now_s = clock.monotonic_s
-        self.uncommitted_bytes = self.uncommitted_entries = 0
-        self.shared_entries: defaultdict[str, list[SharedEntry]] = defaultdict(list)
+        self.uncommitted_bytes = 0
         self.slow_brokers = SlowBrokers(session.node)
         self.leaders: dict[int, Leader] = {}
         self.followers: dict[int, Follower] = {}
-        self.serving: set[int] = set()  # slots whose partition is open
+        self.serving: set[int] = set()  # shards whose partition is open
         self._partitions = partitions
-        self._leaving: set[int] = set()  # slots that are being handed over
         self._has_lease = False
         self._links: dict[str, PeerLink] = {}  # those that this broker opened
-        self._memberships: dict[int, meta.Slot] = {}  # the states of slots in which this broker has found itself as a replica
-        self._logs: dict[int, SlotLog] = {}
+        self._memberships: dict[int, meta.Slot] = {}  # the states of shards in which this broker has found itself as a replica
+        self._early_probes: dict[int, tuple[PeerLink, peer.Append]] = {}  # for shards that the view does not have yet
         self._to_seal: list[Leader] = []  # leaders with staged changes
         self._sealed: list[tuple[Leader, int]] = []  # leaders and offsets of their entries in the open commit
-        self._opening: set[int] = set()  # slots whose follower becomes the leader when the open commit is durable
-        self._to_recheck: set[int] = set()  # slots whose change could not be processed yet; every tick tries again
+        self._opening: set[int] = set()  # shards whose follower becomes the leader when the open commit is durable
+        self._to_recheck: set[int] = set()  # shards whose change could not be processed yet; every tick tries again
         self._reported_unleadable: set[int] = set()
-        self._primaries: dict[int, tuple[int, str]] = {}  # slot -> newest epoch, and its primary
-        self._former_leaders: dict[int, dict[str, tuple[int, float]]] = {}  # slot -> name -> incarnation, may serve until
+        self._primaries: dict[int, tuple[int, str]] = {}  # shard -> newest epoch, and its primary
+        self._former_leaders: dict[int, dict[str, tuple[int, float]]] = {}  # shard -> name -> incarnation, may serve until
         self._next_hand_over_s = 0.0
         self._left_out_periods = 0
         self._alone_periods = 0
         self._repairs: deque[Callable[[], None]] = deque()
         self._repair_s = 0.0  # time for repairs since the last tick
-        self._open_s = 0.0  # time for opening slots since the last tick
+        self._open_s = 0.0  # time for opening shards since the last tick
         self._positions = PositionReporter(self, self.leaders, self._log)
         commit.set_hooks(before_seal=self._before_seal, on_failure=self._on_commit_failed)
 
@@ -118,7 +124,7 @@ class Replicator:
         self._run_repairs()
 
     def _run_repairs(self) -> None:
-        """A repair of a busy slot blocks the event loop for some 0.1 s. Between two repairs, the broker serves its clients."""
+        """A repair of a busy shard blocks the event loop for some 0.1 s. Between two repairs, the broker serves its clients."""
         while self._repairs and self._repair_s < REPAIR_S_PER_TICK:
             start_s = self.now_s()
             self._repairs.popleft()()
@@ -140,16 +146,8 @@ class Replicator:
         for leader in leaders:
             if not leader.is_ended:
                 self._sealed.append((leader, leader.seal(self.commit.batch, now_s)))
-        while self.shared_entries:
-            self._send_entries(*self.shared_entries.popitem())
         for link in self._links.values():  # the replicas get their entries before the disk may block the loop
             link.flush()
-
-    def _send_entries(self, node: str, entries: list[SharedEntry]) -> None:
-        if not self.send(node, "appends", peer.Append(entries=encode(entries))):
-            for entry in entries:
-                if (leader := self.leaders.get(entry.slot)) is not None:
-                    leader.on_link_down(node)
 
     def _on_commit(self, failure: Mq9Error | None, sealed: list[tuple[Leader, int]]) -> None:
         if failure is None:
@@ -160,7 +158,7 @@ class Replicator:
                     self._serve_if_possible(leader)
 
     def _on_commit_failed(self, failure: Mq9Error) -> None:
-        """The disk rejected a commit, and staged entries are lost: give up all slots, and read the logs.
+        """The disk rejected a commit, and staged entries are lost: give up all shards, and read the logs.
 
         Replicas may have stored these entries. Then the next leader keeps them.
         """
@@ -168,18 +166,21 @@ class Replicator:
         self._to_seal = []
         self.close()
         self.session.reregister()
-        for slot, slot_log in self._logs.items():
-            slot_log.load()
-            self.followers[slot] = Follower(self, slot_log, self.followers[slot].epoch if slot in self.followers else 0)
+        epochs = {slot: follower.epoch for slot, follower in self.followers.items()}
+        self.followers.clear()
+        self._logs = ShardLogs(self.store)
+        self._follow_shards()
+        for slot, epoch in epochs.items():
+            self._follower(slot, epoch)
 
     # --- Serving --------------------------------------------------------------------------------------------------
 
     def _serve_if_possible(self, leader: Leader) -> None:
-        """Open the slot, unless the last ones have taken too long: then `tick` opens it.
+        """Open the shard, unless the last ones have taken too long: then `tick` opens it.
 
-        After a takeover, a broker with little processor time needs seconds for all slots, and serves the first ones meanwhile.
+        After a takeover, a broker with little processor time needs seconds for all shards, and serves the first ones meanwhile.
         """
-        if leader.slot in self.serving or leader.slot in self._leaving or not self._has_lease or self._open_s >= OPEN_S_PER_TICK:
+        if leader.slot in self.serving or leader.is_closed or not self._has_lease or self._open_s >= OPEN_S_PER_TICK:
             return
         if not leader.is_ready() or self._may_others_serve(leader) or not self.session.lease_holds():
             return
@@ -189,7 +190,7 @@ class Replicator:
         self._open_s += self.now_s() - start_s
 
     def _may_others_serve(self, leader: Leader) -> bool:
-        """Whether a former leader of the slot may not know yet that it has been replaced.
+        """Whether a former leader of the shard may not know yet that it has been replaced.
 
         It knows when it has stored an entry of the new epoch, and when its session has ended. At the latest,
         its lease has ended, which was valid when the new epoch began.
@@ -204,17 +205,17 @@ class Replicator:
                 del former[node]
         return bool(former)
 
-    def close_for_hand_over(self, leader: Leader) -> None:
-        """Another broker will lead the slot: serve it no more, but let all changes be committed."""
-        self._leaving.add(leader.slot)
-        self._close(leader.slot)
+    def close_for_hand_over(self, leader: Leader, *, keeps_memory: bool = False) -> None:
+        """Serve a shard no more, but let all changes be committed. `keeps_memory`: this broker will serve its slots again."""
+        leader.is_closed = True
+        self._close(leader.slot, keeps_memory=keeps_memory)
 
     def reopen(self, leader: Leader) -> None:
-        """The hand-over has ended: serve the slot again if it is still here. Its store must have all changes before."""
+        """The hand-over has ended: serve the shard again if it is still here. Its store must have all changes before."""
         leader.commit.then(self._on_stayed, leader)
 
     def _on_stayed(self, _: Mq9Error | None, leader: Leader) -> None:
-        self._leaving.discard(leader.slot)
+        leader.is_closed = False
         if self.leaders.get(leader.slot) is leader:
             self._serve_if_possible(leader)
 
@@ -224,10 +225,10 @@ class Replicator:
             leader.on_partition_closed()
 
     def _let_others_lead(self, slot: meta.Slot, reason: str) -> None:
-        """Give up all slots that this broker leads, if another member of this in-sync set is registered.
+        """Give up all shards that this broker leads, if another member of this in-sync set is registered.
 
         The meta service still receives the heartbeats of the other members. So it may be this broker that the
-        others cannot reach. If the next leader cannot commit either, it does the same, and the slot returns.
+        others cannot reach. If the next leader cannot commit either, it does the same, and the shard returns.
         """
         others = [node for node in slot.isr if node != self.session.node and self.registered_incarnation(node)]
         if self._has_lease and others and self.now_s() >= self._next_hand_over_s:
@@ -236,7 +237,7 @@ class Replicator:
             self.session.reregister()
 
     def _hand_over_if_alone(self) -> None:
-        """Give up all slots if this broker reaches the meta service, but no other broker: their clients need these slots too."""
+        """Give up all shards if this broker reaches the meta service, but no other broker: their clients need these shards too."""
         storing = [name for name, broker in self.session.brokers.items() if not broker.without_storage]
         others = [name for name in storing if name != self.session.node and self.registered_incarnation(name)]
         is_alone = bool(others) and not any(map(self.link_incarnation, others))
@@ -245,14 +246,14 @@ class Replicator:
             self._give_up_slots("this broker reaches no other one", 1)
 
     def _give_up_slots(self, reason: str, others: int) -> None:
-        """Let other brokers lead, if a slot has so many other in-sync replicas."""
+        """Let other brokers lead, if a shard has so many other in-sync replicas."""
         for leader in self.leaders.values():
             if len(leader.view.isr) > others:
                 self._let_others_lead(leader.view, reason)
                 return
 
     def _hand_over_if_slow(self) -> None:
-        """Give up all slots if this broker is much slower than the others.
+        """Give up all shards if this broker is much slower than the others.
 
         Sometimes only the other leaders can see it: then none of them has this broker in an in-sync set.
         """
@@ -269,13 +270,13 @@ class Replicator:
         self.followers[leader.slot].invalidate()
         self.session.reregister()
 
-    def _close(self, slot: int) -> None:
+    def _close(self, slot: int, *, keeps_memory: bool = False) -> None:
         if slot in self.serving:
             self.serving.discard(slot)
-            self._partitions.close(slot)
+            self._partitions.close(slot, keeps_memory=keeps_memory)
 
     def _end(self, leader: Leader) -> None:
-        """Another broker may lead the slot. First the partition closes, so that requests follow the slot."""
+        """Another broker may lead the shard. First the partition closes, so that requests follow the shard."""
         if self.leaders.get(leader.slot) is leader:
             del self.leaders[leader.slot]
             self.followers[leader.slot] = Follower(self, leader.log, leader.epoch)
@@ -283,7 +284,7 @@ class Replicator:
         leader.end()
 
     def on_lease_changed(self, holds: bool) -> None:
-        """The lease ended, or is valid again. Without it no slot is served, but replication continues."""
+        """The lease ended, or is valid again. Without it no shard is served, but replication continues."""
         self._has_lease = holds
         for leader in list(self.leaders.values()):
             if holds:
@@ -291,14 +292,38 @@ class Replicator:
             else:
                 self._stop_serving(leader)
 
-    # --- Changes of slots -----------------------------------------------------------------------------------------
+    # --- Changes of shards -----------------------------------------------------------------------------------------
 
     def on_slots_changed(self, slots: Iterable[meta.Slot]) -> None:
         """These slots are new or have changed."""
-        for slot in slots:
+        slots = list(slots)
+        shards = [slot for slot in shards_in(slots) if slot.replicas]
+        if not all(map(self._logs.fits, shards)):
+            self._follow_shards()
+        for slot in shards:
             self._on_slot_changed(slot)
+        for slot in slots:
             self._positions.on_slot_changed(slot)
         self._positions.report()
+        probes, self._early_probes = self._early_probes, {}
+        for link, probe in probes.values():
+            self.on_appends(link, [probe])
+
+    @cached_property
+    def _logs(self) -> ShardLogs:
+        """Read at their first use, because the data of a single server is converted before."""
+        return ShardLogs(self.store)
+
+    def _follow_shards(self) -> None:
+        """Shards were split or merged, or are new here. The next commit stores their logs."""
+        with self.commit.atomic():
+            for number in self._logs.follow(self.commit.batch, shards_in(self.session.slots.values())):
+                if number in self.leaders:
+                    self._end(self.leaders[number])
+                if number in self.followers:
+                    self.followers.pop(number).end()
+                self._opening.discard(number)
+                self._to_recheck.discard(number)
 
     def _on_slot_changed(self, slot: meta.Slot) -> None:
         self._note_primary(slot)
@@ -307,6 +332,8 @@ class Replicator:
         if leader is not None and (slot.epoch > leader.epoch or slot.primary != node):
             self._end(leader)
             leader = None
+        if leader is None and (slot.primary != node or slot.epoch != slot.origin_epoch + 1):
+            self._partitions.drop_memory(shard_of(slot))
         follower = self.followers.get(number)
         if follower is not None:
             follower.observe_epoch(slot.epoch)
@@ -321,14 +348,17 @@ class Replicator:
                 self.commit.then(self._become_leader, number)  # after everything that the follower has staged
         elif node in (*slot.replicas, *slot.adding, *slot.isr):
             self._follower(number, slot.epoch)
-        elif slot.replicas and (follower is not None or not self._log(number).is_empty):
+        elif follower is not None or not self._log(number).is_empty:
             self._release(self._follower(number, slot.epoch), slot.ver)
 
     def _note_primary(self, slot: meta.Slot) -> None:
-        """Remember former leaders: this broker must not serve the slot while one of them may."""
+        """Remember former leaders: this broker must not serve the shard while one of them may."""
         epoch, primary = self._primaries.get(slot.slot, (0, ""))
         if slot.epoch <= epoch:
             return
+        if slot.origin_epoch > epoch:  # the leader has served all slots before it has split or merged them
+            epoch, primary = slot.origin_epoch, ""
+            self._former_leaders.pop(slot.slot, None)
         self._primaries[slot.slot] = (slot.epoch, slot.primary)
         until_s = self.now_s() + (slot.hold_ms / 1000 or self.session.lease_s)
         former = self._former_leaders.setdefault(slot.slot, {})
@@ -339,9 +369,7 @@ class Replicator:
             former[""] = (0, until_s)  # this broker missed an epoch, and does not know its leader
 
     def _log(self, slot: int) -> SlotLog:
-        if slot not in self._logs:
-            self._logs[slot] = SlotLog(self.store, slot)
-        return self._logs[slot]
+        return self._logs.by_slot[slot]
 
     def _follower(self, slot: int, epoch: int) -> Follower:
         if slot not in self.followers:
@@ -352,7 +380,7 @@ class Replicator:
         """Whether the view and the session agree on the incarnation of this broker.
 
         After a registration, the change of the view can arrive before the reply, or later. Until then, it is unknown
-        whether this process or an earlier one is to lead a slot.
+        whether this process or an earlier one is to lead a shard.
         """
         return self.registered_incarnation(self.session.node) == self.session.incarnation
 
@@ -381,7 +409,7 @@ class Replicator:
         leader.begin()
 
     def _release(self, follower: Follower, ver: int) -> None:
-        """Delete the data of a slot that this broker does not have any more, in version `ver` of the slot.
+        """Delete the data of a shard that this broker does not have any more, in version `ver` of the shard.
 
         If a leader has sent something in a newer version, this broker is a replica again, and must keep the
         data.
@@ -391,13 +419,12 @@ class Replicator:
         if follower.is_wiping:  # for a snapshot
             self._to_recheck.add(follower.slot)
             return
-        log.info("deleting the data of slot %d, which has moved", follower.slot)
+        log.info("deleting the data of %s, which has moved", describe_shard(follower.log.shard))
         follower.wipe(lambda: self._on_released(follower), forget=True)
 
     def _on_released(self, follower: Follower) -> None:
         if self.followers.get(follower.slot) is follower and follower.log.is_empty:
             del self.followers[follower.slot]
-            del self._logs[follower.slot]
 
     # --- Links and messages ---------------------------------------------------------------------------------------
 
@@ -417,33 +444,16 @@ class Replicator:
     def on_appends(self, link: PeerLink, messages: Iterable[peer.Append]) -> None:
         """Leaders on another broker sent entries, repairs and probes."""
         for message in messages:
-            if entries := message.entries:
-                self._on_entries(link, read_entries(entries))
+            if message.origin_epoch and message.origin_epoch > self.session.slots.get(message.slot, _UNKNOWN).origin_epoch:
+                self._early_probes[message.slot] = link, message
             elif (follower := self._follower_for(message.slot, message.epoch)) is not None:
                 follower.on_append(link, message)
             else:
                 self._reject_leader(link, message.slot)
         self.commit.then(_flush, link)  # after the acknowledgements of these messages
 
-    def _on_entries(self, link: PeerLink, entries: list[SharedEntry]) -> None:
-        staged: list[tuple[Follower, Stored]] = []
-        for entry in entries:
-            follower = self._follower_for(entry.slot, entry.epoch)
-            if follower is None:
-                self._reject_leader(link, entry.slot)
-            elif follower.stage_entry(link, entry):
-                staged.append((follower, Stored(entry.slot, entry.epoch, entry.offset)))
-        self.commit.then(self._on_entries_durable, link, staged)
-
-    def _on_entries_durable(self, failure: Mq9Error | None, link: PeerLink, staged: list[tuple[Follower, Stored]]) -> None:
-        if failure is not None:
-            for follower, entry in staged:
-                follower.on_durable(failure, link, entry.epoch, entry.offset)
-        elif stored := [entry for follower, entry in staged if follower.epoch == entry.epoch]:  # as in `on_durable`
-            link.send("acks", peer.AppendAck(incarnation=self.session.incarnation, stored=encode(stored)))
-
     def _reject_leader(self, link: PeerLink, slot: int) -> None:
-        """Tell the other broker if this one leads the slot by now."""
+        """Tell the other broker if this one leads the shard by now."""
         if slot in self.leaders:
             ack = peer.AppendAck(slot=slot, epoch=self.leaders[slot].epoch, incarnation=self.session.incarnation)
             ack.result = peer.AppendAck.STALE_EPOCH
@@ -459,26 +469,16 @@ class Replicator:
     def on_acks(self, link: PeerLink, messages: Iterable[peer.AppendAck]) -> None:
         """Followers on another broker replied."""
         for message in messages:
-            if stored := message.stored:
-                self._on_stored(link.node, message.incarnation, read_stored(stored))
-            elif (leader := self.leaders.get(message.slot)) is not None:
+            if (leader := self.leaders.get(message.slot)) is not None:
                 if leader.on_ack(link.node, message):
                     self._end(leader)
-                else:
-                    self._serve_if_possible(leader)
-
-    def _on_stored(self, node: str, incarnation: int, entries: list[Stored]) -> None:
-        now_s = self.now_s()
-        for entry in entries:
-            if (leader := self.leaders.get(entry.slot)) is not None:
-                leader.on_stored(node, incarnation, entry, now_s)
-                if entry.slot not in self.serving:
+                elif leader.slot not in self.serving:
                     self._serve_if_possible(leader)
 
     def _follower_for(self, slot: int, epoch: int) -> Follower | None:
         """The follower for a message of a leader in `epoch`.
 
-        None: this broker leads in the same or a newer epoch, or it is no replica of the slot.
+        None: this broker leads in the same or a newer epoch, or it is no replica of the shard.
         """
         leader = self.leaders.get(slot)
         if leader is not None:
@@ -486,12 +486,16 @@ class Replicator:
                 return None
             self._end(leader)
         known, node = self.session.slots.get(slot), self.session.node
-        if known is not None and known is not self._memberships.get(slot):  # reading a state takes long
+        if known is None:
+            return None
+        if known is not self._memberships.get(slot):  # reading a state takes long
+            if not self._logs.fits(known):
+                return None
             if node in known.replicas or node in known.adding:
                 self._memberships[slot] = known
             elif known.epoch <= epoch:
-                return None  # the slot has moved away, or this broker does not know of its move yet: the leader tries again
-        return self.followers.get(slot) or self._follower(slot, epoch)
+                return None  # the shard has moved away, or this broker does not know of its move yet: the leader tries again
+        return self.followers.get(slot) or self._follower(slot, max(epoch, known.epoch))
 
     # --- Time -----------------------------------------------------------------------------------------------------
 
@@ -513,6 +517,8 @@ class Replicator:
         slots, self._to_recheck = self._to_recheck, set()
         for slot in slots:
             self._on_slot_changed(self.session.slots[slot])
+        if self._logs.sweep(self.commit.batch):
+            self.commit.then(ignore)
         self._positions.report()
 
     @property
@@ -521,7 +527,7 @@ class Replicator:
         return self.commit.staged_bytes + self.uncommitted_bytes
 
     def close(self) -> None:
-        """Stop leading all slots. The broker closes its commit after that."""
+        """Stop leading all shards. The broker closes its commit after that."""
         self._opening.clear()
         for leader in list(self.leaders.values()):
             self._end(leader)

@@ -1,11 +1,8 @@
-"""Where the partition of a replicated slot stages its changes. It has the interface of a GroupCommit.
+"""Where the partition of a replicated shard stages its changes. It has the interface of a GroupCommit.
 
-When the commit of the broker is closed, everything that is staged here becomes one entry of the slot. The
+When the commit of the broker is closed, everything that is staged here becomes one entry of the shard. The
 completions run when all in-sync replicas have stored the entry. They fail when the broker stops leading the
-slot.
-
-An entry costs all replicas more than a small message does. So on a busy broker, small changes wait until the earlier entries of
-their slot are committed, and then share one entry.
+shard.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ _WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4
 
 
 class SlotCommit:
-    """The changes of one slot that are not in an entry yet."""
+    """The changes of one shard that are not in an entry yet."""
 
     def __init__(self, leader: Leader) -> None:
         self.batch = Batch()
@@ -38,7 +35,7 @@ class SlotCommit:
         self._is_scheduled = False  # the leader will seal the batch with the next commit of the broker
 
     def set_hooks(self, before_seal: BeforeSeal, on_failure: OnFailure) -> None:
-        """See `Commit.set_hooks`. `on_failure` is never called: after a failure, the slot gets a new partition."""
+        """See `Commit.set_hooks`. `on_failure` is never called: after a failure, the shard gets a new partition."""
         self._before_seal = before_seal
 
     @property
@@ -48,7 +45,7 @@ class SlotCommit:
 
     @property
     def staged_bytes(self) -> int:
-        """Bytes of the slot that are not committed yet."""
+        """Bytes of the shard that are not committed yet."""
         return self._leader.pending_bytes + self.batch.bytes_staged
 
     def then(self, done: Callable[..., None], *args: Any) -> None:
@@ -62,28 +59,21 @@ class SlotCommit:
                 leader.host.commit.seal()
         elif self.is_ended:
             self.end()
-        elif not (leader.pending and self._may_wait()):
-            self.schedule()
-
-    def _may_wait(self) -> bool:
-        """Whether the staged changes wait for the earlier entries. The leader calls `schedule` when it has committed these."""
-        if self._leader.host.uncommitted_entries <= limits.BUSY_ENTRIES:
-            return False
-        return self.batch.bytes_staged <= limits.HELD_BYTES_MAX and len(self._waiting) <= limits.HELD_CHANGES_MAX
-
-    def schedule(self) -> None:
-        """Let the staged changes, if there are any, become an entry with the next commit of the broker."""
-        if self._waiting and not self._is_scheduled:
+        else:
             self._is_scheduled = True
-            self._leader.host.schedule_seal(self._leader)
+            leader.host.schedule_seal(leader)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing waits for the next entry."""
+        return not self._waiting
 
     def atomic(self) -> AbstractContextManager[None]:
-        """See `Commit.atomic`. The batch of the slot closes only with the commit of the broker."""
+        """See `Commit.atomic`. The batch of the shard closes only with the commit of the broker."""
         return self._leader.host.commit.atomic()
 
     def seal(self) -> None:
         """See `Commit.seal`."""
-        self.schedule()
         self._leader.host.commit.seal()
 
     def take(self) -> tuple[Batch, list[Completion]]:
@@ -98,7 +88,7 @@ class SlotCommit:
         return staged
 
     def end(self) -> None:
-        """The broker does not lead the slot any more: fail everything that is staged, now and later."""
+        """The broker does not lead the shard any more: fail everything that is staged, now and later."""
         self.is_ended = True
         complete(self._take()[1], outcome_unknown())
 

@@ -1,9 +1,9 @@
-"""How far a broker has a slot, and which keys each entry changed.
+"""How far a broker has a shard, and which keys each entry changed.
 
-An entry contains the rows that one commit of the leader changed in the slot. Entries are numbered from 1; the
+An entry contains the rows that one commit of the leader changed in the shard. Entries are numbered from 1; the
 number is the offset. The log stores the keys of an entry and not their values. If a replica lacks the entries
-after an offset, the leader sends the present values of all keys that changed since, read in one transaction.
-After that the replica has exactly the state of this transaction.
+after an offset, the leader sends the present values of all keys that changed since.
+After that the replica has exactly the state of the leader.
 
     entry 5 changes M1 and S    A replica has the entries up to 4. The leader reads M1, M2, S and the last
     entry 6 changes M1 and M2   offset, 7. Entry 6 has deleted M1, so its value is None. With these three
@@ -18,22 +18,24 @@ Therefore, if two logs have the same epoch at an offset, all their entries up to
     common point: 6, the last offset of epoch 1 that both have
 
 A log that receives several entries in one message (a repair) stores them as one joint entry.
+
+The rows of the log belong to the first slot of the shard. If there are more slots, a second SLOT row has their number.
 """
 
 from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise, repeat
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from broker_node.base.loops import pack_slot_row, stage_entry
-from broker_node.storage.interface import Batch, Store, Table
-from broker_node.storage.layout import slot_range
-from broker_node.storage.records import unseal
+from broker_node.storage.interface import Batch, Changes, Store, Table
+from broker_node.storage.layout import pack_u64, shard_range, slot_range, unpack_u64
+from broker_node.storage.records import seal, unseal
 from mq9.errors import StorageError
 from mq9.limits import SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
 from mq9.v1 import peer_pb2 as peer
@@ -44,7 +46,7 @@ History = list[tuple[int, int]]  # (epoch, its first offset), ascending
 
 _LOG: Final = struct.Struct(">HQ")
 _HISTORY_MAX: Final = 64  # no replica is as far behind as older epochs
-_ALL: Final = 1 << 40
+_CHUNK_ROWS, _CHUNK_BYTES = 1000, 64 * 1024  # of the log, in one read
 _DROPS_MAX: Final = 100  # old entries that one new entry removes because they are too many: their number falls in small steps
 _SLOT: Final = Table.SLOT  # reading a member of an enum is slow
 _OTHER_BYTES: Final = 27  # at most, of an entry: the keys of both rows, and the start of the SLOT row
@@ -58,7 +60,7 @@ class SlotRow(msgspec.Struct, array_like=True):
 
     last: int = 0
     history: History = []
-    needs_snapshot: bool = False  # a snapshot is incomplete: the rows here are not a state of the slot
+    needs_snapshot: bool = False  # a snapshot is incomplete: the rows here are not a state of the shard
 
 
 class LogRow(msgspec.Struct, array_like=True):
@@ -66,6 +68,14 @@ class LogRow(msgspec.Struct, array_like=True):
 
     first: int
     keys: Keys
+
+
+class Difference(NamedTuple):
+    """What a replica lacks up to an entry. A deleted row is None."""
+
+    offset: int
+    rows: dict[int, Changes]
+    is_complete: bool  # it is the last stored entry. Otherwise, some values can be those of later entries
 
 
 _decode_slot: Final = msgspec.msgpack.Decoder(SlotRow).decode
@@ -100,8 +110,25 @@ def unpack_history(starts: Iterable[peer.EpochStart]) -> History:
     return [(each.epoch, each.start) for each in starts]
 
 
+def _size_key(slot: int) -> bytes:
+    return slot_range(slot)[0] + b"\0"
+
+
+def _read_size(store: Store, slot: int) -> int:
+    row = store.get(_SLOT, _size_key(slot))
+    return 1 if row is None else unpack_u64(unseal(_size_key(slot), row))
+
+
+def stored_shard(store: Store, slot: int) -> range:
+    """The shard of the log that begins at this slot. If its row is damaged, only this slot, and the log needs a snapshot."""
+    try:
+        return range(slot, slot + _read_size(store, slot))
+    except StorageError:
+        return range(slot, slot + 1)
+
+
 class SlotLog:
-    """The log of one slot on this broker. It includes staged entries, so it can be ahead of the store.
+    """The log of one shard on this broker. It includes staged entries, so it can be ahead of the store.
 
     last      offset of the newest entry; 0 if there is none
     history   epochs of the entries; the newest starts at an offset <= last + 1
@@ -109,34 +136,40 @@ class SlotLog:
     needs_snapshot   the data is incomplete, and only a snapshot from the leader repairs it; stored durably
     """
 
-    def __init__(self, store: Store, slot: int) -> None:
+    def __init__(self, store: Store, shard: range, *, is_new: bool = False) -> None:
+        """Read the log, unless it `is_new`."""
         self.store = store
-        self.slot = slot
-        self._slot_key = slot_range(slot)[0]
-        self.load()
-
-    def load(self) -> None:
-        """Read the log: at the start, and after a commit failed. Damage counts as incomplete data."""
+        self.shard = shard
+        self.slot = shard.start
+        self.appended_bytes = 0  # of all entries since the start of the broker
+        self.has_unused_rows = True  # `sweep` may find some
+        self._slot_key = slot_range(self.slot)[0]
+        self._entries_max, self._bytes_max = SLOT_LOG_ENTRIES_MAX * len(shard), SLOT_LOG_BYTES_MAX * len(shard)
         # The size of the row of each offset, up to `last`. An entry needs 8 bytes of memory, because clusters keep millions.
         # A joint entry has its row at its last offset, and 0 at the others.
         self._sizes: deque[int] = deque()
         self._bytes = 0
-        try:
-            stored = self._read_row(self.store.get(Table.SLOT, self._slot_key))
-            last = 0
-            for key, value in self.store.scan(Table.SLOT_LOG, *slot_range(self.slot), _ALL):
-                first = _decode_log(unseal(key, value)).first
-                if first != last + 1:
-                    self._forget()  # without the keys between them, the earlier entries are useless
-                last = _LOG.unpack(key)[1]
-                self._add(first, last, len(value))
-            if last != stored.last:
-                self._forget()
-        except (StorageError, msgspec.MsgspecError, struct.error):
-            stored = SlotRow(needs_snapshot=True)
-            self._forget()
+        stored = SlotRow() if is_new else self._load()
         self.last, self.needs_snapshot = stored.last, stored.needs_snapshot
         self.set_history(stored.history)
+
+    def _load(self) -> SlotRow:
+        """Damage counts as incomplete data."""
+        try:
+            _read_size(self.store, self.slot)
+            stored = self._read_row(self.store.get(Table.SLOT, self._slot_key))
+            previous = 0
+            for last, entry, size in self._entries_after(0):
+                if entry.first != previous + 1:
+                    self._forget()  # without the keys between them, the earlier entries are useless
+                self._add(entry.first, last, size)
+                previous = last
+            if previous != stored.last:
+                self._forget()
+        except (StorageError, msgspec.MsgspecError, struct.error):
+            self._forget()
+            return SlotRow(needs_snapshot=True)
+        return stored
 
     def set_history(self, history: History) -> None:
         """Replace the history; the next entry stores it. Call this also when `needs_snapshot` has changed."""
@@ -145,6 +178,7 @@ class SlotLog:
         self._row_end = encode(history[-_HISTORY_MAX:]) + encode(self.needs_snapshot)  # the SLOT row after its `last`
 
     def _forget(self) -> None:
+        self.has_unused_rows = True
         self._sizes.clear()
         self._bytes = 0
 
@@ -169,7 +203,7 @@ class SlotLog:
 
     @property
     def is_empty(self) -> bool:
-        """Whether this broker has no data of the slot."""
+        """Whether this broker has no data of the shard."""
         return not (self.last or self.needs_snapshot)
 
     # --- Writing ------------------------------------------------------------------------------------------------
@@ -177,6 +211,8 @@ class SlotLog:
     def append(self, batch: Batch, offset: int, rows: Rows, size_bytes: int = 0) -> None:
         """Stage the rows of the entries up to `offset`, which have about this size, and the log row for them."""
         first = self.last + 1
+        if first == 1:
+            self._stage_size(batch)
         if offset < first:  # a repair that only undoes entries
             batch.update(rows)
             self._stage(batch)
@@ -185,29 +221,36 @@ class SlotLog:
         batch.bytes_staged += size_bytes + size + _OTHER_BYTES + len(self._row_end)
         self._add(first, offset, size)
         self.last = offset
-        if len(self._sizes) > SLOT_LOG_ENTRIES_MAX or self._bytes > SLOT_LOG_BYTES_MAX:
+        self.appended_bytes += size_bytes + size
+        if len(self._sizes) > self._entries_max or self._bytes > self._bytes_max:
             self._limit(batch)
 
     def append_unlogged(self, batch: Batch, rows: Batch) -> None:
-        """Stage the next entry of a slot without other replicas. It needs no log: a new replica begins with a snapshot."""
-        for _ in range(min(len(self._sizes), _DROPS_MAX)):
-            self._drop(batch, self.log_start, self._sizes.popleft())
-        if self._sizes:  # the rest of an earlier log must have no gap
-            self.append(batch, self.last + 1, rows.tables, rows.bytes_staged)
-            return
+        """Stage the next entry of a shard without other replicas. It needs no log: a new replica begins with a snapshot."""
+        if self._sizes:
+            self._forget()
+        if not self.last:
+            self._stage_size(batch)
         batch.add(rows)
         self.last += 1
         self._stage(batch)
 
     def _limit(self, batch: Batch) -> None:
         """Remove the oldest entries if the log is too large."""
-        surplus = min(len(self._sizes) - SLOT_LOG_ENTRIES_MAX, _DROPS_MAX)
-        while len(self._sizes) > 1 and (surplus > 0 or self._bytes > SLOT_LOG_BYTES_MAX):
+        surplus = min(len(self._sizes) - self._entries_max, _DROPS_MAX)
+        while len(self._sizes) > 1 and (surplus > 0 or self._bytes > self._bytes_max):
             self._drop(batch, self.log_start, self._sizes.popleft())
             surplus -= 1
 
     def _stage(self, batch: Batch) -> None:
         batch.put(_SLOT, self._slot_key, pack_slot_row(self.slot, self.last, self._row_end))
+
+    def _stage_size(self, batch: Batch) -> None:
+        key = _size_key(self.slot)
+        if len(self.shard) > 1:
+            batch.put(_SLOT, key, seal(key, pack_u64(len(self.shard))))
+        else:
+            batch.delete(_SLOT, key)
 
     def begin_epoch(self, epoch: int) -> None:
         """The next entry is the first one of `epoch`."""
@@ -218,33 +261,51 @@ class SlotLog:
             self._bytes -= size
             batch.delete(Table.SLOT_LOG, _LOG.pack(self.slot, offset))
 
-    def _drop_newest(self, batch: Batch, count: int) -> None:
-        for offset in range(self.last, self.last - min(count, len(self._sizes)), -1):
-            self._drop(batch, offset, self._sizes.pop())
-
     def truncate(self, batch: Batch, offset: int) -> None:
         """Remove the entries after `offset` from the log. The caller restores the rows that they changed."""
         offset = min(self.last, offset)
-        self._drop_newest(batch, self.last - offset)
+        for newest in range(self.last, max(offset, self.log_start - 1), -1):
+            self._drop(batch, newest, self._sizes.pop())
         self.last = offset
         if self._sizes and not self._sizes[-1]:  # the keys of a part that stays are lost, so the entries before it are useless
-            self._drop_newest(batch, offset)
+            self._forget()
 
-    def restart(self, batch: Batch, offset: int, *, needs_snapshot: bool) -> None:
-        """Start an empty log at `offset`: at the beginning and the end of a snapshot."""
-        for key in self.store.keys(Table.SLOT_LOG, *slot_range(self.slot), _ALL):  # also those that `load` could not read
-            batch.delete(Table.SLOT_LOG, key)
-        self._drop_newest(batch, self.last)  # also those that are not stored yet
+    def restart(self, batch: Batch, offset: int, *, needs_snapshot: bool, history: History | None = None) -> None:
+        """Start an empty log at `offset`. If the store has entries after it, the caller deletes them before the next one."""
+        self._forget()
         self.last, self.needs_snapshot = offset, needs_snapshot
-        self.set_history([] if needs_snapshot else self.history)
+        self.set_history(history or [])
         self._stage(batch)
+        self._stage_size(batch)
 
     def erase(self, batch: Batch) -> None:
-        """Remove everything: this broker has no data of the slot any more."""
+        """This broker has no data of the shard any more, and the caller has deleted the entries."""
         self.restart(batch, 0, needs_snapshot=False)
-        batch.delete(Table.SLOT, self._slot_key)
+        self.delete_position(batch)
+
+    def delete_position(self, batch: Batch) -> None:
+        """Delete the SLOT rows."""
+        batch.delete(_SLOT, self._slot_key)
+        batch.delete(_SLOT, _size_key(self.slot))
+
+    def sweep(self, batch: Batch, count: int) -> bool:
+        """Delete up to `count` entries from before the start of the log, or of earlier shards. Returns whether there were any."""
+        keys = self.store.keys(Table.SLOT_LOG, self._slot_key, _LOG.pack(self.slot, self.log_start), count)
+        keys = keys or self.store.keys(Table.SLOT_LOG, *shard_range(self.shard[1:]), count)
+        for key in keys:
+            batch.delete(Table.SLOT_LOG, key)
+        self.has_unused_rows = bool(keys)
+        return self.has_unused_rows
 
     # --- Reading ------------------------------------------------------------------------------------------------
+
+    def _entries_after(self, offset: int) -> Iterator[tuple[int, LogRow, int]]:
+        """The stored entries, each with its last offset and its size."""
+        stop = slot_range(self.slot)[1]
+        while rows := self.store.scan(Table.SLOT_LOG, _LOG.pack(self.slot, offset + 1), stop, _CHUNK_ROWS, _CHUNK_BYTES):
+            for key, row in rows:
+                offset = _LOG.unpack(key)[1]
+                yield offset, _decode_log(unseal(key, row)), len(row)
 
     def keys_after(self, offset: int) -> tuple[Keys, int]:
         """The keys that stored entries after `offset` changed, and the last of these entries.
@@ -253,32 +314,40 @@ class SlotLog:
         """
         keys: dict[int, set[bytes]] = {}
         last = offset
-        for key, row in self.store.scan(Table.SLOT_LOG, _LOG.pack(self.slot, offset + 1), slot_range(self.slot)[1], _ALL):
-            last = _LOG.unpack(key)[1]
-            for table, changed in _decode_log(unseal(key, row)).keys.items():
+        for end, entry, _ in self._entries_after(offset):
+            last = end
+            for table, changed in entry.keys.items():
                 keys.setdefault(table, set()).update(changed)
         return {table: sorted(changed) for table, changed in keys.items()}, last
 
-    def values(self, offset: int, also: Keys) -> tuple[int, dict[int, dict[bytes, bytes | None]], int]:
-        """The stored last offset, the rows at this offset, and their size in bytes.
+    def changes(self, offset: int, also: Keys, bytes_max: int) -> Difference:
+        """The present values of the rows that changed after `offset`, and of those of `also`. Raises DATA_DAMAGED.
 
-        The rows are those that changed after `offset`, and those of `also`. A deleted row is None. Raises
-        DATA_DAMAGED.
+        It ends early, after an entry, when it has read `bytes_max`.
         """
-        while True:
-            keys, last = self.keys_after(offset)
-            for table, more in also.items():
-                keys[table] = sorted({*keys.get(table, ()), *more})
-            places = [(table, key) for table, changed in zip(map(Table, keys), keys.values(), strict=True) for key in changed]
-            slot_row, *values = self.store.get_many([(Table.SLOT, self._slot_key), *places])
-            stored = self._read_row(slot_row).last
-            if stored <= last:
-                break  # otherwise there was a commit between reading the keys and the values
-        rows: dict[int, dict[bytes, bytes | None]] = {}
+        stored = self._read_row(self.store.get(_SLOT, self._slot_key)).last
+        rows: dict[int, Changes] = {}
+        size = self._add_values(rows, also)
+        for last, entry, entry_size in self._entries_after(offset):
+            if last > stored:
+                break
+            unread = {table: [key for key in keys if key not in rows.get(table, ())] for table, keys in entry.keys.items()}
+            size += entry_size + self._add_values(rows, unread)
+            if size > bytes_max and last < stored:
+                return Difference(last, rows, is_complete=False)
+        offset = max(offset, stored)
+        while self._read_row(self.store.get(_SLOT, self._slot_key)).last > offset:  # the writer thread has committed meanwhile
+            keys, offset = self.keys_after(offset)
+            self._add_values(rows, keys)
+        return Difference(offset, rows, is_complete=True)
+
+    def _add_values(self, rows: dict[int, Changes], keys: Keys) -> int:
+        """Returns their size."""
+        places = [(table, key) for table, changed in zip(map(Table, keys), keys.values(), strict=True) for key in changed]
         size = 0
-        for (table, key), value in zip(places, values, strict=True):
+        for (table, key), value in zip(places, self.store.get_many(places), strict=True):
             if value is not None:
                 unseal(key, value)  # damaged records must not reach another broker
             rows.setdefault(int(table), {})[key] = value
             size += len(key) + len(value or b"")
-        return stored, rows, size
+        return size

@@ -1,7 +1,7 @@
 """Finds the brokers that store entries much more slowly than the others, because of their disk, network, memory or processor.
 
 Every commit waits for the slowest member of the in-sync set. So a leader continues without a slow replica if enough others
-remain, and a broker that is slow itself gives up its slots. "Slow" compares brokers: if all of them are slow, none is.
+remain, and a broker that is slow itself gives up its shards. "Slow" compares brokers: if all of them are slow, none is.
 
 A broker counts as slow after several slow seconds. It is no longer slow when it has been fast, or has had nothing to do, for its
 penalty: 10 s, and twice as long each time that it becomes slow again soon.
@@ -41,7 +41,7 @@ class _Broker:
 
 
 class SlowBrokers:
-    """The brokers as one of them, `node`, sees them. It adds the delays of the slots that it leads."""
+    """The brokers as one of them, `node`, sees them. It adds the delays of the shards that it leads."""
 
     def __init__(self, node: str) -> None:
         self._node = node

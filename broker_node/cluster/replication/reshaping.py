@@ -1,0 +1,62 @@
+"""What the leader does to split or merge its shards (decision 0082).
+
+    close the partitions -> wait until all is committed -> send the ends of the logs -> wait for the view
+
+From the third step on, the meta service can apply the request at any time. So the logs must not grow until it has refused the
+request, or until the view has a newer version of one of the shards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from broker_node.cluster.replication.leader import Leader
+from broker_node.cluster.replication.replicator import Replicator
+from broker_node.cluster.replication.slot_commit import ignore
+from mq9.v1 import meta_pb2 as meta
+
+STORE_S: Final = 1.0  # time for the last changes of a closed partition. Then it opens again
+
+
+class Reshaping:
+    """One attempt. Until it `is_over`, the caller calls `step`, and sends the result to the meta service."""
+
+    def __init__(self, replicator: Replicator, leaders: Sequence[Leader], cuts: Sequence[int]) -> None:
+        """This broker serves the shards of `leaders`, so no former leader does."""
+        self.is_over = False
+        self._replicator = replicator
+        self._leaders = leaders
+        self._cuts = cuts
+        self._request: meta.Reshape | None = None
+        self._has_reply = False
+        for leader in leaders:
+            replicator.close_for_hand_over(leader, keeps_memory=True)
+            leader.commit.then(ignore)
+        self._until_s = replicator.now_s() + STORE_S
+
+    def step(self) -> meta.Reshape | None:
+        """The request, while it has no reply."""
+        if self._request is not None:
+            if any(self._replicator.session.slots[each.slot].ver > each.ver for each in self._request.shards):
+                self._end()
+        elif all(leader.is_ready() and leader.commit.is_idle for leader in self._leaders):
+            self._request = meta.Reshape(cuts=self._cuts)
+            for leader in self._leaders:
+                leader.on_partition_closed()  # then nothing can stage a change
+                self._request.shards.add(slot=leader.slot, epoch=leader.epoch, ver=leader.view.ver, offset=leader.log.last)
+        elif self._replicator.now_s() >= self._until_s:
+            self._end()
+        return None if self.is_over or self._has_reply else self._request
+
+    def on_reply(self, outcome: meta.Outcome) -> None:
+        """STALE is no refusal: an earlier copy of the request may have changed the versions."""
+        self._has_reply = True
+        if outcome in {meta.REFUSED, meta.INVALID}:
+            self._end()
+
+    def _end(self) -> None:
+        if not self.is_over:
+            self.is_over = True
+            for leader in self._leaders:
+                self._replicator.reopen(leader)

@@ -1,0 +1,75 @@
+"""The logs of all shards on one broker, and how they follow when shards split or merge (decision 0082).
+
+The rows of the slots stay as they are. A new log has no entries: its position only says which rows the broker has. Its offset is
+above those of the old logs, so their entries can be deleted later, in small steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from broker_node.cluster.replication.slot_log import SlotLog, stored_shard
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.layout import slot_range
+from mq9.limits import META_SLOTS_MAX
+from mq9.meta.shards import origin_of, shard_of
+from mq9.v1 import meta_pb2 as meta
+
+_SWEPT_ROWS_MAX: Final = 1000  # in one step
+
+
+def stored_shards(store: Store) -> list[range]:
+    """The shards that have a log in this store, in their order."""
+    keys = store.keys(Table.SLOT, *slot_range(None), 2 * META_SLOTS_MAX)
+    return [stored_shard(store, slot) for slot in sorted({int.from_bytes(key[:2]) for key in keys})]
+
+
+class ShardLogs:
+    """`by_slot` has each log under the first slot of its shard. The log is empty if this broker has no data of the shard."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.by_slot = {shard.start: SlotLog(store, shard) for shard in stored_shards(store)}
+
+    def fits(self, slot: meta.Slot) -> bool:
+        """Whether there is a log for exactly this shard."""
+        known = self.by_slot.get(slot.slot)
+        return known is not None and known.shard == shard_of(slot)
+
+    def follow(self, batch: Batch, shards: Iterable[meta.Slot]) -> list[int]:
+        """Stage a log for each of the shards of the cluster. Returns the first slots of the logs that have ended."""
+        covering = {slot: log for log in self.by_slot.values() for slot in log.shard}
+        changes = [
+            (slot, list(dict.fromkeys(covering[number] for number in shard_of(slot) if number in covering)))
+            for slot in shards
+            if not self.fits(slot)
+        ]
+        ended = sorted({log.slot for _, old in changes for log in old})
+        for number in ended:
+            self.by_slot.pop(number).delete_position(batch)
+        for slot, old in changes:
+            new = self.by_slot[slot.slot] = SlotLog(self._store, shard_of(slot), is_new=True)
+            if all(log.is_empty for log in old):
+                continue
+            if any(log.is_empty or log.needs_snapshot for log in old) or not covering.keys() >= {*new.shard}:
+                new.restart(batch, 0, needs_snapshot=True)
+            else:
+                epoch, offset = _position(slot, old)
+                new.restart(batch, offset, needs_snapshot=False, history=[(epoch, offset)])
+        return ended
+
+    def sweep(self, batch: Batch) -> bool:
+        """Delete some entries that no log needs. Returns whether there were any."""
+        return any(log.has_unused_rows and log.sweep(batch, _SWEPT_ROWS_MAX) for log in self.by_slot.values())
+
+
+def _position(slot: meta.Slot, old: list[SlotLog]) -> tuple[int, int]:
+    """Epoch and offset of the log that replaces these complete ones."""
+    origin = origin_of((log.shard, log.last_epoch, log.last) for log in old)
+    offset = max(log.last for log in old) + 1
+    if origin == slot.origin:
+        return slot.origin_epoch, offset
+    # Longer logs give a higher offset, and the digest separates other logs of the same length.
+    offset += (sum(log.last for log in old) % 2**32) << 24 | int.from_bytes(origin[:3])
+    return max(log.last_epoch for log in old), offset
