@@ -63,7 +63,7 @@ class PartitionPart:
         return False
 
     def prepare_hand_over(self) -> None:
-        """Stage what the next leader of the slot needs."""
+        """Stage what the next partition needs: that of another broker, or one after a split or a merge."""
 
     def close(self) -> None:
         """The partition closes. Return all places and shares."""

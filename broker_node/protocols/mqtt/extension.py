@@ -10,8 +10,8 @@ from broker_node.cluster.extension import ClusterExtension
 from broker_node.monitor.pages import Page, Server
 from broker_node.partition import Partition
 from broker_node.protocols.mqtt.mailbox_topics import need_of_reply
-from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
+from broker_node.protocols.mqtt.sessions.shard_sessions import ShardSessions
 from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
 from mq9.settings import Settings
 
@@ -43,8 +43,8 @@ class MqttExtension(ClusterExtension, ServerExtension):
         self._server: MqttServer | None = None
         broker.publisher.reply_needs[b"$mq9."] = need_of_reply
 
-    def open(self, partition: Partition) -> SlotSessions:
-        return SlotSessions(partition, self._sessions.host)
+    def open(self, partition: Partition) -> ShardSessions:
+        return ShardSessions(partition, self._sessions.host)
 
     def waiting_bytes(self) -> int:
         return self._sessions.copies.waiting_bytes

@@ -130,6 +130,6 @@ def respond(request: Request, body: Mapping[str, object]) -> None:
     """Reply in JSON. After a change of a stream, the client can at once use it on every broker."""
     payload = encode(request, body)
     if name_of(request) in {"STREAM.CREATE", "STREAM.UPDATE", "STREAM.DELETE"}:
-        request.partition.parts[Streams].directory.when_known(lambda: request.respond(payload))
+        request.partition.parts[Streams].host.directory.when_known(lambda: request.respond(payload))
     else:
         request.respond(payload)

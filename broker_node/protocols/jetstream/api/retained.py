@@ -86,7 +86,7 @@ def failure_in(reply: bytes) -> Mq9Error | None:
 def _stream(request: Request) -> Stream:
     """The stream, whose creation may only be staged."""
     streams = request.partition.parts[Streams]
-    if RETAINED_STREAM not in streams.streams:
+    if streams.get(RETAINED_STREAM) is None:
         request.partition.check_level(MQTT, "retained messages")
         config = StreamConfig(RETAINED_STREAM, "retained messages of MQTT", max_msgs_per_subject=1, allow_msg_ttl=True)
         failures: list[Mq9Error | None] = []
@@ -100,7 +100,7 @@ def _retain(request: Request, call: Call) -> None:
     """Replace the message of a subject, which follows its time to live in seconds. An empty payload removes the message."""
     ttl_s, _, subject = call.rest.partition(b".")
     if not request.payload:
-        stream = request.partition.parts[Streams].streams.get(RETAINED_STREAM)
+        stream = request.partition.parts[Streams].get(RETAINED_STREAM)
         if stream is None:
             request.finish(None)
         else:
@@ -119,7 +119,7 @@ def _retain(request: Request, call: Call) -> None:
 
 def _read(request: Request, _: Call) -> None:
     asked = msgspec.msgpack.decode(request.payload, type=Read)
-    stream = request.partition.parts[Streams].streams.get(RETAINED_STREAM)
+    stream = request.partition.parts[Streams].get(RETAINED_STREAM)
     if stream is None:
         request.respond(msgspec.msgpack.encode(Page()))
     else:

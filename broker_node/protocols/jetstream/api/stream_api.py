@@ -54,7 +54,7 @@ def with_config(request: Request, call: Call, payload: bytes, then: Callable[[St
     """Call `then` with the configuration in `payload`, when its origins are checked."""
     if not payload.strip():
         raise invalid_json("the request has no body")
-    config = parse_config(call.stream, payload, is_clustered=request.partition.slot is not None)
+    config = parse_config(call.stream, payload, is_clustered=request.partition.shard is not None)
     check_copies(config)
     audit = request.partition.audit
     run = audit.bind(partial(then, config)) if audit is not None else partial(then, config)
@@ -87,7 +87,7 @@ def _create(request: Request, call: Call) -> None:
 
     def body() -> dict[str, Any]:
         info = streams.info(streams.find(call.stream))
-        if request.partition.slot is None:  # as nats-server does without a cluster
+        if request.partition.shard is None:  # as nats-server does without a cluster
             del info["cluster"]
         return info | {"did_create": True}
 

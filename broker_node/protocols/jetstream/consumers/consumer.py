@@ -70,7 +70,7 @@ class Consumer:
         self.sender: Push | Pull = Push(self) if config.deliver_subject else Pull(self)
         self.ack_start = f"$JS.ACK.{self.stream.name}.{self.name}.".encode()  # of the reply subjects
         self._has_acks = config.ack_policy != "none"
-        may_move = self.partition.slot is not None and self.stream.mailbox.backend.is_writable
+        may_move = self.partition.shard is not None and self.stream.mailbox.backend.is_writable
         self.has_rows = is_loaded or config.is_stored or may_move  # the next leader continues every consumer
         self._pause_ms = parse_time_ms(config.pause_until)
         self._was_paused = False  # in the latest step
@@ -587,7 +587,7 @@ class Consumer:
             "num_pending": self.backlog.count,
             "ts": self._time(),
         }
-        if self.partition.slot is not None:
+        if self.partition.shard is not None:
             info["cluster"] = {"leader": self.partition.settings.node_id}
         if has_client and self.config.deliver_subject:
             info["push_bound"] = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable, Iterator
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -242,7 +243,7 @@ class Consumers:
 
     def _stream_rules(self, config: ConsumerConfig) -> Iterator[Rule]:
         stream, target = self.stream.config, config.deliver_subject.encode()
-        is_alone = self.stream.partition.slot is None
+        is_alone = self.stream.partition.shard is None
         yield config.num_replicas > 1 and is_alone, 10074, "replicas > 1 not supported in non-clustered mode"
         yield config.num_replicas > max(stream.num_replicas, 1), 10126, "consumer config replica count exceeds parent stream"
         yield target and self.stream.accepted.matches(target), 10081, "consumer deliver subject forms a cycle"
@@ -373,7 +374,7 @@ class Consumers:
             self.changes.after_purge(pattern)
 
     def on_closed(self, is_deleted: bool) -> None:
-        is_stopping = not is_deleted and self.stream.partition.slot is None  # the broker has no further turn
+        is_stopping = not is_deleted and self.stream.partition.shard is None  # the broker has no further turn
         if is_stopping:
             self.save()
         self.cleaner.close()
@@ -383,7 +384,10 @@ class Consumers:
         steps = self._close_all(is_deleted=is_deleted)
         while is_stopping and advance(steps):
             pass
-        finish(self.stream, steps)
+        if is_deleted:
+            finish(self.stream, steps)
+        elif self.by_name:  # all streams of a shard close together
+            self.stream.host.steps.run(self.stream.account, partial(finish, self.stream, steps))
 
     def _close_all(self, *, is_deleted: bool) -> Work:
         for consumer in list(self.by_name.values()):

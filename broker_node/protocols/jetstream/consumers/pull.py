@@ -153,7 +153,7 @@ class Pull:
     def _moved_status(self, request: _Request) -> bytes:
         """The client asks again for what is missing. In a cluster, its broker does that."""
         consumer = self._consumer
-        if consumer.partition.slot is None:
+        if consumer.partition.shard is None:
             return moved_status(request.messages, request.size)
         return moved_status(request.messages, request.size, f"{consumer.stream.name}.{consumer.name}", self._rest(request))
 
@@ -320,7 +320,7 @@ class Pull:
         consumer, to = self._consumer, request.to
         self._end(request)
         has_room = to not in self._absent and len(self._absent) < min(consumer.config.max_waiting, _RANKED_MAX)
-        if consumer.partition.slot is not None and has_room and not self._outlet.has_interest(to):
+        if consumer.partition.shard is not None and has_room and not self._outlet.has_interest(to):
             self._absent[to] = request
             request.on_interest = partial(self._resume, request)
             self._outlet.watch(to, request.on_interest)

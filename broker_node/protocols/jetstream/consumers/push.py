@@ -79,7 +79,7 @@ class Push:
         """Whether this is an ordered consumer that has moved to another broker, or whose client has."""
         consumer = self._consumer
         is_ordered = consumer.config.ack_policy == "none" and not consumer.config.durable_name
-        return is_ordered and consumer.partition.slot is not None and (consumer.is_loaded or consumer.unacked.consumer_seq > 0)
+        return is_ordered and consumer.partition.shard is not None and (consumer.is_loaded or consumer.unacked.consumer_seq > 0)
 
     def begin(self) -> None:
         """A step begins. Subscriptions and grants may have changed since the last one."""

@@ -60,7 +60,7 @@ def on_restore(request: Request, call: Call) -> None:
     streams = request.partition.parts[Streams]
 
     def begin(config: StreamConfig) -> dict[str, str]:
-        if (stream := streams.streams.get(call.stream)) is None or stream.is_closed:
+        if (stream := streams.get(call.stream)) is None or stream.is_closed:
             raise restore_failed("the stream was deleted")
         restore = Restore(stream, request, config)
         try:
@@ -75,7 +75,7 @@ def on_restore(request: Request, call: Call) -> None:
 
     if not call.rest:
         with_config(request, call, restored_config(request.payload), create)
-    elif (restore := Restore.find(streams.streams.get(call.stream), call.rest)) is not None:
+    elif (restore := Restore.find(streams.get(call.stream), call.rest)) is not None:
         restore.on_chunk(request)
     else:
         _refuse(request, restore_failed("it has ended after an error, a pause or a change of the leader; repeat it"))
@@ -129,7 +129,7 @@ class Restore(Exchange):
             _refuse(request, failure)
             return
         streams = self.stream.owner
-        streams.directory.when_known(partial(finish, request, lambda: {"type": _CREATED} | streams.info(self.stream), None))
+        streams.host.directory.when_known(partial(finish, request, lambda: {"type": _CREATED} | streams.info(self.stream), None))
 
     def on_ended(self, failure: Mq9Error | None) -> dict[str, object]:
         self.stream.owner.discard_unfinished(self.stream)

@@ -196,7 +196,7 @@ class Copier:
             source.name, created_ms, position, source.patterns, start_seq, start_ms, consumer, may_wait, self._stream.account
         )
         body, done = msgspec.msgpack.encode(read), partial(self._on_reply, read)
-        if partition.slot is None:
+        if partition.shard is None:
             on_read(self._stream.owner, body, done)
         else:
             partition.request_leader(self._origin, READ, body, done)

@@ -62,7 +62,7 @@ class Part(msgspec.Struct, array_like=True):
 def on_read(streams: Streams, body: bytes, done: Replied) -> None:
     """Reply to a `Read`."""
     read = msgspec.msgpack.decode(body, type=Read)
-    stream = streams.streams.get(read.origin)
+    stream = streams.get(read.origin)
     is_current = stream is not None and (read.created_ms, read.position) == (_created_ms(stream), stream.last_seq)
     if stream is not None and is_current and read.may_wait:
         (stream.waiting_reads or WaitingReads(stream)).add(read, done)

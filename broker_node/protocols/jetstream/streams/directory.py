@@ -133,6 +133,13 @@ class Directory:
             if then in self._watchers.get(name, ()):
                 then()
 
+    def when_known(self, then: Callable[[], None]) -> None:
+        """Call `then` when the other brokers know all changes so far."""
+        if self.others is None:
+            then()
+        else:
+            self.others.when_known(then)
+
     def when_complete(self, done: Done) -> None:
         """Call `done` when `names` is complete. After its start, a broker may have to ask the others."""
         if self.others is None or self.others.is_complete:
@@ -193,19 +200,19 @@ def _size_of(name: str, subjects: Subjects) -> int:
 
 
 class SlotDirectory:
-    """The part of the directory that one partition writes."""
+    """The part of the directory for one slot of a partition."""
 
-    def __init__(self, directory: Directory, slot: int | None, commit: Commit, info_of: Callable[[str, bool], object]) -> None:
+    def __init__(self, directory: Directory, slot: int, commit: Commit, info_of: Callable[[str, bool], object]) -> None:
         """`info_of` gets a name and `is_brief`: see `Directory.describe`."""
         self._info_of = info_of
         self._directory = directory
         self._commit = commit
         self._is_open = False
         self._is_closed = False
-        self._own = SlotStreams(slot or 0, (0, 0))
+        self._own = SlotStreams(slot, (0, 0))
 
     def open(self) -> None:
-        """The partition has loaded its streams, and serves them."""
+        """The partition has listed its streams, and serves them."""
         directory, own = self._directory, self._own
         known = directory.slots.get(own.slot)
         if directory.others is not None:
@@ -262,13 +269,6 @@ class SlotDirectory:
             done(found)
 
         self._directory.scans.run(-id(self), scan(), fail, account)  # no connection has a negative id
-
-    def when_known(self, then: Callable[[], None]) -> None:
-        """Call `then` when the other brokers know all changes so far."""
-        if self._directory.others is None:
-            then()
-        else:
-            self._directory.others.when_known(then)
 
     def _on_changed(self) -> None:
         self._count_change()

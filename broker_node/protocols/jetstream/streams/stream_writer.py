@@ -22,7 +22,6 @@ from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
     ExpiryKind,
-    expiry_key,
     message_key,
     purged_key,
     stream_state_key,
@@ -294,8 +293,7 @@ class StreamWriter:
         if message.expires_ms:  # `stage_rows` writes records without it
             batch, row_key = mailbox.backend.commit.batch, message_key(mailbox.id, NORMAL, seq)
             batch.tables[_MESSAGE][row_key] = pack_message(row_key, message)
-            key = self._expiry_key(row_key, message)
-            batch.put(Table.EXPIRY, key, seal(key, b""))
+            mailbox.backend.put_expiry(message.expires_ms, ExpiryKind.MESSAGE, row_key)
         self.subjects += not changing.total
         changing.total += 1
         changing.added[seq] = None
@@ -365,11 +363,8 @@ class StreamWriter:
         """Stage the removal of their EXPIRY rows."""
         for seq, message in messages.items():
             if message.expires_ms:
-                key = self._expiry_key(message_key(self.mailbox.id, NORMAL, seq), message)
-                self.mailbox.backend.commit.batch.delete(Table.EXPIRY, key)
-
-    def _expiry_key(self, row_key: bytes, message: StoredMessage) -> bytes:
-        return expiry_key(self.mailbox.backend.expiry_slot, message.expires_ms, ExpiryKind.MESSAGE, row_key)
+                row_key = message_key(self.mailbox.id, NORMAL, seq)
+                self.mailbox.backend.delete_expiry(message.expires_ms, ExpiryKind.MESSAGE, row_key)
 
     def cut(self, cut: Cut) -> None:
         """Stage the removal of the first messages, which are durable."""

@@ -1,13 +1,16 @@
-"""The streams of a partition: loads, creates, changes and deletes them, and tells the directory their subjects."""
+"""The streams of a partition: loads, creates, changes and deletes them, and tells the directory their subjects.
+
+A shard can have thousands. When it opens, the directory gets all of them, but most load in steps, or when a request names them.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -15,7 +18,14 @@ from broker_node.extension import PartitionPart
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import FOREVER, STREAM_PREFIX, Definition, Mailbox
 from broker_node.protocols.jetstream.streams.advisories import advise_stream
-from broker_node.protocols.jetstream.streams.config import RESTORING, StreamConfig, check_new, updated, while_restoring
+from broker_node.protocols.jetstream.streams.config import (
+    RESTORING,
+    StreamConfig,
+    check_new,
+    stored_config,
+    updated,
+    while_restoring,
+)
 from broker_node.protocols.jetstream.streams.copies import check_places
 from broker_node.protocols.jetstream.streams.directory import SlotDirectory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, stream_not_found
@@ -23,6 +33,7 @@ from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_key
+from broker_node.storage.records import unseal
 from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import SLOTS, STREAMS_MAX
@@ -33,6 +44,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.streams")
 
+_LOADED_AT_ONCE: Final = 16  # streams of a shard: about 3 ms
+_definitions: Final = msgspec.msgpack.Decoder(Definition)
+
 
 class Streams(PartitionPart):
     """All streams of one partition."""
@@ -40,51 +54,101 @@ class Streams(PartitionPart):
     def __init__(self, partition: Partition, host: StreamHost) -> None:
         self.partition = partition
         self.host = host
-        self.directory = SlotDirectory(host.directory, partition.slot, partition.durable.commit, self._description)
-        self.streams: dict[str, Stream] = {}
+        self.streams: dict[str, Stream] = {}  # those that are loaded
         self.last_matches: dict[Stream, dict[bytes, int]] = {}  # see wide_conditions.py
+        self._is_closed = False
+        self._unloaded: set[str] = set()
+        self._accounts: defaultdict[int, dict[str, str]] = defaultdict(dict)  # by slot and stream; also of staged streams
+        self._directories = {
+            slot: SlotDirectory(host.directory, slot, partition.durable.commit, self._description)
+            for slot in partition.shard or (0,)
+        }
+
+    def _slot_of(self, name: str) -> int:
+        """A single server has one directory, and one limit."""
+        return 0 if self.partition.shard is None else self.partition.slot_of(STREAM_PREFIX + name.encode())
+
+    def _directory_of(self, name: str) -> SlotDirectory:
+        return self._directories[self._slot_of(name)]
+
+    # --- Loading --------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Open the stored streams."""
+        """Find the stored streams. Those in memory are from the partitions before a split or a merge."""
         partition = self.partition
-        for slot in range(SLOTS) if partition.slot is None else (partition.slot,):
+        for slot in partition.shard or range(SLOTS):
             start = mailbox_key(STREAM_PREFIX, slot)
-            for key in partition.durable.store.keys(Table.MAILBOX, start, start + b"\xff", 1 << 30):
-                self._load(key[2:])
-        for name, stream in self.streams.items():
-            self.directory.set(name, stream.config.patterns, stream.mailbox.definition.account)
-            if RESTORING in stream.config.metadata:
-                self.host.steps.run_later(stream.account, partial(self.discard_unfinished, stream))
-        self.directory.open()
+            for backend in (partition.durable, partition.memory):
+                for key, row in backend.store.scan(Table.MAILBOX, start, start + b"\xff", 1 << 30):
+                    self._list(key[len(start) :].decode(errors="replace"), key, row)
+        self.host.steps.run_all("", self._load_all())
+        for directory in self._directories.values():
+            directory.open()
 
-    def _load(self, address: bytes) -> None:
+    def _list(self, name: str, key: bytes, row: bytes) -> None:
         try:
-            self.partition.mailboxes.lookup(address)  # this calls `on_active`
+            definition = _definitions.decode(unseal(key, row))
+        except StorageError:
+            self._load(name)  # this reports the damage
+            return
+        if definition.stream:
+            slot = self._slot_of(name)
+            if name not in self.streams:
+                self._unloaded.add(name)
+            self._accounts[slot][name] = definition.account
+            self._directories[slot].set(name, stored_config(definition.stream).patterns, definition.account)
+
+    def _load_all(self) -> Iterator[int]:
+        for count, name in enumerate(sorted(self._unloaded), 1):
+            if count > _LOADED_AT_ONCE and self.partition.shard is not None:
+                yield 0
+            if self._is_closed:
+                return
+            if name in self._unloaded:
+                self._load(name)
+
+    def _load(self, name: str) -> None:
+        try:
+            self.partition.mailboxes.lookup(STREAM_PREFIX + name.encode())  # this calls `on_active`
         except StorageError as failure:
             log.error("a stream cannot be opened: %s; run `mq9 verify`", failure.text)  # noqa: TRY400  # damaged data, not a bug
+            if name in self._unloaded and not self.partition.has_intact_replica():
+                self._unloaded.remove(name)
+                self._directory_of(name).remove(name)
 
     def on_active(self, mailbox: Mailbox) -> None:
         if mailbox.definition.stream:
             mailbox.stream = stream = Stream(self, mailbox)
             self.streams[stream.name] = stream
+            self._accounts[self._slot_of(stream.name)][stream.name] = stream.account
+            if stream.name in self._unloaded and RESTORING in stream.config.metadata:
+                self.host.steps.run_later(stream.account, partial(self.discard_unfinished, stream))
+            self._unloaded.discard(stream.name)
             stream.trimmer.start()
+
+    def get(self, name: str) -> Stream | None:
+        """The stream with this name, also if it is hidden. Raises an Mq9Error if it cannot be loaded."""
+        if name in self._unloaded:
+            self.partition.check_open()
+            self.partition.mailboxes.lookup(STREAM_PREFIX + name.encode())
+        return self.streams.get(name)
 
     def find(self, name: str) -> Stream:
         """The stream with this name. Raises 10059."""
-        stream = self.streams.get(name)
+        stream = self.streams.get(name) or self.get(name)
         if stream is None or RESTORING in stream.config.metadata:
             raise stream_not_found()
         return stream
 
     def info(self, stream: Stream) -> dict[str, Any]:
         """`Stream.info` with the best replicas of the slot. Monitors compare their number with `num_replicas`."""
-        info, others, slot = stream.info(), self.host.directory.others, self.partition.slot
-        if others is not None and slot is not None and stream.config.num_replicas > 1 and stream.config.storage == "file":
-            info["cluster"]["replicas"] = others.replicas(slot)[: stream.config.num_replicas - 1]
+        info, others = stream.info(), self.host.directory.others
+        if others is not None and stream.config.num_replicas > 1 and stream.config.storage == "file":
+            info["cluster"]["replicas"] = others.replicas(self._slot_of(stream.name))[: stream.config.num_replicas - 1]
         return info
 
     def _description(self, name: str, is_brief: bool) -> object:
-        if (stream := self.streams.get(name)) is None:
+        if (stream := self.get(name)) is None:
             return None
         if not is_brief:
             return msgspec.Raw(msgspec.json.encode(self.info(stream)))
@@ -99,7 +163,9 @@ class Streams(PartitionPart):
             stream.consumers.save()
 
     def close(self) -> None:
-        self.directory.close()
+        self._is_closed = True
+        for directory in self._directories.values():
+            directory.close()
         for stream in self.streams.values():
             stream.close(is_deleted=False)
 
@@ -117,14 +183,14 @@ class Streams(PartitionPart):
 
         audit = self.partition.audit
         then = audit.bind(then) if audit is not None else then
-        self.directory.reserve(config.name, config.patterns, on_reserved, account)
+        self._directory_of(config.name).reserve(config.name, config.patterns, on_reserved, account)
 
     # --- Creating -------------------------------------------------------------------------------------------------
 
     def create(self, config: StreamConfig, account: Principal, author: Author | None, done: Done) -> None:
         """Create a stream, unless it exists with the same configuration. Calls `done` when it is durable."""
         check_new(config)
-        if config.name in self.streams:
+        if self.get(config.name) is not None:
             self._create(config, account, author, done)
         else:
             self._reserve(config, account.name, partial(self._create, config, account, author, done), done)
@@ -133,7 +199,7 @@ class Streams(PartitionPart):
         """Create a stream for a restore, if `config` is possible now. `change` or `discard_unfinished` must follow."""
 
         def create() -> None:
-            if config.name in self.streams:
+            if self.get(config.name) is not None:
                 raise JetStreamError(400, 10130, "stream name already in use, cannot restore")
             self._create(while_restoring(config), account, author, done)
 
@@ -148,7 +214,8 @@ class Streams(PartitionPart):
             return
         if is_taken:
             raise JetStreamError(400, 10058, "stream name already in use with a different configuration")
-        if not has_room(account.name, STREAMS_MAX, len(self.streams), map(attrgetter("account"), self.streams.values())):
+        accounts = self._accounts[self._slot_of(config.name)]
+        if not has_room(account.name, STREAMS_MAX, len(accounts), accounts.values()):
             raise JetStreamError(400, 10027, "maximum number of streams reached")
         check_places(partition, account.name, len(config.origins))
         is_memory = config.storage == "memory"
@@ -158,7 +225,7 @@ class Streams(PartitionPart):
 
         def on_durable(failure: Mq9Error | None) -> None:
             if failure is None:
-                self.directory.set(config.name, config.patterns, account.name)
+                self._directory_of(config.name).set(config.name, config.patterns, account.name)
                 if RESTORING not in config.metadata:
                     advise_stream(partition, config.name, "create")
             else:
@@ -196,7 +263,7 @@ class Streams(PartitionPart):
             if failure is not None:
                 done(failure)
                 return
-            self.directory.set(stream.name, new.patterns, stream.mailbox.definition.account)
+            self._directory_of(stream.name).set(stream.name, new.patterns, stream.mailbox.definition.account)
             advise_stream(self.partition, stream.name, "create" if RESTORING in old.metadata else "modify")
             if RESTORING in old.metadata:
                 stream.scheduler.load()
@@ -221,18 +288,18 @@ class Streams(PartitionPart):
 
     def _forget(self, stream: Stream) -> None:
         if self.streams.get(stream.name) is stream:
-            del self.streams[stream.name]
+            del self.streams[stream.name], self._accounts[self._slot_of(stream.name)][stream.name]
         stream.close(is_deleted=True)
 
     def _on_deleted(self, failure: Mq9Error | None, stream: Stream) -> None:
         if failure is None and RESTORING not in stream.config.metadata:
             advise_stream(self.partition, stream.name, "delete")
         if failure is not None:  # later completions may still have to forget a new stream with this name
-            self.partition.hooks.call_soon(partial(self._restore, stream.mailbox.address))
+            self.partition.hooks.call_soon(partial(self._restore, stream.name))
         elif stream.name not in self.streams or self.streams[stream.name].mailbox.backend is stream.mailbox.backend:
-            self.directory.remove(stream.name)  # a new stream in the other backend can be durable already
+            self._directory_of(stream.name).remove(stream.name)  # a new stream in the other backend can be durable already
 
-    def _restore(self, address: bytes) -> None:
+    def _restore(self, name: str) -> None:
         with suppress(Mq9Error):
             self.partition.check_open()
-            self._load(address)
+            self._load(name)

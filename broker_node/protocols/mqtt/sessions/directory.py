@@ -91,6 +91,7 @@ class SessionBrokers:
         self._hooks = hooks
         self._updates: list[Update] = []  # not sent yet
         self._on_told: list[Callable[[], None]] = []
+        self._held_replies: dict[str, list[tuple[_Encoded, bytes]]] = {}  # by broker: see `_after_earlier_messages`
         self._readings: dict[int, _Reading] = {}
         self._doubtful: set[int] | None = None  # slots whose filters may be incomplete; None: no publisher has asked yet
         self._asked: set[str] = set()  # leaders that have not answered whether this broker has everything
@@ -98,7 +99,8 @@ class SessionBrokers:
         self._on_current: list[Done] = []
         self._is_watching = False
         self._silent_since_s: dict[Process, float] = {}
-        self.handlers = {REQUEST: self._on_request, TELL: self._on_tell, READ: self._on_read, PROCESS: self._on_process}
+        on_read: Callable[..., None] = partial(self._in_turn, self._on_read)
+        self.handlers = {REQUEST: self._on_request, TELL: self._on_tell, READ: on_read, PROCESS: self._on_process}
         sessions.host.brokers = self
 
     @property
@@ -247,11 +249,21 @@ class SessionBrokers:
 
     def _after_earlier_messages(self, node: str, done: _Encoded, reply: bytes) -> None:
         """Reply when the other broker has all earlier messages of this one, also the changes of this turn."""
-        request = InternalRequest(TELL, _encode(([], False)), lambda failure, _: done(failure, reply))
         if node in ("", self.node):
             done(None, reply)
-        else:
-            self._hooks.call_soon(partial(self._requests.request_node, node, request))
+            return
+        if node not in self._held_replies:
+            self._hooks.call_soon(partial(self._confirm_link, node))
+        self._held_replies.setdefault(node, []).append((done, reply))
+
+    def _confirm_link(self, node: str) -> None:
+        replies = self._held_replies.pop(node)
+
+        def on_replied(failure: Mq9Error | None, _: bytes) -> None:
+            for done, reply in replies:
+                done(failure, reply)
+
+        self._requests.request_node(node, InternalRequest(TELL, _encode(([], False)), on_replied))
 
     def _release_if_current(self) -> None:
         if not (self._doubtful or self._asked):
@@ -288,16 +300,22 @@ class SessionBrokers:
         elif not self.is_closed:
             self._readings[slot] = _Reading()
             body = _encode((self.node, self._directory.slot(slot).version))
-            self._ask(slot, READ, body, partial(self._on_filters, slot), self._now_s() + MQTT_LEADER_WAIT_S)
+            self._ask(slot, READ, body, partial(self._in_turn, self._on_filters, slot), self._now_s() + MQTT_LEADER_WAIT_S)
+
+    def _in_turn(self, call: Callable[..., None], *args: object) -> None:
+        """The requests for all slots of a shard arrive together, and so do their replies."""
+        self._host.turns.run("", partial(call, *args))
 
     def _on_read(self, slot: int, body: bytes, done: _Encoded) -> None:
         node, version = _readers.decode(body)
         if node != self.node and node not in self._requests.linked_nodes:  # it would miss the next change
-            raise error("UNAVAILABLE", reason=f"there is no connection to broker {node}")
-        if not self._host.served[slot].is_loaded:
-            raise error("UNAVAILABLE", reason="the sessions of the slot are not loaded yet")
-        known = self._directory.slot(slot)
-        self._after_earlier_messages(node, done, _encode((known.version, None if known.version == version else known.entries())))
+            done(error("UNAVAILABLE", reason=f"there is no connection to broker {node}"), b"")
+        elif self._requests.partitions_here.get(slot) is None or not self._host.served[slot].is_loaded:
+            done(error("UNAVAILABLE", reason="the sessions of the slot are not loaded yet"), b"")
+        else:
+            known = self._directory.slot(slot)
+            entries = None if known.version == version or node == self.node else known.entries()
+            self._after_earlier_messages(node, done, _encode((known.version, entries)))
 
     def _on_filters(self, slot: int, failure: Mq9Error | None, body: bytes) -> None:
         reading, known = self._readings.pop(slot), self._directory.slot(slot)

@@ -78,7 +78,7 @@ def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:
 
 
 class Queues:
-    """The only writer of the queues of a partition."""
+    """The only writer of the queues of a slot."""
 
     def __init__(self, partition: Partition, host: SessionHost, head_of: Callable[[bytes], Head | None]) -> None:
         self._partition = partition

@@ -192,18 +192,19 @@ Replied = Callable[[Mq9Error | None, Result], None]
 
 
 class Rows:
-    """Reads and stages the rows of one partition."""
+    """Reads and stages the rows of one slot, or outside a cluster of all slots."""
 
-    def __init__(self, partition: Partition) -> None:
+    def __init__(self, partition: Partition, slot: int) -> None:
+        self._slot = None if partition.shard is None else slot
         self._partition = partition
         self._backend = partition.durable
 
     def exist(self) -> bool:
-        """Whether the partition has a row."""
-        return bool(self._backend.store.keys(Table.MQTT_SESSION, *slot_range(self._partition.slot), 1))
+        """Whether there is a row."""
+        return bool(self._backend.store.keys(Table.MQTT_SESSION, *slot_range(self._slot), 1))
 
     def _key(self, kind: Kind, address: bytes, end: bytes = b"") -> bytes:
-        slot = slot_of(address) if self._partition.slot is None else self._partition.slot
+        slot = slot_of(address) if self._slot is None else self._slot
         return _START.pack(slot, kind) + bytes.fromhex(address.removeprefix(QUEUE_PREFIX).decode()) + end
 
     def put(self, kind: Kind, address: bytes, value: object, end: bytes = b"") -> None:
@@ -215,7 +216,7 @@ class Rows:
 
     def read(self, kind: Kind, form: type[T], address: bytes = b"", end: bytes = b"") -> Iterator[tuple[bytes, bytes, T]]:
         """The address, the end of the key and the value of stored rows: of all sessions, or of one. Skips damaged rows."""
-        slots = range(SLOTS) if self._partition.slot is None else (self._partition.slot,)
+        slots = range(SLOTS) if self._slot is None else (self._slot,)
         for start in [self._key(kind, address, end)] if address else [_START.pack(slot, kind) for slot in slots]:
             for key, row in self._scan(start, start + b"\xff" * 33):
                 try:

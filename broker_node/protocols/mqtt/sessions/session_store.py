@@ -1,4 +1,4 @@
-"""The MQTT sessions of one partition: their connections, their filters, and their expiry.
+"""The MQTT sessions of one slot: their connections, their filters, and their expiry.
 
     no session --Open--> connected --the connection ends, or its broker--> offline --expiry, or a clean start--> no session
                              ^---------------------------Open------------------'
@@ -9,7 +9,6 @@ Every request can be repeated. A session with many filters ends in steps: meanwh
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,7 +19,6 @@ import msgspec
 from msgspec.structs import replace
 
 from broker_node.base.timers import Timer
-from broker_node.extension import PartitionPart
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import UNTIL_ACKED, Definition, Mailbox
 from broker_node.protocols.mqtt.sessions.overview import details_of, summary_of
@@ -47,7 +45,7 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 from broker_node.protocols.mqtt.sessions.session_wills import Wills
 from broker_node.protocols.mqtt.turns import portions
 from broker_node.protocols.mqtt.wire.packets import Filter
-from mq9.errors import Mq9Error, StorageError, error
+from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_RETRY_S
 
 if TYPE_CHECKING:
@@ -58,7 +56,6 @@ Process = tuple[str, int]  # the name of a broker, and `SessionHost.process`
 _LEVEL_BYTES: Final = 256  # count for each level of a filter, because it is a node of a tree
 _SESSION_WORK: Final = 40  # for the timers: the commit and the directory need time later
 _FILTER_WORK: Final = 8
-_LOAD_WORK: Final = 200  # rows, sessions or levels of filters in one step: about 2 ms
 
 
 def _size_of(patterns: Iterable[str]) -> int:
@@ -86,19 +83,19 @@ class _Step:
     waits: bool = False  # for the other brokers
 
 
-class SlotSessions(PartitionPart):
+class SlotSessions:
     """The sessions of a slot, or outside a cluster of all slots."""
 
-    def __init__(self, partition: Partition, host: SessionHost) -> None:
+    def __init__(self, partition: Partition, host: SessionHost, slot: int) -> None:
         self.holders: dict[Process, dict[bytes, None]] = {}  # the sessions of the connections of each broker
         self.stored = 0  # persistent sessions
         self.offline = 0
         self.is_used = False  # the slot has had a session since it was opened
         self._partition = partition
         self._host = host
-        self._slot = partition.slot or 0
+        self._slot = slot
         self._commit = partition.durable.commit
-        self._rows = Rows(partition)
+        self._rows = Rows(partition, slot)
         self._wills = Wills(partition, host, self._rows)
         self._queues = Queues(partition, host, self._head_of)
         self._sessions: dict[bytes, _Session] = {}
@@ -106,7 +103,6 @@ class SlotSessions(PartitionPart):
         self.is_loaded = False  # until then, the brokers repeat their requests
         self._removed: list[Mailbox] = []  # meanwhile
         host.served[self._slot] = self
-        self._load_next(self._load_all())
 
     def close(self) -> None:
         """The partition closes. Its filters stay in the directory, so that copies wait for the next leader."""
@@ -136,15 +132,7 @@ class SlotSessions(PartitionPart):
         except Mq9Error as failure:
             done(self._partition.client_error(failure), NO_RESULT)
 
-    def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
-        """Only operators find a queue, by its id."""
-        return {"mqtt": self._describe(mailbox.address, mailbox)} if mailbox.definition.is_mqtt_queue else {}
-
-    def search(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]:
-        session = self._describe(address)
-        return {"mqtt": session} if session and has_text(session["client_id"].encode()) else {}
-
-    def _describe(self, address: bytes, queue: Mailbox | None = None) -> dict[str, Any]:
+    def describe(self, address: bytes, queue: Mailbox | None = None) -> dict[str, Any]:
         """A session for operators; empty if there is none. With its `queue`, also its filters and next messages."""
         session, clock = self._sessions.get(address), self._partition.clock
         if session is None:
@@ -154,25 +142,7 @@ class SlotSessions(PartitionPart):
 
     # --- The state in memory --------------------------------------------------------------------------------------
 
-    def _load_next(self, work: Iterator[int]) -> None:
-        """One step of the loading. A single broker has no clients yet, and must know all filters before the first one."""
-        room = _LOAD_WORK if self._partition.slot is not None else math.inf
-        for amount in work:
-            if (room := room - amount) <= 0:
-                self._host.turns.run_later("", partial(self._load_later, work))
-                return
-        self.is_loaded = True
-        while self._removed:
-            self.on_removed(self._removed.pop())
-
-    def _load_later(self, work: Iterator[int]) -> None:
-        try:
-            if not self._is_closed:
-                self._load_next(work)
-        except StorageError as failure:
-            self._partition.on_damaged(failure)
-
-    def _load_all(self) -> Iterator[int]:
+    def load(self) -> Iterator[int]:
         """Yields amounts of work. The directory is complete before the timer of a session can change it."""
         host, known = self._host, self._host.directory.slot(self._slot)
         found: dict[bytes, _Session] = {}
@@ -192,6 +162,9 @@ class SlotSessions(PartitionPart):
         for address, session in found.items():
             self._add(address, session, 0.0)
             yield 1
+        self.is_loaded = True
+        while self._removed:
+            self.on_removed(self._removed.pop())
 
     def _load_again(self, address: bytes) -> None:
         """The commit of this session has failed."""
@@ -434,14 +407,14 @@ class SlotSessions(PartitionPart):
         """If an operator has removed a queue, its session ends too."""
         if not self.is_loaded and mailbox.address not in self._sessions:
             self._removed.append(mailbox)
-        elif mailbox.definition.is_mqtt_queue and (head := self._head_of(mailbox.address)) is not None and head.has_queue:
+        elif (head := self._head_of(mailbox.address)) is not None and head.has_queue:
             self._stage(mailbox.address, self._end)
 
     # --- After the commit -----------------------------------------------------------------------------------------
 
     def _on_durable(self, failure: Mq9Error | None, step: _Step) -> None:
         if failure is not None or self._is_closed:
-            if self._partition.slot is None and not self._is_closed:  # in a cluster, the slot gets a new partition
+            if self._partition.shard is None and not self._is_closed:  # in a cluster, the slot gets a new partition
                 self._load_again(step.address)
             step.done(failure or _moved(), NO_RESULT)
             return

@@ -1,4 +1,4 @@
-"""The wills of the sessions of one partition. A will is on disk from the CONNECT until it is published or cancelled.
+"""The wills of the sessions of one slot. A will is on disk from the CONNECT until it is published or cancelled.
 
 Without its grant, a will waits for a day. If its client connects before, it is outdated and never published.
 """

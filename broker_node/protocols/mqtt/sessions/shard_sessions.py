@@ -1,0 +1,69 @@
+"""The MQTT sessions of one partition. Each slot has its own, because rows, filters and requests belong to slots."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
+
+from broker_node.extension import PartitionPart
+from broker_node.mailbox.model import QUEUE_PREFIX, Mailbox
+from broker_node.protocols.mqtt.sessions.session_host import SessionHost
+from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
+from mq9.errors import StorageError
+
+if TYPE_CHECKING:
+    from broker_node.partition import Partition
+
+_LOAD_WORK: Final = 200  # rows, sessions or levels of filters in one step: about 2 ms
+
+
+class ShardSessions(PartitionPart):
+    """Loads one slot after the other, and passes the events of the partition to them."""
+
+    def __init__(self, partition: Partition, host: SessionHost) -> None:
+        self._partition = partition
+        self._host = host
+        self._slots = {slot: SlotSessions(partition, host, slot) for slot in partition.shard or (0,)}
+        self._loading = chain.from_iterable(map(SlotSessions.load, self._slots.values()))
+        self._is_closed = False
+
+    def start(self) -> None:
+        """A single server has no clients yet, and must know all filters before the first one."""
+        self._load(math.inf if self._partition.shard is None else _LOAD_WORK)
+
+    def _load(self, room: float) -> None:
+        for amount in self._loading:
+            if (room := room - amount) <= 0:
+                self._host.turns.run_later("", self._load_later)
+                return
+
+    def _load_later(self) -> None:
+        try:
+            if not self._is_closed:
+                self._load(_LOAD_WORK)
+        except StorageError as failure:
+            self._partition.on_damaged(failure)
+            self._host.turns.run_later("", self._load_later)  # the next slots may be intact
+
+    def _sessions_of(self, address: bytes) -> SlotSessions:
+        return self._slots[self._host.brokers.slot_of(address)]
+
+    def on_removed(self, mailbox: Mailbox) -> None:
+        if mailbox.definition.is_mqtt_queue:
+            self._sessions_of(mailbox.address).on_removed(mailbox)
+
+    def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
+        """Only operators find a queue, by its id."""
+        address = mailbox.address
+        return {"mqtt": self._sessions_of(address).describe(address, mailbox)} if mailbox.definition.is_mqtt_queue else {}
+
+    def search(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]:
+        session = self._sessions_of(address).describe(address) if address.startswith(QUEUE_PREFIX) else {}
+        return {"mqtt": session} if session and has_text(session["client_id"].encode()) else {}
+
+    def close(self) -> None:
+        self._is_closed = True
+        for sessions in self._slots.values():
+            sessions.close()
