@@ -35,7 +35,7 @@ import shutil
 import statistics
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -166,11 +166,12 @@ class Load:
         self.program = directory / "load"
         subprocess.run([compiler, "-O2", "-o", self.program, HERE / "load.c"], check=True)
 
-    def run(self, *arguments: object, seconds: float) -> dict[str, Any]:
-        """One measurement, as load.c prints it."""
+    def run(self, *arguments: object, seconds: float, pids: Iterable[int] = ()) -> dict[str, Any]:
+        """One measurement, as load.c prints it. `pids` are those of the servers."""
+        env = {**os.environ, "LOAD_PIDS": " ".join(map(str, pids))}
         command = [str(self.program), *map(str, arguments)]
         try:
-            done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + SETTLE_S, check=False)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + SETTLE_S, check=False, env=env)
         except subprocess.TimeoutExpired as failure:
             raise LoadFailed(f"{' '.join(command)}: not done after {failure.timeout:.0f} s") from None
         if done.returncode:

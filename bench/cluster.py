@@ -1,9 +1,17 @@
-"""SEND and FETCH+ACK with three replicas against JetStream R3: the same machine, the same run, the same load generator.
+"""A cluster with three replicas against JetStream R3: the same machine, the same run, the same load generator.
 
-    python -m bench.cluster [--seconds 2] [--rounds 3] [--size 256] [--only mq9|jetstream] [--json]
+    python -m bench.cluster [--part agents|mailbox] [--seconds 2] [--rounds 3] [--size 256] [--only mq9|jetstream] [--json]
     python -m bench.cluster --catch-up 1000000000 [--size 4096]
 
-Two clusters run at once and are measured in turn, case by case, so that what the machine does meanwhile falls on both:
+The part `agents` has clients on all three servers. Each round starts mq9, JetStream with its default sync, and JetStream with
+sync_interval: always, one at a time. The processor time is that of all servers, with their time at rest.
+
+    SEND       64 clients with 16 requests each, with ids, to 1,000 mailboxes (subjects of one stream) or to one
+    task       48 open tasks for 30 workers, with the Python clients. JetStream: only two messages and their ACKs
+    at rest    1,000 agents wait for messages, each with its own connection and mailbox (consumer)
+    exchange   a question and its answer between pairs of these agents: two SENDs, two FETCH requests, two ACKs
+
+In the part `mailbox`, two clusters run at once and take turns, case by case, so that other work of the machine affects both:
 
     mq9         three meta nodes and three brokers; every answer after an fsync on all replicas in sync, of which two must be
     jetstream   three nats-servers with sync_interval: always and streams of three replicas: an answer after an fsync on two
@@ -28,6 +36,7 @@ import itertools
 import json
 import os
 import platform
+import resource
 import signal
 import statistics
 import sys
@@ -36,10 +45,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from bench.broker import BATCH, PULL_MESSAGES, Load, LoadFailed
+from bench.agent_work import AT_REST, Cluster, measure_all
+from bench.broker import BATCH, MANY, PULL_MESSAGES, Load, LoadFailed
 from bench.catch_up import catch_up
 from bench.jetstream_cluster import JetStreamCluster
 from bench.mq9_cluster import Mq9Cluster
@@ -49,6 +60,12 @@ SENDS: Final = ((1, 1, 1), (1, 256, 1), (64, 16, 1), (8, 1, 8), (64, 16, 8))  # 
 PULLS: Final = ((1, 1), (8, 1), (8, 8))  # consumers, mailboxes
 FILLED_READ: Final = 0.8  # mailboxes do not fill evenly, and a reader of the last mailbox alone would be slower
 TRIES: Final = 3  # a failed request makes a measurement invalid: it is repeated
+
+CLUSTERS: Final[dict[str, Callable[[Path, ExitStack], Cluster]]] = {
+    "mq9": Mq9Cluster,
+    "jetstream default": partial(JetStreamCluster, sync="2m"),
+    "jetstream always": JetStreamCluster,
+}
 
 Result = dict[str, Any]
 Results = dict[str, dict[str, list[Result]]]  # case -> column -> the results of all rounds
@@ -161,20 +178,20 @@ def _median(found: list[Result], field: str) -> float:
 
 def _table(title: str, results: Results, columns: list[str], cell: Callable[[list[Result]], str]) -> None:
     print(f"\n{title}")
-    print(f"{'':18}" + "".join(f"{column:>20}" for column in columns))
+    print(f"{'':20}" + "".join(f"{column:>20}" for column in columns))
     for case, by_column in results.items():
-        print(f"{case:18}" + "".join(f"{cell(by_column[each]) if each in by_column else '-':>20}" for each in columns))
+        print(f"{case:20}" + "".join(f"{cell(by_column[each]) if each in by_column else '-':>20}" for each in columns))
 
 
 def _ratios(results: Results, pairs: list[tuple[str, str]]) -> None:
-    print("\nmessages/s as multiples")
-    print(f"{'':18}" + "".join(f"{f'{ours} / {theirs}':>36}" for ours, theirs in pairs))
+    print("\nrates as multiples")
+    print(f"{'':20}" + "".join(f"{f'{ours} / {theirs}':>36}" for ours, theirs in pairs))
     for case, by_column in results.items():
         cells = ""
         for pair in pairs:
             rates = [_median(by_column[column], "rate") if column in by_column else 0.0 for column in pair]
             cells += f"{rates[0] / rates[1]:>36.2f}" if all(rates) else f"{'-':>36}"
-        print(f"{case:18}{cells}")
+        print(f"{case:20}{cells}")
 
 
 def _report(results: Results, bench: Bench) -> None:
@@ -193,10 +210,41 @@ def _report(results: Results, bench: Bench) -> None:
         print(f"failed, and done again: {failure}")
 
 
+def _report_agents(results: Results, columns: list[str]) -> None:
+    def rate_and_cost(found: list[Result]) -> str:
+        cost_us = statistics.median(1e6 * result["server_s"] / max(1, result["messages"]) for result in found)
+        return f"{_median(found, 'rate'):,.0f} ({cost_us:,.0f})"
+
+    loads = {row: by_column for row, by_column in results.items() if row != AT_REST}
+    _table("per second (processor µs of all servers for each), medians of the rounds", loads, columns, rate_and_cost)
+    _table("% of a core", {AT_REST: results.get(AT_REST, {})}, columns, lambda found: f"{_median(found, 'percent'):.1f}")
+    _table("p99 in ms", loads, columns, lambda found: f"{_median(found, 'p99_us') / 1000:.1f}")
+    if len(columns) > 1:
+        _ratios(loads, [(columns[0], other) for other in columns[1:]])
+
+
 # --- Running --------------------------------------------------------------------------------------------------------------
 
 
-def _measure(options: argparse.Namespace) -> None:
+def _measure_agents(options: argparse.Namespace) -> dict[str, object]:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    results: Results = {}
+    columns = [name for name in CLUSTERS if name.startswith(options.only or "")]
+    for name in columns * options.rounds:
+        with ExitStack() as stack:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)))
+            load, system = Load(directory), CLUSTERS[name](directory / "cluster", stack)
+            try:
+                for row, result in measure_all(system, load, options.agents, options.size, options.seconds):
+                    results.setdefault(row, {}).setdefault(name, []).append(result)
+            except LoadFailed as failure:
+                print(f"{name} lacks the rest of a round: {failure}", file=sys.stderr)
+    if not options.json:
+        _report_agents(results, columns)
+    return {"agents": results}
+
+
+def _measure_mailbox(options: argparse.Namespace) -> dict[str, object]:
     results: Results = {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=options.directory)))
@@ -210,10 +258,9 @@ def _measure(options: argparse.Namespace) -> None:
         for _ in range(options.rounds):
             for case, column, result in bench.round():
                 results.setdefault(case, {}).setdefault(column, []).append(result)
-        if options.json:
-            print(json.dumps({"results": results, "idle": bench.idle, "failures": bench.failures}))
-        else:
+        if not options.json:
             _report(results, bench)
+    return {"results": results, "idle": bench.idle, "failures": bench.failures}
 
 
 def _catch_up(options: argparse.Namespace) -> None:
@@ -232,6 +279,8 @@ def end(*_: object) -> None:
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--part", choices=("agents", "mailbox"), help="measure only this part")
+    parser.add_argument("--agents", type=int, default=MANY, help="on a busy machine, JetStream needs fewer")
     parser.add_argument("--seconds", type=float, default=2.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--size", type=int, default=0, help="bytes of a payload (256; with --catch-up 4096)")
@@ -246,8 +295,11 @@ def main() -> None:
         print(f"load of the machine before: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores; {platform.platform()}")
     if options.catch_up:
         _catch_up(options)
-    else:
-        _measure(options)
+        return
+    found = _measure_agents(options) if options.part != "mailbox" else {}
+    found |= _measure_mailbox(options) if options.part != "agents" else {}
+    if options.json:
+        print(json.dumps(found))
 
 
 if __name__ == "__main__":

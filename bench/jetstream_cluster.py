@@ -1,13 +1,15 @@
-"""Three nats-servers as one JetStream cluster: every stream has three replicas, every write is synced before it is answered."""
+"""Three nats-servers as one JetStream cluster: every stream has three replicas."""
 
 from __future__ import annotations
 
+import os
+import signal
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
 from bench.broker import LoadFailed
-from bench.systems import HOST, PLACES, Box, ask, attempts
+from bench.systems import HOST, PLACES, Box, ask, attempts, create_all
 from tests.support.nats_server import NatsServer
 from tests.support.ports import free_ports
 
@@ -15,7 +17,7 @@ NODES: Final = ("js1", "js2", "js3")
 STEP_S: Final = 5.0  # after this time, the benchmark requests another leader again
 CONFIG: Final = """\
 server_name: {name}
-jetstream {{ store_dir: "{folder}", sync_interval: always }}
+jetstream {{ store_dir: "{folder}", sync_interval: {sync} }}
 cluster {{ name: bench, listen: "{host}:{port}", routes: [{routes}] }}
 """
 
@@ -24,8 +26,9 @@ class JetStreamCluster:
     """JetStream as a `System`. The leader of a stream also leads its consumer, as in mq9."""
 
     name = "jetstream"
+    id_header = "Nats-Msg-Id"
 
-    def __init__(self, directory: Path, stack: ExitStack) -> None:
+    def __init__(self, directory: Path, stack: ExitStack, sync: str = "always") -> None:
         """Start it; the stack stops it."""
         self._made = 0
         self._servers: dict[str, NatsServer] = {}
@@ -35,9 +38,10 @@ class JetStreamCluster:
             folder.mkdir(parents=True)
             urls = ", ".join(f'"nats-route://{HOST}:{other}"' for other in routes.values())
             config = folder / "nats.conf"
-            config.write_text(CONFIG.format(name=name, folder=folder, host=HOST, port=port, routes=urls))
+            config.write_text(CONFIG.format(name=name, folder=folder, host=HOST, port=port, routes=urls, sync=sync))
             self._servers[name] = NatsServer(folder, "-c", str(config)).start()
             stack.callback(self._servers[name].stop)
+            stack.callback(os.kill, self._servers[name].pid, signal.SIGKILL)  # a stop with 1,000 consumers takes long
         self.drop(self.boxes(len(NODES)))  # it is ready when it can do this
 
     def pids(self) -> list[int]:
@@ -63,6 +67,17 @@ class JetStreamCluster:
         for token in "*" if is_one_stream else map(str, range(count)):
             self._make(f"many{token.strip('*')}", f"load.many.{token}")
         return "many"
+
+    def add_mailboxes(self, name: str, count: int, readers: str = "") -> None:
+        """One stream for load.NAME.0, load.NAME.1, ... With `readers` "pull" or "push", each subject has a consumer."""
+        self._make(name, f"load.{name}.*")
+        requests = []
+        for number in range(count if readers else 0):
+            config = {"durable_name": str(number), "ack_policy": "explicit", "filter_subject": f"load.{name}.{number}"}
+            if readers == "push":
+                config["deliver_subject"] = f"push.{name}.{number}"
+            requests.append((f"$JS.API.CONSUMER.DURABLE.CREATE.{name}.{number}", {"stream_name": name, "config": config}))
+        create_all(self.ports[0], requests)
 
     def add_readers(self, boxes: list[Box]) -> list[Box]:
         for box in boxes:

@@ -21,7 +21,8 @@
 // run loads several nodes and mailboxes. (Not for core, which has one subject.)
 //
 // Talks to 127.0.0.1 alone and stops after SECONDS. Prints one JSON object: messages, seconds, rate, latency quantiles in
-// microseconds (of a request; of a whole batch; none for core), errors.
+// microseconds (of a request; of a whole batch; none for core), errors, and the processor seconds that the processes in the
+// environment variable LOAD_PIDS (separated by spaces) have used after the connections were ready.
 
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -538,6 +539,20 @@ static bool turn(void)
     return ready > 0;
 }
 
+static double server_seconds(void)
+{
+    double sum = 0;
+    char *rest = getenv("LOAD_PIDS");
+    for (long pid; rest && (pid = strtol(rest, &rest, 10)) > 0;) {
+        clockid_t clock;
+        struct timespec used;
+        if (clock_getcpuclockid((pid_t)pid, &clock) != 0 || clock_gettime(clock, &used) != 0)
+            die("a server has ended");
+        sum += (double)used.tv_sec + (double)used.tv_nsec / 1e9;
+    }
+    return sum;
+}
+
 int main(int argc, char **argv)
 {
     static const char *const modes[] = {"send", "mq9", "jetstream", "core", "ask-mq9", "ask-jetstream"};
@@ -574,6 +589,7 @@ int main(int argc, char **argv)
         for (uint64_t until = now_ns() + 1500000000u; now_ns() < until;)
             turn();
     }
+    double server_before = server_seconds();
     uint64_t begun = started_ns = now_ns();
     deadline = begun + (uint64_t)(seconds * 1e9);
     for (int number = 0; number < count; number++) {
@@ -598,6 +614,7 @@ int main(int argc, char **argv)
     printf("{\"messages\":%llu,\"seconds\":%.3f,\"rate\":%.0f,\"p50_us\":%.0f,\"p99_us\":%.0f,\"p999_us\":%.0f,\"errors\":%llu",
         (unsigned long long)messages, took, took > 0 ? (double)messages / took : 0, quantile_us(0.5), quantile_us(0.99),
         quantile_us(0.999), (unsigned long long)errors);
+    printf(",\"server_s\":%.4f", server_seconds() - server_before);
     if (errors > 0) {
         fputs(",\"first_error\":\"", stdout);
         for (const char *at = first_error; *at; at++)

@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 
 from bench.lockstep_cluster import LockstepCluster, Socket
 from mq9 import program
+from mq9.limits import SLOTS
 
 MAILBOXES: Final = 1000
 WORKERS: Final = 30
@@ -228,7 +229,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--brokers", type=int, nargs="+", default=[3, 6, 12], choices=range(3, 257), metavar="N")
     parser.add_argument("--workloads", nargs="+", default=list(WORKLOADS), choices=WORKLOADS, metavar="NAME")
-    parser.add_argument("--slots", type=int, default=0, help="at least one for each broker")
+    parser.add_argument("--slots", type=int, default=SLOTS, help="at least one for each broker")
     parser.add_argument("--operations", type=int, help="in each measurement")
     parser.add_argument("--profile", metavar="FILE", help="write a profile of the brokers, and print its top")
     options = parser.parse_args()

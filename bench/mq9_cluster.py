@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.broker import LoadFailed
-from bench.systems import PLACES, READY_S, Box, ask, attempts
+from bench.systems import PLACES, READY_S, Box, ask, attempts, create_all
 from broker_node.storage.layout import slot_of
 from meta_service import controller
 from meta_service.change import View
@@ -31,6 +31,7 @@ class Mq9Cluster:
     """mq9 as a `System`."""
 
     name = "mq9"
+    id_header = "mq9-msg-id"
 
     def __init__(self, directory: Path, stack: ExitStack, *, brokers: int = 3, replicas: int = 3, slots: int = 256) -> None:
         """Start it, with as many meta nodes as replicas; the stack stops it."""
@@ -65,6 +66,10 @@ class Mq9Cluster:
         """New mailboxes, one on each slot."""
         leaders = self.leaders()
         return [self._make({slot}, leaders) for slot in leaders]
+
+    def add_mailboxes(self, name: str, count: int, readers: str = "") -> None:
+        """NAME.0, NAME.1, ... Their readers need no preparation."""
+        create_all(self.ports[0], (("$mq9.AI.MAILBOX.CREATE", {"name": f"{name}.{number}"}) for number in range(count)))
 
     def add_readers(self, boxes: list[Box]) -> list[Box]:
         """A consumer group needs no preparation. The leaders may have changed."""

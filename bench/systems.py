@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -84,6 +85,18 @@ def attempts(what: str, deadline_s: float = READY_S) -> Iterator[None]:
         yield
         time.sleep(POLL_S)
     raise LoadFailed(f"waited {deadline_s:.0f} s for {what}")
+
+
+def create_all(port: int, requests: Iterable[tuple[str, dict[str, Any]]]) -> None:
+    """Send some of these subjects and bodies at a time, and repeat each until it succeeds."""
+
+    def create(request: tuple[str, dict[str, Any]]) -> None:
+        for _ in attempts(request[0]):
+            if (reply := ask(port, *request)) is not None and not reply.get("error"):
+                return
+
+    with ThreadPoolExecutor(32) as threads:
+        list(threads.map(create, requests))
 
 
 def wait_for_rest(pids: list[int], idle: float) -> None:
