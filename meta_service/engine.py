@@ -169,7 +169,14 @@ class Engine:
             future: Future[pb.CommandResult] = Future()
             future.set_exception(error("INVALID_REQUEST", reason=reason))
             return future
-        return self._submit(partial(self._propose, body))
+        return self._submit(partial(self._propose, body, self._is_quiet(command)))
+
+    def _is_quiet(self, command: pb.MetaCommand) -> bool:
+        """Whether no watcher waits for this command. The position of a slot without a leader can cause an election."""
+        if command.HasField("positions"):
+            slots = self.state.view.slots
+            return all(each.slot in slots and slots[each.slot].primary for each in command.positions.slots)
+        return command.HasField("offsets")
 
     def barrier(self, *, disk: bool = False, soon: bool = True) -> Future[int]:
         """The revision of a barrier that is proposed after this call. With `disk`, the rows on disk are as
@@ -350,13 +357,13 @@ class Engine:
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 
-    def _propose(self, body: bytes, future: Future[pb.CommandResult]) -> None:
+    def _propose(self, body: bytes, is_quiet: bool, future: Future[pb.CommandResult]) -> None:
         if self.raft.pending_count() >= limits.META_PROPOSALS_MAX:
             _fail(future, error("LIMIT_EXCEEDED", reason=f"{limits.META_PROPOSALS_MAX} commands are waiting"))
         elif self.options.disk_reserve_bytes and self.disk.free_bytes() < self.options.disk_reserve_bytes:
             _fail(future, error("STORAGE_FULL"))
         else:
-            self.raft.propose(body, partial(self._resolve, future))
+            self.raft.propose(body, partial(self._resolve, future), is_quiet=is_quiet)
             self._schedule_turn()
 
     def _resolve(self, future: Future[Any], result: Any, reason: int) -> None:
@@ -392,9 +399,6 @@ class Engine:
             return
         self._committed_barriers += [(barrier, result.rev) for barrier in barriers]
         self._events.on_barrier(result.rev, proposed_s)
-        if self._waiting_barriers:
-            self._barrier_due_s = 0.0  # these requests arrived while the barrier was in flight, and may be urgent
-            self._schedule_turn()
         if not self.state.view.is_bootstrapped and not self._is_bootstrapping:
             self._bootstrap()
 

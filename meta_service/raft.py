@@ -173,7 +173,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def propose(self, command: bytes, done: Done, *, is_quiet: bool = False) -> None:
-        """Have a command committed and applied. A later `tick` calls `done`. `is_quiet`: the command changes nothing, so the
+        """Have a command committed and applied. A later `tick` calls `done`. `is_quiet`: no watcher waits for it, so the
         peers learn of its commit only with the next message."""
         self._proposals.append((REGULAR + command, done, is_quiet))
 
@@ -321,12 +321,19 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802  # replaces PySyncObj's
         now_s = monotonic()
-        self._SyncObj__newAppendEntriesTime = now_s + self._tuning.heartbeat_s
+        self._SyncObj__newAppendEntriesTime = now_s + self._heartbeat_s()
         for node in self._peers.values():
             if node in self._SyncObj__connectedNodes:
                 self._send_to(node, now_s + self._tuning.heartbeat_s)
             else:
                 self._snapshots.cancel(node.id)
+
+    def _heartbeat_s(self) -> float:
+        """Peers that need nothing older than the last entry get half as many heartbeats, but three in each election timeout."""
+        tuning, matched = self._tuning, self._SyncObj__raftMatchIndex
+        if all(matched.get(node, 0) >= self.journal.last_index - 1 for node in self._peers.values()):
+            return max(tuning.heartbeat_s, min(2 * tuning.heartbeat_s, tuning.election_min_s / 3, tuning.step_down_s / 3))
+        return tuning.heartbeat_s
 
     def _send_to(self, node: Node, until_s: float) -> None:
         """Send all entries that the peer lacks, as long as it reads them; at least a heartbeat."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import msgspec
@@ -9,9 +10,10 @@ import pytest
 
 from broker_node.cluster.membership.offset_reporter import OffsetReporter
 from broker_node.mailbox.model import GroupRow
-from broker_node.storage.layout import group_key, slot_of
+from broker_node.storage.layout import group_key, pack_u64, slot_of
 from broker_node.storage.records import seal
 from mq9.meta.client import MetaClient
+from mq9.v1 import meta_pb2
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.meta.cluster import STORE, MetaCluster, bootstrapped, until
 from tests.support.raw import RawClient
@@ -29,6 +31,54 @@ def send_and_ack(client: RawClient) -> int:
     ack = {"group_name": "g", "mail_address": BOX.decode(), "msg_id": message["msg_id"]}
     assert not client.call(b"$mq9.AI.MSG.ACK." + BOX, ack)["error"]
     return int(message["msg_id"])
+
+
+def group_row(mailbox: int, floor: int) -> dict[bytes, bytes]:
+    key = group_key(mailbox, b"g")
+    return {key: seal(key, msgspec.msgpack.encode(GroupRow(1, (0, floor, 0))))}
+
+
+class Service:
+    """Records the requests. All its slots have epoch 5."""
+
+    def __init__(self) -> None:
+        self.requests: list[meta_pb2.CommitOffsetsRequest] = []
+        self.view = {slot: meta_pb2.Slot(slot=slot, epoch=5) for slot in range(4)}
+        self.reporter = OffsetReporter(self, self.view, 3600)
+
+    async def commit_offsets(self, request: meta_pb2.CommitOffsetsRequest) -> meta_pb2.CommitOffsetsReply:
+        self.requests.append(request)
+        return meta_pb2.CommitOffsetsReply(stale_slots=[each.slot for each in request.slots if each.epoch != 5])
+
+    def floors(self) -> list[tuple[int, int]]:
+        slots = [each for request in self.requests for each in request.slots if each.epoch == 5]
+        return sorted((floor.mailbox, floor.floor) for each in slots for floor in each.floors if floor.mailbox >> 48 == each.slot)
+
+
+async def test_one_report_has_the_newest_floors_of_all_slots_and_none_of_removed_mailboxes() -> None:
+    service = Service()
+    removed, *kept = mailboxes = sorted(number % 4 << 48 | number for number in range(1, 701))
+    for floor in (1, 2):
+        for mailbox in mailboxes:
+            service.reporter.on_floors_changed(5, (group_row(mailbox, floor), {}))
+        await asyncio.sleep(0)  # the task of the reporter runs
+    service.reporter.on_floors_changed(5, ({}, {pack_u64(removed): b"row"}))
+    assert not service.requests
+    await service.reporter.finish(30)
+    assert service.floors() == [(mailbox, 2) for mailbox in kept]
+    assert [[mailbox for each in request.slots for mailbox in each.forget] for request in service.requests] == [[], [removed]]
+    assert not service.reporter.waiting
+
+
+async def test_floors_arrive_after_the_epoch_has_changed() -> None:
+    service = Service()
+    service.view[0].epoch = 3
+    service.reporter.on_floors_changed(3, (group_row(1, 7), {}))
+    await service.reporter.finish(0.01)
+    assert (len(service.requests), service.floors(), service.reporter.waiting) == (1, [], 1)
+    service.view[0].epoch = 5
+    await service.reporter.finish(30)
+    assert (service.floors(), service.reporter.waiting) == ([(1, 7)], 0)
 
 
 async def wait_for_floor(meta: MetaClient, slot: int, floor: int) -> None:
@@ -55,12 +105,9 @@ async def test_failed_report_of_offsets_is_repeated(tmp_path: Path) -> None:
     """The report was lost. The displayed lag was too large until the next acknowledgement."""
     async with MetaCluster(tmp_path, size=1, **STORE) as cluster, cluster.client(deadline_s=0.2) as client:
         slot = (await bootstrapped(cluster)).slots[0]
-        reporter = OffsetReporter(client)
+        reporter = OffsetReporter(client, {slot.slot: slot}, 0.05)
         cluster.kill()
-        mailbox = slot.slot << 48 | 1
-        key = group_key(mailbox, b"g")
-        row = seal(key, msgspec.msgpack.encode(GroupRow(1, (0, 7, 0))))
-        reporter.on_floors_changed(slot.epoch, ({key: row}, {}))
+        reporter.on_floors_changed(slot.epoch, (group_row(slot.slot << 48 | 1, 7), {}))
         for is_waiting in (False, True):  # the report is sent, and then it has failed
 
             async def reached(is_waiting: bool = is_waiting) -> bool:

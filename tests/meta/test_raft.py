@@ -299,6 +299,17 @@ def test_a_node_rests_until_its_next_step(bench: Bench) -> None:
     assert rest_s <= TUNING.heartbeat_s
 
 
+def test_peers_that_lack_nothing_get_fewer_heartbeats(bench: Bench) -> None:
+    bench.lead()
+    reply = {"type": "next_node_idx", "term": bench.node.term, "reset": False, "success": True}
+    for peer, interval_s in (("p1", TUNING.heartbeat_s), ("p2", TUNING.election_min_s / 3)):
+        bench.node.on_message(peer, {**reply, "next_node_idx": bench.node.journal.last_index + 1})
+        bench.node._SyncObj__newAppendEntriesTime = 0
+        while bench.node.tick():
+            pass
+        assert bench.node.rest_s() == pytest.approx(interval_s, rel=0.1)
+
+
 def test_an_impossible_acknowledgement_stops_the_node(bench: Bench) -> None:
     bench.lead()
     message = {"type": "next_node_idx", "term": bench.node.term, "next_node_idx": 99, "reset": False, "success": True}

@@ -48,6 +48,7 @@ log = logging.getLogger("mq9.cluster")
 START_ATTEMPT_S: Final = 3.0  # a start that has no reply or no lease by then says why it waits
 REGISTER_PAUSE_S: Final = 0.5  # between two registrations
 LEAVE_S: Final = 2.0  # timeout of the last request; without it, the session expires by itself
+LAST_OFFSETS_S: Final = 0.1  # the slots of a broker that stops wait no longer for its last report
 ANSWER_SHARE: Final = 0.4  # of the lease: after this time without a reply, the broker tries the next meta node
 
 
@@ -90,7 +91,7 @@ class BrokerSession:
         self.client = MetaClient(meta_addresses(settings), self._access)
         self._isr_client = IsrClient(self)
         self.request_isr = self._isr_client.request
-        self._offset_reporter = OffsetReporter(self.client)
+        self._offset_reporter = OffsetReporter(self.client, self.slots)
         self.on_floors_changed = self._offset_reporter.on_floors_changed
         self._lag_reporter = lag_reporter
         self._has_archive_problem = has_archive_problem
@@ -164,6 +165,7 @@ class BrokerSession:
 
     async def leave(self) -> None:
         """End the session, so that other brokers take over at once. This broker must have stopped serving before."""
+        await self._offset_reporter.finish(LAST_OFFSETS_S)
         await self._stop()
         self._end_lease()
         if not self.incarnation:
@@ -340,6 +342,7 @@ class BrokerSession:
         """Start a new session. Other brokers may already lead the slots of the old one."""
         log.warning("the session of %s, incarnation %d, has ended", self.node, self.incarnation)
         self._end_lease()
+        self._offset_reporter.close()
         self._must_reregister = False
         await asyncio.sleep(self._registered_s + REGISTER_PAUSE_S - self._clock.monotonic_s())
         while True:
@@ -416,6 +419,7 @@ class BrokerSession:
         self.slots.update((slot.slot, slot) for slot in delta.slots)
         if delta.full or delta.slots:
             self.leaders = {number: slot.primary for number, slot in self.slots.items() if slot.primary}
+            self._offset_reporter.hurry()
         self.rev = delta.rev
         mine = self.brokers.get(self.node)
         if mine is not None and self.incarnation and self._is_over(mine):

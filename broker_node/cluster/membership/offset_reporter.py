@@ -2,14 +2,18 @@
 
 The authoritative floors are rows of the slots, and are replicated with the acknowledgement that changes them.
 A failed report is repeated. Floors only grow, so a repeated or late report does no harm.
+
+Only committed floors arrive here, which stay true after a hand-over, a split or a merge. So a report names the present epochs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
+import anyio
 import msgspec
 
 from broker_node.cluster.replication.host import Changes
@@ -25,82 +29,102 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.cluster")
 
-REPORT_INTERVAL_S: Final = 0.05
+REPORT_INTERVAL_S: Final = 2.0
 _WAITING_MAX: Final = 8 * META_FLOORS_PER_COMMAND_MAX  # further changes are dropped: the next change of the group replaces them
-_PER_REQUEST: Final = 1000
+_PER_REQUEST: Final = 500  # groups; decoding them holds the event loop for about two milliseconds
 _decode: Final = msgspec.msgpack.Decoder(GroupRow).decode
+
+_Change = tuple[bytes, bytes | None]  # a GROUP row, or the id of a removed mailbox and None
 
 
 class OffsetReporter:
     """The changes that leaders on this broker have committed and the meta service does not know."""
 
-    def __init__(self, client: MetaClient) -> None:
+    def __init__(self, client: MetaClient, slots: Mapping[int, meta.Slot], interval_s: float = REPORT_INTERVAL_S) -> None:
+        """`slots` is the view, which the session keeps up to date."""
         self._client = client
-        self._floors: dict[tuple[int, int, int], tuple[int, int]] = {}  # mailbox, consumer, tier -> epoch, floor
-        self._removed: dict[int, int] = {}  # mailbox -> epoch
+        self._slots = slots
+        self._interval_s = interval_s
+        self._groups: dict[bytes, bytes | None] = {}  # the newest rows
+        self._removed: set[bytes] = set()  # ids of mailboxes
+        self._is_urgent = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def on_floors_changed(self, epoch: int, changes: Changes) -> None:
-        """An entry of a slot is committed that changed consumer groups or removed mailboxes."""
+        """An entry is committed that changed consumer groups or removed mailboxes."""
         groups, trash = changes
-        for key, row in groups.items():
-            if row is None or len(self._floors) >= _WAITING_MAX:
-                continue
-            mailbox = unpack_u64(key[:8])
-            group = _decode(unseal(key, row))
-            for tier, floor in enumerate(group.floors):
-                if floor:
-                    self._floors[mailbox, group.group_id, tier] = (epoch, floor)
-        for key, row in trash.items():
-            if row is not None and len(self._removed) < _WAITING_MAX:
-                self._removed[unpack_u64(key)] = epoch
-        if self._task is None and (self._floors or self._removed):
-            self._task = asyncio.ensure_future(self._report())
+        if len(self._groups) < _WAITING_MAX:
+            self._groups.update(groups)
+        if trash and len(self._removed) < _WAITING_MAX:
+            self._removed.update(key for key, row in trash.items() if row is not None)
+        if self._task is None or self._task.done():
+            self._task = asyncio.ensure_future(self._run())
+
+    def hurry(self) -> None:
+        """Report at once. Floors that arrive after a new leader has removed their mailbox would stay in the meta service."""
+        self._is_urgent.set()
+
+    async def finish(self, timeout_s: float) -> None:
+        """The broker stops: wait for its last report."""
+        self.hurry()
+        if self._task is not None:
+            await asyncio.wait([self._task], timeout=timeout_s)
 
     @property
     def waiting(self) -> int:
-        """How many floors the meta service does not know yet."""
-        return len(self._floors)
+        """How many groups wait for the next report."""
+        return len(self._groups)
+
+    async def _run(self) -> None:
+        while self._groups or self._removed:
+            with anyio.move_on_after(self._interval_s):
+                await self._is_urgent.wait()
+            self._is_urgent.clear()
+            await self._report()
 
     async def _report(self) -> None:
-        """Send one request at a time until everything is reported."""
-        try:
-            while self._floors or self._removed:
-                await asyncio.sleep(REPORT_INTERVAL_S)
-                request = self._next_request()
-                try:
-                    await self._client.commit_offsets(request)
-                except Mq9Error as failure:
-                    log.warning("the meta service did not accept consumer offsets: %s", failure.text)
-                    self._put_back(request)
-        finally:
-            self._task = None
+        """Send what waits now, one request at a time."""
+        changes: list[_Change] = [(key, row) for key, row in self._groups.items() if row and key[:8] not in self._removed]
+        changes += [(key, None) for key in self._removed]
+        self._groups, self._removed = {}, set()
+        for first in range(0, len(changes), _PER_REQUEST):
+            some = changes[first : first + _PER_REQUEST]
+            try:
+                reply = await self._client.commit_offsets(self._request(some))
+            except Mq9Error as failure:
+                log.warning("the meta service did not accept consumer offsets: %s", failure.text)
+                self._put_back(changes[first:])
+                return
+            if stale := set(reply.stale_slots):  # the view here was older
+                self._put_back((key, row) for key, row in some if int.from_bytes(key[:2]) in stale)
 
-    def _next_request(self) -> meta.CommitOffsetsRequest:
-        """The oldest changes, by slot and epoch."""
-        by_slot: dict[tuple[int, int], meta.SlotFloors] = {}
-
-        def of(mailbox: int, epoch: int) -> meta.SlotFloors:
+    def _request(self, changes: list[_Change]) -> meta.CommitOffsetsRequest:
+        request = meta.CommitOffsetsRequest()
+        by_slot: dict[int, meta.SlotFloors] = {}
+        for key, row in changes:
+            mailbox = unpack_u64(key[:8])
             slot = mailbox >> SEQUENCE_BITS
-            return by_slot.setdefault((slot, epoch), meta.SlotFloors(slot=slot, epoch=epoch))
+            if slot not in by_slot:
+                by_slot[slot] = request.slots.add(slot=slot, epoch=self._slots[slot].epoch)
+            if row is None:
+                by_slot[slot].forget.append(mailbox)
+                continue
+            group = _decode(unseal(key, row))
+            for tier, floor in enumerate(group.floors):
+                if floor:
+                    by_slot[slot].floors.add(mailbox=mailbox, consumer=group.group_id, tier=tier, floor=floor)
+        return request
 
-        for key in list(self._floors)[:_PER_REQUEST]:
-            mailbox, consumer, tier = key
-            epoch, floor = self._floors.pop(key)
-            of(mailbox, epoch).floors.add(mailbox=mailbox, consumer=consumer, tier=tier, floor=floor)
-        for mailbox in list(self._removed)[:_PER_REQUEST]:
-            of(mailbox, self._removed.pop(mailbox)).forget.append(mailbox)
-        return meta.CommitOffsetsRequest(slots=by_slot.values())
-
-    def _put_back(self, request: meta.CommitOffsetsRequest) -> None:
+    def _put_back(self, changes: Iterable[_Change]) -> None:
         """Report these changes again, except those that a newer change has replaced."""
-        for slot in request.slots:
-            for each in slot.floors:
-                self._floors.setdefault((each.mailbox, each.consumer, each.tier), (slot.epoch, each.floor))
-            for mailbox in slot.forget:
-                self._removed.setdefault(mailbox, slot.epoch)
+        for key, row in changes:
+            if row is None and len(self._removed) < _WAITING_MAX:
+                self._removed.add(key)
+            elif row is not None and len(self._groups) < _WAITING_MAX:
+                self._groups.setdefault(key, row)
 
     def close(self) -> None:
-        """Stop reporting."""
+        """The session has ended. Drop the floors, because other leaders may have removed their mailboxes long ago."""
+        self._groups.clear()
         if self._task is not None:
             self._task.cancel()

@@ -56,6 +56,7 @@ MAILBOXES_MAX: Final = 1000  # with dead letters, or with tasks that wait for an
 LISTED_MAILBOXES_MAX: Final = 100  # in each list of /backlogz
 ACTIVITY: Final = ("sent", "delivered", "acknowledged", "mailboxes", "clients")  # fields that the broker sets
 ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
+REREAD_S: Final = 60.0  # without commits, the rows are read only so often, to find damage
 REST: Final = 50  # after a round, the reporter rests so many times as long as it has worked
 _ROWS_PER_TICK: Final = 1000  # less than a millisecond, ten times a second
 _CHUNK: Final = 250
@@ -156,8 +157,16 @@ class _Lag(NamedTuple):
 class LagReporter:
     """Reads a part of the rows in each `step`; `worst` returns the result of the last complete round."""
 
-    def __init__(self, store: Store, clock: Clock, partitions: Callable[[], Iterable[Mailboxes]] = tuple) -> None:
-        """`partitions`: the mailboxes of each partition, whose leases are counted."""
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock,
+        partitions: Callable[[], Iterable[Mailboxes]] = tuple,
+        version: Callable[[], object] = object,
+    ) -> None:
+        """`partitions`: the mailboxes of each partition, whose leases are counted. `version` changes with each commit."""
+        self._version = version
+        self._stored: tuple[object, Backlog] = None, Backlog()  # the sums of the rows, and what they depend on
         self._partitions = partitions
         self.backlog = Backlog()  # of the last complete round
         self.is_disk_full = False  # at the last step. Heartbeats contain it, and continue when the store is closed
@@ -218,11 +227,16 @@ class LagReporter:
 
     def _round(self) -> Iterator[int]:
         """Visit all groups of all served slots. Yields how many rows each step has read."""
-        self._lags = []
-        self._sums = Backlog()
-        for start, stop in _ranges(tuple(self._served)):
-            yield from self._scan(Table.GROUP, start, stop, self._visit)
-            yield from self._scan(Table.TASK_ORDER, start, stop, self._count_task)
+        ranges = _ranges(tuple(self._served))
+        source = self._version(), ranges, self._clock.monotonic_s() // REREAD_S
+        if source != self._stored[0]:
+            self._lags, self._sums, self._stored = [], Backlog(), (None, Backlog())
+            for start, stop in ranges:
+                yield from self._scan(Table.GROUP, start, stop, self._visit)
+                yield from self._scan(Table.TASK_ORDER, start, stop, self._count_task)
+            self._stored = source, self._sums
+        stored = self._stored[1]
+        self._sums = msgspec.structs.replace(stored, dead_letters=dict(stored.dead_letters), held={}, public={})
         yield from self._count_leased()
         yield from self._count_found_letters()
         self._sums.unread = self._unread.found

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker_node.mailbox.reports.lag_reporter import REPORTED_GROUPS_MAX, ROUND_S, LagReporter
+from broker_node.mailbox.reports.lag_reporter import REPORTED_GROUPS_MAX, REREAD_S, ROUND_S, LagReporter
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import mailbox_id, slot_of
 from broker_node.storage.memory_store import MemoryStore
@@ -136,6 +136,30 @@ def test_private_address_is_hidden_and_age_is_of_the_oldest() -> None:
     assert reported_lags(reporter) == {("everybody.knows", "g"): 1, (f"id {private}", "g"): 1}
     ages_s = sorted(each.oldest_age_ms // 1000 for each in reporter.worst())
     assert ages_s[1] - ages_s[0] == 20
+    broker.close()
+
+
+def test_rows_are_read_again_only_after_a_commit_with_other_slots_or_after_a_minute() -> None:
+    store, commits = CountingStore(), 0
+    broker = InProcessBroker(store=store)
+    client = broker.client()
+    client.command("MAILBOX.CREATE", {"name": "box", "public": True})
+    client.send("box", b"x")
+    client.command("MSG.FETCH.box", {"group_name": "g", "deliver": "earliest", "config": NOW})
+    broker.clock.advance(-broker.clock.monotonic_s() % REREAD_S)
+    reporter = LagReporter(store, broker.clock, version=lambda: commits)
+    for _ in range(3):
+        store.read = 0
+        complete_round(reporter, broker)
+    assert (store.read, reporter.backlog.lag, reported_lags(reporter)) == (0, 1, {("box", "g"): 1})
+    for lag, more_commits, pause_s in ((2, 1, 0), (3, 0, REREAD_S)):
+        client.send("box", b"x")
+        commits += more_commits
+        broker.clock.advance(pause_s)
+        complete_round(reporter, broker)
+        assert reporter.backlog.lag == lag
+    complete_round(reporter, broker, ())
+    assert reporter.backlog.lag == 0
     broker.close()
 
 
