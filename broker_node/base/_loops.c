@@ -24,6 +24,7 @@
 static PyObject *publish_type;       /* mq9.nats.frames.Publish */
 static PyTypeObject *stored_type;    /* mq9.protocol.message.StoredMessage */
 static PyTypeObject *fetched_type;   /* mq9.protocol.message.Fetched */
+static PyObject *plain_idempotency_id; /* of mq9.protocol.headers */
 static PyObject *empty;        /* b"" */
 static PyObject *field_names[3]; /* reply, header, payload */
 static PyObject *route_names[3]; /* command, argument, owner_hash */
@@ -481,7 +482,7 @@ static PyObject *pack_states(PyObject *module, PyObject *arguments) {
     return PyLong_FromSsize_t(total);
 }
 
-/* --- stage_sends ------------------------------------------------------------------------------------------------- */
+/* --- stage_part -------------------------------------------------------------------------------------------------- */
 
 #define ID_ENTRY_BYTES 25 /* see ENTRY and ENTRIES_MAX in broker_node/mailbox/writing/idempotency.py */
 #define ID_ENTRIES_MAX 128
@@ -492,16 +493,16 @@ static Slots backend_slots = {{"commit", "dirty_mailboxes", "in_memory", "is_wri
 enum { TABLES, BYTES_STAGED };
 static Slots batch_slots = {{"tables", "bytes_staged"}};
 
-/* Consecutive messages for the same backend. All objects are own references; `backend` is NULL between two parts. */
+/* Where the messages are staged. All objects are own references; `backend` is NULL before the first message. */
 typedef struct {
     PyObject *backend, *batch, *rows, *dirty;
     PyObject *start, *entries; /* the entries of the ids that begin with `start` */
     uint64_t bytes_max, size;
 } Part;
 
-/* The arguments of stage_sends, and its progress. Each function returns 1 to continue, 0 to stop, and -1 with an exception. */
+/* The arguments of stage_part, and its progress. Each function returns 1 to continue, 0 to stop, and -1 with an exception. */
 typedef struct {
-    PyObject *find, *command, *entries_of, *active, *now, *mailboxes, *msg_ids, *stops;
+    PyObject *find, *command, *entries_of, *active, *now, *mailboxes, *msg_ids;
     unsigned long long now_ms, until_ms, messages_max, bytes_max;
     Part part;
 } Staging;
@@ -527,25 +528,19 @@ static int begin_part(Staging *staging, PyObject *backend) {
 
 static void clear_part(Part *part) {
     PyObject *objects[] = {part->backend, part->batch, part->rows, part->dirty, part->start, part->entries};
-    *part = (Part){NULL};
     for (size_t i = 0; i < Py_ARRAY_LENGTH(objects); i++) Py_XDECREF(objects[i]);
 }
 
-/* Adds the size of the records to their batch, and notes where the part ends. */
-static int end_part(Staging *staging) {
-    Part *part = &staging->part;
-    if (part->size) {
-        if (find_slots(&batch_slots, part->batch)) return -1;
-        PyObject **staged = &SLOT(batch_slots, part->batch, BYTES_STAGED);
-        uint64_t size = PyLong_AsSize_t(*staged) + part->size;
-        if (PyErr_Occurred() || set_number(staged, size)) return -1;
-        PyObject *stop = PyLong_FromSsize_t(PyList_GET_SIZE(staging->mailboxes));
-        int has_failed = !stop || PyList_Append(staging->stops, stop);
-        Py_XDECREF(stop);
-        if (has_failed) return -1;
-    }
-    clear_part(part);
-    return 1;
+/* Adds to a number. Returns -1 with an exception. */
+static int add_number(PyObject **place, uint64_t more) {
+    uint64_t sum = PyLong_AsSize_t(*place) + more;
+    return PyErr_Occurred() ? -1 : set_number(place, sum);
+}
+
+/* Adds the size of the records to their batch. */
+static int end_part(Part *part) {
+    if (!part->size) return 1;
+    return find_slots(&batch_slots, part->batch) || add_number(&SLOT(batch_slots, part->batch, BYTES_STAGED), part->size) ? -1 : 1;
 }
 
 /* In a time that does not depend on the content, because it is a secret. */
@@ -614,7 +609,7 @@ static int stage_message(Staging *staging, PyObject *mailbox, PyObject *fields[3
     Part *part = &staging->part;
     if (read_counters(mailbox, numbers)) return -1;
     if (SLOT(mailbox_slots, mailbox, BACKEND) != part->backend) {
-        int result = end_part(staging) < 0 ? -1 : begin_part(staging, SLOT(mailbox_slots, mailbox, BACKEND));
+        int result = part->backend ? 0 : begin_part(staging, SLOT(mailbox_slots, mailbox, BACKEND));
         if (result <= 0) return result;
     }
     uint64_t msg_id = numbers[LAST_ID] + 1, messages = numbers[DELAYED];
@@ -645,7 +640,7 @@ static int stage_message(Staging *staging, PyObject *mailbox, PyObject *fields[3
     return PyList_Append(staging->mailboxes, mailbox) || PyList_Append(staging->msg_ids, SLOT(mailbox_slots, mailbox, LAST_ID)) ? -1 : 1;
 }
 
-static PyObject *stage_sends(PyObject *module, PyObject *arguments) {
+static PyObject *stage_part(PyObject *module, PyObject *arguments) {
     Staging staging = {NULL};
     PyObject *run;
     if (!PyArg_ParseTuple(arguments, "O!(OO)(OK)O!(KK)O!", &PyList_Type, &run, &staging.find, &staging.command, &staging.entries_of,
@@ -654,7 +649,7 @@ static PyObject *stage_sends(PyObject *module, PyObject *arguments) {
         return NULL;
     staging.now_ms = PyLong_AsUnsignedLongLong(staging.now);
     int has_lists = !PyErr_Occurred() && (staging.mailboxes = PyList_New(0)) && (staging.msg_ids = PyList_New(0));
-    int result = has_lists && (staging.stops = PyList_New(0)) ? 1 : -1;
+    int result = has_lists ? 1 : -1;
     for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(run); i++) {
         PyObject *message = PyList_GET_ITEM(run, i), *fields[3], *mailbox;
         if ((result = read_fields(message, fields))) break;
@@ -664,12 +659,76 @@ static PyObject *stage_sends(PyObject *module, PyObject *arguments) {
         Py_DECREF(subject);
         Py_XDECREF(mailbox);
     }
-    PyObject *staged = result < 0 || end_part(&staging) < 0 ? NULL : PyTuple_Pack(3, staging.mailboxes, staging.msg_ids, staging.stops);
+    PyObject *staged = result < 0 || end_part(&staging.part) < 0 ? NULL : PyTuple_Pack(2, staging.mailboxes, staging.msg_ids);
     clear_part(&staging.part);
     Py_XDECREF(staging.mailboxes);
     Py_XDECREF(staging.msg_ids);
-    Py_XDECREF(staging.stops);
     return staged;
+}
+
+/* --- divide_sends ------------------------------------------------------------------------------------------------ */
+
+/* Sets the checksum of the address in a SEND. These functions return as those of stage_part do. */
+static int hash_address(PyObject *find, PyObject *command, PyObject *subject, uint32_t *hash) {
+    PyObject *route = PyObject_CallOneArg(find, subject), *parts[2] = {NULL, NULL};
+    int result = !route ? -1 : route != Py_None;
+    for (int i = 0; i < 2 && result > 0; i++)
+        if (!(parts[i] = PyObject_GetAttr(route, route_names[i]))) result = -1;
+    if (result > 0) result = parts[0] == command && PyBytes_CheckExact(parts[1]) && PyBytes_AS_STRING(parts[1])[0] != '$';
+    if (result > 0) *hash = crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(parts[1]), PyBytes_GET_SIZE(parts[1]));
+    for (int i = 0; i < 2; i++) Py_XDECREF(parts[i]);
+    Py_XDECREF(route);
+    return result;
+}
+
+static int has_only_id(PyObject *header) {
+    if (!PyBytes_GET_SIZE(header) || read_only_id(header).size) return 1;
+    PyObject *id = PyObject_CallOneArg(plain_idempotency_id, header);
+    int result = !id ? -1 : id != Py_None;
+    Py_XDECREF(id);
+    return result;
+}
+
+static int add_to_shard(PyObject *parts, PyObject *shards, uint32_t hash, PyObject *message, Py_ssize_t size) {
+    if (!PyList_GET_SIZE(shards)) return 0;
+    Py_ssize_t slot = hash % PyList_GET_SIZE(shards);
+    PyObject *shard = PyList_GET_ITEM(shards, slot);
+    if (!PyLong_CheckExact(shard) || PyLong_AsSsize_t(shard) < 0) return PyErr_Occurred() ? -1 : 0;
+    PyObject *part = PyDict_GetItem(parts, shard);
+    if (part) return add_number(PySequence_Fast_ITEMS(part) + 1, size) || PyList_Append(PyList_GET_ITEM(part, 2), message) ? -1 : 1;
+    part = Py_BuildValue("[nn[O]]", slot, size, message);
+    int result = !part || PyDict_SetItem(parts, shard, part) ? -1 : 1;
+    Py_XDECREF(part);
+    return result;
+}
+
+static PyObject *divide_sends(PyObject *module, PyObject *arguments) {
+    PyObject *run, *find, *command, *shards;
+    unsigned char same_min;
+    Py_ssize_t room;
+    if (!PyArg_ParseTuple(arguments, "O!(OO)O!bn", &PyList_Type, &run, &find, &command, &PyList_Type, &shards, &same_min, &room)) return NULL;
+    PyObject *messages = PyList_AsTuple(run), *parts = messages ? PyDict_New() : NULL;
+    int result = parts ? 1 : -1;
+    for (Py_ssize_t i = 0; result > 0 && i < PyTuple_GET_SIZE(messages); i++) {
+        PyObject *message = PyTuple_GET_ITEM(messages, i), *fields[3];
+        PyObject *later = same_min && i + same_min <= PyTuple_GET_SIZE(messages) ? PyTuple_GET_ITEM(messages, i + same_min - 1) : Py_None;
+        if ((result = read_fields(message, fields))) break;
+        PyObject *subject = Py_NewRef(SLOT(publish_slots, message, 3));
+        int is_same = Py_IS_TYPE(later, Py_TYPE(message)) && SLOT(publish_slots, later, 3) == subject;
+        Py_ssize_t size = PyBytes_Size(subject);
+        uint32_t hash = 0;
+        result = size < 0 ? -1 : !is_same;
+        for (int field = 0; field < 3; field++) size += PyBytes_GET_SIZE(fields[field]);
+        if (result > 0) result = size > room ? 0 : hash_address(find, command, subject, &hash);
+        if (result > 0) result = has_only_id(fields[1]);
+        if (result > 0) result = add_to_shard(parts, shards, hash, message, size);
+        if (result > 0) room -= size;
+        for (int field = 0; field < 3; field++) Py_DECREF(fields[field]);
+        Py_DECREF(subject);
+    }
+    Py_XDECREF(messages);
+    if (result < 0) Py_CLEAR(parts);
+    return parts;
 }
 
 /* --- write_replies ----------------------------------------------------------------------------------------------- */
@@ -1410,7 +1469,8 @@ static PyMethodDef functions[] = {
     {"pack_messages", pack_messages, METH_VARARGS, NULL},
     {"seal", (PyCFunction)(void (*)(void))seal, METH_FASTCALL, NULL},
     {"pack_plain_message", pack_plain_message, METH_VARARGS, NULL},
-    {"stage_sends", stage_sends, METH_VARARGS, NULL},
+    {"stage_part", stage_part, METH_VARARGS, NULL},
+    {"divide_sends", divide_sends, METH_VARARGS, NULL},
     {"pack_states", pack_states, METH_VARARGS, NULL},
     {"write_replies", write_replies, METH_VARARGS, NULL},
     {"write_messages", write_messages, METH_VARARGS, NULL},
@@ -1455,5 +1515,6 @@ PyMODINIT_FUNC PyInit__loops(void) {
     publish_type = import_type("mq9.nats.frames", "Publish");
     stored_type = (PyTypeObject *)import_type("mq9.protocol.message", "StoredMessage");
     fetched_type = (PyTypeObject *)import_type("mq9.protocol.message", "Fetched");
-    return publish_type && stored_type && fetched_type ? PyModule_Create(&definition) : NULL;
+    plain_idempotency_id = import_type("mq9.protocol.headers", "plain_idempotency_id");
+    return plain_idempotency_id && publish_type && stored_type && fetched_type ? PyModule_Create(&definition) : NULL;
 }

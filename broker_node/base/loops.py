@@ -10,6 +10,7 @@ import re
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from itertools import zip_longest
 from typing import Any, Final, Protocol, TypeVar
 from zlib import crc32
 
@@ -133,21 +134,47 @@ def pack_messages(
     return size
 
 
-def stage_sends(
+def stage_part(
     run: Sequence[Sent],
     routes: tuple[Callable[[bytes], object], object],
     ids: tuple[Callable[[Any, bytes], dict[int, bytes] | None], int],
     active: Mapping[bytes, Box],
     room: tuple[int, int],
     now_ms: int,
-) -> tuple[list[Box], list[int], list[int]]:
-    """Stage the first messages of a run to any mailboxes. Returns their mailboxes, their ids, and where each part of the run
-    stops whose mailboxes have the same backend.
+) -> tuple[list[Box], list[int]]:
+    """Stage the first messages of a run, whose mailboxes have the same backend. Returns their mailboxes and their ids.
 
     `MixedSends` explains the arguments, and continues with the first message that needs more than the usual checks. Without C,
     this is the first one.
     """
-    return [], [], []
+    return [], []
+
+
+def divide_sends(
+    run: list[Publish], routes: tuple[Callable[[bytes], Any], object], shards: list[int], same_min: int, bytes_max: int
+) -> dict[int, list[Any]]:
+    """The first messages of a run by shard: the slot of the first one, their size, and their list. `shards` is by slot.
+
+    They have no options except an id, and at most `bytes_max` together. They end before a subject without a route to this
+    command, an address with `$`, a negative shard, and `same_min` messages with the same subject.
+    """
+    find, command = routes
+    parts: dict[int, list[Any]] = {}
+    for message, later in zip_longest(run, run[same_min - 1 :]) if shards else ():
+        route = find(message.subject)
+        if route is None or route.command is not command or route.argument.startswith(b"$"):
+            break
+        slot = crc32(route.argument) % len(shards)
+        size = len(message.subject) + len(message.reply) + len(message.header) + len(message.payload)
+        bytes_max -= size
+        if bytes_max < 0 or shards[slot] < 0 or (later is not None and later.subject is message.subject):
+            break
+        if message.header and headers.plain_idempotency_id(message.header) is None:
+            break
+        part = parts.setdefault(shards[slot], [slot, 0, []])
+        part[1] += size
+        part[2].append(message)
+    return parts
 
 
 class MailboxCounters(Protocol):

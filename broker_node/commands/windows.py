@@ -18,16 +18,18 @@ from broker_node.client import Client
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.fetch_batch import Window
+from broker_node.mailbox.reading.fetch_batch import Credit, Window
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.partition import Partition
 from mq9.errors import Mq9Error, error
-from mq9.features import WINDOWS
+from mq9.features import OPEN_WINDOWS, WINDOWS
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import OK
 from mq9.protocol.requests import format_fence
 
 END: Final = b"NATS/1.0 204\r\nmq9-count: 0\r\n\r\n"
+_REPEAT: Final = b"NATS/1.0 204\r\nmq9-count: 1\r\n\r\n"  # for the broker of the client: see relayed_windows.py
+CREDIT_BYTES: Final = 256 * 1024  # that it gets before; this limits what a window adds to a link, and to the buffer of a client
 
 
 def check_windows(feature_level: int) -> None:
@@ -46,9 +48,10 @@ def open_window(request: Request, mailbox: Mailbox, params: FetchParams, size: i
         request.span.on_reply(b"", OK)  # the request has ended; its window can stay open for months
         request.span = None
     partition, deliveries = request.partition, _Deliveries(request, mailbox, params.group)
-    window = Window(
-        request.reply_to, size, partition.next_fence, request.is_ready, deliveries.send, ends_with_messages=request.is_remote
-    )
+    credit = None
+    if request.is_remote:
+        credit = Credit(CREDIT_BYTES if partition.feature_level >= OPEN_WINDOWS else 1, partial(request.respond, b"", _REPEAT))
+    window = Window(request.reply_to, size, partition.next_fence, request.is_ready, deliveries.send, credit)
     params = params._replace(on_leased=deliveries.on_leased)
     partition.fetcher.fetch(mailbox, params, partial(_on_end, request), window)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+from itertools import product
 from operator import itemgetter
 from types import ModuleType, SimpleNamespace
 from typing import Any, cast
@@ -109,7 +110,7 @@ states = st.tuples(NUMBERS, NUMBERS, st.tuples(*[NUMBERS] * 4), NUMBERS, NUMBERS
 
 @given(st.lists(states, max_size=3, unique_by=itemgetter(0)))
 def test_c_packs_the_same_states(values: list[tuple[Any, ...]]) -> None:
-    backend = cast("Any", SimpleNamespace(store=None))
+    backend = cast("Any", SimpleNamespace(shard=None, store=None))
     mailboxes = [
         Mailbox(address, Definition(number, 0), MailboxState(last_id, counts, size_bytes, delayed, last_ms), backend)
         for number, last_id, counts, size_bytes, delayed, last_ms, address in values
@@ -167,10 +168,11 @@ def test_reply_is_that_of_a_single_send() -> None:
     ("pack_messages", {}, 1, 1, 1, 1, [Publish(b"", b"", bytes(70_000), b"")]), ("write_replies", b"a.", b"1", 1, [None]),
     ("write_replies", b"a.", b"1", [1], []), ("write_replies", b"a.", b"1", [None], [Publish(b"", b"a.b", b"", b"")]),
     ("seal", b"key"), ("seal", "key", b""), ("seal", b"key", "text"), ("pack_plain_message", b"", 1, b"", b"", "text"),
-    ("stage_sends", [None], (id, 1), (id, 1), {}, (1, 1), 1),
-    ("stage_sends", [], (id, 1), (id, 1), {}, (1, 1), -1),
-    ("stage_sends", [Publish(b"", b"", b"", b"")], (id, 1), (id, 1), {}, (1, 1), 1),
-    ("stage_sends", [Publish(b"", b"", b"", b"")], ({b"": ROUTE}.get, 1), (id, 1), {b"": 1}, (1, 1), 1),
+    ("stage_part", [None], (id, 1), (id, 1), {}, (1, 1), 1),
+    ("stage_part", [], (id, 1), (id, 1), {}, (1, 1), -1),
+    ("stage_part", [Publish(b"", b"", b"", b"")], (id, 1), (id, 1), {}, (1, 1), 1),
+    ("stage_part", [Publish(b"", b"", b"", b"")], ({b"": ROUTE}.get, 1), (id, 1), {b"": 1}, (1, 1), 1),
+    ("divide_sends", [None], (id, 1), [0], 1, 1), ("divide_sends", [Publish(b"", b"", b"", b"")], (id, 1), [0], 2, 1),
     ("pack_states", {}, [Mailbox.__new__(Mailbox)]),
     ("pack_states", {}, [None]), ("pack_states", {}, [MailboxState(1, (1, 1, 1, 1), 1, 1, 1)]),
     ("count_plain", [None], 0, 9), ("count_plain", [], 1, 9), ("count_plain", [], -1, 9),
@@ -194,6 +196,16 @@ stored = st.builds(
     StoredMessage, st.integers(0, 1 << 62), TIMES, HEADERS, st.just(b""), st.just(b""),
     st.sampled_from((b"", b"_INBOX.x", b"\xff")), st.binary(max_size=40),
 )  # fmt: skip
+
+
+def test_c_divides_runs_in_the_same_way() -> None:
+    routes = {name: SimpleNamespace(command=name != b"ack", argument=name) for name in (b"a", b"b", b"d", b"$x", b"ack")}
+    start = [Publish(name, b"r", HEADER, b"x") for name in (b"a", b"b", b"d")]
+    blocks = (*USUAL_HEADERS, *[b"NATS/1.0\r\n%b\r\n\r\n" % lines for lines in OTHER_LINES])
+    tables: tuple[list[int], ...] = [], [0], [0, 0, 2, 2], [-1, 1, 2, 3]
+    for name, header, shards, room in product((*routes, b"new"), blocks, tables, (89, 90, 9999)):
+        arguments = [*start, Publish(name, b"", header, b""), *start], (routes.get, True), shards, 2, room
+        assert c_loops.divide_sends(*arguments) == python_loops.divide_sends(*arguments)
 
 
 def test_c_writes_and_reads_the_same_reply_subjects_of_consumers() -> None:

@@ -9,8 +9,10 @@ import msgspec
 import pytest
 
 from broker_node.cluster.replication.slot_commit import outcome_unknown
+from broker_node.cluster.routing.envelopes import read_forwards
 from broker_node.storage.commit import complete
 from mq9.access.principal import Identity, Principal
+from mq9.features import SHARDS
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
@@ -19,13 +21,14 @@ from tests.cluster.test_audit import events
 TRACE: Final = "4bf92f3577b34da6a3ce929d0e0e4736"
 TRACED: Final = f"NATS/1.0\r\ntraceparent: 00-{TRACE}-00f067aa0ba902b7-00\r\n\r\n".encode()
 GRANTS: Final = "anyone may manage, receive >\nanyone may send open.>"
+THIRDS: Final = {range(2): "a", range(2, 6): "b", range(6, SLOTS): "c"}
 
 Message = tuple[str, bytes, bytes]  # address, header and payload
 
 
 @pytest.fixture
 def cluster() -> Iterator[InProcessCluster]:
-    instance = InProcessCluster("abc", audit_retention_s=3600)
+    instance = InProcessCluster("abc", shards=THIRDS, audit_retention_s=3600)
     yield instance
     instance.close()
 
@@ -171,7 +174,7 @@ def test_message_follows_a_slot_that_moves_before_the_commit(cluster: InProcessC
     alice = user(cluster, "alice")
     boxes = open_boxes(cluster, alice)
     leader, slot = cluster["abc"[place]], cluster.slot(boxes[place])
-    commit = leader.commits[slot]
+    commit = leader.commits[cluster.shard(slot).start]
     publish(cluster, alice, [(box, header, b"x") for header in (header_block(msg_id="1"), b"") for box in boxes])
     while not commit.batch:
         cluster.loop.turn()
@@ -251,3 +254,54 @@ def test_client_that_has_disconnected_is_forgotten(cluster: InProcessCluster) ->
     assert [payloads(cluster[name].client(), box) for name, box in zip("abc", boxes, strict=True)] == [["first", "last"]] * 3
     assert cluster["a"].router.forwarder.in_flight == cluster["a"].router.forwarder.bytes == 0
     assert [cluster[name].router.stats()["remote_clients"] for name in "bc"] == [0, 0]
+
+
+def boxes_in(cluster: InProcessCluster, client: InProcessClient, slots: range) -> list[str]:
+    """`open_boxes` with one for each slot."""
+    by_slot = {cluster.slot(f"m{number}"): f"m{number}" for number in range(100)}
+    for slot in slots:
+        client.command("MAILBOX.CREATE", {"name": by_slot[slot], "public": True})
+        client.send(by_slot[slot], b"first")
+    return [by_slot[slot] for slot in slots]
+
+
+@pytest.mark.parametrize(("level", "rows"), [(SHARDS, [6]), (SHARDS - 1, [1] * 6)])
+def test_clients_share_a_row_and_get_their_own_replies(level: int, rows: list[int]) -> None:
+    """The fourth message is a duplicate, so the others after it have replies of their own."""
+    cluster = InProcessCluster("abc", shards=THIRDS if level == SHARDS else None)
+    cluster["a"].feature_level = level
+    clients, leader = [cluster["a"].client() for _ in range(3)], cluster["b"]
+    boxes = boxes_in(cluster, cluster["a"].client(), range(4, 6) if level == SHARDS else range(1, 5, 3))
+    seen: list[int] = []
+
+    def on_batch(link: Any, batch: Any) -> None:
+        seen.extend(1 + len(row.following) for each in batch.forwards for row in read_forwards(each))
+        leader._on_batch(link, batch)
+
+    leader.links.on_batch = on_batch
+    for client, ids in zip(clients, ("12", "32", "45"), strict=True):
+        publish(cluster, client, [(box, header_block(msg_id=each), b"x") for box, each in zip(boxes, ids, strict=True)])
+    cluster.run()
+    assert ([results(client, 2) for client in clients], seen) == ([[2, 2], [3, 2], [4, 3]], rows)
+    cluster.close()
+
+
+@pytest.mark.parametrize("closed_turns", range(1, 8))
+def test_sends_keep_their_order_while_a_shard_splits(cluster: InProcessCluster, closed_turns: int) -> None:
+    """The new shards open while the leader returns messages, and later ones are on their way."""
+    alice = cluster["a"].client()
+    boxes = boxes_in(cluster, alice, range(3, 5))
+    for turn in range(12):
+        publish(cluster, alice, [(box, b"", b"%d" % turn) for box in boxes])
+        cluster.loop.turn()
+        if turn == 2:
+            cluster["b"].close_slot(2)
+        if turn == 2 + closed_turns:
+            cluster.shards = tuple(range(first, first + 2) for first in range(0, SLOTS, 2))
+            cluster.leaders.update(dict.fromkeys(range(2, 6), ("b", 2)))
+            for name in "ba":
+                cluster[name].learn_leaders([2, 4])
+            for first in (2, 4):
+                cluster["b"].open_slot(first)
+    cluster.advance(0.2)
+    assert [payloads(alice, box) for box in boxes] == [["first", *map(str, range(12))]] * 2

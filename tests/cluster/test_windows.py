@@ -9,8 +9,12 @@ from typing import Any
 import pytest
 
 from broker_node.cluster.routing.envelopes import Forward, read_forwards
+from broker_node.commands.windows import CREDIT_BYTES
+from mq9.features import OPEN_WINDOWS
 from mq9.testing.broker import InProcessClient, header_block
-from tests.cluster.in_process_cluster import InProcessCluster
+from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
+from tests.cluster.test_audit import events
+from tests.cluster.test_plain_sends import user
 
 END = (b"NATS/1.0 204\r\nmq9-count: 0\r\n\r\n", b"")
 
@@ -135,8 +139,10 @@ def test_windows_need_the_new_release_on_all_brokers(cluster: InProcessCluster) 
         assert "newest release" in reply["error"]
 
 
-def test_tasks_during_a_slow_commit_have_one_attempt(cluster: InProcessCluster) -> None:
-    """The request of the other broker ends with its first messages, so it must lease no more while they wait for their commit."""
+@pytest.mark.parametrize(("level", "size"), [(OPEN_WINDOWS - 1, 1), (OPEN_WINDOWS, 1), (OPEN_WINDOWS, CREDIT_BYTES)])
+def test_tasks_during_a_slow_commit_have_one_attempt(cluster: InProcessCluster, level: int, size: int) -> None:
+    """The request of the other broker must not end while messages wait for their commit."""
+    cluster["b"].feature_level = level
     box = cluster.address_at("b")
     client, sender = cluster["a"].client(), cluster["b"].client()
     sender.command("MAILBOX.CREATE", {"name": box})
@@ -145,7 +151,7 @@ def test_tasks_during_a_slow_commit_have_one_attempt(cluster: InProcessCluster) 
     for _ in range(5):
         cluster["b"].commits[cluster.slot(box)].seal()  # each of these commits takes one turn
     for _ in range(2):
-        sender.publish(f"MSG.SEND.{box}", b"work", header_block(task="new"))
+        sender.publish(f"MSG.SEND.{box}", bytes(size), header_block(task="new"))
         cluster.loop.turn()
     cluster.loop.run()
     assert [b"mq9-attempt: 1\r\n" in header for header, _ in client.replies(reply)] == [True, True]
@@ -162,7 +168,7 @@ def test_an_outcome_without_a_reply_subject_ends(cluster: InProcessCluster, payl
     reply = open_window(client, box)
     cluster.run()
     cluster["a"].broker.on_command(client, client.outcomes.pop(), b"", b"", payload)
-    cluster.run()
+    cluster.advance(0.1)
     repeat(cluster, client, box, reply, 0)
     assert (forwarder.in_flight, forwarder.bytes) == (0, 0)
     assert {subject for subject, _, _ in client.received} == {reply}
@@ -193,3 +199,108 @@ def test_a_request_ends_that_the_leader_drops(cluster: InProcessCluster) -> None
     cluster.advance(1)
     assert cluster["a"].router.forwarder.in_flight == 0
     assert first.received == []
+
+
+class Worker:
+    """A client of broker `a` with a window at broker `b`."""
+
+    def __init__(self, cluster: InProcessCluster, client: InProcessClient | None = None, **body: object) -> None:
+        self.cluster, self.box = cluster, cluster.address_at("b")
+        self.client, self.sender = client or cluster["a"].client("worker"), cluster["b"].client()
+        self.forwarder = cluster["a"].router.forwarder
+        self.sender.command("MAILBOX.CREATE", {"name": self.box})
+        self.reply = self.client.publish(f"MSG.FETCH.{self.box}", {"group_name": "g", "config": {"window": 8}, **body})
+        cluster.run()
+
+    def gets(self, *payloads: bytes) -> list[int]:
+        """Send messages in one commit."""
+        for payload in payloads:
+            self.sender.publish(f"MSG.SEND.{self.box}", payload)
+        self.cluster.run()
+        return take(self.client, self.reply)
+
+    def acknowledge(self) -> None:
+        self.cluster["a"].broker.on_command(self.client, self.client.outcomes.pop(0), b"", b"", b"")
+        self.cluster.run()
+
+    def others_get(self) -> list[tuple[int, int]]:
+        reply = self.sender.command(f"MSG.FETCH.{self.box}", {"group_name": "g", "config": {"max_wait_ms": 0}})
+        return [(each["msg_id"], each["deliveries"]) for each in reply["messages"]]
+
+
+def test_window_stays_open_after_the_upgrade(cluster: InProcessCluster) -> None:
+    cluster["a"].feature_level = cluster["b"].feature_level = OPEN_WINDOWS - 1
+    worker = Worker(cluster)
+    assert ([worker.gets(b"x") for _ in range(2)], worker.forwarder.forwarded) == ([[1], [2]], 3)
+    cluster["b"].feature_level = OPEN_WINDOWS  # the other broker learns it later
+    assert ([worker.gets(b"x") for _ in range(3)], worker.forwarder.forwarded) == ([[3], [4], [5]], 4)
+
+
+def test_window_gets_no_more_than_its_credit_at_once(cluster: InProcessCluster) -> None:
+    worker, large = Worker(cluster), bytes(CREDIT_BYTES // 2)
+    cluster.network.hold("a", "b")
+    first = worker.gets(large, large, b"x")
+    assert worker.others_get() == [(3, 1)]
+    worker.gets(*[large] * 5)
+    cluster.network.release("a", "b")
+    assert first + worker.gets() == [1, 2, 4, 5, 6, 7, 8]
+
+
+def test_others_get_the_messages_while_a_client_is_slow(cluster: InProcessCluster) -> None:
+    worker = Worker(cluster)
+    worker.client.ready = False
+    assert [worker.gets(b"x") for _ in range(2)] == [[1], []]
+    assert worker.others_get() == [(2, 1)]
+    assert worker.gets(b"x") == []
+    worker.client.ready = True
+    cluster.advance(0.1)
+    assert worker.gets() == [3]
+
+
+def test_removed_grant_ends_a_window_and_its_outcomes(cluster: InProcessCluster) -> None:
+    worker = Worker(cluster, user(cluster, "alice"))
+    assert worker.gets(b"x") == [1]
+    worker.client.access = user(cluster, "alice", "anyone may send >").access
+    worker.acknowledge()
+    assert cluster["b"].broker.counters.acks == 0
+    for _ in range(2):  # both are on their way when the window ends
+        worker.sender.publish(f"MSG.SEND.{worker.box}", b"secret")
+    cluster.run()
+    assert [b"FORBIDDEN" in payload for _, payload in worker.client.replies(worker.reply)] == [True]
+    assert (worker.others_get(), worker.forwarder.in_flight) == ([(2, 1), (3, 1)], 0)
+
+
+def test_audit_log_has_deliveries_and_outcomes() -> None:
+    cluster = InProcessCluster(audit_retention_s=3600)
+    worker = Worker(cluster)
+    assert worker.gets(b"x") + worker.gets(b"x") == [1, 2]
+    worker.acknowledge()
+    cluster.advance(2)
+    logged = [each for each in events(cluster["b"], cluster.slot(worker.box)) if each["user"] == "worker"]
+    expected = [("MSG.FETCH", None), ("MSG.FETCH", [[1, 1]]), ("MSG.FETCH", [[2, 2]]), ("MSG.DONE", [[1, 1]])]
+    assert [(each["command"], each.get("msg_ids")) for each in logged] == expected
+    cluster.close()
+
+
+@pytest.mark.parametrize("change", ["link", "merge", "leader"])
+def test_open_window_continues_and_does_not_restart_its_group(cluster: InProcessCluster, change: str) -> None:
+    worker = Worker(cluster, force_deliver=True)
+    assert worker.gets(b"x") == [1]
+    if change == "link":
+        cluster.network.hold("a", "b")  # the acknowledgement is lost, and must be repeated
+    worker.acknowledge()
+    cluster.advance(0.1)
+    if change == "merge":
+        cluster.reshape({range(SLOTS): "b"})
+    else:
+        cluster.network.cut("a", "b")
+        if change == "leader":
+            cluster.move(cluster.slot(worker.box), "a")
+        cluster.network.connect("a", "b")
+    cluster.advance(10)
+    assert worker.gets(b"x") == [2]
+    worker.sender.publish(f"MSG.SEND.{worker.box}", b"on its way")
+    worker.client.close()
+    cluster.advance(10)
+    assert [msg_id for msg_id, _ in worker.others_get()] == [2, 3]
+    assert (worker.forwarder.in_flight, worker.forwarder.bytes) == (0, 0)

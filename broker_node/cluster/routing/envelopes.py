@@ -10,19 +10,22 @@ with a default.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from itertools import repeat
 from typing import Final
 
 import msgspec
 
 from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
+from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 
 ROW_BYTES: Final = 96  # more than a row takes besides the fields that are counted
-RUN_BYTES_MAX: Final = 256 * 1024  # of the messages in one row, except the last one
+RUN_BYTES_MAX: Final = 256 * 1024  # of the messages in one row, except the last message or run
 
 
 class Forward(msgspec.Struct, array_like=True, gc=False):
-    """A request of a client, or of the broker itself (then `client` is 0)."""
+    """A request of a client. For one of the broker itself, and for a `SendRow`, `client` is 0."""
 
     request: int  # unique on the link; 0: a notice about the client, which gets no reply
     slot: int
@@ -39,6 +42,7 @@ class Forward(msgspec.Struct, array_like=True, gc=False):
     actor: Actor | None = None  # the client for the audit log; None: the sender has none
     following: tuple[tuple[bytes, bytes, bytes], ...] = ()  # reply, header and payload of more SENDs, with the next numbers
     author: Author | None = None  # the client, if there is access control
+    subjects: tuple[bytes, ...] = ()  # of `following`, if they differ. Their mailboxes are in the shard of `slot`
 
 
 # The outcome of a request, in its reply.
@@ -47,9 +51,14 @@ NOT_LEADER: Final = 1  # not processed; `epoch` is what the sender knows
 DONE: Final = 2  # processed, and the client gets no reply
 MOVED: Final = 3  # the slot moved to another broker before the outcome was known
 PROBE: Final = 4  # no reply: `request` is a client. When it shows a sign of life, its broker sends a row with the subject ALIVE
+PUSHED: Final = 5  # messages of a window, whose request stays in flight
 
 ALIVE: Final = b"$mq9.IN.ALIVE"
 SENT_AWAY: Final = b"$mq9.IN.SENT_AWAY"  # the subject of the last row of a client: see `Presence.is_sent_away`
+STOP_WINDOW: Final = b"$mq9.IN.STOP_WINDOW"  # the client takes no messages for this reply subject: see relayed_windows.py
+# Notices about a slot, which keep its requests in order: see forwarder.py.
+RETURNING: Final = b"$mq9.IN.RETURNING"
+RETURNED: Final = b"$mq9.IN.RETURNED"
 
 
 class Reply(msgspec.Struct, array_like=True, gc=False):
@@ -65,6 +74,7 @@ class Reply(msgspec.Struct, array_like=True, gc=False):
     messages: list[Fetched] = []  # a part of a streamed FETCH
     fence: str = ""  # their fencing token
     stored: int = 0  # if set: so many SENDs with the next numbers are stored, with ascending ids; `payload` is the first id
+    msg_ids: list[int] = []  # or these are their ids
 
     @property
     def size(self) -> int:
@@ -72,18 +82,21 @@ class Reply(msgspec.Struct, array_like=True, gc=False):
         return ROW_BYTES + len(self.subject) + len(self.header) + len(self.payload)
 
 
-def split_run(forward: Forward) -> list[Forward]:
-    """The requests in a row."""
-    if not forward.following:
-        return [forward]
-    shared = forward.slot, forward.epoch, forward.client, forward.dialect, forward.subject
-    last = forward.client_name, forward.is_permitted, forward.account, forward.actor
+def sends_in(row: Forward) -> list[Publish]:
+    """The messages in a row with `following`."""
+    others = map(Publish, row.subjects or repeat(row.subject), *zip(*row.following, strict=True))
+    return [Publish(row.subject, row.reply, row.header, row.payload), *others]
+
+
+def split_run(row: Forward, slot_of: Callable[[bytes], int]) -> list[Forward]:
+    """A row for each request in this one. `slot_of` gets a subject."""
+    if not row.following:
+        return [row]
+    shared = row.epoch, row.client, row.dialect
+    last = row.client_name, row.is_permitted, row.account, row.actor, (), row.author
     return [
-        forward,
-        *[
-            Forward(number, *shared, reply, header, payload, *last, author=forward.author)
-            for number, (reply, header, payload) in enumerate(forward.following, forward.request + 1)
-        ],
+        Forward(number, slot_of(each.subject), *shared, each.subject, each.reply, each.header, each.payload, *last)
+        for number, each in enumerate(sends_in(row), row.request)
     ]
 
 

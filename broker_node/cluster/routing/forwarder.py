@@ -16,57 +16,63 @@ A request in flight is one entry in a dictionary. The entry ends with the first 
 long poll, or with the link. The other broker replies to every request (remote_requests.py). The other replies of a stream follow
 the first one directly, so the forwarder remembers only the latest request of each link for them. If no broker serves a slot, its
 requests wait in their order. Only the first of them is sent as a probe; the others follow when it has been accepted.
+
+A slot can open while requests are on their way back, and later ones would overtake them. So a broker says RETURNING before its
+first NOT_LEADER, and returns all requests for this slot until it gets RETURNED. It repeats this notice; until then, they
+wait here.
 """
 
 from __future__ import annotations
 
-import itertools
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from broker_node.base.dialect import Dialect
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
-from broker_node.base.loops import SEND_REPLY
+from broker_node.base.loops import divide_sends
 from broker_node.base.subjects import DONE_PREFIX
 from broker_node.client import Client
 from broker_node.cluster.routing.envelopes import (
     ALIVE,
     ANSWER,
-    DONE,
     MOVED,
     NOT_LEADER,
     PROBE,
+    PUSHED,
+    RETURNED,
     ROW_BYTES,
     RUN_BYTES_MAX,
     SENT_AWAY,
+    STOP_WINDOW,
     Forward,
     Reply,
+    split_run,
 )
 from broker_node.cluster.routing.pending import PendingRequests
-from broker_node.cluster.routing.placement import slot_of_mailbox
+from broker_node.cluster.routing.relayed_windows import RelayedWindow
+from broker_node.cluster.routing.send_rows import Origin, SendRow, origin_of, size_of
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.feeds import FEED_FETCH
 from broker_node.commands.forwardable import NO_SLOT, Forwardable, NullClient
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.request import Request
 from broker_node.registry.clients import DISCONNECTED, Presence
-from mq9.access.principal import NO_ACCOUNT
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
-from mq9.features import ENDED_FORWARDS, FORWARDED_RUNS, SILENT_WORKERS
+from mq9.features import ENDED_FORWARDS, FORWARDED_RUNS, SHARDS, SILENT_WORKERS
 from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, FORWARDS_MAX
+from mq9.meta.shards import shard_of
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import plain_idempotency_id
 from mq9.shares import Shares
+from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
 INTERNAL_WAIT_S: Final = 1.0  # of the broker's own requests, if too few brokers run
 _SAME_MIN: Final = 8  # so many consecutive SENDs to one mailbox cost less in one row than as a part of a run to many mailboxes
+_ROW_RUNS_MAX: Final = 64  # more would save nothing, and a rejected message is searched among them
 _WAIT_BYTES: Final = 1024  # more than a waiting request with the longest address
 _NO_INBOX: Final = b"$mq9.IN.DONE"  # a reply subject whose replies no client gets
 
@@ -82,39 +88,11 @@ class _ClientForwards:
     feeds: dict[int, PeerLink] = field(default_factory=dict)  # see `_is_of_feed`
 
 
-@dataclass(frozen=True, slots=True)
-class _SendsInFlight:
-    """SENDs that were forwarded in one row."""
-
-    sends: SendRun
-    run: list[Publish]
-    number: int  # of the first one
-
-    def request(self, number: int) -> Forwardable:
-        """One of them as a request of its own, because it was not stored."""
-        [request] = self.sends.requests([self.run[number - self.number]])
-        return request
-
-
-class _PlainSend(msgspec.Struct):
-    """A SEND of a run to many mailboxes. It becomes a request only if something else than its reply must happen."""
-
-    sends: MixedSendRun
-    message: Publish
-
-
-_InFlight = Forwardable | _PlainSend | _SendsInFlight
-_PlainReplies = dict[Client, tuple[list[Publish], list[bytes]]]  # SENDs, and the payloads of their replies
+_InFlight = Forwardable | SendRow
 
 
 def _as_request(number: int, found: _InFlight) -> Forwardable:
-    if isinstance(found, _PlainSend):
-        return next(found.sends.requests([found.message]))
-    return found.request(number) if isinstance(found, _SendsInFlight) else found
-
-
-def _size_of(run: list[Publish]) -> int:
-    return sum([len(each.subject) + len(each.reply) + len(each.header) + len(each.payload) for each in run])
+    return found.request(number) if isinstance(found, SendRow) else found
 
 
 def _counted_bytes(request: Forwardable) -> int:
@@ -131,8 +109,9 @@ def _is_abandoned(request: Forwardable) -> bool:
     return request.needs_client and not request.client.presence.is_connected
 
 
-def _send_notice(link: PeerLink, client_id: int, subject: bytes) -> None:
-    link.send_row("forwards", Forward(0, NO_SLOT, 0, client_id, 0, subject, b"", b"", b"", ""), ROW_BYTES + len(subject))
+def _send_notice(link: PeerLink, client_id: int, subject: bytes, slot: int = NO_SLOT, reply: bytes = b"") -> None:
+    row = Forward(0, slot, 0, client_id, 0, subject, reply, b"", b"", "")
+    link.send_row("forwards", row, ROW_BYTES + len(subject) + len(reply))
 
 
 def _respond(request: Forwardable, reply: Reply) -> None:
@@ -157,11 +136,14 @@ class Forwarder:
         self._clock = clock
         self._hooks = hooks
         self._bytes = 0  # of the requests in flight
-        self._numbers = itertools.count(1)
+        self._last_number = 0
         self._requests: defaultdict[PeerLink, dict[int, _InFlight]] = defaultdict(dict)
         self._answered: dict[PeerLink, tuple[int, Forwardable]] = {}  # the request with the latest reply, and its number
         self._clients: dict[int, _ClientForwards] = {}
         self._probes: dict[int, int] = {}  # slot -> the request that tests whether its leader serves it
+        self._returning: dict[int, PeerLink] = {}  # by slot
+        self._open_rows: dict[int, SendRow] = {}  # by shard. They count as in flight, and no later row may overtake them
+        self._shards: list[int] = []  # for each slot, the first one of its shard
         self._timer: Cancellable | None = None
         self._is_closed = False
 
@@ -222,7 +204,7 @@ class Forwarder:
     def _link_to_leader(self, slot: int) -> PeerLink | None:
         leader = self._view.leader(slot)
         link = self._view.link(leader) if leader and leader != self._view.node else None
-        return None if link is None or link.is_congested else link
+        return None if link is None or link.is_congested or self._returning.get(slot) is link else link
 
     def _send(self, request: Forwardable) -> int:
         """Send to the leader of the slot. Returns the number of the request, or 0 if there is no leader."""
@@ -230,100 +212,98 @@ class Forwarder:
         return self._send_over(link, request) if link is not None else 0
 
     def forward_mixed(self, sends: MixedSendRun, run: list[Publish], served: Container[int]) -> tuple[int, list[Publish], int]:
-        """Send the first SENDs of a run to the leaders of their slots, except those for the `served` slots. The next one needs
-        the gate, or must wait, or begins a run to one mailbox.
+        """Add the first SENDs of a run to the rows for their shards, which are sent after this turn of the event loop. The next
+        SEND needs the gate, or must wait, or begins a run to one mailbox.
 
-        Returns how many messages are before that one, those of them that stay here, and one of their slots.
+        Returns how many messages are before that one, those of them that stay here, and one of the `served` slots among them.
         """
-        client, view, command = sends.client, self._view, sends.route.command
-        find, slots, leaders = sends.broker.known_routes(client).get, view.slots, view.leaders()
-        room = 0 if self._is_closed else FORWARDS_MAX - self.in_flight
-        actor, dialect = client.actor if sends.broker.audit is not None else None, int(client.dialect)
-        row_bytes = 4 * len(client.name) + ROW_BYTES
-        links: dict[str | None, PeerLink] = {}  # by leader
+        if self._is_closed or self.in_flight + len(run) > FORWARDS_MAX:
+            return 0, [], NO_SLOT
+        shards = self._shards
+        if shards and (self.pending.bytes or self._returning):
+            shards = shards.copy()
+            for slot in (*self.pending.slots(), *self._returning):
+                shards[slot] = -1
+        routes = sends.broker.known_routes(sends.client).get, sends.route.command
         here: list[Publish] = []
-        slot_here, count, sent_bytes = NO_SLOT, 0, 0
-        for message, later in itertools.zip_longest(run, run[_SAME_MIN - 1 :]):
-            subject, header = message.subject, message.header
-            route = find(subject)
-            if route is None or route.command is not command or (later is not None and later.subject is subject):
-                break
-            slot = slot_of_mailbox(route.argument, slots)
-            if slot in served:
-                here.append(message)
+        unsent: list[Publish] = []
+        slot_here, count, sent_bytes, origin = NO_SLOT, 0, 0, origin_of(sends)
+        for shard, (slot, size, part) in divide_sends(run, routes, shards, _SAME_MIN, RUN_BYTES_MAX).items():
+            count += len(part)
+            if shard in served:
+                here += part
                 slot_here = slot
-                count += 1
-                continue
-            link = links.get(leaders.get(slot)) or self._link_to_leader(slot)
-            size = len(subject) + len(message.reply) + len(header) + len(message.payload)
-            if link is None or count >= room or size > RUN_BYTES_MAX or (self.pending.bytes and slot in self.pending):
-                break
-            if header and plain_idempotency_id(header) is None:
-                break
-            links[link.node] = link
-            number = next(self._numbers)
-            row = Forward(
-                number, slot, view.epoch(slot), client.id, dialect, subject, message.reply, header, message.payload, client.name,
-                route.owner_hash is None, NO_ACCOUNT, actor, (), sends.author,
-            )  # fmt: skip
-            link.send_row("forwards", row, size + row_bytes)
-            self._requests[link][number] = _PlainSend(sends, message)
-            sent_bytes += size
-            count += 1
-        if links:
-            self._on_sent(links.values(), client, count - len(here), sent_bytes)
+            elif (row := self._open_row(shard, slot, origin)) is not None:
+                row.runs.append((sends, part))
+                row.messages += part
+                row.size += size
+                sent_bytes += size
+            else:
+                unsent += part
+        here += unsent
+        if sent_bytes:
+            self._on_sent(sends.client, count - len(here), sent_bytes)
         return count, here, slot_here
+
+    def _open_row(self, shard: int, slot: int, origin: Origin) -> SendRow | None:
+        """The row for more messages. None: there is no link to the leader."""
+        row = self._open_rows.get(shard)
+        if row is not None and row.origin == origin and row.size < RUN_BYTES_MAX and len(row.runs) < _ROW_RUNS_MAX:
+            return row
+        link = self._link_to_leader(slot)
+        if link is None:
+            return None
+        if row is not None:
+            self._send_row(row, is_mixed=True)
+        elif not self._open_rows:
+            self._hooks.call_soon(self._send_open_rows)
+        row = self._open_rows[shard] = SendRow(link, origin, slot)
+        return row
+
+    def _send_open_rows(self) -> None:
+        while self._open_rows:
+            self._send_row(self._open_rows.popitem()[1], is_mixed=True)
 
     def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
         """Send consecutive SENDs to one mailbox in one row. Returns how many: all, or 0 if they need `forward`."""
-        slot, client, count = sends.slot, sends.client, len(run)
-        size = _size_of(run)
+        slot, count, size = sends.slot, len(run), size_of(run)
         if self._is_closed or slot in self.pending or self.in_flight + count > FORWARDS_MAX or size > RUN_BYTES_MAX:
             return 0
         link = self._link_to_leader(slot)
-        if link is None or self._view.feature_level < FORWARDED_RUNS:
+        if link is None:
             return 0
-        number = next(self._numbers)
-        self._numbers = itertools.count(number + count)
-        first, route = run[0], sends.route
-        row = Forward(
-            request=number,
-            slot=slot,
-            epoch=self._view.epoch(slot),
-            client=client.id,
-            dialect=client.dialect,
-            subject=first.subject,
-            reply=first.reply,
-            header=first.header,
-            payload=first.payload,
-            client_name=client.name,
-            is_permitted=route.owner_hash is None,
-            actor=client.actor if sends.broker.audit is not None else None,
-            following=tuple([(each.reply, each.header, each.payload) for each in run[1:]]),
-            author=sends.author,
-        )
-        link.send_row("forwards", row, size + 4 * len(client.name) + ROW_BYTES * count)
-        self._requests[link].update(dict.fromkeys(range(number, number + count), _SendsInFlight(sends, run, number)))
-        self._on_sent((link,), client, count, size)
+        self._send_open_rows()
+        self._send_row(SendRow(link, origin_of(sends), slot, size, run, [(sends, run)]), is_mixed=False)
+        self._on_sent(sends.client, count, size)
         return count
 
-    def _on_sent(self, links: Iterable[PeerLink], client: Client, count: int, size: int) -> None:
-        """Count requests that are in flight, and remember that the other brokers know their client."""
+    def _send_row(self, row: SendRow, *, is_mixed: bool) -> None:
+        view, link, count = self._view, row.link, len(row.messages)
+        row.number = self._last_number + 1
+        self._last_number += count
+        self._requests[link].update(dict.fromkeys(range(row.number, row.number + count), row))
+        envelope = row.envelope(view.epoch(row.slot), is_mixed=is_mixed)
+        if view.feature_level >= (SHARDS if is_mixed else FORWARDED_RUNS):
+            link.send_row("forwards", envelope, row.size + ROW_BYTES * count)
+            return
+        for message, single in zip(row.messages, split_run(envelope, lambda _: row.slot), strict=True):  # a shard has one slot
+            link.send_row("forwards", single, size_of([message]) + ROW_BYTES)
+
+    def _on_sent(self, client: Client, count: int, size: int) -> None:
+        """Count requests that are in flight."""
         self.forwarded += count
         self.in_flight += count
         self._bytes += size
-        if client.id:
-            forwards = self._clients.get(client.id)
-            if forwards is None:
-                forwards = self._clients[client.id] = _ClientForwards(client.account.name, client.presence)
-            forwards.links.update(links)
+        if client.id and client.id not in self._clients:
+            self._clients[client.id] = _ClientForwards(client.account.name, client.presence)
 
     def _send_over(self, link: PeerLink, request: Forwardable) -> int:
         is_of_feed = _is_of_feed(request)
         is_waiting = request.is_long_poll and request.client.id and not is_of_feed
         if self.in_flight >= FORWARDS_MAX or (is_waiting and not self.long_polls.has_room(request.client.account.name)):
             raise error("LIMIT_EXCEEDED", reason=f"{FORWARDS_MAX} requests on their way to other brokers")
-        number = next(self._numbers)
+        self._send_open_rows()
+        number = self._last_number = self._last_number + 1
         client, slot, size = request.client, request.slot, request.size
         reply_to = request.reply_to
         if not reply_to and self._view.feature_level < ENDED_FORWARDS and request.subject.startswith(DONE_PREFIX):
@@ -346,7 +326,9 @@ class Forwarder:
         )
         link.send_row("forwards", row, size + 4 * len(client.name) + ROW_BYTES)
         self._requests[link][number] = request
-        self._on_sent((link,), client, int(not is_of_feed), 0 if is_of_feed else _counted_bytes(request))
+        self._on_sent(client, int(not is_of_feed), 0 if is_of_feed else _counted_bytes(request))
+        if client.id:
+            self._clients[client.id].links.add(link)
         if is_of_feed and client.id:
             self._clients[client.id].feeds[number] = link
         elif is_waiting:
@@ -366,6 +348,20 @@ class Forwarder:
             request.reply_error(error("UNAVAILABLE", reason="too many requests wait for the broker of this mailbox"))
         elif self._timer is None:
             self._timer = self._hooks.call_later(FORWARD_RETRY_S, self._tick)
+
+    def on_returning(self, link: PeerLink, slot: int) -> None:
+        """The other broker begins to return the requests of a slot."""
+        self._returning[slot], self.pending.returned[slot] = link, set()
+        self._send_open_rows()
+        _send_notice(link, 0, RETURNED, slot)
+
+    def on_all_returned(self, link: PeerLink, slot: int) -> None:
+        """It has returned all of them."""
+        if self._returning.get(slot) is link:
+            self._end_returning(slot)
+
+    def _end_returning(self, slot: int) -> None:
+        del self._returning[slot], self.pending.returned[slot]
 
     def _tick(self) -> None:
         self._timer = None
@@ -389,6 +385,10 @@ class Forwarder:
 
     def retry_slot(self, slot: int, *, all_requests: bool = True) -> None:
         """Send the pending requests of a slot, or only the first as a probe."""
+        if slot in self._returning:
+            if self._returning[slot].node == self._view.leader(slot):
+                return
+            self._end_returning(slot)  # the former leader may never reply
         while (request := self.pending.pop(slot)) is not None:
             try:
                 if self._run(request):
@@ -407,46 +407,26 @@ class Forwarder:
     # --- Replies --------------------------------------------------------------------------------------------------
 
     def on_replies(self, link: PeerLink, replies: list[Reply], on_notice: Callable[[PeerLink, Reply], None]) -> None:
-        """Pass each reply on to the client of its request, and to no other. Consecutive ones for `forward_mixed` go together."""
-        plain: _PlainReplies = {}
-        requests = self._requests.get(link, {})
-        now_s = self._clock.monotonic_s()
+        """Pass each reply on to the client of its request, and to no other."""
         for reply in replies:
-            found = requests.get(reply.request)
-            if (
-                type(found) is _PlainSend
-                and reply.outcome in (ANSWER, DONE)
-                and not (reply.dialect or reply.stored or self.pending.bytes)
-            ):
-                del requests[reply.request]
-                sends = found.sends
-                sends.broker.counters.send_seconds.add(now_s - sends.started_s)
-                messages, payloads = plain.get(sends.client) or plain.setdefault(sends.client, ([], []))
-                messages.append(found.message)
-                payloads.append(reply.payload)
-                continue
-            if plain:
-                self._send_plain_replies(plain)
-            (self._on_reply if reply.request else on_notice)(link, reply)
-            requests = self._requests.get(link, {})
-        self._send_plain_replies(plain)
+            if reply.stored:
+                self._on_stored(link, reply)
+            elif reply.outcome == PUSHED:
+                self._on_pushed(link, reply)
+            elif reply.outcome == PROBE:
+                self._on_probe(link, reply.request)
+            else:
+                (self._on_reply if reply.request else on_notice)(link, reply)
 
-    def _send_plain_replies(self, plain: _PlainReplies) -> None:
-        for client, (messages, payloads) in plain.items():
-            self.in_flight -= len(messages)
-            self._bytes -= _size_of(messages)
-            if client.id in self._clients:
-                client.reply_to_sends(messages, payloads)
-        plain.clear()
+    def _on_pushed(self, link: PeerLink, reply: Reply) -> None:
+        window = self._requests.get(link, {}).get(reply.request)
+        if isinstance(window, RelayedWindow):  # otherwise its client has disconnected
+            window.respond_messages(reply.messages, reply.fence)
+            if window.is_refused or not window.client.is_ready():
+                _send_notice(link, window.client.id, STOP_WINDOW, window.slot, window.inbox)
 
     def _on_reply(self, link: PeerLink, reply: Reply) -> None:
         number = reply.request
-        if reply.outcome == PROBE:
-            self._on_probe(link, number)
-            return
-        if reply.stored:
-            self._on_stored(link, reply)
-            return
         found = self._pop(link, number)
         if found is None:
             answered = self._answered.get(link)
@@ -460,7 +440,7 @@ class Forwarder:
         if is_probe:
             del self._probes[slot]
         if reply.outcome == NOT_LEADER and slot != NO_SLOT:
-            self._wait(request, first=is_probe)
+            self._wait(request, first=is_probe or slot in self._returning)
         elif reply.outcome in (MOVED, NOT_LEADER):
             self._on_outcome_unknown(request)
         else:
@@ -488,25 +468,23 @@ class Forwarder:
         return {number: _as_request(number, each) for number, each in self._requests.pop(link, {}).items()}
 
     def _on_stored(self, link: PeerLink, reply: Reply) -> None:
-        """The other broker has stored SENDs with consecutive numbers, and given them ascending ids."""
-        requests, first_id = self._requests.get(link, {}), int(reply.payload) - reply.request
-        number, end = reply.request, reply.request + reply.stored
-        while number < end:
-            found = requests.get(number)
-            if not isinstance(found, _SendsInFlight):
-                self._on_reply(link, Reply(number, payload=SEND_REPLY % (first_id + number)))
-                number += 1
-                continue
-            stored = found.run[number - found.number : end - found.number]
-            for each in range(number, number + len(stored)):
-                del requests[each]
-            self.in_flight -= len(stored)
-            self._bytes -= _size_of(stored)
-            if found.sends.client.id in self._clients:
-                found.sends.reply(stored, first_id + number)
-            if found.sends.slot in self.pending:
-                self.retry_slot(found.sends.slot)
-            number += len(stored)
+        """The other broker has stored the first SENDs of a row."""
+        requests, number, count = self._requests.get(link, {}), reply.request, reply.stored
+        found = requests.get(number)
+        if not isinstance(found, SendRow):
+            return  # this broker stops, and has rejected them
+        for each in range(number, number + count):
+            del requests[each]
+        self.in_flight -= count
+        self._bytes -= found.size if count == len(found.messages) else size_of(found.messages[:count])
+        start, now_s = 0, self._clock.monotonic_s()
+        for sends, run in found.runs:
+            stored = run[: count - start]
+            stop = start + len(stored)
+            if stored and sends.client.id in self._clients:
+                sends.broker.counters.send_seconds.add(now_s - sends.started_s, stop - start)
+                sends.client.reply_to_sends(stored, reply.msg_ids[start:stop] or int(reply.payload))
+            start = stop
 
     def _on_returned(self, number: int, request: Forwardable) -> None:
         """A request is not in flight any more."""
@@ -533,6 +511,13 @@ class Forwarder:
 
     # --- Changes --------------------------------------------------------------------------------------------------
 
+    def on_slot_changed(self, slot: meta.Slot) -> None:
+        """It may have another leader, or belong to another shard."""
+        self._send_open_rows()
+        self._shards = self._shards or list(range(self._view.slots))
+        self._shards[slot.slot] = shard_of(slot).start
+        self.retry_slot(slot.slot)
+
     def on_link_up(self, link: PeerLink) -> None:
         """This broker opened a link."""
         for slot in self.pending.slots():
@@ -541,8 +526,11 @@ class Forwarder:
 
     def on_link_down(self, link: PeerLink) -> None:
         """A link that this broker opened has closed: requests in flight on it get no reply."""
+        self._send_open_rows()
         requests = self._pop_all(link)
         self._answered.pop(link, None)
+        for slot in list(self._returning):
+            self.on_all_returned(link, slot)
         for forwards in self._clients.values():
             forwards.links.discard(link)
         for number, request in requests.items():
@@ -585,6 +573,7 @@ class Forwarder:
 
     def close(self) -> None:
         """The broker stops: reject all requests."""
+        self._send_open_rows()
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()

@@ -21,7 +21,7 @@ from broker_node.cluster.extension import ClusterExtension
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.push.remote_subscribers import RemoteSubscribers
 from broker_node.cluster.push.routed_subscriptions import RoutedSubscriptions
-from broker_node.cluster.routing.envelopes import Reply, read_replies
+from broker_node.cluster.routing.envelopes import RETURNED, RETURNING, Reply, read_replies
 from broker_node.cluster.routing.forwarder import Forwarder
 from broker_node.cluster.routing.placement import slot_for, slot_of_mailbox
 from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUBLIC, PublicMailboxLists
@@ -79,7 +79,10 @@ class MailboxRouter:
         self._lists = PublicMailboxLists(view, self.partitions_here, self.forwarder, broker.scans)
         self.list_public = self._lists.find
         self.change_access = change_access
-        self.notices: dict[bytes, Callable[[PeerLink, bytes], None]] = {}  # of extensions
+        self.notices: dict[bytes, Callable[[PeerLink, bytes], None]] = {  # extensions add their own
+            RETURNING: lambda link, slot: self.forwarder.on_returning(link, int(slot)),
+            RETURNED: lambda link, slot: self.forwarder.on_all_returned(link, int(slot)),
+        }
         self.internal_handlers: dict[bytes, InternalHandler] = {  # the monitoring and extensions add their own
             LIST_PUBLIC: self._lists.on_request,
             transfers.CHECK: lambda slot, body, done: self.partition(slot).transfers.on_check(body, done),
@@ -269,7 +272,7 @@ class MailboxRouter:
         """The view of these slots is new or has changed."""
         for slot in slots:
             self.subscriptions.on_slot_changed(slot.slot)
-            self.forwarder.retry_slot(slot.slot)
+            self.forwarder.on_slot_changed(slot)
             leader = self._view.leader(slot.slot), self._view.epoch(slot.slot)
             if leader[0] and self._leaders.get(slot.slot) != leader:
                 self._leaders[slot.slot] = leader

@@ -19,6 +19,7 @@ class PendingRequests:
         self._bytes_of: dict[int, int] = {}
         self._places_of: dict[int, Shares] = {}
         self._accounts: dict[Forwardable, str] = {}  # a request keeps its place when its client disconnects
+        self.returned: dict[int, set[Forwardable]] = {}  # while a broker returns the requests of a slot: those at the front
 
     def __contains__(self, slot: int) -> bool:
         return slot in self._queues
@@ -31,7 +32,7 @@ class PendingRequests:
         return list(self._queues)
 
     def add(self, request: Forwardable, *, first: bool = False) -> bool:
-        """Append a request, or put it back to the front. False: the queue is full."""
+        """Append a request, or put it back to the front, behind those in `returned`. False: the queue is full."""
         slot, size, account = request.slot, request.size, request.client.account.name
         queue = self._queues.get(slot)
         if queue is None:
@@ -43,7 +44,9 @@ class PendingRequests:
             if not has_place or self._bytes_of[slot] + size > FORWARD_WAITING_BYTES_MAX:
                 return False
         if first:
-            queue.appendleft(request)
+            returned = self.returned.get(slot, set())
+            queue.insert(len(returned), request)
+            returned.add(request)
         else:
             queue.append(request)
         self.bytes += size
@@ -65,6 +68,7 @@ class PendingRequests:
         self.bytes -= request.size
         self._bytes_of[slot] -= request.size
         self._places_of[slot].add(self._accounts.pop(request), -1)
+        self.returned.get(slot, set()).discard(request)
         if not self._queues[slot]:
             del self._queues[slot], self._bytes_of[slot], self._places_of[slot]
 

@@ -2,25 +2,26 @@
 
     client          its broker                          the leader of the slot
     FETCH      -->  forwards the request           -->  waits for messages, and until the client may have more
-    message    <--  pushes each message            <--  replies with messages, and ends its part of the window
-                    forwards the request again     -->
+    message    <--  pushes each message            <--  sends messages; the request stays in flight
     MSG.DONE   -->  forwards it, as any command    -->  acknowledges the message
+                    waits until the client reads   <--  status 204: the request has used its credit, or STOP_WINDOW has arrived
+                    forwards the request again     -->
 
-So the window follows its slot to the next leader, and the links between brokers carry only ordinary requests and replies.
+The request is also repeated when the link breaks or the slot moves, so the window follows its slot to the next leader.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
 import msgspec
 
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.request import Request, Route
-from broker_node.commands.windows import check_windows
+from broker_node.commands.windows import END, check_windows
 from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
 from mq9.protocol.message import Fetched
 from mq9.protocol.requests import decode, fetch_decoder
@@ -36,7 +37,7 @@ class RelayedWindows:
         self._view = view
         self._hooks = hooks
         self._forward = forward
-        self._windows: WeakSet[RelayedWindow] = WeakSet()
+        self._windows: WeakValueDictionary[tuple[int, bytes], RelayedWindow] = WeakValueDictionary()
 
     def relayed(self, request: Request) -> Request:
         """A request of a client, as this broker can forward it. Raises INVALID_REQUEST if another broker knows no windows."""
@@ -46,20 +47,20 @@ class RelayedWindows:
         if body.config is None or body.config.window is None:
             return request
         check_windows(self._view.feature_level)
-        for window in self._windows:
-            if (window.client, window.reply_to) == (request.client, request.reply_to):
-                window.reply_to = b""  # the client replaces or ends it
+        key = request.client.id, request.reply_to
+        if (former := self._windows.pop(key, None)) is not None:
+            former.reply_to = b""  # the client replaces or ends it
         if not body.config.window:
             return request
         window = RelayedWindow(request, body.group_name or "", self._hooks, self._forward)
-        self._windows.add(window)
+        self._windows[key] = window
         return window
 
 
 class RelayedWindow(Request):
     """The request that has opened one of them."""
 
-    __slots__ = ("__weakref__", "_forward", "_hooks", "_inbox", "group")
+    __slots__ = ("__weakref__", "_forward", "_has_begun", "_hooks", "_size", "group", "inbox", "is_refused")
 
     def __init__(self, request: Request, group: str, hooks: LoopHooks, forward: Callable[[Request], None]) -> None:
         route = Route(request.subject, request.command, request.argument, request.owner_hash)
@@ -67,25 +68,37 @@ class RelayedWindow(Request):
         self.author, self.is_admitted, self.may_reply = request.author, request.is_admitted, request.may_reply
         self.slot = request.slot
         self.group = group
-        self._inbox = request.reply_to  # `reply_to` is empty after the end of the window
+        self.is_refused = False  # the client has unsubscribed, or has lost its grant
+        self._has_begun = False
+        self._size = request.size
+        self.inbox = request.reply_to  # `reply_to` is empty after the end of the window
         self._hooks = hooks
         self._forward = forward
 
     @property
     def size(self) -> int:
         """The same while the forwarder counts it, also if the window ends meanwhile."""
-        return len(self.payload) + len(self.header) + len(self.subject) + len(self._inbox)
+        return self._size
 
     def respond_messages(self, messages: list[Fetched], fence: str) -> None:
         """The other broker has leased these messages to the client, perhaps just before the end of the window."""
-        received = self.push_to(self._inbox, messages, fence)
+        if not self._has_begun:
+            self._begin()
+        received = 0 if self.is_refused else self.push_to(self.inbox, messages, fence)
         if received < len(messages):
-            self.reply_to = b""  # the client has unsubscribed, so this is the end of the window
+            self.reply_to, self.is_refused = b"", True
             self._release([each.msg_id for each in messages[received:]], fence)
+
+    def _begin(self) -> None:
+        """The client works on the messages that it gets. A repetition of the request must not take them away."""
+        body = msgspec.json.decode(self.payload)
+        body["config"]["hold"] = True
+        body.pop("force_deliver", None)
+        self.payload, self._has_begun = msgspec.json.encode(body), True
 
     def respond(self, payload: bytes, header: bytes = b"") -> None:
         """The end of a part of the window, or the last reply."""
-        if header.startswith(b"NATS/1.0 204") and b"mq9-count: 0\r" not in header:
+        if header.startswith(b"NATS/1.0 204") and header != END:
             self._continue()
         else:
             super().respond(payload, header)
@@ -97,10 +110,6 @@ class RelayedWindow(Request):
         if not self.client.is_ready():
             self._hooks.call_later(_READY_S, self._continue)
             return
-        body = msgspec.json.decode(self.payload)
-        body["config"]["hold"] = True  # the client works on the messages that it has
-        body.pop("force_deliver", None)
-        self.payload = msgspec.json.encode(body)
         self.deadline_s = 0.0
         self._forward(self)
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.base.dialect import Dialect
 from broker_node.base.loops import SEND_REPLY
-from broker_node.base.subjects import SEND_PREFIX
+from broker_node.base.subjects import DONE_PREFIX, SEND_PREFIX
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.routing.envelopes import (
     ALIVE,
@@ -23,12 +23,17 @@ from broker_node.cluster.routing.envelopes import (
     MOVED,
     NOT_LEADER,
     PROBE,
+    PUSHED,
+    RETURNED,
+    RETURNING,
     ROW_BYTES,
     RUN_BYTES_MAX,
     SENT_AWAY,
+    STOP_WINDOW,
     Forward,
     Reply,
     read_forwards,
+    sends_in,
     split_run,
 )
 from broker_node.cluster.view import ClusterView, PeerLink
@@ -36,12 +41,13 @@ from broker_node.commands.forwardable import NO_SLOT, InternalRequest, NullClien
 from broker_node.commands.handlers.msg_send import SendRun
 from broker_node.commands.request import Request, id_owner
 from broker_node.commands.table import COMMANDS
+from broker_node.commands.windows import acknowledge
 from broker_node.mailbox.writing.mixed_sends import Sender
 from broker_node.partition import Partition
 from broker_node.registry.clients import Presence
 from mq9.access.principal import NO_ACTOR, Actor, Author, Principal
 from mq9.errors import Mq9Error, UnavailableError, error
-from mq9.features import SILENT_WORKERS
+from mq9.features import OPEN_WINDOWS, SHARDS, SILENT_WORKERS
 from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 from mq9.protocol.replies import stream_parts
@@ -53,6 +59,8 @@ if TYPE_CHECKING:
 _SEND: Final = COMMANDS[b"MSG", b"SEND"]
 _RUN_MAX: Final = 64  # rows in one call of `MixedSends.send`; the list is copied again after each row that it rejects
 _STORED_BYTES: Final = Reply(0, payload=SEND_REPLY % (1 << 64)).size
+_ID_BYTES: Final = 9  # of a number in a row
+_ACKS_WAIT_S: Final = 0.05  # nobody waits for the replies to acknowledgements, so those of this time share a batch
 FIRST_REMOTE_ID: Final = 1 << 48  # of clients of other brokers; clients of this broker are numbered from 1
 remote_ids = count(FIRST_REMOTE_ID)
 
@@ -135,19 +143,21 @@ class RemoteRequest(Request):
             for header, payload in stream_parts(messages, fence):
                 self.respond(payload, header)
         elif self.reply_to:
-            start = size = 0
-            for end, fetched in enumerate(messages, 1):
-                size += 2 * ROW_BYTES + len(fence) + sum(map(len, fetched.message[2:]))
-                if size > RUN_BYTES_MAX or end == len(messages):
-                    reply = self._new_reply()
-                    reply.messages, reply.fence = messages[start:end], fence
-                    self._link.send_row("replies", reply, size)
-                    start, size = end, 0
+            self._send_messages(ANSWER, messages, fence)
+
+    def _send_messages(self, outcome: int, messages: list[Fetched], fence: str) -> None:
+        start = size = 0
+        for end, fetched in enumerate(messages, 1):
+            size += 2 * ROW_BYTES + len(fence) + sum(map(len, fetched.message[2:]))
+            if size > RUN_BYTES_MAX or end == len(messages):
+                reply = self._new_reply()
+                reply.outcome, reply.messages, reply.fence = outcome, messages[start:end], fence
+                self._link.send_row("replies", reply, size)
+                start, size = end, 0
 
     def push_messages(self, messages: list[Fetched], fence: str) -> int:
         """The broker of the client pushes them: see relayed_windows.py."""
-        self.respond_messages(messages, fence)
-        self.respond(b"", b"NATS/1.0 204\r\nmq9-count: %d\r\n\r\n" % len(messages))
+        self._send_messages(PUSHED if self.partition.feature_level >= OPEN_WINDOWS else ANSWER, messages, fence)
         return len(messages)
 
     def is_ready(self) -> bool:
@@ -162,25 +172,22 @@ class RemoteRequest(Request):
 class RemoteSends(SendRun):
     """Consecutive SENDs of a `RemoteClient` to one mailbox."""
 
-    __slots__ = ("_broker", "_dropped", "_forwards", "_link")
+    __slots__ = ("_broker", "_dropped", "_link", "_row")
 
-    def __init__(self, broker: Broker, link: PeerLink, client: RemoteClient, forwards: list[Forward], dropped: _Dropped) -> None:
-        route = broker.route(forwards[0].subject)
-        if forwards[0].is_permitted:
-            route = route._replace(owner_hash=None)
-        super().__init__(broker, client, route, forwards[0].slot, 0.0)
-        self.author = forwards[0].author
+    def __init__(self, broker: Broker, link: PeerLink, client: RemoteClient, row: Forward, dropped: _Dropped) -> None:
+        super().__init__(broker, client, broker.route(row.subject), row.slot, 0.0)
+        self.author = row.author
         self._broker = broker
         self._link = link
-        self._forwards = forwards
+        self._row = row
         self._dropped = dropped
 
     def reply(self, run: list[Publish], first_id: int) -> None:
-        self._link.send_row("replies", Reply(self._forwards[0].request, payload=b"%d" % first_id, stored=len(run)), ROW_BYTES)
+        self._link.send_row("replies", Reply(self._row.request, payload=b"%d" % first_id, stored=len(run)), ROW_BYTES)
 
     def requests(self, run: list[Publish]) -> Iterator[Request]:
         assert isinstance(self.client, RemoteClient)
-        for forward in self._forwards[: len(run)]:
+        for forward in split_run(self._row, lambda _: self.slot)[: len(run)]:
             yield RemoteRequest(self._broker, self._link, self.client, forward, self._dropped)
 
 
@@ -209,23 +216,32 @@ class RemoteRequestHandler:
         self._processed = 0
         self._clients: dict[PeerLink, dict[int, RemoteClient]] = {}
         self._dropped: _Dropped = deque()
+        self._acknowledged: list[tuple[PeerLink, int]] = []  # requests whose reply waits
+        self._returning: set[tuple[PeerLink, int]] = set()  # slots: see forwarder.py
 
     def on_forwards(self, link: PeerLink, forwards: Iterable[bytes]) -> None:
         """Another broker forwarded requests."""
-        for sender, rows in groupby(chain.from_iterable(map(read_forwards, forwards)), self._plain_sender):
+        self._on_rows(link, chain.from_iterable(map(read_forwards, forwards)))
+        self.end_dropped()
+
+    def _on_rows(self, link: PeerLink, all_rows: Iterable[Forward]) -> None:
+        for sender, rows in groupby(all_rows, self._plain_sender):
             if sender is not None:
                 self._store_plain(link, list(rows), *sender)
                 continue
             for row in rows:
-                run = split_run(row)
-                for forward in run[self._process_sends(link, run) :] if row.following else run:
-                    self._process(link, forward)
-        self.end_dropped()
+                if not row.following:
+                    self._process(link, row)
+                elif (count := self._store_run(link, row)) <= len(row.following):
+                    self._on_rows(link, self._split(row)[count:])
+
+    def _split(self, row: Forward) -> list[Forward]:
+        return split_run(row, lambda subject: self._broker.find_partition(self._broker.route(subject).argument)[0])
 
     def return_forwards(self, link: PeerLink, forwards: Iterable[bytes]) -> None:
         """This broker has closed. Without a reply, the other one would not know that it may repeat these requests."""
         for row in chain.from_iterable(map(read_forwards, forwards)):
-            for forward in split_run(row) if row.request else ():
+            for forward in self._split(row) if row.request else ():
                 link.send_row("replies", Reply(forward.request, NOT_LEADER, epoch=forward.epoch), ROW_BYTES)
 
     def end_dropped(self) -> None:
@@ -238,10 +254,12 @@ class RemoteRequestHandler:
         """The author and the actor of a row with one SEND that needs no check here. None for all other rows."""
         if row.following or not row.subject.startswith(SEND_PREFIX) or row.epoch > self._view.epoch(row.slot):
             return None
-        checks = self._broker.access.checks
-        if checks is not None and checks.line_for(self._broker.route(row.subject).argument) is not None:
-            return None
-        return row.author, row.actor
+        return None if self._has_checks(row) else (row.author, row.actor)
+
+    def _has_checks(self, row: Forward) -> bool:
+        """Whether the content policy has a line for one of the mailboxes."""
+        checks, route = self._broker.access.checks, self._broker.route
+        return checks is not None and any(checks.line_for(route(each).argument) for each in (row.subject, *row.subjects))
 
     def _store_plain(self, link: PeerLink, rows: list[Forward], author: Author | None, actor: Actor | None) -> None:
         """Store SENDs to any mailboxes, also of different clients. Only those with options or problems become requests."""
@@ -249,7 +267,8 @@ class RemoteRequestHandler:
         done = partial(self._on_plain_stored, link)
         position = 0
         while run := rows[position : position + _RUN_MAX]:
-            count = self._partitions.mixed_sends.send(run, sender, done) if self._view.may_serve() else 0
+            may_store = self._view.may_serve() and not self._returning
+            count = self._partitions.mixed_sends.send(run, sender, done) if may_store else 0
             self._processed += count
             position += count
             if count < len(run):
@@ -266,19 +285,32 @@ class RemoteRequestHandler:
             client.actor = forward.actor or NO_ACTOR
             RemoteRequest(self._broker, link, client, forward, self._dropped).fail(failure)
 
-    def _process_sends(self, link: PeerLink, run: list[Forward]) -> int:
-        """Process the first SENDs of a client to one mailbox together. Returns how many."""
-        first = run[0]
-        partition = self._partitions.get(first.slot)
-        if partition is None or first.epoch > self._view.epoch(first.slot):
+    def _store_run(self, link: PeerLink, row: Forward) -> int:
+        """Store the first SENDs of a row together. Returns how many."""
+        partition = self._partitions.get(row.slot)
+        if partition is None or self._returning or row.epoch > self._view.epoch(row.slot):
             return 0
-        client = self._client(link, first)
-        client.actor = first.actor or NO_ACTOR
-        client.partitions.add(partition)
-        messages = [Publish(each.subject, each.reply, each.header, each.payload) for each in run]
-        count = self._broker.process_run(RemoteSends(self._broker, link, client, run, self._dropped), partition, messages)
+        if not row.subjects:
+            client = self._client(link, row)
+            client.actor = row.actor or NO_ACTOR
+            count = self._broker.process_run(
+                RemoteSends(self._broker, link, client, row, self._dropped), partition, sends_in(row)
+            )
+        elif self._has_checks(row):
+            return 0
+        else:
+            sender = Sender(self._broker.routes.get, _SEND, id_owner(row.author), row.actor or NO_ACTOR)
+            count = self._partitions.mixed_sends.send_part(sends_in(row), sender, partial(self._on_run_stored, link, row))
         self._processed += count
         return count
+
+    def _on_run_stored(
+        self, link: PeerLink, row: Forward, failure: Mq9Error | None, msg_ids: list[int], run: list[Publish]
+    ) -> None:
+        if failure is None:
+            link.send_row("replies", Reply(row.request, stored=len(run), msg_ids=msg_ids), ROW_BYTES + _ID_BYTES * len(run))
+        else:
+            self._on_plain_stored(link, failure, [], self._split(row)[: len(run)])
 
     def _process(self, link: PeerLink, forward: Forward) -> None:
         internal = self._internal.get(forward.subject)
@@ -286,11 +318,12 @@ class RemoteRequestHandler:
             self._run_internal(link, forward, internal)
             return
         if not forward.request:
-            self._on_notice(self._client(link, forward), forward.subject)
+            self._on_notice(link, forward)
             return
         partition = self._partitions.get(forward.slot)
         epoch = self._view.epoch(forward.slot)
-        if partition is None or forward.epoch > epoch:
+        if partition is None or forward.epoch > epoch or (link, forward.slot) in self._returning:
+            self._begin_returning(link, forward.slot)
             link.send_row("replies", Reply(forward.request, NOT_LEADER, epoch=epoch), ROW_BYTES)
             return
         self._processed += 1
@@ -298,18 +331,45 @@ class RemoteRequestHandler:
             self._run_internal(link, forward, internal)
             return
         client = self._client(link, forward)
+        if not (forward.reply or forward.header) and self._acknowledge(link, client, forward):
+            return
         client.account = forward.account
         client.actor = forward.actor or NO_ACTOR
         client.partitions.add(partition)
         self._broker.process(RemoteRequest(self._broker, link, client, forward, self._dropped))
 
-    @staticmethod
-    def _on_notice(client: RemoteClient, subject: bytes) -> None:
+    def _begin_returning(self, link: PeerLink, slot: int) -> None:
+        if slot != NO_SLOT and (link, slot) not in self._returning and self._view.feature_level >= SHARDS:
+            self._returning.add((link, slot))
+            link.send_row("replies", Reply(0, subject=RETURNING, payload=b"%d" % slot), ROW_BYTES)
+
+    def _acknowledge(self, link: PeerLink, client: RemoteClient, row: Forward) -> bool:
+        """Process the usual outcome of a message of a window. It has passed the gate of the other broker."""
+        if not (row.subject.startswith(DONE_PREFIX) and acknowledge(self._broker.cluster, client, row.subject, row.payload)):
+            return False
+        if not self._acknowledged:
+            self._broker.hooks.call_later(_ACKS_WAIT_S, self._end_acknowledged)
+        self._acknowledged.append((link, row.request))
+        return True
+
+    def _end_acknowledged(self) -> None:
+        for link, number in self._acknowledged:
+            link.send_row("replies", Reply(number, DONE), ROW_BYTES)
+        self._acknowledged.clear()
+
+    def _on_notice(self, link: PeerLink, row: Forward) -> None:
         """A row that is no request."""
-        if subject == ALIVE:
+        if row.subject == RETURNED:
+            self._returning.discard((link, row.slot))
+            link.send_row("replies", Reply(0, subject=RETURNED, payload=b"%d" % row.slot), ROW_BYTES)
+        elif (client := self._clients.get(link, {}).get(row.client)) is None:
+            return
+        elif row.subject == ALIVE:
             client.presence.on_life()
-        elif subject == SENT_AWAY:
+        elif row.subject == SENT_AWAY:
             client.presence.is_sent_away = True
+        elif row.subject == STOP_WINDOW and (partition := self._partitions.get(row.slot)) is not None:
+            partition.fetcher.stop_window(client.id, row.reply)
 
     def _client(self, link: PeerLink, forward: Forward) -> RemoteClient:
         if not forward.client:
@@ -364,12 +424,14 @@ class RemoteRequestHandler:
 
     def on_link_down(self, link: PeerLink) -> None:
         """Another broker's link closed: the leases of its clients are released."""
+        self._returning = {each for each in self._returning if each[0] is not link}
         for client in self._clients.pop(link, {}).values():
             client.presence.is_sent_away = True
             _release(client)
 
     def on_closing(self, partition: Partition) -> None:
-        """Drop references to a partition that closes."""
+        """Drop references to a partition that closes. The broker may stop next, so no reply waits."""
+        self._end_acknowledged()
         for clients in self._clients.values():
             for client in clients.values():
                 client.partitions.discard(partition)

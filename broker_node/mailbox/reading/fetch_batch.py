@@ -23,6 +23,20 @@ from mq9.protocol.message import Fetched
 FetchDone = Callable[[Mq9Error | None, list[Fetched]], None]
 
 
+@dataclass(slots=True)
+class Credit:
+    """What a window of a client of another broker may still get. Then this broker repeats the request."""
+
+    size_bytes: int
+    on_used: Callable[[], None]
+    unsent: int = 0  # leases that wait for their commit
+
+    def use(self, messages: list[Fetched]) -> None:
+        """These messages are one lease."""
+        self.size_bytes -= sum([1 + len(each.message.header) + len(each.message.payload) for each in messages])
+        self.unsent += 1
+
+
 class Window(NamedTuple):
     """What a FETCH needs that stays open: see fetcher.py."""
 
@@ -31,7 +45,7 @@ class Window(NamedTuple):
     new_fence: Callable[[], int]  # the number for the token of the next lease
     is_ready: Callable[[], bool]  # whether the client takes more messages now
     send: Callable[[int, list[Fetched]], int]  # send messages with this token; returns how many the client receives
-    ends_with_messages: bool  # the broker of the client repeats the request
+    credit: Credit | None
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -46,7 +60,6 @@ class LongPoll:
     after_id: int = 0  # where a reader without a group continues
     timer: Timer | None = None  # ends the wait; a window has none
     is_searching: bool = False
-    is_served: bool = False  # a window that ends with its messages has leased them, and waits for their commit
     # With tags: by tier, the id up to which the messages of the group do not match. This is valid until a delivery
     # returns to the group; `searched` is the group and its number of returned deliveries when the search began.
     examined: list[int] = field(default_factory=lambda: [0] * TIERS)

@@ -19,7 +19,7 @@ from broker_node.base.scans import Scan
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reading.delivery import NO_CONNECTION, Lease
-from broker_node.mailbox.reading.fetch_batch import FetchBatch, FetchDone, LongPoll, Window
+from broker_node.mailbox.reading.fetch_batch import Credit, FetchBatch, FetchDone, LongPoll, Window
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
 from broker_node.mailbox.reading.leases import Leases
@@ -184,7 +184,8 @@ class Fetcher:
         self._reply_or_wait(poll, [])
         if batch.messages:
             _end_turn(poll)
-            poll.is_served = poll.window.ends_with_messages
+            if poll.window.credit is not None:
+                poll.window.credit.use(batch.messages)
             batch.when_durable(mailbox, partial(self._deliver, group, poll, batch.lease))(None, batch.messages)
             if batch.room and not group.has_read(mailbox.visible_id):
                 self.wake(mailbox)
@@ -193,16 +194,28 @@ class Fetcher:
 
     def _deliver(self, group: Group, poll: LongPoll, lease: Lease, failure: Mq9Error | None, messages: list[Fetched]) -> None:
         """Send leased messages to a window. If its client does not receive them, the group gets them back."""
-        if failure is not None:
-            poll.is_served = False
-            return  # the leases have ended with the commit
-        self.counters.fetched_messages += len(messages)
-        received = poll.window.send(lease.fence, messages) if poll.done is not None and poll.window is not None else 0
-        if received < len(messages):
+        assert poll.window is not None
+        if failure is None:  # otherwise, the leases have ended with the commit
+            self.counters.fetched_messages += len(messages)
+            received = poll.window.send(lease.fence, messages) if poll.done is not None else 0
+            if received < len(messages):
+                self._drop(poll)
+                self.leases.take_back(poll.mailbox, group, lease, received)
+        if (credit := poll.window.credit) is not None:
+            credit.unsent -= 1
+            self._end_if_used(poll, credit)
+
+    def _end_if_used(self, poll: LongPoll, credit: Credit) -> None:
+        if credit.size_bytes <= 0 and not credit.unsent and poll.done is not None:
             self._drop(poll)
-            self.leases.take_back(poll.mailbox, group, lease, received)
-        elif poll.window is not None and poll.window.ends_with_messages:
-            self._drop(poll)
+            credit.on_used()
+
+    def stop_window(self, owner: ConnectionId, name: bytes) -> None:
+        """The client of another broker takes no more messages now. It still gets those that are leased."""
+        for poll in list(self.long_polls_of.get(owner, ())):
+            if poll.window is not None and poll.window.name == name and (credit := poll.window.credit) is not None:
+                credit.size_bytes = 0
+                self._end_if_used(poll, credit)
 
     def on_stored(self, mailbox: Mailbox, msg_id: int, message: StoredMessage) -> None:
         """A message without options is visible, and windows wait: they get it without a search."""
@@ -242,6 +255,8 @@ class Fetcher:
         self.leases.begin(mailbox, group, lease, params.lease_ms)
         if len(mailbox.long_polls) > 1:
             _end_turn(poll)
+        if window.credit is not None:
+            window.credit.use(messages)
         self._deliver(group, poll, lease, None, self.leases.limit(mailbox, group, lease, messages))
         return True
 
@@ -250,7 +265,7 @@ class Fetcher:
         """How many messages the client can take now."""
         if poll.window is None:
             return poll.params.limit
-        if poll.is_served or poll.params.presence.is_silent:
+        if poll.params.presence.is_silent or (poll.window.credit is not None and poll.window.credit.size_bytes <= 0):
             return 0
         return poll.window.size - group.held_by(poll.params.owner, poll.window.name) if poll.window.is_ready() else 0
 
@@ -269,7 +284,7 @@ class Fetcher:
         """A client ends a window, or replaces it by a new one. It keeps the leases that it has."""
         for poll in [*self.long_polls_of.get(owner, ()), *self.deferred.get(owner, ())]:
             if poll.window is not None and poll.window.name == name:
-                if poll.window.ends_with_messages:
+                if poll.window.credit is not None:
                     self._finish(poll, None, [])  # the broker of the client expects a reply
                 else:
                     self._drop(poll)

@@ -1,8 +1,8 @@
 """Consecutive SENDs to different mailboxes of this broker, which are stored in one step.
 
 It only processes messages without options, except an idempotency id, for mailboxes that are in use and have room. Anything else
-ends the run, and `MessageWriter` decides. In a cluster, the mailboxes belong to many partitions, which commit separately. So a
-run has *parts*: consecutive messages for the same partition.
+ends the run, and `MessageWriter` decides. In a cluster, the mailboxes can belong to several partitions, which commit separately.
+So a run has *parts*: consecutive messages for the same partition.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from broker_node.base.loops import PLAIN_RECORD_BYTES, stage_sends
+from broker_node.base.loops import PLAIN_RECORD_BYTES, stage_part
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.idempotency import IdempotencyIds, NewIds
@@ -79,6 +79,14 @@ class MixedSends:
     def send(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
         """Store the first messages of `run`, and call `done` for each part of them. Returns how many; `MessageWriter.send` must
         process the next one. In a cluster, the lease of the broker must be valid. Never raises."""
+        total = count = self.send_part(run, sender, done)
+        while count and total < len(run):
+            count = self.send_part(run[total:], sender, done)
+            total += count
+        return total
+
+    def send_part(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
+        """`send` for the first part."""
         try:
             with self._commit.atomic():
                 return self._send(run, sender, done)
@@ -91,7 +99,7 @@ class MixedSends:
     def _send(self, run: list[Message], sender: Sender, done: Done[Message]) -> int:
         now_ms = self._clock.wall_ms()
         until_ms = now_ms + self._window_ms
-        mailboxes, msg_ids, stops = stage_sends(
+        mailboxes, msg_ids = stage_part(
             run,
             (sender.find, sender.command),
             (partial(self._ids.plain_entries, sender.id_owner, until_ms), until_ms),
@@ -100,39 +108,30 @@ class MixedSends:
             now_ms,
         )
         if len(mailboxes) < len(run):
-            self._stage_others(run[len(mailboxes) :], sender, now_ms, (mailboxes, msg_ids, stops))
-        start = 0
-        for stop in stops:
-            backend = mailboxes[start].backend
-            targets, ids, part = mailboxes[start:stop], msg_ids[start:stop], run[start:stop]
-            if self._has_audit and (audit := backend.writer.mailboxes.audit) is not None:
-                audit.add_sends(sender.actor, targets, ids, part)
-            backend.commit.then(self._on_stored, targets, ids, now_ms, part, done)
-            if stop - start > 1 and len(backend.commit.batch.tables[_MESSAGE]) > ROWS_MAX:  # `then` counts single messages
-                backend.commit.seal()
-            start = stop
-        return start
+            self._stage_others(run[len(mailboxes) :], sender, now_ms, mailboxes, msg_ids)
+        if not mailboxes:
+            return 0
+        backend, part = mailboxes[0].backend, run[: len(mailboxes)]
+        if self._has_audit and (audit := backend.writer.mailboxes.audit) is not None:
+            audit.add_sends(sender.actor, mailboxes, msg_ids, part)
+        backend.commit.then(self._on_stored, mailboxes, msg_ids, now_ms, part, done)
+        if len(backend.commit.batch.tables[_MESSAGE]) > ROWS_MAX:  # `then` counts a part as one change
+            backend.commit.seal()
+        return len(part)
 
     def _stage_others(
-        self, rest: list[Message], sender: Sender, now_ms: int, staged: tuple[list[Mailbox], list[int], list[int]]
+        self, rest: list[Message], sender: Sender, now_ms: int, mailboxes: list[Mailbox], msg_ids: list[int]
     ) -> None:
-        """Continue where `stage_sends` has stopped, and add to its result."""
-        mailboxes, msg_ids, stops = staged
-        new_ids = None
+        """Continue where `stage_part` has stopped, and add to its result."""
+        new_ids = NewIds(self._ids, sender.id_owner, now_ms + self._window_ms)
         for message in rest:
             mailbox = self._find(sender, message.subject, now_ms)
-            if mailbox is None:
+            if mailbox is None or (mailboxes and mailboxes[0].backend is not mailbox.backend):
                 return
-            is_same_part = bool(mailboxes) and mailboxes[-1].backend is mailbox.backend
-            if new_ids is None or not is_same_part:
-                new_ids = NewIds(self._ids, sender.id_owner, now_ms + self._window_ms)
             if not self._stage(mailbox, message, new_ids, now_ms):
                 return
             mailboxes.append(mailbox)
             msg_ids.append(mailbox.last_id)
-            if is_same_part:
-                stops.pop()
-            stops.append(len(mailboxes))
 
     def _find(self, sender: Sender, subject: bytes, now_ms: int) -> Mailbox | None:
         """The mailbox of a message, if it is in use, and the client may send messages to it."""

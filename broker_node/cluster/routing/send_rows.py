@@ -1,0 +1,58 @@
+"""SENDs without options that go to another broker in one row, and get one reply. Only those with a problem become requests."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Final
+
+from broker_node.cluster.routing.envelopes import Forward
+from broker_node.cluster.view import PeerLink
+from broker_node.commands.request import Request, RequestRun
+from mq9.access.principal import NO_ACCOUNT, Actor, Author
+from mq9.nats.frames import Publish
+
+_subject: Final = attrgetter("subject")
+_content: Final = attrgetter("reply", "header", "payload")
+
+Origin = tuple[int, Actor | None, Author | None]  # what the leader needs of a client; the number is its dialect
+
+
+def origin_of(sends: RequestRun) -> Origin:
+    """Clients with the same origin can share a row."""
+    return sends.client.dialect, sends.client.actor if sends.broker.audit is not None else None, sends.author
+
+
+def size_of(run: list[Publish]) -> int:
+    """The sum of `Request.size`."""
+    return sum([len(each.subject) + len(each.reply) + len(each.header) + len(each.payload) for each in run])
+
+
+@dataclass(slots=True)
+class SendRow:
+    """Messages for one shard. Each has a number on the link."""
+
+    link: PeerLink
+    origin: Origin
+    slot: int  # of the first message
+    size: int = 0
+    messages: list[Publish] = field(default_factory=list)
+    runs: list[tuple[RequestRun, list[Publish]]] = field(default_factory=list)  # the same by client
+    number: int = 0  # of the first message, when the row is sent
+
+    def envelope(self, epoch: int, *, is_mixed: bool) -> Forward:
+        """The row on the link. It names no client, because a SEND leaves nothing behind that belongs to one."""
+        (first, *others), (dialect, actor, author) = self.messages, self.origin
+        return Forward(
+            self.number, self.slot, epoch, 0, dialect, first.subject, first.reply, first.header, first.payload, "", False,
+            NO_ACCOUNT, actor, tuple(map(_content, others)), author, tuple(map(_subject, others)) if is_mixed else (),
+        )  # fmt: skip
+
+    def request(self, number: int) -> Request:
+        """One of the messages as a request of its own."""
+        position = number - self.number
+        for sends, run in self.runs:
+            if position < len(run):
+                return next(sends.requests([run[position]]))
+            position -= len(run)
+        raise AssertionError("the row does not have this number")
