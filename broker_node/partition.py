@@ -21,14 +21,14 @@ from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.archive.uploader import Uploader
 from broker_node.mailbox.context.context import Contexts
 from broker_node.mailbox.host import PartitionHost
-from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
 from broker_node.mailbox.model import ConnectionId, Mailbox, StorageBackend, Transfer
 from broker_node.mailbox.reading.ack_processor import AckProcessor
 from broker_node.mailbox.reading.delivery import Delivery, Lease
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
-from broker_node.mailbox.reading.hand_over import stage_deliveries
+from broker_node.mailbox.reading.hand_over import HandOver
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.mailbox.reports.description import describe, describing_rows, summarize
 from broker_node.mailbox.reports.listing import Page
@@ -36,6 +36,7 @@ from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.dead_letters import DeadLetters
 from broker_node.mailbox.writing.delay_queue import DelayQueue
 from broker_node.mailbox.writing.deleter import MessageDeleter
+from broker_node.mailbox.writing.id_mover import IdMover
 from broker_node.mailbox.writing.reclaimer import Reclaimer
 from broker_node.mailbox.writing.retention import Retention
 from broker_node.mailbox.writing.sends import Sends
@@ -45,7 +46,6 @@ from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import Commit, GroupCommit
 from broker_node.storage.interface import Row, Store
 from broker_node.storage.layout import slot_of
-from broker_node.storage.memory_store import MemoryStore
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
 from broker_node.v1.wire import new_push_subscription
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
@@ -94,11 +94,10 @@ class Partition:
         self.durable = StorageBackend(
             store, commit, host.accounts, is_memory=False, shard=shard, slots=slots, archive=host.archive
         )
-        in_memory = MemoryStore(host.memory)
         self._memory_commit = GroupCommit(
-            in_memory, self.clock, call_soon=hooks.call_soon, call_soon_threadsafe=hooks.call_soon_threadsafe, mode="inline"
+            host.memory, self.clock, call_soon=hooks.call_soon, call_soon_threadsafe=hooks.call_soon_threadsafe, mode="inline"
         )
-        self.memory = StorageBackend(in_memory, self._memory_commit, host.accounts, is_memory=True, shard=shard, slots=slots)
+        self.memory = StorageBackend(host.memory, self._memory_commit, host.accounts, is_memory=True, shard=shard, slots=slots)
         self.mailboxes = Mailboxes(host, self.durable, self.memory, self, slots)
         self.audit = self.mailboxes.audit  # None: there is no audit log
         self.timers = self.mailboxes.timers
@@ -120,6 +119,8 @@ class Partition:
         self.dead_letters = DeadLetters(self.ack_processor, self.deleter, self.transfers, self.tasks)
         self.push_dispatcher = PushDispatcher(self.mailboxes, self.fetcher)
         self.reclaimer = Reclaimer(self.mailboxes, self.deleter, self.archiver, self.tasks, self.retention)
+        self._id_mover = IdMover(self.mailboxes)
+        self._hand_over = HandOver(self.fetcher.leases, self.push_dispatcher.pause_claims)
         self._push_subscriptions: dict[Subscription, PushSubscription] = {}
         self._attach(extensions)
         self.mailboxes.open(host.active)  # last, because a partition that has raised an error is never closed
@@ -193,7 +194,7 @@ class Partition:
             while not backend.public.is_complete:
                 yield self.mailboxes.index_public(backend)
                 self.check_open()
-            while (address := backend.public.find_next(after, page.prefix)) is not None:
+            while (address := backend.public.find_next(page.slot, after, page.prefix)) is not None:
                 after = address
                 mailbox = self.mailboxes.lookup(address) if page.search is None or page.search.has_text(address) else None
                 if mailbox is None:
@@ -221,9 +222,13 @@ class Partition:
         """In a cluster: send a request to the broker that serves a mailbox with a name. It is repeated if a connection breaks."""
         self._owner.request_slot(slot_of(address, self.mailboxes.slots), subject, body, done)
 
+    def has_moved(self) -> bool:
+        """Whether it was closed in a cluster, so that another partition may have its slots."""
+        return self._is_closed and self.shard is not None
+
     def check_open(self) -> None:
-        """Raise UNAVAILABLE if the partition was closed because another broker may serve its slot."""
-        if self._is_closed and self.shard is not None:
+        """Raise UNAVAILABLE if it `has_moved`."""
+        if self.has_moved():
             raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
 
     def has_owner_tokens(self) -> bool:
@@ -231,22 +236,29 @@ class Partition:
         return self._owner.feature_level >= OWNER_TOKENS
 
     def prepare_reshape(self) -> bool:
-        """Whether all rows are in their slots, so that the shard can be split or merged."""
-        return True
+        """Call this repeatedly while a split or a merge is wanted. Returns whether all rows are in their slots."""
+        return self._id_mover.separate()
 
     def kept_slots(self) -> list[int]:
         """The slots with memory mailboxes, which cannot move to another broker."""
         return sorted(slot for slot, count in self.memory.mailbox_counts.items() if count and slot is not None)
 
-    def prepare_hand_over(self, *, stays: bool = False) -> bool:
-        """Stage what the next partition needs, so that no client loses anything. False: this one must stay open for now.
+    def can_hand_over(self, *, stays: bool = False) -> bool:
+        """Whether no client would lose anything now. Call this repeatedly: see hand_over.py.
 
         `stays`: the next partition is on this broker, and gets the memory mailboxes.
         """
-        if (self.memory.mailboxes and not stays) or self.push_dispatcher.is_waiting():
+        if self.memory.mailboxes and not stays:
+            return False
+        return self._hand_over.ask(is_of_many=stays or self.durable.width > 1) and not self.push_dispatcher.is_waiting()
+
+    def prepare_hand_over(self, *, stays: bool = False) -> bool:
+        """`can_hand_over`; if so, stage what the next partition needs."""
+        if not self.can_hand_over(stays=stays):
             return False
         self.save_parts()
-        return stage_deliveries(self.fetcher.leases)
+        self._hand_over.stage_deliveries()
+        return True
 
     def save_parts(self) -> None:
         """Stage what the extensions of the next leader need."""
@@ -469,7 +481,7 @@ class Partition:
     def close(self) -> None:
         """Stop all timers and deliveries, and reject the requests that wait for messages.
 
-        The caller's commit writes what is staged. Memory mailboxes end with the partition.
+        The caller's commit writes what is staged. In a cluster, the caller decides whether memory mailboxes and outputs end.
         """
         if self._is_closed:
             return
@@ -482,7 +494,6 @@ class Partition:
         self.fetcher.close()
         self.fetcher.leases.close()
         self.tasks.watches.close()
-        self.mailboxes.outputs.drop_shard(self.shard)
         self.push_dispatcher.close()
         self.transfers.close()
         self.contexts.close()
@@ -492,7 +503,11 @@ class Partition:
             self.audit.close()
         if self.uploader is not None:
             self.uploader.is_closed = True
+        self.memory.accounts.save_all()
+        self._memory_commit.then(ignore_result)
         self._memory_commit.close()
         self.durable.accounts.close()
         self.memory.accounts.close()
-        self.memory.store.close()
+        if self.shard is None:
+            self.mailboxes.outputs.drop_shard(None)
+            self.memory.store.close()

@@ -116,9 +116,11 @@ class ServedPartitions:
 
     def drop_memory(self, shard: range) -> None:
         """Another broker has got these slots: the memory mailboxes that `close` has kept end."""
+        self._host.memory.drop(shard)
+        self._host.outputs.drop_shard(shard)
 
     def close(self, slot: int, *, keeps_memory: bool = False) -> None:
-        """Stop serving the shard that begins with this slot."""
+        """Stop serving the shard that begins with this slot. `keeps_memory`: its slots will probably open here again."""
         leader = self._leaders.pop(slot, None)
         partition = self._partitions.pop(slot, None)
         if leader is not None and partition is not None:  # None: it could not be opened
@@ -131,6 +133,8 @@ class ServedPartitions:
             if not self._will_collect:
                 self._will_collect = True
                 self._broker.hooks.call_later(COLLECT_AFTER_S, self._free_closed)
+        if leader is not None and not keeps_memory:
+            self.drop_memory(leader.shard)
 
     def _free_closed(self) -> None:
         """Closed partitions are in reference cycles. Let the next garbage collection examine old objects too, which it otherwise

@@ -113,7 +113,10 @@ class ShardAccounts:
 
     def load(self) -> None:
         """Read the rows: at the start, and after a commit has failed."""
-        self.close()
+        self._subtract()
+        self._rows.clear()
+        self._saved_bytes.clear()
+        self._unsaved.clear()
         for key, value in self._store.scan(Table.ACCOUNT, *shard_range(self._shard), 1 << 62):
             try:
                 row = _rows.decode(unseal(key, value))
@@ -156,6 +159,10 @@ class ShardAccounts:
         for name, size_bytes in sums.items():
             self._accounts.add_bytes(name, size_bytes)
 
+    def save_all(self) -> None:
+        """Let `write` store small changes too."""
+        self._unsaved.update(self._rows)
+
     def write(self, batch: Batch) -> None:
         """Put the changed rows into the open batch."""
         for account in self._unsaved:
@@ -172,9 +179,12 @@ class ShardAccounts:
         self._unsaved.clear()
 
     def close(self) -> None:
-        """Subtract the slots from the sums."""
+        """Subtract the slots from the sums of the broker. The last commits still write rows, so they get sums of their own."""
+        self._subtract()
+        self._accounts = Accounts(lambda _: Quota(), 1 << 62)
+        for row in self._rows.values():
+            self._accounts.add(row, row.mailboxes, row.size_bytes)
+
+    def _subtract(self) -> None:
         for row in self._rows.values():
             self._accounts.add(row, -row.mailboxes, -row.size_bytes)
-        self._rows.clear()
-        self._saved_bytes.clear()
-        self._unsaved.clear()

@@ -18,7 +18,7 @@ from broker_node.mailbox.reading.waits import Waits
 from broker_node.mailbox.tasks.live_outputs import LiveOutputs
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.storage.archive import ArchiveReader, ObjectStore
-from broker_node.storage.memory_store import MemoryBudget
+from broker_node.storage.memory_store import MemoryStore
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError
 from mq9.settings import Settings
@@ -68,7 +68,7 @@ class PartitionHost(NamedTuple):
     scans: ScanQueue
     timer_turns: TimerTurns
     waits: Waits
-    memory: MemoryBudget  # of mailboxes in memory
+    memory: MemoryStore  # of mailboxes in memory
     accounts: Accounts
     archive: ArchiveReader  # reads the messages of mailboxes with an archive
     objects: ObjectStore | None  # where their old messages move; None: they stay on this disk

@@ -26,6 +26,7 @@ from mq9.limits import SLOTS
 
 TIERS: Final = 4  # critical, urgent, normal, low
 SEQUENCE_BITS: Final = 48
+OF_SHARD: Final = 4  # a bit after the scope in an IDS key: the row has ids of all slots of the shard that begins there
 FORMAT_KEY: Final = b"format"  # META: see format.py
 SEQUENCE_KEY: Final = b"mailbox_sequence"  # META: u64 last mailbox sequence, u64 number of mailboxes; see sequence_key
 
@@ -41,6 +42,7 @@ _ACKED: Final = struct.Struct(">QIBQ")
 _DELIVERY: Final = struct.Struct(">QIQ")
 _TASK_ROW: Final = struct.Struct(">BBQ")
 _TRANSFER: Final = struct.Struct(">HBHQ")
+_IDS: Final = struct.Struct(">QB")
 _AUDIT: Final = struct.Struct(">HQ")
 _DIGEST_BYTES: Final = 16
 _DEDUP_ID_BYTES_MAX: Final = 64  # longer idempotency ids are stored as digests
@@ -222,11 +224,29 @@ def ids_scope(slot: int | None) -> int:
     return (slot or 0) << SEQUENCE_BITS
 
 
-def ids_key(scope: int, start: bytes) -> bytes:
-    """IDS key of the row for all ids that consist of `start` and one more character. `scope`: see `ids_scope`, or a mailbox."""
+def ids_key(scope: int, start: bytes, kind: int = 0) -> bytes:
+    """IDS key of the row for all ids that consist of `start` and one more character.
+
+    `scope`: see `ids_scope`, or a mailbox. `kind`: 0 or OF_SHARD.
+    """
     if len(start) <= _DEDUP_ID_BYTES_MAX:
-        return _U64.pack(scope) + b"\0" + start
-    return _U64.pack(scope) + b"\1" + blake2b(start, digest_size=_DIGEST_BYTES).digest()
+        return _IDS.pack(scope, kind) + start
+    return _IDS.pack(scope, kind | 1) + blake2b(start, digest_size=_DIGEST_BYTES).digest()
+
+
+def moved_ids_key(key: bytes, scope: int, kind: int = 0) -> bytes:
+    """`ids_key` for the start that another IDS key has."""
+    return _IDS.pack(scope, kind | key[_U64.size] & 1) + key[_IDS.size :]
+
+
+def start_in_ids_key(key: bytes) -> bytes:
+    """Empty if the key has only its digest."""
+    return b"" if key[_U64.size] & 1 else key[_IDS.size :]
+
+
+def ids_range(scope: int, kind: int = 0) -> tuple[bytes, bytes]:
+    """(start, stop) of all keys from `ids_key` with these arguments."""
+    return _IDS.pack(scope, kind), _IDS.pack(scope, kind + 2)
 
 
 def shared_ids_key(mailbox: int, start: bytes) -> bytes:
@@ -257,10 +277,10 @@ def without_owner(idempotency_id: bytes) -> bytes:
     return idempotency_id[_OWNER_BYTES:] if idempotency_id.startswith(_OWNER) else idempotency_id
 
 
-def ownerless_ids_ranges(scope: int) -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
+def ownerless_ids_ranges(scope: int, kind: int = 0) -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
     """(start, stop) of the IDS rows that may contain ids without an owner. A digest does not show its owner."""
-    prefix = _U64.pack(scope)
-    return (prefix, prefix + b"\0" + _OWNER), (prefix + b"\0\3", prefix + b"\2")
+    start, stop = ids_range(scope, kind)
+    return (start, start + _OWNER), (start + b"\3", stop)
 
 
 def archive_content_key(mailbox: int, tier: int, last_id: int) -> bytes:

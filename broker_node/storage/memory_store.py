@@ -14,14 +14,14 @@ from sortedcontainers import SortedDict
 
 from broker_node.storage.format import FORMAT_ROW, KEY_BYTES_MAX
 from broker_node.storage.interface import Batch, Row, StoreStat, Table
-from broker_node.storage.layout import FORMAT_KEY, ID_POSITIONS
+from broker_node.storage.layout import FORMAT_KEY, ID_POSITIONS, sequence_key, shard_range
 from mq9.errors import error
 from mq9.shares import Shares
 
 _ROW_BYTES: Final = 200  # memory of a row in addition to its key and its value: the objects, and their places in the table
 _ID_BYTES: Final = 8  # of a mailbox
 
-# Stands for every table that a store has not written to. A broker opens hundreds of partitions, and most store nothing here.
+# Stands for every table that a store has not written to.
 _EMPTY: Final[SortedDict[bytes, bytes]] = SortedDict()
 
 
@@ -53,7 +53,8 @@ class MemoryStore:
         self.may_lack_commits = False
         self._budget = budget or MemoryBudget()
         self._used = 0  # the part of this store
-        self._nobody = _Charge(b"", "")  # for the rows of the broker, and of mailboxes without an account
+        # By slot, as keys contain it: for the rows of the broker, and of mailboxes without an account.
+        self._nobody: dict[bytes, _Charge] = defaultdict(lambda: _Charge(b"", ""))
         self._charges: dict[bytes, _Charge] = {}  # by mailbox id, and by MAILBOX key
         self._new_charges: dict[bytes, _Charge] = {}  # by the key of a MAILBOX row that is not committed yet
         self._lock = self._budget.lock
@@ -133,12 +134,12 @@ class MemoryStore:
             content, position = self._tables[table], ID_POSITIONS.get(Table(table))
             for key, value in changes.items():
                 if position is not None:
-                    payer = new_payer = charges.get(key[position : position + _ID_BYTES], nobody)
+                    payer = new_payer = charges.get(key[position : position + _ID_BYTES]) or nobody[key[:2]]
                 elif table == Table.MAILBOX:
-                    payer = charges.get(key, nobody)
+                    payer = charges.get(key) or nobody[key[:2]]
                     new_payer = self._new_charges.get(key, payer)
                 else:
-                    payer = new_payer = nobody
+                    payer = new_payer = nobody[key[-2:] if table == Table.META else key[:2]]
                 old = content.get(key)
                 if old is not None:
                     growth[payer] -= len(key) + len(old) + _ROW_BYTES
@@ -166,10 +167,25 @@ class MemoryStore:
         reserve = total // 20
         return StoreStat(self._used, self._used, free, total, writable=free > reserve, reserve_bytes=reserve)
 
+    def drop(self, shard: range) -> None:
+        """Delete all rows of these slots, much faster than a commit does."""
+        start, stop = shard_range(shard)
+        with self._lock:
+            if not any(start <= slot < stop for slot in self._nobody):
+                return  # a slot with mailboxes also has a row that counts them
+            for table, content in enumerate(self._tables):
+                first, last = (sequence_key(shard.start), sequence_key(shard.stop)) if table == Table.META else (start, stop)
+                del content.keys()[content.bisect_left(first) : content.bisect_left(last)]
+            for charges in (self._nobody, self._charges, self._new_charges):
+                self._refund([charges.pop(key) for key in list(charges) if start <= key < stop])
+
     def close(self) -> None:
         """Leave the memory to the other stores. The data ends with this object."""
         with self._lock:
-            for payer in {self._nobody, *self._charges.values()}:
-                self._budget.shares.add(payer.account, -payer.size)
-                payer.size = 0
-            self._used = 0
+            self._refund([*self._nobody.values(), *self._charges.values()])
+
+    def _refund(self, payers: list[_Charge]) -> None:
+        for payer in payers:
+            self._budget.shares.add(payer.account, -payer.size)
+            self._used -= payer.size
+            payer.size = 0

@@ -72,6 +72,8 @@ ALL_TIERS: Final = (1 << TIERS) - 1
 MailboxKey = tuple[bytes, bytes]  # the address, and the hash of the owner token
 Position = tuple[int, list[int]]  # mailbox id, and for each tier the id of the last message that was delivered
 _NEVER: Final = 1 << 62  # an offset that no socket reaches
+_PAUSE_S: Final = 0.2  # before a hand-over: time for a commit, and for the brokers of the clients to confirm their messages
+_PAUSE_EACH_S: Final = 2.0  # a client that does not read prevents the hand-over, and must not stop the others
 
 
 @dataclass(slots=True, eq=False)
@@ -118,21 +120,26 @@ class PushDispatcher:
         self.staged: dict[Claim, None] = {}  # claims that are not durable, oldest first
         self.is_closed = False
         self.is_store_closed = False  # nothing can be stored any more
-        self.receipts = PushReceipts(mailboxes.durable.store, mailboxes.durable.slot)
+        self._paused: dict[Mailbox, None] | None = None  # those that wait for the end of `pause_claims`
+        self._next_pause_s = 0.0
+        durable = mailboxes.durable
+        self.receipts = {slot: PushReceipts(durable.store, slot) for slot in durable.shard or (None,)}
         self._recover()
 
     def _recover(self) -> None:
         """Acknowledge the messages that an earlier process noted as flushed."""
-        receipts = self.receipts.read()
-        if receipts:
-            self.receipts.on_staged()
+        found = {file: receipts for file in self.receipts.values() if (receipts := file.read())}
+        for file, receipts in found.items():
+            file.on_staged()
             self.groups.recover(self.mailboxes.durable, receipts)
-            self.mailboxes.durable.commit.then(self._on_recovered)
+        if found:
+            self.mailboxes.durable.commit.then(self._on_recovered, list(found))
 
-    def _on_recovered(self, failure: Mq9Error | None) -> None:
+    def _on_recovered(self, failure: Mq9Error | None, files: list[PushReceipts]) -> None:
         if failure is None:
             self.groups.recovered_receipts.clear()
-            self.receipts.on_durable()
+            for file in files:
+                file.on_durable()
 
     # --- Subscriptions --------------------------------------------------------------------------------------------
 
@@ -210,6 +217,18 @@ class PushDispatcher:
         """Whether any client has messages that its socket is not known to have accepted."""
         return any(push.unflushed for pushes in self.by_client.values() for push in pushes)
 
+    def pause_claims(self) -> None:
+        """Let the queue groups claim nothing for a moment, so that their earlier claims end."""
+        now_s = self.mailboxes.clock.monotonic_s()
+        if self._paused is None and now_s >= self._next_pause_s:
+            self._paused, self._next_pause_s = {}, now_s + _PAUSE_EACH_S
+            self.mailboxes.timers.at(now_s + _PAUSE_S, self._resume_claims)
+
+    def _resume_claims(self) -> None:
+        paused, self._paused = self._paused, None
+        for mailbox in paused or ():
+            self.fetcher.wake(mailbox)
+
     # --- The end of the broker ------------------------------------------------------------------------------------
 
     def stop_delivering(self) -> None:
@@ -231,7 +250,8 @@ class PushDispatcher:
         self.stop_delivering()
         for push in self._all():
             self._ack_flushed(push)
-        self.receipts.close()
+        for file in self.receipts.values():
+            file.close()
         self.is_store_closed = True
 
     def _all(self) -> list[PushSubscription]:
@@ -249,6 +269,9 @@ class PushDispatcher:
                 groups.setdefault(push.group, []).append(push)
             elif push.client.is_ready() and push.may_receive():
                 self._deliver_plain(mailbox, push)
+        if self._paused is not None:
+            self._paused[mailbox] = None
+            return
         for name, members in groups.items():
             self._claim_for_group(mailbox, name, members)
 
@@ -423,7 +446,7 @@ class PushDispatcher:
         if push.client.flushed_offset() < end or not unflushed:  # `flush` may have closed the connection
             return self._pop_flushed(mailbox, group, push)
         if receipt:
-            self.receipts.write(receipt)
+            self.receipts[mailbox.slot].write(receipt)
         unflushed.clear()
         self._forget_if_flushed(push)
         return flushed
@@ -432,7 +455,7 @@ class PushDispatcher:
         """The note that the messages are flushed. Empty for a mailbox in memory: it needs none."""
         deliveries.sort(key=_position)
         is_durable = mailbox.backend is self.mailboxes.durable
-        return self.receipts.prepare(mailbox.id, group.group_id, ranges_of(deliveries)) if is_durable else b""
+        return PushReceipts.prepare(mailbox.id, group.group_id, ranges_of(deliveries)) if is_durable else b""
 
     def _pop_flushed(self, mailbox: Mailbox, group: Group, push: PushSubscription) -> list[Delivery]:
         """Remove the messages from `unflushed` that the socket has accepted, and note their receipt."""
@@ -444,7 +467,7 @@ class PushDispatcher:
         flushed = group.still_claimed(deliveries)
         receipt = self._receipt(mailbox, group, flushed)
         if receipt:
-            self.receipts.write(receipt)
+            self.receipts[mailbox.slot].write(receipt)
         return flushed
 
     def _mailbox_of(self, push: PushSubscription) -> Mailbox | None:
@@ -481,12 +504,12 @@ class PushDispatcher:
 
     def _commit(self, mailbox: Mailbox) -> None:
         """Commit the staged rows of a group. The receipts are not needed any more when they are durable."""
-        self.receipts.on_staged()
-        mailbox.after_ack_commit(self._on_committed)
+        self.receipts[mailbox.slot].on_staged()
+        mailbox.after_ack_commit(self._on_committed, mailbox)
 
-    def _on_committed(self, _: Mq9Error | None) -> None:
+    def _on_committed(self, _: Mq9Error | None, mailbox: Mailbox) -> None:
         """After a failed commit too: the groups are then loaded from the store again."""
-        self.receipts.on_durable()
+        self.receipts[mailbox.slot].on_durable()
 
 
 def _last_served(push: PushSubscription) -> int:

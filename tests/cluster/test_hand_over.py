@@ -106,9 +106,11 @@ def test_a_slot_with_something_to_lose_stays(cluster: InProcessCluster) -> None:
     client.send(box, b"not now")
     assert len(fetch(client, box, hold=True)) == 1
     client.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 2, "nack": True, "delay": 30})
-    assert not hand_over(cluster, cluster.slot(box), "a"), "the pause is only in memory"
-    cluster.advance(31)
     assert hand_over(cluster, cluster.slot(box), "a")
+    cluster.advance(29)
+    assert fetch(client, box) == [], "the pause continues"
+    cluster.advance(2)
+    assert "not now" in [message["payload"] for message in fetch(client, box)]
 
 
 def test_repeated_fetch_gets_what_a_dead_leader_leased(cluster: InProcessCluster) -> None:

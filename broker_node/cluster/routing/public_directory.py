@@ -126,7 +126,7 @@ class PublicMailboxLists:
                 return _PageReply(found, head + after)
             of_slot: list[tuple[bytes, dict[str, Any]]] = []
             try:
-                page = Page(after, request.prefix, request.limit - len(found), request.full, search=request.search)
+                page = Page(after, request.prefix, request.limit - len(found), request.full, search=request.search, slot=slot)
                 next_page = yield from find_mailboxes(partition, page, of_slot)
             except StorageError as failure:
                 raise partition.client_error(failure) from failure

@@ -7,7 +7,7 @@ from typing import Final
 
 from broker_node.commands.request import Request
 from broker_node.mailbox.mailboxes import Done
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 
 _DIGITS_MAX: Final = 19  # of an id below 2**63
@@ -28,4 +28,11 @@ def delete(request: Request, done: Done) -> None:
         request.event.set_ids((int(last),))
     partition = request.partition
     mailbox = request.mailbox()
-    partition.run_when_visible(mailbox, lambda: partition.deleter.delete(mailbox, int(last), done), done)
+
+    def fail(failure: Mq9Error) -> None:
+        if partition.has_moved():
+            request.broker.process(request)  # it has changed nothing, so the next leader can get it
+        else:
+            done(failure)
+
+    partition.run_when_visible(mailbox, lambda: partition.deleter.delete(mailbox, int(last), done), fail)

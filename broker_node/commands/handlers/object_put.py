@@ -23,7 +23,7 @@ def handle(request: Request) -> None:
     mailbox.check_not_stream()
     objects, backend = partition.mailboxes.large_objects, mailbox.backend
     digest = object_digest(mailbox.address, object_id)
-    head = objects.head(backend, digest)
+    head = objects.head(backend, mailbox.address, digest)
     stored = objects.read_part(backend, head, part) if head is not None else None
     if stored is not None and stored != data:
         raise error("INVALID_REQUEST", reason=f"part {part} exists with other bytes; each file needs a new random id")
@@ -31,7 +31,7 @@ def handle(request: Request) -> None:
         if stored is None:
             _check_room(request, mailbox, head)
             account = partition.retention.check_share(mailbox, request.account.name, len(data))
-            if head is not None and objects.head(backend, digest) is None:  # to make room, the broker deletes expired data
+            if head is not None and objects.head(backend, mailbox.address, digest) is None:  # expired data has made room
                 raise error("OBJECT_NOT_FOUND", reason="its earlier parts have expired")
             objects.put(mailbox, digest, part, data, account)
         backend.commit.then(request.finish)

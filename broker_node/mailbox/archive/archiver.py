@@ -48,6 +48,7 @@ _LAST_ID: Final = (1 << 63) - 1
 _KEY_BYTES: Final = len(archive_key(0, 0, 0))
 _SPARSE: Final = 4  # if fewer than a quarter of the messages can be archived, all of them stay where they are
 _REST: Final = 9  # the archivers work a tenth of the time, so that other commits rarely wait for theirs
+_PER_TICK_MAX: Final = 256  # mailboxes of a shard that one step examines
 _REMEMBERED_MAX: Final = 100_000  # positions and mailboxes that the archiver remembers
 
 
@@ -57,6 +58,8 @@ class MailboxWalk:
     def __init__(self, backend: StorageBackend, clock: Clock) -> None:
         self._backend = backend
         self._clock = clock
+        self.per_tick = min(ARCHIVES_PER_TICK * backend.width, _PER_TICK_MAX)  # mailboxes
+        self.unused_in: set[int] = set()  # slots in which the walk has passed rows of unused objects
         self._position = b""  # empty between two rounds
         self._next_round_s = 0.0
 
@@ -74,6 +77,7 @@ class MailboxWalk:
             self._position = pack_u64(mailbox_id + 1)
             if mailbox_id % (1 << SEQUENCE_BITS):  # otherwise the row is that of an unused object
                 return mailbox_id
+            self.unused_in.add(mailbox_id >> SEQUENCE_BITS)
         self._position = b""
         return None
 
@@ -108,7 +112,7 @@ class Archiver:
         if self.mailboxes.clock.monotonic_s() < self._pace.next_s:
             return
         rows = 0
-        for _ in range(ARCHIVES_PER_TICK):
+        for _ in range(self.walk.per_tick):
             mailbox_id = self.walk.next() if not self._is_busy and rows < SCAN_ROWS else None
             if mailbox_id is None:
                 return
@@ -251,6 +255,7 @@ class Archiver:
             return
         self._is_busy = False
         self._examine(mailbox.id)
+        self.step()  # the next mailbox does not wait for a tick
 
     # --- Changing a block -----------------------------------------------------------------------------------------
 
@@ -280,7 +285,7 @@ class Archiver:
         batch.delete(Table.ARCHIVE, block_key)
         batch.delete(Table.ARCHIVE, archive_content_key(*unpack_message_key(block_key)))
         if block.object:
-            self.stage_unused(block.object)
+            self.stage_unused(block_key, block.object)
         return True
 
     def find_block(self, mailbox: Mailbox, key: bytes) -> Block | None:
@@ -314,9 +319,10 @@ class Archiver:
             row = self.backend.store.get(Table.ARCHIVE, key)
             block = decode_block(key, row) if row is not None else Block()
             if block.object:
-                self.stage_unused(block.object)
+                self.stage_unused(key, block.object)
 
-    def stage_unused(self, url: str) -> None:
-        """No block needs this object any more: the uploader deletes it later."""
-        key = unused_object_key(self.backend.slot, self.mailboxes.clock.wall_ms() + UNUSED_OBJECT_S * 1000, url)
+    def stage_unused(self, row_key: bytes, url: str) -> None:
+        """No block needs this object any more: the uploader deletes it later. `row_key`: the row that has named it."""
+        slot = None if self.backend.shard is None else int.from_bytes(row_key[:2])
+        key = unused_object_key(slot, self.mailboxes.clock.wall_ms() + UNUSED_OBJECT_S * 1000, url)
         self.backend.commit.batch.put(Table.ARCHIVE, key, seal(key, b""))

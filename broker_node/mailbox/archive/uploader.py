@@ -27,7 +27,6 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.records import unpack_state, unseal
 from mq9.errors import Mq9Error, StorageError
-from mq9.limits import ARCHIVES_PER_TICK
 
 _LAST_ID: Final = (1 << 63) - 1
 _DELETED_TOGETHER: Final = 100  # unused objects
@@ -49,7 +48,7 @@ class Uploader:
 
     def step(self) -> None:
         """Begin to upload the next old block, or to delete unused objects."""
-        for _ in range(ARCHIVES_PER_TICK):
+        for _ in range(self.walk.per_tick):
             if self.is_busy or self.is_closed or not self._objects.is_ready():
                 return
             try:
@@ -102,7 +101,7 @@ class Uploader:
         mailbox = self._mailboxes.by_mailbox_id(self._backend, mailbox_id)
         block = self._archiver.find_block(mailbox, key) if mailbox is not None and not mailbox.is_removed else None
         if mailbox is None or block is None or not block.ranges:  # its messages were deleted during the upload
-            self._archiver.stage_unused(url)
+            self._archiver.stage_unused(key, url)
             self._backend.commit.then(ignore_result)
             return
         self._backend.commit.batch.delete(Table.ARCHIVE, archive_content_key(mailbox_id, tier, last_id))
@@ -119,8 +118,13 @@ class Uploader:
     # --- Unused objects -------------------------------------------------------------------------------------------
 
     def _delete_unused(self) -> None:
-        start, stop = unused_objects_range(self._backend.slot, self._clock.wall_ms())
-        keys = self._backend.store.keys(Table.ARCHIVE, start, stop, _DELETED_TOGETHER)
+        keys: list[bytes] = []
+        for slot in list(self.walk.unused_in):
+            start, stop = unused_objects_range(slot, self._clock.wall_ms())
+            keys += self._backend.store.keys(Table.ARCHIVE, start, stop, _DELETED_TOGETHER - len(keys))
+            if len(keys) >= _DELETED_TOGETHER:
+                break
+            self.walk.unused_in.remove(slot)
         if keys:
             # A copy of the data, such as a restored backup, uses another URL. It must not delete the objects of the original.
             own = {key: url for key in keys if (url := object_in_key(key)).startswith(f"{self._objects.url}/")}
@@ -133,8 +137,9 @@ class Uploader:
         """`keys`: the URLs of the objects by the keys of their rows."""
         self.is_busy = False
         if not self.is_closed:
-            for url in refused:  # an object lock, or a missing permission: try again later, and do not delay the others
-                self._archiver.stage_unused(url)
+            for key, url in keys.items():
+                if url in refused:  # an object lock, or a missing permission: try again later, and do not delay the others
+                    self._archiver.stage_unused(key, url)
             self._forget([key for key, url in keys.items() if url in deleted or url in refused])
 
     def _forget(self, keys: list[bytes]) -> None:

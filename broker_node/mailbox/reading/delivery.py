@@ -30,6 +30,7 @@ class Delivery(msgspec.Struct, eq=False):
     lease: Lease | None = None  # the latest one, also after it has ended
     index: int = 0  # position in that lease
     msg_ids: tuple[int, ...] = ()  # of a joined delivery; `msg_id` is the last one
+    due_ms: int = 0  # the end of its latest delay
 
 
 class StoredLease(msgspec.Struct, array_like=True, frozen=True):
@@ -75,6 +76,7 @@ class Lease(msgspec.Struct, eq=False, weakref=True):
     is_deserted: bool = False  # its connection has closed, and the worker has not returned yet
     former_owner: int = NO_CONNECTION  # a worker can fetch over one connection, and report over another one
     lasting: StoredLease | None = None  # without a token: it has places of `key_limit`, so only its client can end it early
+    reply_to: bytes = b""  # of its FETCH. An ordinary lease gets its `request` only for a hand-over, because that takes time
 
 
 def ranges_of(deliveries: Iterable[Delivery]) -> list[tuple[int, int, int]]:

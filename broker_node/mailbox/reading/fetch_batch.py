@@ -82,7 +82,7 @@ class FetchBatch:
         self.params = params
         self.lease = lease
         lease.started_ms = now_ms
-        lease.request = params.request
+        lease.request, lease.reply_to = params.request, params.reply_to
         self.now_ms = now_ms
         self.messages: list[Fetched] = []
         self.budget = params.budget  # bytes that the batch may still add

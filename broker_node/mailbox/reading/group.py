@@ -257,7 +257,7 @@ class Group:
     def separate(self) -> None:
         """Replace each joined delivery by one for each message. Joined ones are always the last of their tier and lease."""
         joined, self._joined, self._joined_more = self._joined, {}, 0
-        for tier, low, _, count, state, lease, _, msg_ids in map(msgspec.structs.astuple, joined.values()):
+        for tier, low, _, count, state, lease, _, msg_ids, _ in map(msgspec.structs.astuple, joined.values()):
             order = self.tiers[tier].order
             for deliveries in (lease.deliveries, order):
                 while deliveries and deliveries[-1].msg_ids:

@@ -1,58 +1,102 @@
-"""What the next leader of a slot needs to continue the deliveries of its groups: a DELIVERY row for each of them.
+"""What the next leader of a shard needs to continue the deliveries of its groups: a DELIVERY row for each of them.
 
 Without these rows, a new leader forgets failed attempts and the newest leases. That is unavoidable after a crash, but not when
-the leader hands the slot over. It waits for a moment in which no ordinary lease exists: these leases end with their connection,
+the leader hands the shard over. It waits for a moment in which no ordinary lease exists: these leases end with their connection,
 and the next leader does not know the connection.
+
+Many busy slots never have such a moment together. So after PATIENCE_S, their ordinary leases become lasting (leases.py), long
+leases continue too, and queue groups of v1 clients pause. If a worker then stops, its messages return when its lease expires.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.delivery import CLAIMED, DELAYED, LEASED, Delivery
+from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery, Lease, StoredLease
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.leases import Leases
-from mq9.limits import RECONNECT_S
+from broker_node.mailbox.reading.repeated_fetches import request_key
+from mq9.limits import ACK_WAIT_MS_MAX, RECONNECT_S
 
 LEASE_S_MAX: Final = 60.0  # the next leader does not notice at once that the worker has stopped
-DELIVERIES_MAX: Final = 10_000  # clients wait while their rows are stored
+DELIVERIES_MAX: Final = 10_000  # of one slot: clients wait while their rows are stored
+SHARD_DELIVERIES_MAX: Final = 40_000  # the same for many slots
+PATIENCE_S: Final = 0.5  # half of the time that one attempt of a hand-over has
+_SAME_END_MS: Final = 1000  # the rows of one lease need the same end, although the clocks are read for each
+_FORGET_S: Final = 30.0  # a question after a longer pause belongs to another hand-over
 
 
-def stage_deliveries(leases: Leases) -> bool:
-    """Put the rows into the open batch. False: the slot must stay here for now, and nothing is staged."""
-    groups = [(mailbox, group) for mailbox in leases.mailboxes.active.values() for group in mailbox.groups.values()]
-    now_s = leases.mailboxes.clock.monotonic_s()
-    if not all(_can_continue(group, now_s) for _, group in groups):
-        return False
-    found = [(mailbox, group, each) for mailbox, group in groups for each in group.by_id.values() if each.count]
-    if len(found) > DELIVERIES_MAX or not all(_has_next_time(group, delivery) for _, group, delivery in found):
-        return False
-    leases.close()  # it stores the newest leases in its own way, so it must not do that after this function
-    now_ms = leases.mailboxes.clock.wall_ms()
-    changed: dict[Mailbox, None] = {}
-    for mailbox, group, delivery in found:
-        lease = delivery.lease
-        if delivery.state == LEASED and lease is not None:
-            left_s = lease.deadline_s - now_s
+class HandOver:
+    """Finds the moment in which a partition can close, and stores its deliveries."""
+
+    def __init__(self, leases: Leases, pause_claims: Callable[[], None]) -> None:
+        self._leases = leases
+        self._clock = leases.mailboxes.clock
+        self._pause_claims = pause_claims
+        self._first_asked_s = self._last_asked_s = -inf
+
+    def ask(self, *, is_of_many: bool) -> bool:
+        """Whether the next leader can continue all deliveries. `is_of_many`: several slots must close together."""
+        now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
+        if now_s > self._last_asked_s + _FORGET_S:
+            self._first_asked_s = now_s
+        self._last_asked_s = now_s
+        is_urgent = is_of_many and now_s >= self._first_asked_s + PATIENCE_S
+        if is_urgent:
+            self._pause_claims()
+        rows_left = SHARD_DELIVERIES_MAX if is_of_many else DELIVERIES_MAX
+        for mailbox, group in self._groups():
+            if mailbox.backend.is_memory and mailbox.windows and mailbox.tasks:
+                return False  # for one turn: a window may be about to get a task, and a closed partition could not take it back
+            if group.claimed or not (is_urgent or _has_only_short_fences(group, now_s)):
+                return False
+            unsaved = _unsaved(group)
+            rows_left -= len(unsaved)
+            # A delay without a time is that of a dead letter, until its mailbox has replied.
+            if rows_left < 0 or any(each.state == DELAYED and each.due_ms < now_ms for each in unsaved):
+                return False
+        return True
+
+    def stage_deliveries(self) -> None:
+        """Put the rows into the open batch."""
+        self._leases.close()  # it stores the newest leases in its own way, so it must not do that after this function
+        for mailbox, group in self._groups():
+            for delivery in _unsaved(group):
+                if delivery.state == LEASED and delivery.lease is not None:
+                    self._stage_leased(mailbox, group, delivery, delivery.lease)
+                else:
+                    self._leases.store(mailbox, group, delivery, due_ms=delivery.due_ms if delivery.state == DELAYED else 0)
+            mailbox.backend.commit.then(ignore_result)
+
+    def _stage_leased(self, mailbox: Mailbox, group: Group, delivery: Delivery, lease: Lease) -> None:
+        now_ms, left_s = self._clock.wall_ms(), lease.deadline_s - self._clock.monotonic_s()
+        if lease.fence:
             # A worker continues its lease whenever a third of it has passed.
             due_ms = now_ms + round(min(left_s, max(RECONNECT_S, left_s / 2)) * 1000)
-            leases.store(mailbox, group, delivery, fence=lease.fence, due_ms=due_ms)
-        elif delivery.msg_id not in group.stored:
-            leases.store(mailbox, group, delivery)
-        changed[mailbox] = None
-    for mailbox in changed:
-        mailbox.backend.commit.then(ignore_result)
-    return True
+            self._leases.store(mailbox, group, delivery, fence=lease.fence, due_ms=due_ms)
+        elif group.reader is None:  # the only reader of a group gets its messages again, in their order, and recognises them
+            lease.request = lease.request or request_key(lease.reply_to)
+            is_of_feed = lease.length_ms == ACK_WAIT_MS_MAX and not lease.reply_to  # only its connection would end it
+            until_ms = now_ms + round((LEASE_S_MAX if is_of_feed else left_s) * 1000)
+            if lease.lasting is None or lease.lasting.until_ms < until_ms - _SAME_END_MS:
+                lease.lasting = StoredLease(until_ms, delivery.msg_id)
+            self._leases.store_leased(mailbox, group, delivery)
+
+    def _groups(self) -> list[tuple[Mailbox, Group]]:
+        active = self._leases.mailboxes.active.values()
+        return [(mailbox, group) for mailbox in active for group in mailbox.groups.values() if group.unacked_count]
 
 
-def _can_continue(group: Group, now_s: float) -> bool:
-    """Whether the next leader can continue all leases of the group."""
-    leases = [lease for of_connection in group.leases.values() for lease in of_connection]
-    return not group.claimed and all(lease.fence and lease.deadline_s - now_s <= LEASE_S_MAX for lease in leases)
+def _has_only_short_fences(group: Group, now_s: float) -> bool:
+    leases = (lease for of_connection in group.leases.values() for lease in of_connection)
+    return all(lease.fence and lease.deadline_s - now_s <= LEASE_S_MAX for lease in leases)
 
 
-def _has_next_time(group: Group, delivery: Delivery) -> bool:
-    """Whether the next leader can know when the group gets the message again."""
-    return delivery.state != CLAIMED and (delivery.state != DELAYED or delivery.msg_id in group.stored)
+def _unsaved(group: Group) -> list[Delivery]:
+    """The deliveries that need a new row."""
+    group.separate()
+    return [each for each in group.by_id.values() if each.count and (each.state == LEASED or each.msg_id not in group.stored)]

@@ -10,7 +10,7 @@ FETCH is repeated (repeated_fetches.py).
     the FETCH returns messages            in memory              in memory, then stored; for tasks, stored before the reply
     the connection closes                 ends                   ends after RECONNECT_S, or when it expires
     the broker restarts                   ends                   the same
-    the broker hands the slot over        (it waits for the end)  continues on the next leader (hand_over.py)
+    the broker hands the shard over       becomes lasting        continues on the next leader (hand_over.py)
     the worker sends `working`            -                      starts again, for the connection of this request
     the FETCH is repeated                 (the same)             ends, if another connection repeats it
     the lease ends                        the messages are READY the same, and the rows contain the failed attempt
@@ -56,7 +56,7 @@ from broker_node.mailbox.reading.delivery import (
 from broker_node.mailbox.reading.fair_index import has_keys_after
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import FetchParams, GroupStore
-from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, is_same_client
+from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, is_same_client, request_key
 from broker_node.mailbox.reading.turns import reach_stored
 from broker_node.mailbox.writing.replaced import end_replaced
 from broker_node.storage.interface import Row, Table
@@ -352,11 +352,11 @@ class Leases:
         # The client has missed a reply, but has not repeated the request in a way that tells which one. If it has the messages
         # of a lease, it renews this lease soon, because its connection is new.
         for lease in list(group.leases.get(NO_CONNECTION, ())):
-            if not is_same_client(lease.request, params.request):
+            if not is_same_client(lease.request, params.request or request_key(params.reply_to)):
                 continue
             if lease.lasting:  # as if the connection were the same
                 self._record_failure(mailbox, group, group.end_lease(lease), "")
-            elif lease.is_deserted:
+            elif lease.is_deserted and params.request:
                 lease.is_deserted = False
                 left_s = lease.deadline_s - self.mailboxes.clock.monotonic_s()
                 self._start_timer(mailbox, group, lease, min(left_s, RENEWED_S))
@@ -424,6 +424,9 @@ class Leases:
         """Deliver the messages to no client before `delay_s` has passed."""
         group.delay(deliveries)
         group.pauses += delay_s > 0
+        due_ms = self.mailboxes.clock.wall_ms() + round(delay_s * 1000)
+        for delivery in deliveries:
+            delivery.due_ms = due_ms
         deadline_s = self.mailboxes.clock.monotonic_s() + delay_s
         self.mailboxes.timers.at(deadline_s, self._on_delay_over, mailbox, group, deliveries)
 

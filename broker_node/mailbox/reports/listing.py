@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -36,6 +37,7 @@ class Page(NamedTuple):
     owner: int = 0  # the id of the connection that requests the page
     account: str = ""  # the user or network of this connection
     search: Search | None = None  # None: the public mailboxes
+    slot: int | None = None  # in a cluster, lists are ordered by slot, so that their positions are valid for any shards
 
 
 # Called once, perhaps immediately: (error or None, mailboxes, `after` of the next page: empty at the end).
@@ -50,13 +52,15 @@ class PublicIndex:
     """
 
     def __init__(self, shard: range | None) -> None:
-        self.addresses: SortedSet[bytes] = SortedSet()
+        self.addresses: dict[int | None, SortedSet[bytes]] = defaultdict(SortedSet)  # by slot
         self.next_key: bytes = shard_range(shard)[0]  # the MAILBOX rows before this key are indexed
         self.is_complete = False
 
-    def find_next(self, after: bytes, prefix: bytes) -> bytes | None:
-        """The first address after `after` that begins with `prefix`, or None."""
-        addresses = self.addresses
+    def find_next(self, slot: int | None, after: bytes, prefix: bytes) -> bytes | None:
+        """The first address of a slot after `after` that begins with `prefix`, or None."""
+        addresses = self.addresses.get(slot)
+        if not addresses:
+            return None
         position = addresses.bisect_right(after) if after >= prefix else addresses.bisect_left(prefix)
         address: bytes | None = addresses[position] if position < len(addresses) else None
         return address if address is not None and address.startswith(prefix) else None

@@ -17,7 +17,7 @@ from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.listing import Page, Search
 from broker_node.storage.interface import Row, Table
-from broker_node.storage.layout import shard_range, unpack_u64
+from broker_node.storage.layout import slot_range, unpack_u64
 from broker_node.storage.records import unpack_state, unseal
 
 _CHUNK: Final = 128
@@ -53,7 +53,7 @@ def find_mailboxes(partition: Partition, page: Page, found: Found) -> Generator[
     is_of_queues = page.prefix == QUEUE_PREFIX and not search.task_states
     first, after = (page.after[0], page.after[1:_POSITION_BYTES_MAX]) if page.after else (0, b"")
     for number, backend in enumerate((mailboxes.durable, mailboxes.memory)[first:], first):
-        start, stop = shard_range(backend.shard)
+        start, stop = slot_range(page.slot)
         table = Table.TASK_ORDER if search.task_states else Table.STATE
         while rows := backend.store.scan(table, max(start, after + b"\0"), stop, _CHUNK):
             search.rows_left -= len(rows)

@@ -41,7 +41,7 @@ from mq9.limits import TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 
 _ROWS_BYTES: Final = 256  # the head, its EXPIRY row and its TASK_ORDER row, about
 _RECENT_MAX: Final = 4096  # tasks without staged changes that stay in memory
-_RECENT_IN_SLOT_MAX: Final = 128  # the same in a cluster, where a broker has up to all slots
+_RECENT_IN_SLOT_MAX: Final = 128  # the same for each slot of a shard
 # Each access to a member of an enum takes as long as a call.
 _TASK: Final = Table.TASK
 _ORDER: Final = Table.TASK_ORDER
@@ -172,7 +172,7 @@ class TaskStore:
         self._stops = mailboxes.stops
         self._on_event = on_event
         self._recent: dict[tuple[int, bytes], Task] = {}  # by mailbox id and task; the store has the same heads
-        self._recent_max = _RECENT_MAX if mailboxes.durable.slot is None else _RECENT_IN_SLOT_MAX
+        self._recent_max = _RECENT_MAX if mailboxes.durable.shard is None else _RECENT_IN_SLOT_MAX * mailboxes.durable.width
         self._on_member = on_member
 
     # --- Reading --------------------------------------------------------------------------------------------------

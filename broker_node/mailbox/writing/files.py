@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.writing.unused import count_unused
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import ExpiryKind, pack_u64
+from broker_node.storage.layout import SEQUENCE_BITS, ExpiryKind, pack_u64
 from broker_node.storage.object_rows import (
     Link,
     ObjectHead,
@@ -59,20 +59,20 @@ class LargeObjects:
     def __init__(self, clock: Clock, on_damaged: Callable[[StorageError], None]) -> None:
         self._clock = clock
         self._on_damaged = on_damaged
-        # Called when the hold of a link begins (1) or ends (-1). `Transfers` sets it, to reach other slots.
-        self.send_hold: Callable[[StorageBackend, Link, int], None] = self.on_hold
+        # Called with the slot of a link when its hold begins (1) or ends (-1). `Transfers` sets it.
+        self.send_hold: Callable[[StorageBackend, int, Link, int], None]
 
     # --- Parts ----------------------------------------------------------------------------------------------------
 
     @staticmethod
-    def head(backend: StorageBackend, digest: bytes) -> ObjectHead | None:
+    def head(backend: StorageBackend, address: bytes, digest: bytes) -> ObjectHead | None:
         """The object with its latest changes, also if they are not durable."""
-        payload = _read(backend, head_key(backend.slot, digest))
+        payload = _read(backend, head_key(backend.slot_of(address), digest)) if backend.has_address(address) else None
         return None if payload is None else decode_head(payload)
 
-    def _intact_head(self, backend: StorageBackend, digest: bytes) -> ObjectHead | None:
+    def _intact_head(self, backend: StorageBackend, address: bytes, digest: bytes) -> ObjectHead | None:
         """`head` in the middle of a change, which must not fail."""
-        payload = self._read_intact(backend, head_key(backend.slot, digest))
+        payload = self._read_intact(backend, head_key(backend.slot_of(address), digest)) if backend.has_address(address) else None
         return None if payload is None else decode_head(payload)
 
     def _read_intact(self, backend: StorageBackend, key: bytes) -> bytes | None:
@@ -91,10 +91,10 @@ class LargeObjects:
     def put(self, mailbox: Mailbox, digest: bytes, part: int, data: bytes, account: str | None) -> None:
         """Stage a new part of an object that is not closed. The upload counts for the account of its latest part."""
         backend = mailbox.backend
-        head = self.head(backend, digest)
+        head = self.head(backend, mailbox.address, digest)
         if head is None:
             head = ObjectHead(mailbox.address, mailbox.id, secrets.randbits(63), holds=1)
-            _write(backend, hold_key(backend.slot, digest, 0), _encode(1))
+            _write(backend, hold_key(mailbox.slot, digest, 0), _encode(1))
         head.size += len(data)
         head.parts += 1
         head.end = max(head.end, part + 1)
@@ -105,7 +105,7 @@ class LargeObjects:
 
     def beginning(self, backend: StorageBackend, link: Link) -> bytes:
         """What the content policy searches. It is longer than its limit, unless it is the whole object."""
-        head, found = self.head(backend, link.digest), bytearray()  # None: it is in another slot
+        head, found = self.head(backend, link.address, link.digest), bytearray()  # None: it is in another shard
         for part in range(min(link.parts, _SEARCHED_PARTS_MAX)):
             if head is None or len(found) > POLICY_SEARCH_BYTES_MAX:
                 break
@@ -115,7 +115,7 @@ class LargeObjects:
 
     def content(self, backend: StorageBackend, link: Link) -> bytes:
         """All bytes of an object in this partition. The caller limits its size. Raises DATA_DAMAGED."""
-        head = self.head(backend, link.digest)
+        head = self.head(backend, link.address, link.digest)
         content = b"".join([self.read_part(backend, head, part) or b"" for part in range(link.parts)]) if head else b""
         if len(content) != link.size:
             raise error("DATA_DAMAGED", reason="a part of an object is missing")
@@ -125,7 +125,7 @@ class LargeObjects:
 
     def find_upload(self, mailbox: Mailbox, digest: bytes, parts: int) -> Link:
         """The link of an object that has exactly these parts, and belongs to nothing. Raises OBJECT_NOT_FOUND."""
-        head, link = self.head(mailbox.backend, digest), self.link(mailbox, _upload_key(mailbox, digest))
+        head, link = self.head(mailbox.backend, mailbox.address, digest), self.link(mailbox, _upload_key(mailbox, digest))
         if head is None or mailbox.is_removed:
             raise error("OBJECT_NOT_FOUND", reason="put its parts into this mailbox first; unused parts stay for an hour")
         if link is None:
@@ -137,7 +137,10 @@ class LargeObjects:
 
     def remove_upload(self, mailbox: Mailbox, digest: bytes, account: str | None) -> bool:
         """False: a message has it or is on its way, or it is not of this account."""
-        head, link = self._intact_head(mailbox.backend, digest), self._upload(mailbox, _upload_key(mailbox, digest))
+        head, link = (
+            self._intact_head(mailbox.backend, mailbox.address, digest),
+            self._upload(mailbox, _upload_key(mailbox, digest)),
+        )
         if link is None or (head is not None and head.is_closed) or account not in (None, link.account):
             return False
         self.release(mailbox, _upload_key(mailbox, digest))
@@ -149,7 +152,7 @@ class LargeObjects:
 
     def close(self, mailbox: Mailbox, link: Link) -> None:
         """A message for this upload is on its way: it gets no more parts, and more time."""
-        head = self.head(mailbox.backend, link.digest)
+        head = self.head(mailbox.backend, link.address, link.digest)
         if head is not None and not head.is_closed:
             head.is_closed = True
             _set_head(mailbox.backend, link.digest, head, self._clock.wall_ms() + OBJECT_UNUSED_S * 1000)
@@ -160,7 +163,7 @@ class LargeObjects:
         upload_key = _upload_key(mailbox, link.digest)
         upload = self.link(mailbox, upload_key)  # it may have got more parts while the message waited
         self._set_link(mailbox, key, link if upload is None else replace(upload, hold=link.hold))
-        head = self._intact_head(mailbox.backend, link.digest) if upload is not None else None
+        head = self._intact_head(mailbox.backend, link.address, link.digest) if upload is not None else None
         if head is None:
             return
         head.is_closed = True
@@ -202,10 +205,10 @@ class LargeObjects:
         _write(mailbox.backend, key, None if link is None else _encode(link))
         mailbox.after_ack_commit(_ignore)
 
-    def hold(self, backend: StorageBackend, link: Link) -> Link:
+    def hold(self, mailbox: Mailbox, link: Link) -> Link:
         """A link for a copy of a message. The copy must `attach` it, or end its hold."""
         new = Link(link.address, link.digest, link.size, link.parts, secrets.randbits(63) | 1)
-        self.send_hold(backend, new, 1)
+        self.send_hold(mailbox.backend, mailbox.id >> SEQUENCE_BITS, new, 1)
         return new
 
     def release(self, mailbox: Mailbox, key: bytes) -> None:
@@ -216,7 +219,7 @@ class LargeObjects:
         with mailbox.backend.commit.atomic():
             self._set_link(mailbox, key, replace(link, is_orphan=True) if link.is_kept else None)
             if not link.is_kept:
-                self.send_hold(mailbox.backend, link, -1)
+                self.send_hold(mailbox.backend, mailbox.id >> SEQUENCE_BITS, link, -1)
 
     def release_messages(self, mailbox: Mailbox, msg_ids: Iterable[int]) -> None:
         """These messages are removed. A delayed message has its negative delay id."""
@@ -244,8 +247,8 @@ class LargeObjects:
 
     def on_hold(self, backend: StorageBackend, link: Link, change: int) -> None:
         """The hold of a link begins (1) or ends (-1). The object is in this partition."""
-        key = hold_key(backend.slot, link.digest, link.hold)
-        head, row = self._intact_head(backend, link.digest), self._read_intact(backend, key)
+        key = hold_key(backend.slot_of(link.address), link.digest, link.hold)
+        head, row = self._intact_head(backend, link.address, link.digest), self._read_intact(backend, key)
         if head is None:
             return
         before = 0 if row is None else msgspec.msgpack.decode(row, type=int)
@@ -258,7 +261,7 @@ class LargeObjects:
 
     def on_upload_due(self, mailbox: Mailbox, digest: bytes) -> None:
         """The time in the EXPIRY row of an upload has come. A staged part may have moved it."""
-        head = self.head(mailbox.backend, digest)
+        head = self.head(mailbox.backend, mailbox.address, digest)
         if head is not None and 0 < head.due_ms <= self._clock.wall_ms():
             self.release(mailbox, _upload_key(mailbox, digest))
 
@@ -279,7 +282,7 @@ class LargeObjects:
             with backend.commit.atomic():
                 _write(backend, key, None)
                 if payload is not None:
-                    self.send_hold(backend, decode_link(payload), -1)
+                    self.send_hold(backend, mailbox_id >> SEQUENCE_BITS, decode_link(payload), -1)
         return len(keys) * ROWS_PER_LINK
 
 
@@ -295,7 +298,7 @@ def _set_head(backend: StorageBackend, digest: bytes, head: ObjectHead, due_ms: 
         head.due_ms = due_ms
     if not head.holds:
         _set_expiry(backend, 0, ExpiryKind.PARTS, part_key(head.mailbox, head.number, 0), is_set=True)
-    _write(backend, head_key(backend.slot, digest), _encode(head) if head.holds else None)
+    _write(backend, head_key(backend.slot_of(head.address), digest), _encode(head) if head.holds else None)
 
 
 def _set_expiry(backend: StorageBackend, time_ms: int, kind: ExpiryKind, target: bytes, *, is_set: bool) -> None:

@@ -1,12 +1,13 @@
 """Idempotency ids: if a client sends a message again with the same id, the broker stores nothing.
 
-Ids that differ only in their last character share a row, for all mailboxes of a slot: a client numbers its messages with one
+Ids that differ only in their last character share a row, for all mailboxes of a shard: a client numbers its messages with one
 counter, whatever their mailbox. So 16 messages with ascending hexadecimal ids need one row. It has one entry for each message:
 this character, the msg_id, the time until which the id is known, and the mailbox. Rows are written once per commit, immediately
 before it closes. A delayed message has no msg_id yet: its entry contains its negative delay id, or -1 if it has none.
 
 A row becomes full if a client sends the same ids to many mailboxes. Then it has an entry that says so, and further ids are in
 rows that belong to their mailbox. Mailboxes in memory have only such rows, because their user pays for them.
+While a shard prepares a split or a merge, each of its slots has own rows (id_mover.py).
 
 With access control, an id begins with its owner (`owner_of_ids`), so that the ids of different users have nothing in common. Ids
 that were stored without an owner, by an earlier release or without access control, are valid for all users until their time ends.
@@ -24,7 +25,17 @@ from broker_node.mailbox.host import PartitionOwner
 from broker_node.mailbox.model import IdRow, Mailbox, StorageBackend
 from broker_node.mailbox.writing.older_ids import OlderIds
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import SEQUENCE_BITS, ExpiryKind, has_owner, ids_key, without_owner
+from broker_node.storage.layout import (
+    OF_SHARD,
+    SEQUENCE_BITS,
+    ExpiryKind,
+    has_owner,
+    ids_key,
+    ids_scope,
+    moved_ids_key,
+    start_in_ids_key,
+    without_owner,
+)
 from broker_node.storage.records import seal, unseal
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError
@@ -37,9 +48,9 @@ _pack_entry: Final = ENTRY.pack
 _FULL: Final = 0  # the key of the entry which says that there are ids in the rows of mailboxes; its time is the last one of them
 _FULL_STEP_MS: Final = 3_600_000  # this time is later than necessary, so that it rarely changes
 _EXPIRY_STEP_MS: Final = 60_000  # a row stays so much longer than its ids, so that the next ones need no further EXPIRY row
-_IDS, _EXPIRY, _OF_IDS = Table.IDS, Table.EXPIRY, ExpiryKind.IDS  # reading a member of an enum is slow
+_IDS, _OF_IDS = Table.IDS, ExpiryKind.IDS  # reading a member of an enum is slow
 _RECENT_MAX: Final = 8_192  # rows without changes that stay in memory
-_RECENT_IN_SLOT_MAX: Final = 256  # the same in a cluster, where a broker has up to all slots
+_RECENT_IN_SLOT_MAX: Final = 256  # the same for each slot of a shard
 _RECENT_STEP: Final = 32  # one of so many rows is removed when there are too many
 
 
@@ -75,10 +86,10 @@ class IdempotencyIds:
         return self._older.exist(backend) or (has_owner(start) and self._older.has_ownerless(backend))
 
     def _find(self, mailbox: Mailbox, idempotency_id: bytes) -> tuple[int, bool] | None:
-        row = self._row(mailbox, idempotency_id[:-1])
-        found = self._find_in(row, mailbox, idempotency_id[-1])
-        if found is None and _FULL in row.entries:
-            found = self._find_in(self._row_of_mailbox(mailbox, idempotency_id[:-1]), mailbox, idempotency_id[-1])
+        backend, start = mailbox.backend, idempotency_id[:-1]
+        found = self._find_in(self._row(mailbox, start), mailbox, idempotency_id[-1])
+        if found is None and backend.are_ids_moving:
+            return self._find_in(self._shared_row(mailbox, start, backend.ids_kind ^ OF_SHARD), mailbox, idempotency_id[-1])
         return found
 
     def _find_in(self, row: IdRow, mailbox: Mailbox, end: int) -> tuple[int, bool] | None:
@@ -87,6 +98,8 @@ class IdempotencyIds:
             _, msg_id, until_ms, _ = ENTRY.unpack(entry)
             if until_ms > self._clock.wall_ms():
                 return msg_id, row.is_changed or row.commits > 0
+        if _FULL in row.entries:
+            return self._find_in(self._moved_row(mailbox.backend, row, mailbox.id), mailbox, end)
         return None
 
     # --- Staging --------------------------------------------------------------------------------------------------
@@ -107,7 +120,7 @@ class IdempotencyIds:
             row = self._row(mailbox, self._stored(start))
             entries, mailbox_bits = row.entries, mailbox.id << 8
             may_exist = _FULL in entries or self._may_be_elsewhere(mailbox.backend, start) or len(set(ends)) < len(ends)
-            if may_exist or any(mailbox_bits | end in entries for end in ends):
+            if may_exist or mailbox.backend.are_ids_moving or any(mailbox_bits | end in entries for end in ends):
                 while count < len(ends) and self.find(mailbox, start + ends[count : count + 1]) is None:
                     self._stage(mailbox, row, ends[count : count + 1], first_id + count, until_ms)
                     count += 1
@@ -119,10 +132,10 @@ class IdempotencyIds:
     def plain_entries(self, owner: bytes, until_ms: int, mailbox: Mailbox, start: bytes) -> dict[int, bytes] | None:
         """The entries of the row of these ids, to which the caller adds some. None: it needs `stage_new`."""
         backend = mailbox.backend
+        if backend.in_memory is not None or backend.are_ids_moving:
+            return None
         try:
-            if backend.in_memory is not None or (
-                (owner or backend.older_ids_ms) and self._may_be_elsewhere(backend, owner + start)
-            ):
+            if (owner or backend.older_ids_ms) and self._may_be_elsewhere(backend, owner + start):
                 return None
             row = self._row(mailbox, self._stored(owner + start) if owner else start)
         except StorageError:
@@ -139,16 +152,19 @@ class IdempotencyIds:
     def _stage(self, mailbox: Mailbox, row: IdRow, ends: bytes, first_id: int, until_ms: int) -> None:
         backend = mailbox.backend
         if row.is_shared and len(row.entries) + len(ends) > ENTRIES_MAX and not self._make_room(row, len(ends)):
-            full_ms = until_ms + _FULL_STEP_MS
-            if _FULL not in row.entries or ENTRY.unpack(row.entries[_FULL])[2] < until_ms:
-                row.entries[_FULL] = _pack_entry(0, 0, full_ms, 0)
-                self._mark_changed(backend, row, full_ms)
-            row = self._row_of_mailbox(mailbox, row.start)
+            row = self._overflow(backend, row, mailbox.id, until_ms)
         mailbox_id = mailbox.id
         mailbox_bits = mailbox_id << 8
         for msg_id, end in enumerate(ends, first_id):
             row.entries[mailbox_bits | end] = _pack_entry(end, msg_id, until_ms, mailbox_id)
         self._mark_changed(backend, row, until_ms)
+
+    def _overflow(self, backend: StorageBackend, row: IdRow, mailbox_id: int, until_ms: int) -> IdRow:
+        """Note that a shared row is full, and return that of the mailbox."""
+        if _end_ms(row, _FULL) < until_ms:
+            row.entries[_FULL] = _pack_entry(0, 0, until_ms + _FULL_STEP_MS, 0)
+            self._mark_changed(backend, row, until_ms + _FULL_STEP_MS)
+        return self._moved_row(backend, row, mailbox_id)
 
     def _make_room(self, row: IdRow, count: int) -> bool:
         """Remove the entries that have ended. Returns whether the row can have so many more."""
@@ -171,6 +187,27 @@ class IdempotencyIds:
             if len(backend.changed_id_rows) == 1:
                 backend.commit.then(_on_stored, backend, backend.changed_id_rows)
 
+    def move(self, backend: StorageBackend, key: bytes) -> int:
+        """Move the ids of a row to where new ids are stored, in an atomic block. Returns how many entries this writes."""
+        assert backend.shard is not None
+        source, count = self._load(backend, key, start_in_ids_key(key), is_shared=True), 0
+        for name, entry in source.entries.items():
+            _, _, until_ms, mailbox_id = ENTRY.unpack(entry)
+            slots = backend.shard[:1] if backend.ids_kind else backend.shard if name == _FULL else (mailbox_id >> SEQUENCE_BITS,)
+            if name != _FULL and mailbox_id >> SEQUENCE_BITS not in backend.shard:
+                continue  # the shard was larger, before the meta service returned to an older state
+            for slot in slots:
+                row = self._moved_row(backend, source, ids_scope(slot), backend.ids_kind)
+                if name != _FULL and name not in row.entries and len(row.entries) >= ENTRIES_MAX:
+                    row = self._overflow(backend, row, mailbox_id, until_ms)
+                if _end_ms(row, name) < until_ms:
+                    row.entries[name] = entry
+                    self._mark_changed(backend, row, until_ms)
+            count += len(slots)
+        source.entries = {}
+        self._mark_changed(backend, source, self._clock.wall_ms())
+        return count
+
     # --- Rows -----------------------------------------------------------------------------------------------------
 
     def write(self, backend: StorageBackend) -> None:
@@ -184,6 +221,9 @@ class IdempotencyIds:
             row.commits += 1
             if is_old:
                 self._older.write(backend, row.start, [ENTRY.unpack(entry) for key, entry in row.entries.items() if key != _FULL])
+                continue
+            if not row.entries:
+                batch.delete(_IDS, row.key)
                 continue
             batch.put(_IDS, row.key, seal(row.key, b"".join(row.entries.values())))
             if row.until_ms > row.expiry_ms:
@@ -207,12 +247,23 @@ class IdempotencyIds:
         row = backend.latest_id_row
         if row is None or row.start != start:
             if backend.in_memory is not None:
-                return self._row_of_mailbox(mailbox, start)
-            row = backend.latest_id_row = self._load(backend, ids_key(backend.ids_scope, start), start, is_shared=True)
+                return self._load(backend, ids_key(mailbox.id, start), start, is_shared=False)
+            if backend.are_ids_moving:
+                return self._shared_row(mailbox, start, backend.ids_kind)
+            row = backend.latest_id_row = self._load(
+                backend, ids_key(backend.ids_scope, start, backend.ids_kind), start, is_shared=True
+            )
+            row.start = start  # `move` may have known only its digest
         return row
 
-    def _row_of_mailbox(self, mailbox: Mailbox, start: bytes) -> IdRow:
-        return self._load(mailbox.backend, ids_key(mailbox.id, start), start, is_shared=False)
+    def _shared_row(self, mailbox: Mailbox, start: bytes, kind: int) -> IdRow:
+        """That of the shard or of the slot."""
+        scope = mailbox.backend.ids_scope if kind else ids_scope(mailbox.slot)
+        return self._load(mailbox.backend, ids_key(scope, start, kind), start, is_shared=True)
+
+    def _moved_row(self, backend: StorageBackend, row: IdRow, scope: int, kind: int = 0) -> IdRow:
+        """The row for the same ids in another scope."""
+        return self._load(backend, moved_ids_key(row.key, scope, kind), row.start, is_shared=not scope % (1 << SEQUENCE_BITS))
 
     def _load(self, backend: StorageBackend, key: bytes, start: bytes, *, is_shared: bool) -> IdRow:
         row = backend.staged_id_rows.get(key) or backend.recent_id_rows.get(key)
@@ -266,11 +317,16 @@ def split_entries(entries: bytes) -> dict[int, bytes]:
     return found
 
 
+def _end_ms(row: IdRow, name: int) -> int:
+    """When an entry ends; 0 if the row does not have it."""
+    return int(ENTRY.unpack(row.entries[name])[2]) if name in row.entries else 0
+
+
 def _keep(backend: StorageBackend, row: IdRow) -> None:
     """Keep a row without changes in memory, because its client probably sends the next id."""
     recent = backend.recent_id_rows
     recent[row.key] = row
-    if len(recent) > (_RECENT_MAX if backend.slot is None else _RECENT_IN_SLOT_MAX):
+    if len(recent) > (_RECENT_MAX if backend.shard is None else _RECENT_IN_SLOT_MAX * len(backend.shard)):
         for key in list(islice(recent, len(recent) // _RECENT_STEP)):
             del recent[key]
 
@@ -282,5 +338,5 @@ def _on_stored(failure: Mq9Error | None, backend: StorageBackend, rows: list[IdR
             row.commits -= 1
             if not row.commits and not row.is_changed:
                 del backend.staged_id_rows[row.key]
-                if backend.slot is None or len(row.entries) > 1:  # in a cluster, the next id probably belongs to another slot
+                if backend.shard is None or backend.ids_kind or len(row.entries) > 1:  # else the next id is in another slot
                     _keep(backend, row)

@@ -14,8 +14,10 @@ from typing import Final
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
+    OF_SHARD,
     ExpiryKind,
     dedup_key,
+    ids_scope,
     is_shared_ids,
     ownerless_ids_ranges,
     shard_range,
@@ -28,6 +30,13 @@ from mq9.clock import Clock
 _ENTRY: Final = struct.Struct(">BqQ")  # the last character of the id, msg_id, until_ms
 _SINGLE: Final = struct.Struct(">qQ")  # msg_id, until_ms
 _SEARCH_STEP_MS: Final = 60_000  # how often the broker looks whether such rows still exist
+
+
+def _ownerless_ranges(backend: StorageBackend) -> list[tuple[bytes, bytes]]:
+    if backend.in_memory is not None:
+        return [shard_range(backend.shard)]
+    of_slots = (each for slot in backend.shard or (0,) for each in ownerless_ids_ranges(ids_scope(slot)))
+    return [*ownerless_ids_ranges(backend.ids_scope, OF_SHARD), *of_slots]
 
 
 class OlderIds:
@@ -46,7 +55,7 @@ class OlderIds:
     def has_ownerless(self, backend: StorageBackend) -> bool:
         """Whether there may be ids without an owner."""
         if backend.ownerless_ids_ms and backend.ownerless_ids_ms <= (now_ms := self._clock.wall_ms()):
-            ranges = ownerless_ids_ranges(backend.ids_scope) if backend.in_memory is None else [shard_range(backend.shard)]
+            ranges = _ownerless_ranges(backend)
             has_rows = any(backend.store.keys(Table.IDS, *each, 1) for each in ranges)
             backend.ownerless_ids_ms = now_ms + _SEARCH_STEP_MS if has_rows else 0
         return backend.ownerless_ids_ms > 0

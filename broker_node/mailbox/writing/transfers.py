@@ -383,9 +383,9 @@ class Transfers:
             return transfer
         if self.outbox is not None and self.outbox.is_remote(transfer.address):  # the session of a task; it cannot read objects
             return msgspec.structs.replace(transfer, header=without_object(transfer.header), link=None)
-        return msgspec.structs.replace(transfer, link=self._objects.hold(source.backend, transfer.link))
+        return msgspec.structs.replace(transfer, link=self._objects.hold(source, transfer.link))
 
-    def _send_hold(self, backend: StorageBackend, link: Link, change: int) -> None:
+    def _send_hold(self, backend: StorageBackend, _of_slot: int, link: Link, change: int) -> None:
         slot = self.other_slot(link.address)
         if slot is None:
             self._objects.on_hold(backend, link, change)
@@ -583,7 +583,7 @@ class Transfers:
         if link is not None and transfer.hold_change:
             self._objects.on_hold(backend, link, transfer.hold_change)
         elif not self._store_message(backend, transfer) and link is not None:
-            self._send_hold(backend, link, -1)
+            self._send_hold(backend, 0, link, -1)
 
     def _store_message(self, backend: StorageBackend, transfer: Transfer) -> bool:
         """False: the message is a duplicate, or its mailbox was removed after the check."""

@@ -413,9 +413,10 @@ def test_holds_of_many_slots_can_arrive_in_any_order(broker: OneBroker) -> None:
     file = File().put(client)
     file.send(client)
     objects, backend = broker.broker.partition.mailboxes.large_objects, broker.broker.partition.durable
-    link = objects.of_message(broker.broker.partition.mailboxes.find(b"box", None), 1)
+    mailbox = broker.broker.partition.mailboxes.find(b"box", None)
+    link = objects.of_message(mailbox, 1)
     assert link is not None
-    letter = objects.hold(backend, link)
+    letter = objects.hold(mailbox, link)
     client.command("MSG.DELETE.box.1")
     copy = replace(letter, hold=letter.hold ^ 2)
     for each, change in ((copy, -1), (copy, 1), (letter, -1)):
