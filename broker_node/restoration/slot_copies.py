@@ -6,22 +6,32 @@ the highest position wins. The caller decides whether the brokers are enough to 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import msgspec
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, DISK_KEY
-from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotRow
+from broker_node.cluster.membership.slot_rows import ranges_of, rows_of
+from broker_node.cluster.replication.slot_log import SlotRow
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import sequence_key, slot_range
 from broker_node.storage.records import unseal
 from broker_node.storage.timekeeper import TIME_KEY
 
 Position = tuple[int, int]  # the epoch and the offset of the last entry
-NO_ENTRY: Final[Position] = (0, 0)
 
 _slot_rows: Final = msgspec.msgpack.Decoder(SlotRow)
+
+
+class Copy(NamedTuple):
+    """The log that a slot has on one broker."""
+
+    shard: range
+    position: Position
+
+
+NO_COPY: Final = Copy(range(0), (0, 0))
 
 
 class BrokerDisk(NamedTuple):
@@ -38,35 +48,42 @@ def is_single(source: FileReader) -> bool:
 
 
 class SlotCopies:
-    """`positions` has that of each slot in `target`."""
+    """`newest` has the copy of each slot in `target`."""
 
     def __init__(self, target: FileWriter) -> None:
-        self.positions: dict[int, Position] = {}
+        self.newest: dict[int, Copy] = {}
         self._target = target
         self._time = b""
 
     def add(self, source: FileReader) -> BrokerDisk:
         """Take the slots of which this broker has a newer copy. Raises DATA_DAMAGED."""
-        incomplete = set()
-        for key, value in source.rows(Table.SLOT):
-            slot, row = int.from_bytes(key), _slot_rows.decode(unseal(key, value))
+        incomplete = set[int]()
+        for shard, row in _logs(source):
             position = max((epoch for epoch, start in row.history if start <= row.last), default=0), row.last
             if row.needs_snapshot:
-                incomplete.add(slot)
-            elif position > self.positions.get(slot, NO_ENTRY):
-                self._replace(slot, source)
-                self.positions[slot] = position
+                incomplete.update(shard)
+            else:
+                self._take(source, Copy(shard, position))
         if (time := source.payload(Table.META, TIME_KEY)) > self._time:  # it begins with the broker time, which must not go back
             self._time = time
             self._target.put_payload(Table.META, TIME_KEY, time)
         self._target.flush()
         return BrokerDisk(source.payload(Table.META, DISK_KEY), source.payload(Table.META, CLUSTER_KEY), frozenset(incomplete))
 
-    def _replace(self, slot: int, source: FileReader) -> None:
-        counters, target = sequence_key(slot), self._target
-        ranges = [(table, *slot_range(slot)) for table in SLOT_TABLES] + [(Table.META, counters, counters + b"\0")]
-        for table, start, stop in ranges if slot in self.positions else ():
-            target.delete(table, start, stop)
-        for table, start, stop in ranges:
-            for key, value in source.rows(table, start, stop):
-                target.put(table, key, value)
+    def _take(self, source: FileReader, copy: Copy) -> None:
+        """Brokers can have different shards, but the epoch of a slot only grows. So each slot is compared by itself."""
+        slots = {slot for slot in copy.shard if copy.position > self.newest.get(slot, NO_COPY).position}
+        for slot in slots & self.newest.keys():
+            for rows in ranges_of(slot):
+                self._target.delete(*rows)
+        for row in rows_of(source.rows, copy.shard, slots):
+            self._target.put(*row)
+        self.newest |= dict.fromkeys(slots, copy)
+
+
+def _logs(source: FileReader) -> Iterator[tuple[range, SlotRow]]:
+    """The shards of a broker, from the SLOT rows of slot_log.py."""
+    for key, value in source.rows(Table.SLOT):
+        if len(key) == 2:
+            slot, size = int.from_bytes(key), int.from_bytes(source.payload(Table.SLOT, key + b"\0")) or 1
+            yield range(slot, slot + size), _slot_rows.decode(unseal(key, value))

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from broker_node.restoration.slot_copies import NO_ENTRY, BrokerDisk, Position
+from broker_node.restoration.slot_copies import NO_COPY, BrokerDisk, Copy
 from broker_node.storage.backup import STOPPED, Manifest
 from meta_service.change import View, holders
 from meta_service.elections import order
 from mq9.cli import output
 from mq9.errors import error
+from mq9.meta.shards import origin_of, shard_of, shards_in
 
 _NOT_ONE_MOMENT: Final = "the parts were copied one after the other, so messages between slots can be lost or doubled"
 
@@ -29,7 +30,7 @@ def check_moments(manifests: Mapping[str, Manifest], brokers: Sequence[BrokerDis
     return Manifest(oldest.version, oldest.release, oldest.created, files, oldest.moment), is_one_moment
 
 
-def find_losses(view: View | None, brokers: Sequence[BrokerDisk], newest: Mapping[int, Position], *, is_one_moment: bool) -> str:
+def find_losses(view: View | None, brokers: Sequence[BrokerDisk], newest: Mapping[int, Copy], *, is_one_moment: bool) -> str:
     """What the parts may lack; empty if nothing.
 
     A slot needs the copy of a holder, because only holders have every committed entry. Its newest copy must also reach the
@@ -39,14 +40,26 @@ def find_losses(view: View | None, brokers: Sequence[BrokerDisk], newest: Mappin
         return "the backup lacks the meta service, which has the users and grants, and knows whether all brokers are there"
     by_id = {broker.disk_id: broker for broker in brokers}
     present = {name: by_id[broker.disk_id] for name, broker in view.brokers.items() if broker.disk_id in by_id}
+    behind = set(_behind(view, newest) if is_one_moment else ())
     lost, missing = 0, set[str]()
     for number, slot in view.slots.items():
         has_holder = any(name in present and number not in present[name].incomplete for name in holders(slot))
-        is_behind = is_one_moment and number in view.marks and newest.get(number, NO_ENTRY) < order(view.marks[number])
-        if slot.replicas and (slot.lost_disk or is_behind or not has_holder):
+        if slot.replicas and (slot.lost_disk or number in behind or not has_holder):
             lost += 1
             missing.update(name for name in holders(slot) if name not in present)
     if not lost:
         return ""
     parts = f"; it lacks an intact part of {', '.join(sorted(missing))}" if missing else ""
     return f"the backup has no complete copy of {lost} of {len(view.slots)} slots{parts}"
+
+
+def _behind(view: View, newest: Mapping[int, Copy]) -> Iterator[int]:
+    """The slots whose copy does not reach the mark of their shard."""
+    for first in shards_in(view.slots.values()):
+        if first.slot not in view.marks:
+            continue
+        mark, copies = order(view.marks[first.slot]), {slot: newest.get(slot, NO_COPY) for slot in shard_of(first)}
+        origin = origin_of((copy.shard, *copy.position) for copy in dict.fromkeys(copies.values()))
+        # Directly after a split or a merge, the brokers have all rows, but still the old logs.
+        if origin != first.origin or mark > (first.origin_epoch, 0):
+            yield from (slot for slot, copy in copies.items() if copy.position < mark)

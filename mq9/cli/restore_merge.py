@@ -136,11 +136,11 @@ def _merge(backups: list[Backup], folder: Path, *, lose_data: bool) -> tuple[Man
         return next(iter(parts.manifests.values())), parts.singles[0], ""
     view = max(parts.metas, key=lambda state: state.last_entry).view if parts.metas else None
     manifest, is_one_moment = check_moments(parts.manifests, parts.brokers, view)
-    if losses := find_losses(view, parts.brokers, copies.positions, is_one_moment=is_one_moment):
+    if losses := find_losses(view, parts.brokers, copies.newest, is_one_moment=is_one_moment):
         if not lose_data:
             raise error("DATA_DAMAGED", reason=f"{losses}. Use a complete backup, or accept the loss with --lose-data")
         output.note(f"warning: {losses}")
-    slots = view.config.slots if view is not None else max([SLOTS, *(slot + 1 for slot in copies.positions)])
+    slots = view.config.slots if view is not None else max([SLOTS, *(slot + 1 for slot in copies.newest)])
     if view is None or slots != SLOTS:  # this step is right for any number of slots
         path = _rewrite(path, "other-slots", lambda source, target: change_slots(source, target, slots, is_known=bool(view)))
     path = _rewrite(path, "single", lambda source, target: write_single(source, target, slots))

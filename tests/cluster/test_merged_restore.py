@@ -15,7 +15,7 @@ from broker_node.mailbox.writing.idempotency import ENTRIES_MAX
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.restoration.other_slots import change_slots
 from broker_node.restoration.single_form import write_single
-from broker_node.restoration.slot_copies import BrokerDisk, SlotCopies
+from broker_node.restoration.slot_copies import BrokerDisk, Copy, SlotCopies
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import Direction, kafka_offset_key, slot_of, slot_range, unpack_transfer_key
 from broker_node.storage.memory_store import MemoryStore
@@ -25,6 +25,7 @@ from meta_service.disk import Disk
 from meta_service.journal import LmdbJournal
 from meta_service.stored_state import read_state
 from mq9.cli.restore_checks import find_losses
+from mq9.meta.shards import origin_of
 from mq9.testing.broker import InProcessBroker
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
@@ -84,7 +85,7 @@ def test_newest_complete_copy_replaces_all_others(tmp_path: Path, step: int) -> 
                 assert collected.add(source).incomplete == ({3} if row.needs_snapshot else set())
     with closing(FileReader(tmp_path / "all")) as result:
         assert [key for key, _ in result.rows(Table.AGENT)] == [slot + b"newest"]
-    assert collected.positions == {3: (2, 8)}
+    assert collected.newest == {3: Copy(range(3, 4), (2, 8))}
 
 
 @pytest.mark.parametrize(
@@ -107,8 +108,21 @@ def test_slot_needs_a_holder_that_reaches_the_mark(
         marks={0: meta.LogPosition(epoch=2, offset=5)},
     )
     disks = [BrokerDisk(name.encode(), b"cluster", frozenset(incomplete)) for name in present]
-    found = find_losses(view, disks, {0: (2, offset)}, is_one_moment=is_one_moment)
+    found = find_losses(view, disks, {0: Copy(range(1), (2, offset))}, is_one_moment=is_one_moment)
     assert found.endswith(problem) if problem else not found
+
+
+@pytest.mark.parametrize(("offset", "mark", "is_lost"), [(5, (3, 0), False), (4, (3, 0), True), (5, (4, 9), True)])
+def test_logs_from_before_a_merge_are_complete_until_the_next_entry(offset: int, mark: tuple[int, int], is_lost: bool) -> None:
+    shared = {"replicas": "a", "isr": "a", "origin": origin_of([(range(1), 1, 7), (range(1, 3), 2, 5)]), "origin_epoch": 3}
+    view = View(
+        brokers={"a": meta.Broker(id="a", disk_id=b"a")},
+        slots={slot: meta.Slot(slot=slot, slots_before=slot, slots_after=2 - slot, **shared) for slot in range(3)},
+        marks={0: meta.LogPosition(epoch=mark[0], offset=mark[1])},
+    )
+    copies = {0: Copy(range(1), (1, 7))} | dict.fromkeys((1, 2), Copy(range(1, 3), (2, offset)))
+    found = find_losses(view, [BrokerDisk(b"a", b"cluster", frozenset())], copies, is_one_moment=True)
+    assert found.endswith("3 of 3 slots") if is_lost else not found
 
 
 def test_meta_entries_that_are_not_applied_count(tmp_path: Path) -> None:

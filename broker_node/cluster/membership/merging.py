@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import secrets
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from broker_node.cluster.membership.conversion import begin_log
 from broker_node.cluster.membership.disk_identity import DISK_KEY
-from broker_node.cluster.replication.slot_log import SLOT_TABLES, SlotLog
-from broker_node.storage.interface import Batch, Store, Table
-from broker_node.storage.layout import sequence_key, slot_range
+from broker_node.cluster.membership.slot_rows import rows_of
+from broker_node.cluster.replication.shard_logs import stored_shards
+from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.storage.interface import Batch, Row, Store, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.receipts import RECEIPTS_FILE
 from broker_node.storage.records import seal
@@ -40,14 +42,19 @@ def merge_stores(sources: Sequence[Path], target: Path) -> None:
         raise error("INVALID_REQUEST", reason=f"{missing[0] / DATA_FILE} is missing, which has some slots: restore a backup")
     with ExitStack() as stack:
         stores = [stack.enter_context(closing(LmdbStore(source))) for source in sources]
-        newest = [_newest(stores, slot) for slot in range(SLOTS)]
+        newest = _newest(stores)
         merged = stack.enter_context(closing(LmdbStore(target, reserve_bytes=0)))
         batch = Batch()
-        for slot, store in enumerate(newest):
-            if store is not None:
-                batch = _copy_slot(store, slot, merged, batch)
+        for (store, shard), slots in newest.items():
+            for row in rows_of(partial(_read, store), shard, slots):
+                batch.put(*row)
+                if batch.bytes_staged >= _BYTES:
+                    merged.commit(batch)
+                    batch = Batch()
+            for slot in slots:
                 if (receipts := store.directory / (RECEIPTS_FILE % f"-{slot}")).exists():
                     shutil.copy(receipts, target)
+        for slot in range(SLOTS):
             begin_log(batch, slot)
         if time := next(filter(None, (store.get(Table.META, TIME_KEY) for store in stores)), None):
             batch.put(Table.META, TIME_KEY, time)  # all brokers have the time of their cluster
@@ -55,26 +62,21 @@ def merge_stores(sources: Sequence[Path], target: Path) -> None:
         merged.commit_together([batch])  # then the data file is complete without its journal
 
 
-def _newest(stores: Sequence[LmdbStore], slot: int) -> LmdbStore | None:
-    """The store with the newest complete copy; None if no broker has ever served the slot."""
-    logs = {store: log for store in stores if not (log := SlotLog(store, slot)).is_empty}
-    complete = [store for store, log in logs.items() if not log.needs_snapshot]
-    if logs and not complete:
+def _newest(stores: Sequence[LmdbStore]) -> dict[tuple[LmdbStore, range], set[int]]:
+    """By store and shard, the slots whose newest complete copy is there. The stores can have different shards."""
+    logs = {log: store for store in stores for shard in stored_shards(store) if not (log := SlotLog(store, shard)).is_empty}
+    complete = [log for log in logs if not log.needs_snapshot]
+    left, found = {slot for log in logs for slot in log.shard}, {}
+    for log in sorted(complete, key=lambda log: (log.last_epoch, log.last), reverse=True):
+        found[logs[log], log.shard] = left.intersection(log.shard)
+        left.difference_update(log.shard)
+    if left:
         remedy = "start the brokers as before, and see `mq9 cluster status`"
-        raise error("INVALID_REQUEST", reason=f"no broker has a complete copy of slot {slot}: {remedy}")
-    return max(complete, key=lambda store: (logs[store].last_epoch, logs[store].last), default=None)
+        raise error("INVALID_REQUEST", reason=f"no broker has a complete copy of slot {min(left)}: {remedy}")
+    return found
 
 
-def _copy_slot(source: Store, slot: int, target: Store, batch: Batch) -> Batch:
-    """Add the rows of a slot to `batch`, and commit it whenever it is full. Returns the batch that is not committed yet."""
-    if (counters := source.get(Table.META, sequence_key(slot))) is not None:
-        batch.put(Table.META, sequence_key(slot), counters)
-    for table in SLOT_TABLES:
-        start, stop = slot_range(slot)
-        while rows := source.scan(table, start, stop, _ROWS, _BYTES):
-            batch.update({table: dict(rows)})
-            start = rows[-1][0] + b"\0"
-            if batch.bytes_staged >= _BYTES:
-                target.commit(batch)
-                batch = Batch()
-    return batch
+def _read(store: Store, table: Table, start: bytes, stop: bytes) -> Iterator[Row]:
+    while rows := store.scan(table, start, stop, _ROWS, _BYTES):
+        yield from rows
+        start = rows[-1][0] + b"\0"
