@@ -325,6 +325,9 @@ def assign(change: Change, op: pb.Assign) -> pb.CommandResult:
     """Give slots without replicas their first ones. These slots have no data, so all replicas are in sync."""
     for each in op.assignments:
         slot = change.slot_at(each.slot, each.epoch, each.ver)
+        if slot.replicas and sorted(slot.replicas) == sorted(each.replicas) and change.has_feature(SHARDS):
+            slot.replicas[:] = each.replicas  # only their order changes: the first one should lead (decision 0083)
+            continue
         if slot.replicas or not each.replicas or len(set(each.replicas)) != len(each.replicas):
             raise Refused(meta.REFUSED, f"slot {each.slot} has replicas, or the command names no replica, or one twice")
         if not all(change.is_serving(name) for name in each.replicas):

@@ -51,6 +51,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    PURGED_RANGES: the rows of purged messages stay for a while. Brokers of level 4 would read them.
    MQTT_FILTER_COPIES: the queue of a session has retained messages. Brokers of level 4 would send them without their flag.
 6. SHARDS: neighbouring slots share a log, and rows of idempotency ids. Brokers of level 5 expect both for each slot.
+   Also, SENDs to several mailboxes share a row between brokers, and a broker announces that it returns requests.
    OPEN_WINDOWS: the window of a client of another broker stays open at the leader. Brokers of level 5 reply once.
 """
 

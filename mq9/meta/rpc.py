@@ -26,6 +26,8 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.http2.bdp_probe", 0),  # otherwise pings follow the messages, and wake both processes again
+    ("grpc.http2.lookahead_bytes", 1024 * 1024),  # the window, which does not grow without these pings
     ("grpc.enable_retries", 0),  # the client retries, because it knows which requests can be repeated
     ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.initial_reconnect_backoff_ms", 100),

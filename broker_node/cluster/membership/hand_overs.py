@@ -80,6 +80,8 @@ class HandOvers:
         self._kept_until_s = {slot: until_s for slot, until_s in self._kept_until_s.items() if now_s < until_s}
         session = self._session
         request = meta.HandOverRequest(node=session.node, incarnation=session.incarnation, kept=self._kept_until_s)
+        for partition in filter(None, map(self._find, self._slots.leaders)):
+            request.kept.extend(partition.kept_slots())
         return await session.client.plan_hand_overs(request)
 
     def _served(self, shards: Sequence[meta.HandOver | meta.ShardEnd]) -> dict[Leader, Partition]:
@@ -97,8 +99,12 @@ class HandOvers:
         served = self._served(planned.shards)
         if not served or not all(_is_in_sync(leader, node) for leader in served for node in leader.replicas):
             return
-        prepared = [partition.prepare_reshape() for partition in served.values()]  # all work on it at the same time
-        if not all(prepared) or not all(partition.prepare_hand_over(stays=True) for partition in served.values()):
+        # Lists, because a partition begins to prepare when it is asked.
+        if False in [partition.prepare_reshape() for partition in served.values()]:
+            return
+        if False in [partition.can_hand_over(stays=True) for partition in served.values()]:
+            return
+        if not all(partition.prepare_hand_over(stays=True) for partition in served.values()):
             return
         reshaping = Reshaping(self._slots, list(served), planned.cuts)
         while not reshaping.is_over:
@@ -117,12 +123,12 @@ class HandOvers:
             if not (served := self._served([planned])):
                 return
             [(leader, partition)] = served.items()
-            if not _is_in_sync(leader, planned.to):
+            if not _is_in_sync(leader, planned.to) or partition.kept_slots():
                 return
             if partition.prepare_hand_over():
                 break
             if self._now_s() >= until_s:
-                self._kept_until_s.update(dict.fromkeys(partition.kept_slots() or leader.shard, until_s + KEEP_S))
+                self._kept_until_s.update(dict.fromkeys(leader.shard, until_s + KEEP_S))
                 return
             await asyncio.sleep(QUIET_RETRY_S)
         self._slots.close_for_hand_over(leader)

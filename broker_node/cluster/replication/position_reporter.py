@@ -1,6 +1,6 @@
 """Tells the meta service how far the logs of this broker go, so that no replica leads that has lost committed entries.
 
-For a shard that this broker leads, the position is the last committed entry. For a shard without a leader, it is the end of the log
+For a shard that this broker leads, it is the last committed entry. For a shard without a leader, it is the end of the log
 here. meta_service/elections.py uses both. One request is on its way at a time, and clients never wait for the first kind.
 """
 

@@ -237,7 +237,7 @@ class Replicator:
             self.session.reregister()
 
     def _hand_over_if_alone(self) -> None:
-        """Give up all shards if this broker reaches the meta service, but no other broker: their clients need these shards too."""
+        """Give up all shards if this broker reaches the meta service, but no other broker: their clients need these shards."""
         storing = [name for name, broker in self.session.brokers.items() if not broker.without_storage]
         others = [name for name in storing if name != self.session.node and self.registered_incarnation(name)]
         is_alone = bool(others) and not any(map(self.link_incarnation, others))
