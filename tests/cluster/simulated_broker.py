@@ -105,7 +105,7 @@ class Session:
         self.rev = 0
         self.lease_s = LEASE_S
 
-    def on_floors_changed(self, epoch: int, changes: Changes) -> None:
+    def on_floors_changed(self, changes: Changes) -> None:
         """No consumer group is reported."""
 
 

@@ -42,7 +42,7 @@ class StubSession:
     def report_positions(self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]) -> None:
         """There is no result."""
 
-    def on_floors_changed(self, epoch: int, changes: Changes) -> None:
+    def on_floors_changed(self, changes: Changes) -> None:
         """No consumer group is reported."""
 
 

@@ -125,7 +125,7 @@ class StubHost:
     def report_positions(self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]) -> None:
         raise AssertionError("only the replicator reports positions")
 
-    def on_floors_changed(self, epoch: int, changes: Changes) -> None: ...
+    def on_floors_changed(self, changes: Changes) -> None: ...
 
 
 class ReplicatedSlot:

@@ -60,9 +60,9 @@ async def test_one_report_has_the_newest_floors_of_all_slots_and_none_of_removed
     removed, *kept = mailboxes = sorted(number % 4 << 48 | number for number in range(1, 701))
     for floor in (1, 2):
         for mailbox in mailboxes:
-            service.reporter.on_floors_changed(5, (group_row(mailbox, floor), {}))
+            service.reporter.on_floors_changed((group_row(mailbox, floor), {}))
         await asyncio.sleep(0)  # the task of the reporter runs
-    service.reporter.on_floors_changed(5, ({}, {pack_u64(removed): b"row"}))
+    service.reporter.on_floors_changed(({}, {pack_u64(removed): b"row"}))
     assert not service.requests
     await service.reporter.finish(30)
     assert service.floors() == [(mailbox, 2) for mailbox in kept]
@@ -73,7 +73,7 @@ async def test_one_report_has_the_newest_floors_of_all_slots_and_none_of_removed
 async def test_floors_arrive_after_the_epoch_has_changed() -> None:
     service = Service()
     service.view[0].epoch = 3
-    service.reporter.on_floors_changed(3, (group_row(1, 7), {}))
+    service.reporter.on_floors_changed((group_row(1, 7), {}))
     await service.reporter.finish(0.01)
     assert (len(service.requests), service.floors(), service.reporter.waiting) == (1, [], 1)
     service.view[0].epoch = 5
@@ -107,7 +107,7 @@ async def test_failed_report_of_offsets_is_repeated(tmp_path: Path) -> None:
         slot = (await bootstrapped(cluster)).slots[0]
         reporter = OffsetReporter(client, {slot.slot: slot}, 0.05)
         cluster.kill()
-        reporter.on_floors_changed(slot.epoch, (group_row(slot.slot << 48 | 1, 7), {}))
+        reporter.on_floors_changed((group_row(slot.slot << 48 | 1, 7), {}))
         for is_waiting in (False, True):  # the report is sent, and then it has failed
 
             async def reached(is_waiting: bool = is_waiting) -> bool:

@@ -50,7 +50,7 @@ class OffsetReporter:
         self._is_urgent = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def on_floors_changed(self, epoch: int, changes: Changes) -> None:
+    def on_floors_changed(self, changes: Changes) -> None:
         """An entry is committed that changed consumer groups or removed mailboxes."""
         groups, trash = changes
         if len(self._groups) < _WAITING_MAX:

@@ -43,7 +43,7 @@ class Session(Protocol):
     def report_positions(self, positions: list[meta.SlotPosition], on_done: Callable[[bool], None]) -> None:
         """Send positions to the meta service. `on_done` learns whether it has them."""
 
-    def on_floors_changed(self, epoch: int, changes: Changes) -> None:
+    def on_floors_changed(self, changes: Changes) -> None:
         """An entry is committed that changed consumer groups or removed mailboxes."""
 
 

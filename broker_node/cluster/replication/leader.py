@@ -254,7 +254,7 @@ class Leader:
             self._count(-entry.size_bytes)
             rows = entry.rows
             if _GROUP in rows or _TRASH in rows:
-                self.host.session.on_floors_changed(self.epoch, (rows.get(_GROUP, {}), rows.get(_TRASH, {})))
+                self.host.session.on_floors_changed((rows.get(_GROUP, {}), rows.get(_TRASH, {})))
             complete(entry.waiting, None)
 
     # --- Replicas -------------------------------------------------------------------------------------------------
