@@ -9,7 +9,8 @@ sync_interval: always, one at a time. The processor time is that of all servers,
     SEND       64 clients with 16 requests each, with ids, to 1,000 mailboxes (subjects of one stream) or to one
     task       48 open tasks for 30 workers, with the Python clients. JetStream: only two messages and their ACKs
     at rest    1,000 agents wait for messages, each with its own connection and mailbox (consumer)
-    exchange   a question and its answer between pairs of these agents: two SENDs, two FETCH requests, two ACKs
+    exchange   a question and its answer between pairs of these agents: two SENDs and two ACKs. The requests for messages
+               stay open: a window in mq9, as in its SDKs, and a large batch in JetStream
 
 In the part `mailbox`, two clusters run at once and take turns, case by case, so that other work of the machine affects both:
 

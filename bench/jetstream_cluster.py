@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
@@ -78,6 +79,7 @@ class JetStreamCluster:
                 config["deliver_subject"] = f"push.{name}.{number}"
             requests.append((f"$JS.API.CONSUMER.DURABLE.CREATE.{name}.{number}", {"stream_name": name, "config": config}))
         create_all(self.ports[0], requests)
+        time.sleep(1)  # nothing reports when the other servers know the subjects of the new consumers
 
     def add_readers(self, boxes: list[Box]) -> list[Box]:
         for box in boxes:

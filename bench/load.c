@@ -432,6 +432,10 @@ static void talked(Connection *connection, const Message *message)
         return;
     }
     keep(connection, message->reply, message->reply_size);
+    if (started_ns == 0) { // an earlier run has left this message
+        confirm(connection);
+        return;
+    }
     if (!asks) {
         store_for(connection, connection->number - 1);
         return;
