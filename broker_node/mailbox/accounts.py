@@ -7,6 +7,7 @@ ACCOUNT contains the numbers of each slot. `Accounts` contains the sums over the
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable
 from math import inf
 from typing import Final
@@ -107,7 +108,7 @@ class ShardAccounts:
         self._store = store
         self._shard = shard
         self._rows: dict[AccountInSlot, AccountRow] = {}
-        self._saved_bytes: dict[AccountInSlot, int] = {}
+        self._saved_bytes: dict[AccountInSlot, int] = defaultdict(int)
         self._unsaved: set[AccountInSlot] = set()
         self.load()
 
@@ -148,13 +149,13 @@ class ShardAccounts:
 
     def add_bytes(self, more_bytes: dict[AccountInSlot, int]) -> None:
         """Count the bytes of one commit, which can change mailboxes in many slots."""
-        sums: dict[str, int] = {}
+        sums: dict[str, int] = defaultdict(int)
         for account, size_bytes in more_bytes.items():
             if name := account[0]:
                 row = self._rows.get(account) or self._row(account)
                 row.size_bytes += size_bytes
-                sums[name] = sums.get(name, 0) + size_bytes
-                if abs(row.size_bytes - self._saved_bytes.get(account, 0)) > _UNSAVED_BYTES_MAX:
+                sums[name] += size_bytes
+                if not -_UNSAVED_BYTES_MAX <= row.size_bytes - self._saved_bytes[account] <= _UNSAVED_BYTES_MAX:
                     self._unsaved.add(account)
         for name, size_bytes in sums.items():
             self._accounts.add_bytes(name, size_bytes)
