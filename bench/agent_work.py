@@ -69,12 +69,15 @@ async def _measure_tasks(system: Cluster, seconds: float) -> Result:
             times_s.append(time.monotonic() - started_s)
         return times_s
 
+    async def call_all(run_task: RunTask, until_s: float) -> list[float]:
+        calls = (call(run_task, each % len(urls), until_s) for each in range(OPEN_TASKS))
+        return sorted(itertools.chain(*await asyncio.gather(*calls)))
+
     async with AsyncExitStack() as stack, asyncio.timeout(seconds + SETTLE_S):
         run_task = await (_mq9_workers if isinstance(system, Mq9Cluster) else _jetstream_workers)(stack, urls)
-        for duration_s in (WARM_S, seconds):
-            before_s, started_s = used_s(system.pids()), time.monotonic()
-            calls = (call(run_task, each % len(urls), started_s + duration_s) for each in range(OPEN_TASKS))
-            times_s = sorted(itertools.chain(*await asyncio.gather(*calls)))
+        await call_all(run_task, time.monotonic() + WARM_S)
+        before_s, started_s = used_s(system.pids()), time.monotonic()
+        times_s = await call_all(run_task, started_s + seconds)
         return {
             "messages": len(times_s),
             "rate": len(times_s) / (time.monotonic() - started_s),
