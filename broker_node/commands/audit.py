@@ -1,7 +1,7 @@
 """Adds events to the audit log of this broker: those of requests, and those that concern no mailbox.
 
-The log consists of one part for each partition (mailbox/audit_log.py). An event about a mailbox or an agent goes to its
-partition. Others, such as wrong credentials, go to any partition of the broker to which the client is connected. A broker
+The log consists of one part for each slot (mailbox/audit_log.py). An event about a mailbox or an agent goes to its
+slot. Others, such as wrong credentials, go to any slot of the broker to which the client is connected. A broker
 without storage sends them to another one (cluster/routing/audit_relay.py).
 """
 

@@ -5,8 +5,9 @@ An event becomes a part of the commit that contains its change, so the store has
     audit.run(request, handler, request)    if the handler stages a change, the event of the request is in the same commit
     audit.add(event)                        nothing has changed: the event waits for the next commit, about a second
 
-The events of a commit are one AUDIT row: a head, and the events as msgpack. They have consecutive offsets, and the key of
-the row contains the last one. The log of a slot moves with the slot, and the next leader continues the offsets.
+Each slot has its own log, and an event goes to that of its mailbox or agent. A single server has one log. The events of a commit
+are one AUDIT row in each log: a head, and the events as msgpack. They have consecutive offsets, and the key of the row contains
+the last one. The log of a slot moves with the slot, and the next leader continues the offsets.
 """
 
 from __future__ import annotations
@@ -17,14 +18,15 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
+from math import inf
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox, StorageBackend, Transfer
-from broker_node.storage.interface import Row, Table
-from broker_node.storage.layout import audit_key, unpack_audit_key
+from broker_node.storage.interface import Row, Store, Table
+from broker_node.storage.layout import SEQUENCE_BITS, audit_key, id_in_address, slot_of, unpack_audit_key
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import shown_ms, stored_ms
@@ -42,6 +44,7 @@ _HEAD: Final = struct.Struct("<QQI")  # see `_Head`
 _SEAL_BYTES: Final = len(seal(b"", b""))
 _DELETE_BYTES_MAX: Final = 4 * 1024 * 1024  # of the rows that one step reads and deletes
 _ID_END: Final = 1 << 63
+_SLOT_NUMBER: Final = re.compile(rb"\d{1,5}")
 _TRACE_ID: Final = re.compile(rb"(?i)\r\ntraceparent[ \t]*:[ \t]*[0-9a-f]{2}-([0-9a-f]{32})-")
 # The name of `target` in JSON, by the first word of the command; for others, it is "mailbox".
 _TARGETS: Final = {"AGENT": "agent", "AUDIT": "partition", "PUB": "subject", "SUB": "subject"}
@@ -116,51 +119,31 @@ class _Head(NamedTuple):
 
 
 class AuditLog:
-    """Writes, reads and shortens the log of one partition."""
+    """Adds events to the logs of one partition, and shortens them. Only logs with new or old events cost time."""
 
     def __init__(
         self, backend: StorageBackend, host: PartitionHost, slots: int, on_damaged: Callable[[StorageError], None]
     ) -> None:
         """`backend` is the durable one of the partition. The logs of all `slots` together have the size of the setting."""
-        self.next_offset = 0  # the events before it are durable
         self.is_closed = False
         self._backend = backend
         self._clock = host.clock
         self._owner = host.owner
         self._counters = host.counters
-        self._on_damaged = on_damaged
-        self._slot = backend.slot or 0
-        self._retention_ms = host.settings.audit_retention_s * 1000
-        self._bytes_max = host.settings.audit_max_bytes // (1 if backend.slot is None else slots)
-        self._events: list[AuditEvent] = []  # those that are in no row yet
-        self._has_commit = False  # the open batch will contain them
-        self._staged: deque[int] = deque()  # by commit that has not returned: the next offset after it
-        self._next = 0  # offset of the next event
-        self._last_ms = 0  # times never decrease
-        self._bytes = 0  # of all rows, also deleted ones
+        self._slots = 1 if backend.shard is None else slots
+        bytes_max = host.settings.audit_max_bytes // self._slots
+        self.logs = {slot: SlotLog(backend.store, slot, host, bytes_max, on_damaged) for slot in backend.shard or (0,)}
+        self._first = next(iter(self.logs.values()))
+        self._events: dict[SlotLog, list[AuditEvent]] = {}  # those that are in no row yet
+        self._due: dict[SlotLog, None] = {}  # the open batch will contain their events
+        self._staged: deque[dict[SlotLog, int]] = deque()  # by commit that has not returned: the next offsets after it
         self._new_rows = 0  # since the last deletion
-        self._oldest: _Head | None = None  # of the oldest row, as the last deletion has found it
+        self._unchecked: dict[SlotLog, None] = {}  # they may have old rows
+        self._expiry_ms: float = 0  # no row of the other logs expires earlier
         self._request: Audited | None = None  # the request that is being processed
         self._mailbox: Mailbox | None = None  # that it concerns
         self._last_id = 0  # of this mailbox, before the request changes it
         self._staged_bytes = 0  # of the batch, at the same time
-        self._load()
-
-    def _load(self) -> None:
-        """Continue after the last row of the store."""
-        row = self._backend.store.last(Table.AUDIT, audit_key(self._slot, 0), audit_key(self._slot + 1, 0))
-        self._next, self._bytes = self.next_offset, 0
-        if row is not None:
-            self.next_offset = self._next = unpack_audit_key(row[0])[1] + 1
-            try:
-                unseal(*row)
-            except StorageError as failure:
-                self._on_damaged(failure)
-                self._bytes = _head(self._scan(0, 1)[0]).bytes_before + self._bytes_max  # as if the log were full
-                return
-            head = _head(row)
-            self._last_ms = max(self._last_ms, head.time_ms)
-            self._bytes = head.bytes_before + _size(row)
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
@@ -223,97 +206,175 @@ class AuditLog:
 
     # --- Writing --------------------------------------------------------------------------------------------------
 
-    def add(self, event: AuditEvent) -> None:
-        """Add an event without a change. It is durable after the next commit."""
-        event.time_ms = self._last_ms = max(self._last_ms, self._clock.wall_ms())
-        self._events.append(event)
-        if len(self._events) >= AUDIT_EVENTS_PER_ROW:
-            self._commit()
+    def add(self, event: AuditEvent, slot: int | None = None) -> None:
+        """Add an event without a change. It is durable after the next commit of its log. `slot` replaces that of the target."""
+        log = self._append(event, slot, self._clock.wall_ms())
+        if len(self._events[log]) >= AUDIT_EVENTS_PER_ROW:
+            self._commit(log)
 
-    def add_change(self, event: AuditEvent, done: Callable[[Mq9Error | None], None] | None = None) -> None:
+    def add_change(
+        self, event: AuditEvent, done: Callable[[Mq9Error | None], None] | None = None, slot: int | None = None
+    ) -> None:
         """Add the event of a change to the open batch, and call `done` when it is durable, or has failed."""
-        event.time_ms = self._last_ms = max(self._last_ms, self._clock.wall_ms())
-        self._events.append(event)
-        if not self._has_commit:
-            self._commit()
+        self._commit(self._append(event, slot, self._clock.wall_ms()))
         if done is not None:
             self._backend.commit.then(done)
 
     def add_sends(self, actor: Actor, mailboxes: list[Mailbox], msg_ids: list[int], run: Sequence[Sent]) -> None:
         """`add_change` for each message of a run to several mailboxes."""
-        self._last_ms = time_ms = max(self._last_ms, self._clock.wall_ms())
+        now_ms, logs = self._clock.wall_ms(), {}
         for mailbox, msg_id, message in zip(mailboxes, msg_ids, run, strict=True):
             size, trace_id = len(message.payload), trace_id_in(message.header) if message.header else b""
-            self._events.append(
-                AuditEvent(actor, "MSG.SEND", name_of(mailbox), size, ((msg_id, msg_id),), "", trace_id, time_ms=time_ms)
-            )
-        self._commit()
+            event = AuditEvent(actor, "MSG.SEND", name_of(mailbox), size, ((msg_id, msg_id),), "", trace_id)
+            logs[self._append(event, mailbox.slot, now_ms)] = True
+        self._commit(*logs)
 
-    def _commit(self) -> None:
-        if not self._has_commit:
-            self._has_commit = True
+    def _append(self, event: AuditEvent, slot: int | None, now_ms: int) -> SlotLog:
+        """An event that concerns no slot of this partition goes to its first log."""
+        log = self._first
+        if self._slots > 1:
+            log = self.logs.get(self._slot_of(event) if slot is None else slot, log)
+        event.time_ms = log.last_ms = max(log.last_ms, now_ms)
+        self._events.setdefault(log, []).append(event)
+        return log
+
+    def _slot_of(self, event: AuditEvent) -> int:
+        target = event.target
+        if event.command == "AUDIT.READ" and _SLOT_NUMBER.fullmatch(target):
+            return int(target)
+        number = id_in_address(target) if target[:1] == b"$" else None
+        return slot_of(target, self._slots) if number is None else number >> SEQUENCE_BITS
+
+    def _commit(self, *logs: SlotLog) -> None:
+        had_commit = bool(self._due)
+        for log in logs:
+            self._due[log] = None
+        if logs and not had_commit:
             self._backend.commit.then(self._on_committed)
 
     def _on_committed(self, failure: Mq9Error | None) -> None:
         if failure is None:
-            self.next_offset = self._staged.popleft()
+            for log, offset in self._staged.popleft().items():
+                log.next_offset = offset
+                self._unchecked[log] = None
 
     def write(self) -> None:
         """The open batch closes: add the rows of its events."""
-        if not self._has_commit:
+        if not self._due:
             return
-        self._has_commit = False
-        events, self._events = self._events, []
-        if self._owner.feature_level < AUDIT:
-            events = []  # a replica does not know the table
-        self._counters.audit_events += len(events)
-        for start in range(0, len(events), AUDIT_EVENTS_PER_ROW):
-            part = events[start : start + AUDIT_EVENTS_PER_ROW]
-            self._next += len(part)
-            key = audit_key(self._slot, self._next - 1)
-            head = _HEAD.pack(self._bytes, part[-1].time_ms, len(part))
-            row = seal(key, head + msgspec.msgpack.encode(part))
-            self._backend.commit.batch.put(Table.AUDIT, key, row)
-            self._bytes += _size((key, row))
-            self._new_rows += 1
-        self._staged.append(self._next)
+        due, self._due = self._due, {}
+        for log in due:
+            events = self._events.pop(log)
+            if self._owner.feature_level < AUDIT:
+                continue  # a replica does not know the table
+            self._counters.audit_events += len(events)
+            for start in range(0, len(events), AUDIT_EVENTS_PER_ROW):
+                self._backend.commit.batch.put(Table.AUDIT, *log.new_row(events[start : start + AUDIT_EVENTS_PER_ROW]))
+                self._new_rows += 1
+        self._staged.append({log: log.staged_offset for log in due})
 
     def on_commit_failed(self) -> None:
         """No staged change was stored. The requests get errors, and each of them is a new event."""
-        self._events.clear()
+        changed = set(self._due).union(*self._staged)
         self._staged.clear()
-        self._has_commit = False
-        self._load()
+        self._due.clear()
+        for log in changed:
+            self._events.pop(log, None)
+            log.load()
 
     # --- Retention ------------------------------------------------------------------------------------------------
 
     def commit_waiting(self) -> None:
         """Commit the events that have waited for a change for AUDIT_WAIT_MS. Call it a few times a second."""
-        if self._events and self._clock.wall_ms() - self._events[0].time_ms >= AUDIT_WAIT_MS:
-            self._commit()
+        until_ms = self._clock.wall_ms() - AUDIT_WAIT_MS
+        self._commit(*[log for log, events in self._events.items() if events[0].time_ms <= until_ms])
 
     def close(self) -> None:
         """The partition closes: write all events with the last commit."""
         self.is_closed = True
-        if self._events:
-            self._commit()
+        self._commit(*self._events)
 
     def delete_old(self, limit: int) -> int:
-        """Stage the deletion of old rows: `limit`, or more if many are new. Returns their number.
-
-        The newest row always stays, because it contains the next offset.
-        """
+        """Stage the deletion of old rows: `limit`, or more if many are new. Returns their number."""
         limit, self._new_rows = max(limit, 2 * self._new_rows), 0
-        if self._oldest is not None and not self._is_old(self._oldest):
-            return 0
-        deleted = 0
-        for row in self._scan(0, limit, _DELETE_BYTES_MAX):
-            self._oldest = _head(row)
-            if not self._is_old(self._oldest) or unpack_audit_key(row[0])[1] == self.next_offset - 1:
-                break
-            self._backend.commit.batch.delete(Table.AUDIT, row[0])
-            deleted += 1
+        if self._clock.wall_ms() >= self._expiry_ms:
+            self._unchecked, self._expiry_ms = dict.fromkeys(self.logs.values()), inf
+        deleted = size_bytes = 0
+        for log in list(self._unchecked):
+            del self._unchecked[log]
+            for row in log.old_rows():
+                self._unchecked[log] = None  # again, after the others
+                self._backend.commit.batch.delete(Table.AUDIT, row[0])
+                deleted, size_bytes = deleted + 1, size_bytes + _size(row)
+                if deleted >= limit or size_bytes >= _DELETE_BYTES_MAX:
+                    return deleted
+            self._expiry_ms = min(self._expiry_ms, log.expiry_ms)
         return deleted
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all logs."""
+        return sum(log.size_bytes for log in self.logs.values())
+
+
+class SlotLog:
+    """The rows of one log."""
+
+    def __init__(
+        self, store: Store, slot: int, host: PartitionHost, bytes_max: int, on_damaged: Callable[[StorageError], None]
+    ) -> None:
+        self.next_offset = 0  # the events before it are durable
+        self.staged_offset = 0  # those before it are in rows
+        self.last_ms = 0  # times never decrease
+        self.expiry_ms = inf  # of the next row that `old_rows` can return
+        self._store = store
+        self._slot = slot
+        self._clock = host.clock
+        self._on_damaged = on_damaged
+        self._retention_ms = host.settings.audit_retention_s * 1000
+        self._bytes_max = bytes_max
+        self._bytes = 0  # of all rows, also deleted ones
+        self._oldest: _Head | None = None  # of the oldest row, as the last deletion has found it
+        self.load()
+
+    def load(self) -> None:
+        """Continue after the last row of the store."""
+        row = self._store.last(Table.AUDIT, audit_key(self._slot, 0), audit_key(self._slot + 1, 0))
+        self.staged_offset, self._bytes = self.next_offset, 0
+        if row is not None:
+            self.next_offset = self.staged_offset = unpack_audit_key(row[0])[1] + 1
+            try:
+                unseal(*row)
+            except StorageError as failure:
+                self._on_damaged(failure)
+                self._bytes = _head(self._scan(0, 1)[0]).bytes_before + self._bytes_max  # as if the log were full
+                return
+            head = _head(row)
+            self.last_ms = max(self.last_ms, head.time_ms)
+            self._bytes = head.bytes_before + _size(row)
+
+    def new_row(self, events: list[AuditEvent]) -> Row:
+        """Give the events the next offsets."""
+        self.staged_offset += len(events)
+        key = audit_key(self._slot, self.staged_offset - 1)
+        row = key, seal(key, _HEAD.pack(self._bytes, events[-1].time_ms, len(events)) + msgspec.msgpack.encode(events))
+        self._bytes += _size(row)
+        return row
+
+    def old_rows(self) -> Iterator[Row]:
+        """The rows to delete. The newest row always stays, because it contains the next offset."""
+        if self._oldest is not None and not self._is_old(self._oldest):
+            return
+        offset, limit, self.expiry_ms = 0, 2, inf
+        while rows := self._scan(offset, limit, _DELETE_BYTES_MAX):
+            for row in rows:
+                self._oldest, offset = _head(row), unpack_audit_key(row[0])[1] + 1
+                if not self._is_old(self._oldest):
+                    self.expiry_ms = self._oldest.time_ms + self._retention_ms
+                    return
+                if offset < self.next_offset:
+                    yield row
+            limit *= 2
 
     def _is_old(self, head: _Head) -> bool:
         is_expired = head.time_ms <= self._clock.wall_ms() - self._retention_ms
@@ -329,7 +390,7 @@ class AuditLog:
     def _scan(self, offset: int, limit: int, bytes_max: int = 1 << 62) -> list[Row]:
         """The rows of durable events from `offset` on. The first one can begin with earlier events."""
         start, stop = audit_key(self._slot, offset), audit_key(self._slot, self.next_offset)
-        return self._backend.store.scan(Table.AUDIT, start, stop, limit, bytes_max)
+        return self._store.scan(Table.AUDIT, start, stop, limit, bytes_max)
 
     @property
     def first_offset(self) -> int:

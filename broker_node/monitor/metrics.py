@@ -63,6 +63,7 @@ CLUSTER: Final = {
     "brokers_alive": ("mq9_cluster_brokers_alive", "Brokers with a valid session in the latest cluster view."),
     "peers_up": ("mq9_cluster_peers_up", "Brokers with a link to this one."),
     "slots_led": ("mq9_cluster_slots_led", "Slots this broker leads."),
+    "shards_led": ("mq9_cluster_shards_led", "Shards this broker leads. A shard is a range of slots with one log."),
     "slots_served": (
         "mq9_cluster_slots_served",
         "Slots this broker serves: it leads them with enough replicas and a valid lease.",
@@ -204,7 +205,7 @@ class BrokerCollector(Collector):
         stats = node.stats() if node is not None else {}
         for name, (metric, doc) in CLUSTER.items():
             # A broker without storage must not lower the average of the slots that brokers lead.
-            value = None if stats.get("without_storage") and name.startswith("slots_") else stats.get(name)
+            value = None if stats.get("without_storage") and name.startswith(("slots_", "shards_")) else stats.get(name)
             yield GaugeMetricFamily(metric, doc, len(value) if isinstance(value, list) else value)
 
 

@@ -25,7 +25,7 @@ from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.lag_reporter import largest_counts, total_backlog
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import slot_range
+from broker_node.storage.layout import shard_range
 from broker_node.storage.records import MailboxState, unpack_state
 from mq9 import __version__, limits
 from mq9.errors import StorageError
@@ -355,8 +355,13 @@ def summary(server: Server, query: Query | None = None) -> Page:
         **_disk(server),
         "held": _held(server),
         **_stopped(server),
-        **({"slots": [each.slot for each in server.broker.cluster.partitions()]} if server.node is not None else {}),
+        **(_served(server) if server.node is not None else {}),
     }
+
+
+def _served(server: Server) -> Page:
+    partitions = server.broker.cluster.partitions()
+    return {"slots": [slot for each in partitions for slot in each.shard or ()], "shards_served": len(partitions)}
 
 
 def _disk(server: Server) -> Page:
@@ -468,7 +473,7 @@ def _largest(partitions: Collection[Partition], limit: int, key: Callable[[Mailb
 
 def _states(backend: StorageBackend) -> Iterator[list[tuple[int, MailboxState]]]:
     """The ids and counters of all mailboxes, in lists of limited length."""
-    start, stop = slot_range(backend.slot)
+    start, stop = shard_range(backend.shard)
     while rows := backend.store.scan(Table.STATE, start, stop, limits.SCAN_ROWS):
         states: list[tuple[int, MailboxState]] = []
         for key, row in rows:

@@ -7,7 +7,7 @@ it, none does. A removal becomes active when it is durable. It does not wait for
 hit is checked against the table of agents.
 
 In a cluster an agent belongs to the slot of its name. Only the leader of the slot changes, lists, ranks and
-expires the agent (`load_slot`, `unload_slot`), and it writes through the commit of that slot. `shard.py`
+expires the agent (`load_shard`, `unload_shard`), and it writes through the commit of that slot. `shard.py`
 contains the functions for other brokers.
 
 `records.py` defines the rows, `background.py` receives the texts, and `agents.py` contains the active agents.
@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import logging
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -51,7 +52,7 @@ from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import agent_key, slot_of
 from mq9 import limits
 from mq9.clock import Clock
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.agent_names import hashed_address
 from mq9.settings import Settings
 from mq9.shares import Shares
@@ -88,6 +89,7 @@ class AgentSpace(Protocol):
 CommitOf = Callable[[bytes], Commit | None]  # for an AGENT key; None if this broker does not lead its slot
 _U16: Final = struct.Struct(">H")
 _HEARTBEAT_BYTES: Final = 1024  # a REPORT up to this size needs no free space, so that a running agent does not become offline
+_AGENTS_PER_TURN: Final = 200  # after loading or dropping so many, the next slot waits for the next turn of the loop
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -141,11 +143,17 @@ class Registry:
         self._pending = Shares(PENDING_MAX)  # registrations in progress
         self._pending_bytes = Shares(PENDING_BYTES_MAX)
         self._expired: dict[str, tuple[bytes, int]] = {}  # name -> key and revision of expired agents that still have rows
+        self._call_soon = call_soon_threadsafe
+        self._arriving: dict[int, Callable[[], int]] = {}  # slots that are not loaded yet, each with the function for that
+        self._leaving: set[int] = set()  # slots of other brokers whose agents are still in the table
+        self._damaged: set[int] = set()  # slots that are not loaded, because another broker has an intact copy
+        self._after_moves: list[Callable[[], None]] = []
+        self._has_next_turn = False
 
     # --- Start and stop ---------------------------------------------------------------------------------------
 
     def share_space(self, space: AgentSpace) -> None:
-        """Count the agents for the disk space of their users. Call this before `start` or `load_slot`."""
+        """Count the agents for the disk space of their users. Call this before `start` or `load_shard`."""
         self._space = space
         self.table.on_size = space.add_bytes
 
@@ -157,40 +165,105 @@ class Registry:
         self._load(load(self._store))
 
     def join_cluster(self, commit_of: CommitOf, slot_count: int) -> None:
-        """Start as a member of a cluster. The registry is empty until `load_slot`."""
+        """Start as a member of a cluster. The registry is empty until `load_shard`."""
         self._commit_of = commit_of
         self._slot_count = slot_count
 
-    def load_slot(self, slot: int, on_damaged: OnDamaged = lambda _: None) -> None:
-        """Load the agents of a slot that this broker leads from now on.
+    def load_shard(
+        self, slots: Iterable[int], on_damaged: OnDamaged = lambda _: None, has_intact_replica: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Load the agents of the slots that this broker leads from now on, in steps. Slots that are loaded stay as they are.
 
-        The registry calls `on_damaged` for each damaged record.
-
-        The agents are listed immediately; searches wait until they are searchable. Agents could not report
+        A command for an agent loads its slot at once; searches wait until the agents are searchable. Agents could not report
         while the slot had no leader, so the time for their heartbeats starts again.
         """
-        self.unload_slot(slot)
-        self._load(load(self._store, _U16.pack(slot), on_damaged))
-        self.slots[slot] = next(self._load_ids)
+        for slot in slots:
+            if slot not in self.slots:
+                self._arriving[slot] = partial(self._load_slot, slot, on_damaged, has_intact_replica)
+        self._move_slots()
 
-    def unload_slot(self, slot: int) -> None:
-        """Drop the agents of a slot that another broker leads.
+    def unload_shard(self, slots: Iterable[int]) -> None:
+        """Drop the agents of slots that another broker may lead, in steps. A split or a merge does not need this.
 
         Clients with a pending REGISTER receive UNAVAILABLE and retry.
         """
-        if self.slots.pop(slot, None) is None:
-            return
-        prefix = _U16.pack(slot)
-        docs = [agent.doc for agent in self.table.drop_slot(prefix)]
-        self._expired = {name: row for name, row in self._expired.items() if not row[0].startswith(prefix)}
-        self._staged = {name: change for name, change in self._staged.items() if not self._key(name).startswith(prefix)}
-        for pending in [pending for pending in self._in_progress if pending.agent.key.startswith(prefix)]:
-            docs.append(pending.doc)
+        for slot in slots:
+            self._arriving.pop(slot, None)
+            self._damaged.discard(slot)
+            if self.slots.pop(slot, None) is not None:
+                self._leaving.add(slot)
+        self._staged = {name: change for name, change in self._staged.items() if self._slot_of(name) not in self._leaving}
+        for pending in [pending for pending in self._in_progress if self._slot_of(pending.agent.name) in self._leaving]:
+            self.background.submit(RemoveJob([pending.doc]))
             self._finish(pending)
             pending.is_cancelled = True
             pending.done(error("UNAVAILABLE", reason="the slot of this agent has moved to another broker"), "")
+        self._move_slots()
+
+    def load_slot(self, slot: int, on_damaged: OnDamaged) -> None:
+        self.load_shard((slot,), on_damaged)
+
+    def unload_slot(self, slot: int) -> None:
+        self.unload_shard((slot,))
+
+    def after_moves(self, call: Callable[[], None]) -> None:
+        """Call it when the table has exactly the agents of the slots that this broker leads."""
+        if self._arriving or self._leaving:
+            self._after_moves.append(call)
+        else:
+            call()
+
+    def _move_slots(self) -> None:
+        agents = 0
+        while (self._arriving or self._leaving) and agents < _AGENTS_PER_TURN:
+            agents += self._arriving.popitem()[1]() if self._arriving else self._drop_slot(min(self._leaving))
+        if (self._arriving or self._leaving) and not self._has_next_turn:
+            self._has_next_turn = True
+            self._call_soon(self._on_turn)
+
+    def _on_turn(self) -> None:
+        self._has_next_turn = False
+        if not self._is_closed:
+            self._move_slots()
+        while self._after_moves and not (self._has_next_turn or self._is_closed):
+            self._after_moves.pop(0)()
+
+    def _load_slot(self, slot: int, on_damaged: OnDamaged, has_intact_replica: Callable[[], bool]) -> int:
+        """Returns the number of its agents."""
+        if slot in self._leaving:
+            self._drop_slot(slot)
+        failures: list[StorageError] = []
+        try:
+            agents = load(self._store, _U16.pack(slot), failures.append)
+        except StorageError as failure:
+            agents, failures = None, [failure]
+        if failures and has_intact_replica():  # else clients learn that damaged agents do not exist
+            self._damaged.add(slot)
+        elif agents is not None:
+            self._damaged.discard(slot)
+            self._load(agents)
+            self.slots[slot] = next(self._load_ids)
+        for each in failures:
+            on_damaged(each)
+        return len(agents or ())
+
+    def _drop_slot(self, slot: int) -> int:
+        """Returns the number of its agents."""
+        self._leaving.remove(slot)
+        prefix = _U16.pack(slot)
+        docs = [agent.doc for agent in self.table.drop_slot(prefix)]
+        self._expired = {name: row for name, row in self._expired.items() if not row[0].startswith(prefix)}
         if docs:
             self.background.submit(RemoveJob(docs))
+        return len(docs)
+
+    def _prepare_slot(self, name: str) -> None:
+        """A command needs the agent with this name now. Raises UNAVAILABLE."""
+        slot = self._slot_of(name)
+        if slot in self._arriving:
+            self._arriving.pop(slot)()
+        if slot in self._damaged:
+            raise error("UNAVAILABLE", reason="the slot of this agent is moving to a broker with an intact copy, retry")
 
     def _load(self, agents: list[Agent]) -> None:
         now_ms = self._clock.wall_ms()
@@ -222,6 +295,7 @@ class Registry:
     def register(self, payload: bytes, done: OnRegistered, client: Registrant = NOBODY) -> None:
         """Add or replace an agent. Raises if the request is wrong; later errors go to `done`."""
         body = parse_agent(payload)
+        self._prepare_slot(body.name)
         commit = self._commit_for(self._key(body.name))
         now_ms = self.expire()
         staged = self._staged.get(body.name)
@@ -345,12 +419,18 @@ class Registry:
         if code is not None:
             raise error(code, reason=f"bytes of {account}; retry when messages or agents are removed")
 
+    def _slot_of(self, name: str) -> int:
+        return slot_of(name.encode(), self._slot_count)
+
     def _key(self, name: str) -> bytes:
-        encoded = name.encode()
-        return agent_key(encoded, slot_of(encoded, self._slot_count))
+        return agent_key(name.encode(), self._slot_of(name))
+
+    def _open_commit(self, key: bytes) -> Commit | None:
+        """None also for a slot that has returned while the table has its outdated agents."""
+        return None if int.from_bytes(key[:2]) in self._leaving else self._commit_of(key)
 
     def _commit_for(self, key: bytes) -> Commit:
-        commit = self._commit_of(key)
+        commit = self._open_commit(key)
         if commit is None:
             raise error("UNAVAILABLE", reason="another broker leads the slot of this agent")
         return commit
@@ -403,6 +483,7 @@ class Registry:
 
     def _find(self, name: str, *, by_mailbox: bool) -> tuple[Agent, _Pending | None]:
         """The agent with this name or mailbox, and its pending registration if there is one."""
+        self._prepare_slot(name)
         if name in self._staged:
             pending = self._staged[name]
         else:
@@ -446,7 +527,7 @@ class Registry:
         become active in order.
         """
         if pending.is_cancelled:
-            self.background.submit(RemoveJob([pending.doc]))  # the thread indexed it after the removal in `unload_slot`
+            self.background.submit(RemoveJob([pending.doc]))  # the thread indexed it after the removal in `unload_shard`
             return
         if not (pending.is_stored and pending.is_indexed):
             return
@@ -515,15 +596,16 @@ class Registry:
 
         Returns the commit that contains the change, or None if there is none.
         """
-        key, revision = self._expired.pop(name, (b"", 0))
-        commit = self._commit_of(key) if key else None
+        key, revision = self._expired.get(name, (b"", 0))
+        commit = self._open_commit(key) if key else None
         if commit is not None:
+            del self._expired[name]
             stage_removal(commit.batch, key, revision)
         return commit
 
     def _store_vectors(self, doc: int, key: bytes, record: VectorRecord) -> None:
         """Store vectors, unless their document has been removed or replaced."""
-        commit = self._commit_of(key) if doc in self.table.by_doc else None
+        commit = self._open_commit(key) if doc in self.table.by_doc else None
         if commit is not None:
             commit.batch.put(Table.AGENT_VECTOR, key, pack(key, record))
             commit.then(_log_failure)

@@ -120,8 +120,9 @@ def test_times_in_audit_log(broker: Corrected) -> None:
     broker.broker.advance(60)
     broker.client.send("box", b"x")
     broker.broker.advance(2)
-    log = broker.broker.broker.partition.audit
-    assert log is not None
+    audit = broker.broker.broker.partition.audit
+    assert audit is not None
+    log = audit.logs[0]
     created, sent = log.read(0, 10)
     assert (created.time_ms, sent.time_ms) == (now_ms, now_ms + 60_000)
     assert datetime.fromisoformat(json.loads(sent.value)["time"]).timestamp() * 1000 == sent.time_ms

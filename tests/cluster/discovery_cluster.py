@@ -191,10 +191,10 @@ class DiscoveryCluster:
         self.loop.run_waiting()  # vectors are stored, and replicated, after the reply
         former = self.leaders_now.pop(slot, "")
         if former in self.members:
-            self[former].registry.unload_slot(slot)
+            self[former].registry.unload_shard([slot])
             self.copy(slot, former, name)
         self.leaders_now[slot] = name
-        self[name].registry.load_slot(slot)
+        self[name].registry.load_shard([slot])
 
     def copy(self, slot: int, source: str, target: str) -> None:
         """Copy the rows of a slot from one broker to another, as replication does."""
@@ -225,7 +225,7 @@ class DiscoveryCluster:
         for slot in range(SLOTS):
             if slot not in self.leaders_now:
                 self.leaders_now[slot] = sorted(self.members)[slot % len(self.members)]
-                self[self.leaders_now[slot]].registry.load_slot(slot)
+                self[self.leaders_now[slot]].registry.load_shard([slot])
 
     def leader(self, agent: str) -> Member:
         """The broker that leads the slot of an agent."""

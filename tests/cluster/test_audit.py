@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from broker_node.storage.interface import Table
+from broker_node.storage.layout import unpack_audit_key
 from mq9.features import AUDIT
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
 
@@ -17,8 +18,8 @@ def events(broker: ClusterBroker, slot: int) -> list[dict[str, Any]]:
     """The events of a slot that this broker leads."""
     partition = broker.partition(slot)
     assert partition is not None
-    log = partition.audit
-    assert log is not None
+    assert partition.audit is not None
+    log = partition.audit.logs[slot]
     records = log.read(0, 1_000_000)
     assert [record.offset for record in records] == list(range(log.next_offset))
     return [msgspec.json.decode(record.value) for record in records]
@@ -103,4 +104,26 @@ def test_message_for_another_slot_names_its_client() -> None:
         ("MSG.SEND", "anna", box, [[1, 1]]),
         ("TRANSFER", "anna", session, [[1, 1]]),
     ]
+    cluster.close()
+
+
+def test_each_slot_keeps_its_log_across_merges_and_splits() -> None:
+    cluster = InProcessCluster("ab", audit_retention_s=DAY_S)
+    boxes = {cluster.slot(f"box{number}"): f"box{number}" for number in range(30)}
+    client = cluster["a"].client()
+    for box in boxes.values():
+        client.command("MAILBOX.CREATE", {"name": box})
+    for shards in ({range(SLOTS): "a"}, {range(3): "a", range(3, SLOTS): "b"}, {range(SLOTS): "b"}):
+        cluster.reshape(shards)
+        for box in boxes.values():
+            client.send(box, b"x")
+            client.command(f"MSG.QUERY.{box}")  # its event waits for the next commit
+    cluster.advance(2)
+    for slot in range(SLOTS):
+        found = [(each["command"], each["mailbox"]) for each in events(cluster["b"], slot)]
+        assert found == [(command, boxes[slot]) for command in ["MAILBOX.CREATE", *["MSG.SEND", "MSG.QUERY"] * 3]]
+    cluster.clock.advance(DAY_S)
+    cluster.advance(2)
+    newest = [unpack_audit_key(key) for key in cluster.store.keys(Table.AUDIT, b"", b"\xff" * 9, 99)]
+    assert newest == [(slot, 6) for slot in range(SLOTS)]
     cluster.close()

@@ -16,6 +16,7 @@ from mq9.features import CONTEXT
 from mq9.limits import FORWARD_WAIT_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
+from tests.cluster.random_shards import reshape_at_random
 from tests.mailbox.context.test_context import message_at, texts
 from tests.mailbox.writing.test_sends import fetch, stored
 
@@ -94,6 +95,8 @@ class World:
     def wait(self, session: Session) -> None:
         self.brokers[0].advance(2)
         if self.cluster is not None:
+            if self.random.random() < 0.5:
+                reshape_at_random(self.cluster, self.random)
             address = self.random.choice((session.public, *self.boxes))
             self.cluster.move(self.cluster.slot(address), self.random.choice("abc"))
 

@@ -182,7 +182,7 @@ def test_reply_waits_for_a_moving_slot(nodes: DiscoveryCluster) -> None:
         assert len(names(reply)) == 40
         assert "partial" not in reply
         lost = next(slot for slot, leader in nodes.leaders_now.items() if leader == "a")
-        nodes["a"].registry.unload_slot(lost)
+        nodes["a"].registry.unload_shard([lost])
         del nodes.leaders_now[lost]
 
 
@@ -190,7 +190,7 @@ def test_moved_agent_makes_the_page_partial(nodes: DiscoveryCluster) -> None:
     nodes.register_all(orchard(12))
     first = nodes["a"].names(limit=6)
     moved = next(name for name in nodes["a"].names(limit=12) if name not in first)
-    nodes.leader(moved).registry.unload_slot(nodes["a"].coordinator.slot_of(moved))
+    nodes.leader(moved).registry.unload_shard([nodes["a"].coordinator.slot_of(moved)])
     reply = nodes["a"].discover(limit=6, page=2)  # from the kept ranking
     assert moved not in names(reply)
     assert reply["partial"] is True
@@ -318,3 +318,30 @@ def test_agent_can_be_named_by_its_mailbox_on_any_broker(nodes: DiscoveryCluster
     with pytest.raises(Mq9Error) as caught:
         nodes["a"].call("unregister", {"mailbox": "somewhere.else"})
     assert caught.value.code == "UNAVAILABLE"
+
+
+@pytest.mark.slow
+def test_agents_of_a_shard_arrive_and_leave_in_steps(nodes: DiscoveryCluster) -> None:
+    nodes.register_all(orchard(900))
+    nodes.replicate()
+    nodes.kill("b")
+    nodes.kill("c")
+    nodes.leaders_now = dict.fromkeys(range(SLOTS), "a")
+    registry = nodes["a"].registry
+    kept = list(registry.table.by_name.values())
+    registry.load_shard(range(SLOTS))
+    missing = [each["name"] for each in orchard(900) if each["name"] not in registry.table.by_name]
+    assert len(missing) > 300
+    assert registry.find(missing[0]).name == missing[0]
+    assert nodes["a"].discover()["total"] == 900
+    assert not any(agent.gone for agent in kept)
+    registry.unload_shard(range(SLOTS))
+    assert len(registry.table) > 500
+    registry.load_shard(range(SLOTS))
+    owners: list[MailboxOwner | None] = []
+    for agent in kept:
+        nodes["a"].coordinator.find_mailbox_owner(agent.mailbox, owners.append)
+    reply = nodes["a"].discover(text="k7")
+    assert (names(reply)[0], "partial" in reply, len(registry.table), len(owners)) == ("agent7", False, 900, len(kept))
+    assert all(owners)
+    assert all(agent.gone for agent in kept)

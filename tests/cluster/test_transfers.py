@@ -19,6 +19,7 @@ from broker_node.storage.layout import Direction, unpack_transfer_key
 from mq9.errors import Mq9Error
 from mq9.limits import FORWARD_WAIT_S, TRANSFER_MESSAGES_MAX, TRANSFERS_WAITING_MAX
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
+from tests.cluster.random_shards import reshape_at_random
 
 SCHEDULES = 60
 STEPS = 60
@@ -107,7 +108,7 @@ def exchange() -> Iterator[Exchange]:
 
 
 def run_schedule(seed: int, *, forget: bool = False) -> tuple[Counter[tuple[str, str]], Counter[tuple[str, str]]]:
-    """Send messages while slots move and links break. Returns the expected messages, and those that were stored.
+    """Send messages while shards move or change, and links break. Returns the expected messages, and those that were stored.
 
     `forget`: the receiving slots forget which messages they have stored.
     """
@@ -118,6 +119,8 @@ def run_schedule(seed: int, *, forget: bool = False) -> tuple[Counter[tuple[str,
         event = rng.random()
         if event < 0.7:
             exchange.send(rng.choice(exchange.boxes), rng.sample(exchange.boxes, rng.randint(1, 4)), str(step))
+        elif event < 0.78 and seed % 2:
+            reshape_at_random(cluster, rng)
         elif event < 0.85:
             cluster.move(rng.randrange(SLOTS), rng.choice("abc"))
         else:
@@ -252,6 +255,39 @@ def test_message_for_a_mailbox_that_was_removed_is_dropped(exchange: Exchange) -
     leader = exchange.leader(target)
     assert leader is not None
     assert leader.broker.counters.transfers_dropped == 1
+
+
+@pytest.mark.parametrize("storage", ["durable", "memory"])
+@pytest.mark.parametrize("turns", range(5))
+def test_order_stays_across_merges_and_splits(exchange: Exchange, storage: str, turns: int) -> None:
+    """The merge comes while a row waits, its parcel is on its way, or the target has stored it."""
+    cluster, apart = exchange.cluster, {range(4): "a", range(4, SLOTS): "a"}
+    cluster.reshape(apart)
+    source, target = (next(box for box in exchange.boxes if cluster.slot(box) == slot) for slot in (2, 6))
+    for box in (source, target) if storage == "memory" else ():
+        exchange.client.command(f"MAILBOX.REMOVE.{box}")
+        exchange.client.command("MAILBOX.CREATE", {"name": box, "storage": storage})
+
+    def stage(payload: bytes) -> None:
+        transfers, mailbox = exchange.transfers(source)
+        transfers.stage(mailbox, Transfer(target.encode(), b"", b"", payload))
+
+    stage(b"1")
+    for _ in range(turns):
+        cluster.loop.turn()
+    cluster.reshape({range(SLOTS): "a"})
+    stage(b"2")
+    cluster.advance(RETRY_S)
+    stage(b"3")
+    assert exchange.transfers(target)[1].last_id == 3, "inside a shard, the message is a part of the commit"
+    cluster.reshape(apart)
+    stage(b"4")
+    cluster.reshape(apart if storage == "memory" else {range(4): "b", range(4, SLOTS): "c"})
+    cluster.advance(RETRY_S)
+    found = exchange.client.command(f"MSG.QUERY.{target}", {"encoding": "text"})["messages"]
+    assert [message["payload"] for message in found] == ["1", "2", "3", "4"]
+    rows = [unpack_transfer_key(key)[:3] for key in cluster.store.keys(Table.TRANSFER, b"", b"\xff" * 20, 9)]
+    assert rows == ([] if storage == "memory" else [(2, Direction.LAST_OUT, 6), (6, Direction.LAST_IN, 2)])
 
 
 # --- Dead letters, and older brokers --------------------------------------------------------------------------------

@@ -31,6 +31,9 @@ class DiscoveryResponder:
 
     def process(self, request: wire.Discover, reply: Reply) -> None:
         """Never raises; the reply contains errors."""
+        self._registry.after_moves(partial(self._reply_to, request, reply))
+
+    def _reply_to(self, request: wire.Discover, reply: Reply) -> None:
         try:
             self._process(request, reply)
         except Mq9Error as failure:

@@ -108,5 +108,5 @@ class AuditRelay:
             return
         *earlier, last = _events.decode(body)
         for event in earlier:
-            partition.audit.add(event)
-        partition.audit.add_change(last, lambda failure: done(failure, b""))
+            partition.audit.add(event, slot)
+        partition.audit.add_change(last, lambda failure: done(failure, b""), slot)

@@ -87,7 +87,7 @@ class Federation:
         self._broker = broker
         self._former: dict[str, Peer] = {}  # clusters that have messages in the outbox, and are not in --peers any more
         self._commands = RemoteCommands(broker.commands, names, self.peers)
-        self._inboxes: dict[int | None, Inbox] = {}  # by slot
+        self._inboxes: dict[Partition, Inbox] = {}
         self._accepted: dict[int, tuple[str, Link]] = {}  # by client
         self._visitors: dict[Link, Visitor] = {}
         self._router: Router | None = None
@@ -99,16 +99,14 @@ class Federation:
         """The broker is in a cluster."""
         self._router = router
         self._relay = Relay(router, self.peers, self.own_status)
-        router.internal_handlers[SHIP] = lambda slot, body, done: self._receive(slot, read(_shipments, body), done)
+        router.internal_handlers[SHIP] = lambda _slot, body, done: self._receive(read(_shipments, body), done)
 
     def start(self) -> None:
         self._tick()
 
     def _tick(self) -> None:
         self._timer = self._broker.hooks.call_later(_TICK_S, self._tick)
-        for slot, inbox in list(self._inboxes.items()):
-            if inbox.partition.transfers.is_closed:
-                self._inboxes.pop(slot).close()
+        self._close_inboxes()
         for link, visitor in list(self._visitors.items()):
             visitor.update_access()
             link.tick()
@@ -148,9 +146,14 @@ class Federation:
     def on_partition(self, partition: Partition) -> None:
         """A partition is being opened."""
         partition.transfers.outbox = Outbox(partition, self.names, self._find_peer)
-        if partition.slot in self._inboxes:
-            self._inboxes[partition.slot].close()
-        self._inboxes[partition.slot] = Inbox(self._broker, partition, self.names, self.peers)
+        self._close_inboxes(partition)
+        self._inboxes[partition] = Inbox(self._broker, partition, self.names, self.peers)
+
+    def _close_inboxes(self, new: Partition | None = None) -> None:
+        """Those of closed partitions, and of one that could not be opened before `new`."""
+        for partition in list(self._inboxes):
+            if partition.transfers.is_closed or (new is not None and partition.shard == new.shard):
+                self._inboxes.pop(partition).close()
 
     def _find_peer(self, name: bytes) -> Peer:
         text = name.decode()
@@ -161,18 +164,18 @@ class Federation:
     def _ship(self, shipment: Shipment, done: Answered) -> None:
         """Bring a parcel to the partition of its mailbox."""
         if self._router is None:
-            self._receive(None, shipment, done)
+            self._receive(shipment, done)
         elif self._router.feature_level < FEDERATION:
             raise error("UNAVAILABLE", reason="the peer needs the newest release on all its brokers")
         else:
             slot = self._broker.find_partition(shipment.address)[0]
             self._router.request_slot(slot, SHIP, msgspec.msgpack.encode(shipment), done)
 
-    def _receive(self, slot: int | None, shipment: Shipment, done: Answered) -> None:
-        inbox = self._inboxes.get(slot)
-        if inbox is None or inbox.partition is not self._broker.find_partition(shipment.address)[1]:
+    def _receive(self, shipment: Shipment, done: Answered) -> None:
+        partition = self._broker.find_partition(shipment.address)[1]
+        if partition is None:
             raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
-        inbox.receive(shipment, done)
+        self._inboxes[partition].receive(shipment, done)
 
     # --- Links ----------------------------------------------------------------------------------------------------
 

@@ -115,7 +115,7 @@ class Inbox:
         """Delete old marks, and count the others. Yields False before each pause."""
         backend, sizes, rows_read = self.partition.durable, Counter[bytes](), 0
         yield False
-        for first, stop in ranges(backend, Kind.MARK):
+        for first, stop in ranges(backend.shard, Kind.MARK):
             start = first
             while rows := backend.store.scan(Table.PEER, start, stop, _SWEEP_ROWS):
                 for key, value in rows:

@@ -22,7 +22,7 @@ from __future__ import annotations
 import logging
 import re
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -34,7 +34,16 @@ from broker_node.base.timers import Timer
 from broker_node.features.federation.addresses import check_name, leaving_header
 from broker_node.features.federation.origins import REFUSED
 from broker_node.features.federation.peer import Peer
-from broker_node.features.federation.rows import Kind, QueueRow, Waiting, queue_key, ranges, stage_row, stand_in, waiting_prefix
+from broker_node.features.federation.rows import (
+    Kind,
+    QueueRow,
+    Waiting,
+    queue_key,
+    ranges,
+    stage_row,
+    stand_in,
+    waiting_prefix,
+)
 from broker_node.features.federation.wire import STORE, Call, Letter, Parcel, Receipt, describe, one_line, read
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Transfer
@@ -85,14 +94,24 @@ class Outbox:
         self.partition = partition
         self.backend = partition.durable
         self.queues: dict[bytes, _Queue] = {}  # by key
-        self.former: dict[bytes, set[bytes]] = {}  # by address: the keys of its former queues
+        self.former: dict[bytes, set[bytes]] = {}  # by the key of a queue for new messages: those of its former queues
         self.begin_stream = random_stream
         self._names = names
         self._find_peer = find_peer
-        self._stream: int | None = None
+        self._streams: dict[int | None, int] = {}  # by slot, because two slots can have a queue for the same address
         self._last = 0  # number of the newest message in any queue
-        for start, stop in ranges(self.backend, Kind.QUEUE):
-            self._load(start, stop)
+        self._loaded: set[int | None] = set()  # slots; None: all of a single broker
+        self._load_slots(self.backend.shard or (None,))
+
+    def _load_slots(self, slots: Sequence[int | None]) -> None:
+        """Load the first slot now, and each other one in a later step."""
+        slot = slots[0]
+        if len(slots) > 1:
+            self.partition.timers.at(self.partition.clock.monotonic_s(), self._load_slots, slots[1:])
+        if slot not in self._loaded:
+            for start, stop in ranges(None if slot is None else (slot,), Kind.QUEUE):
+                self._load(start, stop)
+            self._loaded.add(slot)
 
     def _load(self, start: bytes, stop: bytes) -> None:
         """When a partition is opened, all its rows are committed."""
@@ -102,7 +121,7 @@ class Outbox:
                     row = _queues.decode(unseal(key, value))
                 except StorageError as failure:
                     row = QueueRow(b"") if self.is_intact_elsewhere(failure) else self._rebuild(key)
-                if row.address:
+                if row.address and key not in self.queues:
                     self._last = max(self._last, row.last)
                     self._open(key, row).wake()
             start = rows[-1][0] + b"\0"
@@ -120,17 +139,17 @@ class Outbox:
 
     def _open(self, key: bytes, row: QueueRow) -> _Queue:
         queue = self.queues[key] = _Queue(self, self._find_peer(row.address.rpartition(b"@")[2]), key, row)
-        if key != queue_key(self.backend, row.address):
-            self.former.setdefault(row.address, set()).add(key)
+        if key != queue.new_key:
+            self.former.setdefault(queue.new_key, set()).add(key)
         return queue
 
-    def on_closed(self, key: bytes, address: bytes) -> None:
+    def on_closed(self, key: bytes, new_key: bytes) -> None:
         """A queue has ended."""
         del self.queues[key]
-        if address in self.former:
-            self.former[address].discard(key)
-            if not self.former[address]:
-                del self.former[address]
+        if new_key in self.former:
+            self.former[new_key].discard(key)
+            if not self.former[new_key]:
+                del self.former[new_key]
 
     def read(self, prefix: bytes, after: int, until: int, limit: int) -> list[_Row]:
         """The first rows of a queue with after < number <= until. Raises DATA_DAMAGED if another broker will repair one."""
@@ -179,8 +198,10 @@ class Outbox:
             raise error("UNAVAILABLE", reason=f"the outbox for the cluster {peer.name} is full (--peer-max-bytes)")
 
     def stage(self, source: Mailbox, transfer: Transfer) -> None:
-        if self._stream is None:
-            self._stream, first = self.begin_stream()
+        slot = source.slot
+        self._load_slots((slot,))
+        if slot not in self._streams:
+            self._streams[slot], first = self.begin_stream()
             self._last = max(self._last, first)
         self._last += 1
         address, header = transfer.address, leaving_header(self._names, transfer.header)
@@ -191,9 +212,11 @@ class Outbox:
         now_ms = self.partition.clock.wall_ms()
         expires_ms = now_ms + transfer.delay_ms + transfer.ttl_ms if transfer.ttl_ms else 0
         account = transfer.account or source.definition.account
-        key = queue_key(self.backend, address)
+        key = queue_key(slot, address)
         queue = self.queues.get(key) or self._open(key, QueueRow(address, sizes={account: 0}))
-        message = Waiting(self._stream, now_ms, expires_ms, account, sender, address, header, transfer.payload, transfer.author)
+        message = Waiting(
+            self._streams[slot], now_ms, expires_ms, account, sender, address, header, transfer.payload, transfer.author
+        )
         queue.add(self._last, message)
 
 
@@ -203,6 +226,8 @@ class _Queue:
     def __init__(self, outbox: Outbox, peer: Peer, key: bytes, row: QueueRow) -> None:
         self.oldest_ms = outbox.partition.clock.wall_ms()
         self.obstacle = ""
+        self._slot = None if outbox.backend.shard is None else int.from_bytes(key[:2])
+        self.new_key = queue_key(self._slot, row.address)  # its own, unless it is a former queue
         self._outbox = outbox
         self._partition = outbox.partition
         self._backend = outbox.backend
@@ -247,7 +272,7 @@ class _Queue:
         self._end_stop()
         self._charge(-1)
         self._peer.backlogs.discard(self)
-        self._outbox.on_closed(self._key, self._row.address)
+        self._outbox.on_closed(self._key, self.new_key)
 
     # --- Adding ---------------------------------------------------------------------------------------------------
 
@@ -379,7 +404,7 @@ class _Queue:
         if self._is_closed or self._is_busy:
             return
         self._cancel_timer()
-        if self._key not in self._outbox.former.get(self._row.address, (self._key,)):
+        if self._key not in self._outbox.former.get(self.new_key, (self._key,)):
             self.wake(_FORMER_S)
             return
         rows, letters, stream = self._permitted(self._read(self._limit)), [], None
@@ -423,7 +448,8 @@ class _Queue:
     def _remove(self, rows: list[_Row], reasons: dict[int, str], *, obstacle: str = "", is_expired: bool = False) -> None:
         """Delete rows. Those with a reason move to the mailbox for refused messages, in the same commit."""
         self._is_busy = True
-        source, refused = stand_in(self._backend, self._row.address), (b"refused." + self._peer.name.encode(),)
+        source = stand_in(self._backend, self._row.address, self._slot)
+        refused = (b"refused." + self._peer.name.encode(),)
         transfers, then = self._partition.transfers, partial(self._retry, obstacle) if obstacle else partial(self.wake)
         if len(reasons) > _REFUSED_TOGETHER:
             rows, later = rows[:_REFUSED_TOGETHER], rows[_REFUSED_TOGETHER:]

@@ -5,12 +5,13 @@
     slot u16 | MARK    | digest of the peer | stream u64 | digest of the address  Mark
 
 The slot is that of the address, also on a single broker, so that the rows are in their place after a conversion to workers.
+In a cluster, a queue is in the slot of the mailbox that causes its messages.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from hashlib import blake2b
 from typing import Final
@@ -74,13 +75,9 @@ def digest(name: bytes) -> bytes:
     return blake2b(name, digest_size=_DIGEST_BYTES).digest()
 
 
-def _start(backend: StorageBackend, kind: Kind, address: bytes) -> bytes:
-    return _START.pack(slot_of(address) if backend.slot is None else backend.slot, kind)
-
-
-def queue_key(backend: StorageBackend, address: bytes) -> bytes:
-    """`address` contains the name of the peer."""
-    return _start(backend, Kind.QUEUE, address) + digest(address)
+def queue_key(source: int | None, address: bytes) -> bytes:
+    """The queue for new messages from the slot `source`. `address` contains the name of the peer."""
+    return _START.pack(slot_of(address) if source is None else source, Kind.QUEUE) + digest(address)
 
 
 def waiting_prefix(key_of_queue: bytes) -> bytes:
@@ -90,7 +87,7 @@ def waiting_prefix(key_of_queue: bytes) -> bytes:
 
 def mark_key(backend: StorageBackend, peer: str, stream: int, address: bytes) -> bytes:
     """`address` is that of the mailbox in this cluster."""
-    return _start(backend, Kind.MARK, address) + digest(peer.encode()) + pack_u64(stream) + digest(address)
+    return _START.pack(slot_of(address, backend.slots), Kind.MARK) + digest(peer.encode()) + pack_u64(stream) + digest(address)
 
 
 def peer_in(key_of_mark: bytes) -> bytes:
@@ -98,9 +95,9 @@ def peer_in(key_of_mark: bytes) -> bytes:
     return key_of_mark[_START.size : _START.size + _DIGEST_BYTES]
 
 
-def ranges(backend: StorageBackend, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
-    """(start, stop) of all rows of one kind in a partition."""
-    for slot in range(SLOTS) if backend.slot is None else (backend.slot,):
+def ranges(slots: Iterable[int] | None, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
+    """(start, stop) of all rows of one kind in these slots; None: on a single broker."""
+    for slot in slots or range(SLOTS):
         yield _START.pack(slot, kind), _START.pack(slot, kind + 1)
 
 
@@ -111,7 +108,8 @@ def stage_row(backend: StorageBackend, key: bytes, value: QueueRow | Waiting | M
     return len(key) + len(record)
 
 
-def stand_in(backend: StorageBackend, address: bytes) -> Mailbox:
+def stand_in(backend: StorageBackend, address: bytes, slot: int | None = None) -> Mailbox:
     """An object in place of a mailbox that is in another cluster: the source of transfers, and the owner of idempotency ids."""
     sequence = _STAND_IN + int.from_bytes(digest(address)[:8]) % _STAND_IN
-    return Mailbox(address, Definition(mailbox_id(address, sequence, backend.slot), 0), EMPTY_STATE, backend)
+    number = mailbox_id(address, sequence, backend.slot_of(address) if slot is None else slot)
+    return Mailbox(address, Definition(number, 0), EMPTY_STATE, backend)

@@ -77,7 +77,8 @@ class Schedules(PartitionPart):
         self._places = places.schedules
         self._own_timers = OwnTimers(places.timers, self._mailboxes.timers)
         self.store = ScheduleStore(self._mailboxes, self._places, self._on_changed)
-        self._owner = _FIRST_OWNER - (self._mailboxes.durable.slot or 0)
+        shard = self._mailboxes.durable.shard
+        self._owner = _FIRST_OWNER - (shard.start if shard else 0)
         self._earliest: dict[Queue, int] = {}  # no entry of the queue is earlier. Empty queues are missing
         self._timer: Timer | None = None
         self._timer_s = 0.0
@@ -85,10 +86,10 @@ class Schedules(PartitionPart):
         self._is_closed = False
         self._last_failure = ""
         try:
-            for queue in stored_queues(self._mailboxes.durable):
+            for queue in (*stored_queues(self._mailboxes.durable), *stored_queues(self._mailboxes.memory)):
                 self._read_earliest(queue)
         except StorageError as failure:
-            if self._mailboxes.durable.slot is not None:
+            if shard is not None:
                 raise  # another replica leads the slot
             self._report(failure)
         self._start_timer()

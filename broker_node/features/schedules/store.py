@@ -25,7 +25,7 @@ from broker_node.base.scans import Scan
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import SEQUENCE_BITS, mailbox_range, pack_u64, slot_range, unpack_u64
+from broker_node.storage.layout import SEQUENCE_BITS, mailbox_range, pack_u64, shard_range, slot_range, unpack_u64
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Author
 from mq9.clock import Clock
@@ -159,7 +159,7 @@ def entry_key(backend: StorageBackend, mailbox: int, name: bytes, schedule: Sche
 
 def stored_queues(backend: StorageBackend) -> Iterator[Queue]:
     """The queues of the slots that have schedules."""
-    start, stop = slot_range(backend.slot)
+    start, stop = shard_range(backend.shard)
     while keys := backend.store.keys(Table.SCHEDULE, start, stop, 1):
         slot = int.from_bytes(keys[0][:2])
         yield from (Queue(backend, slot, is_real) for is_real in (False, True))
@@ -271,13 +271,13 @@ class ScheduleStore:
                     backend.commit.batch.delete(Table.SCHEDULE, entry)
 
     def count_stored(self) -> Scan:
-        """Add the schedules on the disk to the places of the broker."""
-        backend = self._mailboxes.durable
-        start, stop = slot_range(backend.slot)
-        while keys := backend.store.keys(Table.SCHEDULE, start, stop, 1):
-            self._recount(backend, keys[0])
-            start = max(keys[0] + b"\0", keys[0][:8] + _ACCOUNT)
-            yield 2
+        """Add the stored schedules to the places of the broker."""
+        for backend in (self._mailboxes.durable, self._mailboxes.memory):
+            start, stop = shard_range(backend.shard)
+            while keys := backend.store.keys(Table.SCHEDULE, start, stop, 1):
+                self._recount(backend, keys[0])
+                start = max(keys[0] + b"\0", keys[0][:8] + _ACCOUNT)
+                yield 2
 
     def _recount(self, backend: StorageBackend, key: bytes) -> None:
         """If this is the row of an account, use its latest value for the places of the broker."""

@@ -33,7 +33,7 @@ from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.reading.fair_taker import FairTaker
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import pack_u64, slot_range, unpack_u64
+from broker_node.storage.layout import pack_u64, shard_range, unpack_u64
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Author
 from mq9.clock import shown_ms
@@ -111,29 +111,31 @@ class Webhooks(PartitionPart):
         self._watches: dict[int, _Watch] = {}  # by mailbox id
         self._is_closed = False
         self._loaded: set[int] | None = set()  # the mailboxes whose rows were read; None: all
-        self._load_from(slot_range(self._mailboxes.durable.slot)[0])
+        self._load_from(self._mailboxes.memory)  # it has rows after a split or a merge
 
-    def _load_from(self, start: bytes) -> int:
+    def _load_from(self, backend: StorageBackend, after: bytes = b"") -> int:
         """Read the next rows, and the others in later turns."""
-        durable = self._mailboxes.durable
+        start, stop = shard_range(backend.shard)
         try:
-            keys = durable.store.keys(Table.WEBHOOK, start, slot_range(durable.slot)[1], _LOADED_TOGETHER)
+            keys = backend.store.keys(Table.WEBHOOK, after or start, stop, _LOADED_TOGETHER)
             for key in keys:
-                self._watch_of(unpack_u64(key))
+                self._watch_of(backend, unpack_u64(key))
         except StorageError as failure:
             self._report(failure)
             keys = []
         if len(keys) == _LOADED_TOGETHER:
-            self._mailboxes.timers.at(self._clock.monotonic_s(), self._load_from, keys[-1] + b"\0")
+            self._mailboxes.timers.at(self._clock.monotonic_s(), self._load_from, backend, keys[-1] + b"\0")
+        elif backend.is_memory:
+            return len(keys) + self._load_from(self._mailboxes.durable)
         else:
             self._loaded = None
         return len(keys)
 
-    def _watch_of(self, mailbox_id: int) -> _Watch | None:
+    def _watch_of(self, backend: StorageBackend, mailbox_id: int) -> _Watch | None:
         """A request can need a webhook that `_load_from` has not reached."""
         if self._loaded is not None and mailbox_id not in self._loaded:
             self._loaded.add(mailbox_id)
-            self._load(self._mailboxes.durable, mailbox_id)
+            self._load(backend, mailbox_id)
         return self._watches.get(mailbox_id)
 
     def _load(self, backend: StorageBackend, mailbox_id: int) -> None:
@@ -180,7 +182,7 @@ class Webhooks(PartitionPart):
 
     def describe(self, mailbox: Mailbox) -> dict[str, Any]:
         """The webhook for clients that manage the mailbox, with its secret. Raises WEBHOOK_NOT_FOUND."""
-        watch = self._watch_of(mailbox.id)
+        watch = self._watch_of(mailbox.backend, mailbox.id)
         if watch is None:
             raise error("WEBHOOK_NOT_FOUND")
         webhook = watch.webhook
@@ -195,7 +197,7 @@ class Webhooks(PartitionPart):
 
     def set(self, mailbox: Mailbox, webhook: Webhook) -> None:
         """Stage a webhook. Without a key, it gets the present one or a new one. Raises STORAGE_FULL or LIMIT_EXCEEDED."""
-        watch = self._watch_of(mailbox.id)
+        watch = self._watch_of(mailbox.backend, mailbox.id)
         backend = mailbox.backend
         if not (backend.is_writable and backend.has_room(mailbox.definition.account, len(webhook.url))):
             raise error("STORAGE_FULL")
@@ -220,7 +222,7 @@ class Webhooks(PartitionPart):
 
     def remove(self, mailbox: Mailbox, done: Done) -> None:
         """Remove the webhook, and call `done` when that is durable. Raises WEBHOOK_NOT_FOUND."""
-        if self._watch_of(mailbox.id) is None:
+        if self._watch_of(mailbox.backend, mailbox.id) is None:
             raise error("WEBHOOK_NOT_FOUND")
         self._forget(mailbox.id)
         self._mailboxes.stops.forget(CALLS, mailbox.address, "")

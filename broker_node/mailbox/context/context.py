@@ -98,7 +98,7 @@ class Contexts:
         self._owner = host.owner
         self._clock = host.clock
         self._has_model = host.settings.embedding != "none"
-        self._slot = self._mailboxes.durable.slot
+        self._shard = self._mailboxes.durable.shard
 
     def on_removed(self, mailbox: Mailbox) -> None:
         """A mailbox was removed or has expired."""
@@ -106,7 +106,7 @@ class Contexts:
 
     def close(self) -> None:
         """Forget the sessions. Requests in progress get an error in their next step."""
-        self.histories.drop_slot(self._slot)
+        self.histories.drop_shard(self._shard)
 
     # --- The partition of the recipient ---------------------------------------------------------------------------
 
@@ -121,7 +121,7 @@ class Contexts:
             account=message.account,
             actor=audit.actor if audit is not None else None,
         )
-        slot = self._transfers.other_slot(options.session)
+        slot = self._transfers.other_slot(source, options.session)
         if slot is None:
             self._begin(request, done)
             return
@@ -244,7 +244,7 @@ class Contexts:
     # --- Reading a session ----------------------------------------------------------------------------------------
 
     def _key(self, session: Mailbox) -> HistoryKey:
-        return self._slot, session.id
+        return self._shard, session.id
 
     def _update(self, session: Mailbox, account: str) -> Steps[History]:
         """The history of the session, with the newest messages that the store has now."""

@@ -19,7 +19,7 @@ from mq9.shares import Shares
 _ENTRY_BYTES: Final = 320  # the objects of an entry, without words and vector
 _HISTORY_BYTES: Final = 1024
 
-HistoryKey = tuple[int | None, int]  # the slot, and the id of the mailbox
+HistoryKey = tuple[range | None, int]  # the shard, and the id of the mailbox
 OnVectors = Callable[[TextVectors | None], None]
 
 
@@ -106,9 +106,9 @@ class Histories:
             if not self._order[history.account]:
                 del self._order[history.account]
 
-    def drop_slot(self, slot: int | None) -> None:
-        """Another broker may change the sessions of this slot."""
-        for key in [key for key in self._histories if key[0] == slot]:
+    def drop_shard(self, shard: range | None) -> None:
+        """Another broker may change the sessions of this shard."""
+        for key in [key for key in self._histories if key[0] == shard]:
             self.drop(key)
 
     def embed(self, key: HistoryKey, account: str, query: str, texts: dict[int, str], done: OnVectors) -> None:

@@ -5,8 +5,8 @@
         transfers.stage(mailbox, transfer)         # once for each admitted message: `NewMessage.transfer`
         ...                                        # the change itself
 
-If the other mailbox is in this partition, its message is a part of the commit. In a cluster it can be in another slot.
-Then the leader of this slot, the source, stores the message in a TRANSFER row, and gives it the next number for the
+If the other mailbox is in this partition, its message is a part of the commit. In a cluster it can be in another shard.
+Then the slot of this mailbox, the source, stores the message in a TRANSFER row, and gives it the next number for the
 target slot:
 
     source                                                target
@@ -20,8 +20,11 @@ The source repeats a request until it gets a reply, also after a restart or a ch
 each message is stored once. LAST_OUT contains the last number, so that none is used twice. Numbers begin with the time,
 so they rise even if an operator lets a broker lead that lacks the latest changes.
 
-Mailboxes in memory have their own numbers, which end with the partition. Their `stream` is a random number that the
-partition chooses when it is opened; the stream of durable mailboxes is 0.
+After a merge, rows can wait between two slots of this partition. They arrive in the same way, because the target may have some of
+them. Until then, new messages between these slots take this *detour* too, so that they keep their order.
+
+Mailboxes in memory have their own numbers, which end when the slot leaves the broker. Their `stream` is a random number, which
+follows the number in LAST_OUT; the stream of durable mailboxes is 0.
 
 Messages for other clusters go to the outbox, in the same commit.
 """
@@ -30,10 +33,10 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
-from typing import Final, Protocol
+from functools import cached_property, partial
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -108,12 +111,32 @@ _inquiries: Final = msgspec.msgpack.Decoder(Inquiry)
 _parcels: Final = msgspec.msgpack.Decoder(Parcel)
 
 
-@dataclass(slots=True, eq=False)
-class _Queue:
-    """The messages on their way to one other slot."""
+class _Pair(NamedTuple):
+    """A slot of this partition, and another one."""
 
     backend: StorageBackend
-    slot: int
+    source: int
+    target: int
+
+    def key(self, number: int, direction: Direction = Direction.OUT) -> bytes:
+        return transfer_key(self.source, direction, self.target, number)
+
+
+def _waiting_pairs(backend: StorageBackend, source: int, targets: range) -> Iterator[_Pair]:
+    """Those that have OUT rows."""
+    start, stop = (_Pair(backend, source, target).key(0) for target in (targets.start, targets.stop))
+    while keys := backend.store.keys(Table.TRANSFER, start, stop, 1):
+        target = unpack_transfer_key(keys[0])[2]
+        yield _Pair(backend, source, target)
+        start = _Pair(backend, source, target + 1).key(0)
+
+
+@dataclass(slots=True, eq=False)
+class _Queue:
+    """The messages on their way from one slot to another."""
+
+    pair: _Pair
+    stream: int
     last: int  # the number of the newest message
     committed: int  # messages up to this number are committed; a later one may not be sent, because it may be undone
     waiting: Shares  # messages that the other slot has not stored, as far as is known
@@ -181,14 +204,14 @@ class Transfers:
         self._owner = owner
         self._on_task = on_task
         self._mailboxes = writer.mailboxes
-        self._slot = self._mailboxes.durable.slot
-        self._memory_stream = secrets.randbits(63) | 1
-        self._queues: dict[tuple[bool, int], _Queue] = {}
+        self._shard = self._mailboxes.durable.shard
+        self._backends = self._mailboxes.durable, self._mailboxes.memory
+        self._queues: dict[_Pair, _Queue] = {}
         self._last_in: dict[bytes, int] = {}  # by LAST_IN key: numbers that are staged or stored
         self._objects = self._mailboxes.large_objects
         self._objects.send_hold = self._send_hold
-        if self._slot is not None:
-            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, self._slot)
+        if self._shard is not None:
+            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, self._shard)
         else:
             RestoredTransfers(self._mailboxes, self._store).start()
 
@@ -219,21 +242,21 @@ class Transfers:
             except Mq9Error as failure:
                 done(failure)
                 return
-        by_slot: dict[int | None, list[bytes]] = {}
+        here: list[bytes] = []
+        others: dict[_Pair, list[bytes]] = {}
         for address in addresses:
-            by_slot.setdefault(self._slot_of(address), []).append(address)
-        here = by_slot.pop(self._slot, [])
-        others = {slot: found for slot, found in by_slot.items() if slot is not None}
+            pair = self._pair(source.backend, source.slot, address)
+            (here if pair is None else others.setdefault(pair, [])).append(address)
 
         def on_checked(failure: Mq9Error | None) -> None:
             if failure is None and others:
-                self._check_others(source.backend, others, done, missing)
+                self._check_others(others, done, missing)
             else:
                 done(failure)
 
         try:
-            for slot in others:
-                self._check_queue(source.backend, slot, account or source.definition.account)
+            for pair in others:
+                self._check_queue(pair, account or source.definition.account)
         except Mq9Error as failure:
             done(failure)
         else:
@@ -244,28 +267,28 @@ class Transfers:
         if self.outbox is not None and self.outbox.is_remote(transfer.address):
             self.outbox.stage(source, transfer)
             return
-        backend = source.backend
-        slot = self._slot_of(transfer.address)
-        if slot is None or backend.slot is None or slot == backend.slot:
-            self._store(backend, transfer)
+        pair = self._pair(source.backend, source.slot, transfer.address)
+        if pair is None:
+            self._store(source.backend, transfer)
             return
         if self._mailboxes.audit is not None:
             transfer = msgspec.structs.replace(transfer, actor=self._mailboxes.audit.actor)
         if transfer.idempotency_id and self._owner.feature_level < OWNED_IDS:
             transfer = msgspec.structs.replace(transfer, idempotency_id=without_owner(transfer.idempotency_id))
-        self._enqueue(backend, slot, transfer, transfer.account or source.definition.account)
+        self._enqueue(pair, transfer, transfer.account or source.definition.account)
 
-    def _enqueue(self, backend: StorageBackend, slot: int, transfer: Transfer, account: str) -> None:
-        assert backend.slot is not None
-        queue = self._queue(backend, slot)
+    def _enqueue(self, pair: _Pair, transfer: Transfer, account: str) -> None:
+        backend, queue = pair.backend, self._queue(pair)
         queue.last += 1
         queue.accounts[queue.last] = account
         queue.waiting.add(account)
         batch = backend.commit.batch
-        row_key = transfer_key(backend.slot, Direction.OUT, slot, queue.last)
+        row_key = pair.key(queue.last)
         batch.put(Table.TRANSFER, row_key, seal(row_key, msgspec.msgpack.encode(transfer)))
-        row_key = transfer_key(backend.slot, Direction.LAST_OUT, slot, 0)
-        batch.put(Table.TRANSFER, row_key, seal(row_key, pack_u64(queue.last)))
+        row_key = pair.key(0, Direction.LAST_OUT)
+        batch.put(
+            Table.TRANSFER, row_key, seal(row_key, pack_u64(queue.last) + (pack_u64(queue.stream) if queue.stream else b""))
+        )
         backend.commit.then(self._on_staged, queue, queue.last)
 
     def stage_later(self, offer: Offer) -> bool:
@@ -288,13 +311,26 @@ class Transfers:
             queue.watches.append((queue.committed, done))
             self._activate(queue)
 
-        queue = self._queue(source.backend, slot)
+        queue = self._queue(_Pair(source.backend, source.slot or 0, slot))
         source.backend.commit.then(on_committed)
 
-    def other_slot(self, address: bytes) -> int | None:
-        """The slot of a mailbox; None if it is in this partition."""
-        slot = self._slot_of(address)
-        return None if slot == self._slot else slot
+    def other_slot(self, source: Mailbox, address: bytes) -> int | None:
+        """The slot of a mailbox; None if it gets the messages of `source` in the same commit."""
+        pair = self._pair(source.backend, source.slot, address)
+        return None if pair is None else pair.target
+
+    def _pair(self, backend: StorageBackend, source: int | None, address: bytes) -> _Pair | None:
+        """The way from a slot to a mailbox; None if a message is a part of the commit."""
+        if self._shard is None or source is None:
+            return None
+        pair = _Pair(backend, source, self._slot_of(address))
+        return None if pair.target in self._shard and pair not in self._detours else pair
+
+    @cached_property
+    def _detours(self) -> set[_Pair]:
+        """The pairs inside this partition between which messages wait."""
+        shard = self._shard or range(0)
+        return {pair for backend in self._backends for source in shard for pair in _waiting_pairs(backend, source, shard)}
 
     def _check_remote(self, source: Mailbox, address: bytes, account: str, missing: Definition | None = None) -> bool:
         """Whether the mailbox is in another cluster. Raises an Mq9Error if the outbox cannot take a message for it."""
@@ -305,8 +341,8 @@ class Transfers:
         self.outbox.check(source.backend, address, account or source.definition.account)
         return True
 
-    def _slot_of(self, address: bytes) -> int | None:
-        return None if self._slot is None else slot_of(address, self._mailboxes.slots)
+    def _slot_of(self, address: bytes) -> int:
+        return slot_of(address, self._mailboxes.slots)
 
     def _check_here(self, backend: StorageBackend, addresses: list[bytes], missing: Definition | None, done: Done) -> None:
         """Check mailboxes of this partition. If one does not exist, ask the registry whether an agent has registered it."""
@@ -348,16 +384,14 @@ class Transfers:
         if mailbox is not None and not is_dead_letter:  # a dead letter leaves the room that it had in its old mailbox
             self._writer.check_room(mailbox, 0)
 
-    def _check_others(
-        self, backend: StorageBackend, others: dict[int, list[bytes]], done: Done, missing: Definition | None
-    ) -> None:
+    def _check_others(self, others: dict[_Pair, list[bytes]], done: Done, missing: Definition | None) -> None:
         """Ask the leaders of the other slots. The first failure ends the check."""
         waiting = set(others)
 
-        def on_reply(slot: int, failure: Mq9Error | None, _: bytes) -> None:
-            if slot not in waiting:
+        def on_reply(pair: _Pair, failure: Mq9Error | None, _: bytes) -> None:
+            if pair not in waiting:
                 return
-            waiting.discard(slot)
+            waiting.discard(pair)
             if self.is_closed:
                 failure = error("UNAVAILABLE", reason="the mailbox is moving to another broker")
             if failure is not None:
@@ -365,14 +399,14 @@ class Transfers:
             if not waiting:
                 done(failure)
 
-        for slot, addresses in others.items():
-            body = msgspec.msgpack.encode(Inquiry(tuple(addresses), backend.is_memory, missing))
-            self._owner.request_slot(slot, CHECK, body, partial(on_reply, slot))
+        for pair, addresses in others.items():
+            body = msgspec.msgpack.encode(Inquiry(tuple(addresses), pair.backend.is_memory, missing))
+            self._owner.request_slot(pair.target, CHECK, body, partial(on_reply, pair))
 
-    def _check_queue(self, backend: StorageBackend, slot: int, account: str) -> None:
+    def _check_queue(self, pair: _Pair, account: str) -> None:
         if self._owner.feature_level < TRANSFERS:
             raise error("UNAVAILABLE", reason="messages to this mailbox need the newest release on all brokers")
-        if not self._queue(backend, slot).waiting.has_room(account):
+        if not self._queue(pair).waiting.has_room(account):
             raise error("UNAVAILABLE", reason="too many messages are on their way to the broker of this mailbox")
 
     # --- Objects --------------------------------------------------------------------------------------------------
@@ -385,12 +419,12 @@ class Transfers:
             return msgspec.structs.replace(transfer, header=without_object(transfer.header), link=None)
         return msgspec.structs.replace(transfer, link=self._objects.hold(source, transfer.link))
 
-    def _send_hold(self, backend: StorageBackend, _of_slot: int, link: Link, change: int) -> None:
-        slot = self.other_slot(link.address)
-        if slot is None:
+    def _send_hold(self, backend: StorageBackend, slot: int | None, link: Link, change: int) -> None:
+        pair = self._pair(backend, slot, link.address)
+        if pair is None:
             self._objects.on_hold(backend, link, change)
         else:
-            self._enqueue(backend, slot, Transfer(link.address, b"", b"", b"", link=link, hold_change=change), "")
+            self._enqueue(pair, Transfer(link.address, b"", b"", b"", link=link, hold_change=change), "")
 
     def find_object(
         self, backend: StorageBackend, inquiry: ObjectInquiry, done: Callable[[Mq9Error | None, ObjectReply], None]
@@ -402,8 +436,9 @@ class Transfers:
                 failure = error("UNAVAILABLE", reason="the mailbox is moving to another broker")
             done(failure, ObjectReply() if failure is not None else msgspec.msgpack.decode(body, type=ObjectReply))
 
-        slot = self.other_slot(inquiry.address)
-        if slot is None or (inquiry.link is not None and not inquiry.is_searched):
+        slot = self._slot_of(inquiry.address)
+        is_here = self._shard is None or (slot in self._shard and not self._detours)  # a request keeps the upload for a detour
+        if is_here or (inquiry.link is not None and not inquiry.is_searched):
             done(None, self.find_object_here(backend, inquiry))
             return
         audit, body = self._mailboxes.audit, msgspec.msgpack.encode(Inquiry((), backend.is_memory, about=inquiry))
@@ -428,29 +463,30 @@ class Transfers:
 
     # --- Sending --------------------------------------------------------------------------------------------------
 
-    def _queue(self, backend: StorageBackend, slot: int) -> _Queue:
-        """The queue for another slot. When it is loaded, all its rows are committed."""
-        queue = self._queues.get((backend.is_memory, slot))
+    def _queue(self, pair: _Pair) -> _Queue:
+        """When a queue is loaded, all its rows are committed."""
+        queue = self._queues.get(pair)
         if queue is None:
-            assert backend.slot is not None
-            row_key = transfer_key(backend.slot, Direction.LAST_OUT, slot, 0)
-            row = backend.store.get(Table.TRANSFER, row_key)
-            stored = unpack_u64(unseal(row_key, row)) if row is not None else 0
-            start, stop = (transfer_key(backend.slot, Direction.OUT, slot, number) for number in (0, stored + 1))
+            store, row_key = pair.backend.store, pair.key(0, Direction.LAST_OUT)
+            row = store.get(Table.TRANSFER, row_key)
             waiting = Shares(TRANSFERS_WAITING_MAX)
-            waiting.add("", len(backend.store.keys(Table.TRANSFER, start, stop, TRANSFERS_WAITING_MAX)))
+            if row is None:
+                stored, stream = 0, secrets.randbits(63) | 1 if pair.backend.is_memory else 0
+            else:
+                value = unseal(row_key, row)
+                stored, stream = unpack_u64(value[:8]), int.from_bytes(value[8:])
+                waiting.add("", len(store.keys(Table.TRANSFER, pair.key(0), pair.key(stored + 1), TRANSFERS_WAITING_MAX)))
             last = max(stored, self._mailboxes.clock.wall_ms() << _TIME_SHIFT)
-            queue = self._queues[backend.is_memory, slot] = _Queue(backend, slot, last, last, waiting)
+            queue = self._queues[pair] = _Queue(pair, stream, last, last, waiting)
         return queue
 
-    def _resume(self, source: int) -> None:
-        """Send the messages that were left when the partition was opened."""
-        backend = self._mailboxes.durable
-        start, stop = transfer_key(source, Direction.OUT, 0, 0), transfer_key(source, Direction.LAST_OUT, 0, 0)
-        while keys := backend.store.keys(Table.TRANSFER, start, stop, 1):
-            slot = unpack_transfer_key(keys[0])[2]
-            self._activate(self._queue(backend, slot))
-            start = transfer_key(source, Direction.OUT, slot + 1, 0)
+    def _resume(self, sources: range) -> None:
+        """Send the messages that were left when the partition was opened. Each slot is a step."""
+        if len(sources) > 1:
+            self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, sources[1:])
+        for backend in self._backends:
+            for pair in _waiting_pairs(backend, sources[0], range(self._mailboxes.slots)):
+                self._activate(self._queue(pair))
 
     def _on_staged(self, failure: Mq9Error | None, queue: _Queue, number: int) -> None:
         if failure is None:
@@ -467,15 +503,14 @@ class Transfers:
 
     def _send(self, queue: _Queue) -> None:
         """Send the next messages. There is never more than one request for a queue."""
-        backend = queue.backend
-        assert backend.slot is not None
-        start, stop = (
-            transfer_key(backend.slot, Direction.OUT, queue.slot, number + 1) for number in (queue.delivered, queue.committed)
-        )
+        pair = queue.pair
+        start, stop = pair.key(queue.delivered + 1), pair.key(queue.committed + 1)
         limit = 1 if queue.failures else TRANSFER_MESSAGES_MAX
-        rows = backend.store.scan(Table.TRANSFER, start, stop, limit, TRANSFER_BYTES_MAX)
+        rows = pair.backend.store.scan(Table.TRANSFER, start, stop, limit, TRANSFER_BYTES_MAX)
         if self.is_closed or not rows:
             queue.is_active = False
+            if not queue.accounts:  # nothing is staged
+                self._detours.discard(pair)
             queue.notify(None, queue.last)
             return
         transfers: list[tuple[int, msgspec.Raw]] = []
@@ -486,9 +521,8 @@ class Transfers:
                 if self._is_intact_elsewhere(failure):
                     self._retry_later(queue, failure)
                     return
-        stream = self._memory_stream if backend.is_memory else 0
-        body = msgspec.msgpack.encode((backend.slot, stream, transfers))
-        self._owner.request_slot(queue.slot, STORE, body, partial(self._on_reply, queue, [row_key for row_key, _ in rows]))
+        body = msgspec.msgpack.encode((pair.source, queue.stream, transfers))
+        self._owner.request_slot(pair.target, STORE, body, partial(self._on_reply, queue, [row_key for row_key, _ in rows]))
 
     def _on_reply(self, queue: _Queue, keys: list[bytes], failure: Mq9Error | None, _: bytes) -> None:
         if self.is_closed:
@@ -500,15 +534,17 @@ class Transfers:
         queue.delivered = unpack_transfer_key(keys[-1])[3]
         for row_key in keys:
             queue.end(unpack_transfer_key(row_key)[3])
-            queue.backend.commit.batch.delete(Table.TRANSFER, row_key)
-        queue.backend.commit.then(ignore_result)
+            queue.pair.backend.commit.batch.delete(Table.TRANSFER, row_key)
+        queue.pair.backend.commit.then(ignore_result)
         queue.notify(None, queue.delivered)
         self._send(queue)
 
     def _retry_later(self, queue: _Queue, failure: Mq9Error) -> None:
         queue.failures += 1
         if queue.failures == 1:
-            log.warning("messages from slot %s to slot %d wait, will retry: %s", self._slot, queue.slot, failure.code)
+            log.warning(
+                "messages from slot %d to slot %d wait, will retry: %s", queue.pair.source, queue.pair.target, failure.code
+            )
         pause_s = min(queue.failures * _RETRY_S, _RETRY_S_MAX)
         self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s() + pause_s, self._send, queue)
         queue.notify(error("UNAVAILABLE", reason="earlier messages have not reached the session yet, retry"), queue.last)
@@ -546,8 +582,10 @@ class Transfers:
         backend = self._mailboxes.memory if parcel.stream else self._mailboxes.durable
         if not (backend.is_writable or all(each.hold_change for _, each in parcel.transfers)):  # holds can free space
             raise error("STORAGE_FULL")
-        assert backend.slot is not None
-        row_key = transfer_key(backend.slot, Direction.LAST_IN, parcel.source, parcel.stream)
+        if not parcel.transfers:  # all rows were damaged
+            done(None, b"")
+            return
+        row_key = transfer_key(self._slot_of(parcel.transfers[0][1].address), Direction.LAST_IN, parcel.source, parcel.stream)
         last = known = self._read_last_in(backend, row_key)
         problem: StorageError | None = None
         with backend.commit.atomic():
@@ -583,7 +621,7 @@ class Transfers:
         if link is not None and transfer.hold_change:
             self._objects.on_hold(backend, link, transfer.hold_change)
         elif not self._store_message(backend, transfer) and link is not None:
-            self._send_hold(backend, 0, link, -1)
+            self._send_hold(backend, self._slot_of(transfer.address), link, -1)
 
     def _store_message(self, backend: StorageBackend, transfer: Transfer) -> bool:
         """False: the message is a duplicate, or its mailbox was removed after the check."""

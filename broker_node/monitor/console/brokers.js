@@ -4,7 +4,9 @@ import { missingHint, page } from "./session.js";
 import { count, duration, h, link, plural, section, size, table } from "./ui.js";
 
 const PAGE = 50; // clients of each broker
-const SLOTS = "A slot is a part of the mailboxes. One broker serves it, and others have copies, so that they can take it over.";
+const SLOTS =
+  "A slot is a part of the mailboxes, and a shard is a range of slots. " +
+  "One broker serves a shard, and others have copies, so that they can take it over.";
 
 export async function brokers({ state, parts: [offset = "0"] }) {
   const clients = await page(`connz?all=1&limit=${PAGE}&offset=${Number(offset)}`);
@@ -47,6 +49,7 @@ function brokerTable(all, cluster) {
     "#Clients": each => count(each.connections),
     "#Mailboxes": each => count(each.mailboxes),
     ...(cluster && { "#Slots": each => count(each.slots_served) }),
+    ...(cluster && { "#Shards": each => count(each.shards_served ?? each.slots_served) }),
     "#Memory": each => size(each.mem),
     "#Stored": each => (each.without_storage ? "no storage" : size(each.store_bytes)),
     "#Free disk": each => (each.without_storage ? "–" : size(each.disk_free_bytes)),

@@ -65,7 +65,9 @@ class GroupRequests:
 
     def tick(self) -> None:
         """Called a few times a second: ends the sessions of silent members, and deletes the unused offsets of one slot."""
-        self._groups.expire(lambda partition: self._brokers.partition(partition.slot or 0) is partition)
+        self._groups.expire(
+            lambda partition: self._brokers.partition(partition.shard.start if partition.shard else 0) is partition
+        )
         slot, self._next_slot = self._next_slot, (self._next_slot + 1) % self._brokers.slots
         partition = self._brokers.partition(slot)
         if partition is not None:

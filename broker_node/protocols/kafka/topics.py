@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 from broker_node.broker import Broker
 from broker_node.commands.request import Request
-from broker_node.mailbox.audit_log import AuditLog
+from broker_node.mailbox.audit_log import SlotLog
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.group_store import FROM_ID, FetchParams
 from broker_node.partition import Partition
@@ -137,7 +137,7 @@ def _message_record(item: Fetched, is_stream: bool) -> Record:
 class AuditTopic:
     """A partition of the audit log as a topic."""
 
-    def __init__(self, client: KafkaClient, audit: AuditLog) -> None:
+    def __init__(self, client: KafkaClient, audit: SlotLog) -> None:
         self._client = client
         self._audit = audit
         self._timer: asyncio.TimerHandle | None = None
@@ -204,7 +204,7 @@ class Topics:
             raise _moved()
         if partition.audit is None:
             raise _unknown(AUDIT)
-        return AuditTopic(client, partition.audit)
+        return AuditTopic(client, partition.audit.logs[number])
 
     def has_audit(self, client: KafkaClient) -> bool:
         """Whether there is an audit log that the client may read."""

@@ -12,6 +12,7 @@ from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
 from mq9.limits import PEER_KEEP_S, PEER_MARK_KEEP_S
 from mq9.testing.broker import InProcessClient
+from tests.cluster.in_process_cluster import SLOTS
 from tests.features.federation.conftest import MakeSite
 from tests.features.federation.world import Site, Wire, copy_of
 
@@ -276,3 +277,20 @@ def test_older_brokers_in_the_cluster(eu: Site) -> None:
         broker.feature_level = 2
     assert "newest release" in us.operator.send("orders.in@eu", b"x")["error"]
     us.close()
+
+
+@pytest.mark.parametrize("make_site", [True], indirect=True)
+def test_slots_of_a_shard_have_their_own_queues_for_one_address(us: Site, eu: Site) -> None:
+    assert us.cluster is not None
+    boxes = ("one", "two", "three")
+    us.create(*boxes)
+    for number, shards in enumerate(({range(SLOTS): "a"}, {range(3): "b", range(3, SLOTS): "a"}, {range(SLOTS): "b"})):
+        us.cluster.reshape(shards)
+        for box in boxes * 2:
+            us.operator.send(box, b"x")
+            assert not ack_with_sends(us.operator, box, {"to": "orders.in@eu", "payload": f"{box} {number}"})["error"]
+    slots = {int.from_bytes(key[:2]) for key in us.store.keys(Table.PEER, b"", b"\xff" * 9, 99)}
+    assert slots == set(map(us.cluster.slot, boxes))
+    Wire(us, eu).run(20)
+    for box in boxes:
+        assert [each[-1] for each in eu.payloads("orders.in") if each.startswith(box)] == list("001122")

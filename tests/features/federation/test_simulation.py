@@ -12,6 +12,7 @@ from broker_node.features.federation.outbox import Outbox
 from broker_node.storage.interface import Table
 from tests.chaos.result import report
 from tests.cluster.in_process_cluster import SLOTS
+from tests.cluster.random_shards import reshape_at_random
 from tests.features.federation.world import Site, Wire, copy_of
 
 BOXES: Final = ("one", "two", "three")
@@ -88,6 +89,8 @@ class Schedule:
             late = self.half_open.pop(rng.randrange(len(self.half_open)))
             late.move(0)
             late.cut()
+        elif chance < 0.18 and site.cluster is not None:
+            reshape_at_random(site.cluster, rng)
         elif chance < 0.25 and site.cluster is not None:
             site.cluster.move(rng.randrange(SLOTS), rng.choice("ab"))
         elif chance < 0.35:

@@ -15,7 +15,7 @@ from mq9.access.principal import Identity, Principal
 from mq9.errors import error
 from mq9.limits import SCHEDULE_CATCH_UP_MAX, SCHEDULE_LATE_S, SCHEDULES_PER_MAILBOX_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient
-from tests.cluster.in_process_cluster import InProcessCluster
+from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 
 START_S: Final = 1_800_000_000  # of the clock: 08:00 UTC
 CARD: Final = "pay with 4111 1111 1111 1111"
@@ -396,3 +396,15 @@ def test_schedule_ends_with_its_last_year() -> None:
     assert site.set(cron="0 0 9 15W 1 ? 2027")["upcoming"] == []  # a program sets it at each start
     assert (site.schedule()["runs"], site.schedule()["next_ms"]) == (1, 0)
     site.broker.close()
+
+
+def test_schedule_in_memory_continues_after_a_merge_and_a_split() -> None:
+    cluster = InProcessCluster("a")
+    client = cluster["a"].client()
+    client.command("MAILBOX.CREATE", {"name": "box", "storage": "memory"})
+    client.command("SCHEDULE.SET.box", {"every": 2})
+    for runs, shards in enumerate(({range(SLOTS): "a"}, {range(1): "a", range(1, SLOTS): "a"}), 1):
+        cluster.reshape(shards)
+        cluster.advance(2.1)
+        assert client.command("MAILBOX.INFO.box")["messages"] == runs
+    cluster.close()

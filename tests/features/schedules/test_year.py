@@ -13,6 +13,7 @@ import pytest
 from mq9.limits import SCHEDULE_CATCH_UP_MAX, SCHEDULE_LATE_S
 from tests.base.calendar_model import END_S, START_S, ZONES, changes_s, times_s
 from tests.cluster.in_process_cluster import InProcessCluster
+from tests.cluster.random_shards import reshape_at_random
 
 DAY_S: Final = 86_400
 POLICIES: Final = ("once", "all", "skip")
@@ -99,16 +100,20 @@ class Year:
         """The runs that are due have not begun, are staged, or are committed."""
         for _ in range(self.random.randrange(4)):
             self.cluster.loop.turn()
-        self.cluster.move(self.random.choice(self.slots), self.random.choice("ab"))
+        if self.random.random() < 0.2:
+            reshape_at_random(self.cluster, self.random)
+        else:
+            self.cluster.move(self.random.choice(self.slots), self.random.choice("ab"))
         self.events["leader"] += 1
 
     def downtime(self) -> None:
-        for slot in self.slots:
+        slots = sorted({self.cluster.shard(slot).start for slot in self.slots})
+        for slot in slots:
             self.cluster.remove_leader(slot)
         next_s = min(model.next_s for model in self.models if model.next_s) - self.now_s
         limit_s = next_s + SCHEDULE_LATE_S
         self.cluster.clock.advance(self.random.choice((limit_s, limit_s + 1, next_s + DAY_S, self.random.randrange(9 * DAY_S))))
-        for slot in self.slots:
+        for slot in slots:
             self.cluster.elect(slot, self.random.choice("ab"))
 
     def correct_clock(self) -> None:

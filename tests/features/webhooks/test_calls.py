@@ -19,7 +19,7 @@ from mq9.errors import error
 from mq9.http_post import Outcome
 from mq9.limits import RECONNECT_S, WEBHOOK_CALLS_PER_USER_MAX
 from mq9.testing.broker import InProcessBroker
-from tests.cluster.in_process_cluster import InProcessCluster
+from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.features.webhooks.site import FAILED, NETWORKS, RecordingSender, Seen, ack, fetch
 from tests.support.receiver import Receiver
 
@@ -377,4 +377,14 @@ def test_needs_the_newest_release_on_all_brokers(receiver: Receiver) -> None:
     client = cluster["a"].client()
     client.command("MAILBOX.CREATE", {"name": "box"})
     assert client.command("WEBHOOK.SET.box", {"url": receiver.url})["code"] == "UNAVAILABLE"
+    cluster.close()
+
+
+def test_webhook_in_memory_stays_after_a_merge(receiver: Receiver) -> None:
+    cluster = InProcessCluster("a", webhook_networks=NETWORKS)
+    client, url = cluster["a"].client(), receiver.url
+    client.command("MAILBOX.CREATE", {"name": "box", "storage": "memory"})
+    client.command("WEBHOOK.SET.box", {"url": url})
+    cluster.reshape({range(SLOTS): "a"})
+    assert client.command("WEBHOOK.GET.box")["webhook"]["url"] == url
     cluster.close()

@@ -12,6 +12,7 @@ from mq9.http_post import Outcome
 from mq9.limits import WEBHOOK_GAP_S, WEBHOOK_PAUSE_S
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import InProcessCluster
+from tests.cluster.random_shards import reshape_at_random
 from tests.features.webhooks.site import FAILED, NETWORKS, RecordingSender, ack, fetch
 from tests.support.receiver import Receiver
 
@@ -69,6 +70,7 @@ class Run:
             model.return_leased()
         elif action == "move":
             self.cluster.move(self.cluster.slot("box"), self.random.choice("abc"))
+            reshape_at_random(self.cluster, self.random)
             model.return_leased()
             model.called_s, model.pause_s, model.since_s = -inf, 0.0, inf
         elif action == "receiver":

@@ -81,7 +81,7 @@ class Side:
             return Counter()
         log.commit_waiting()
         self.rig.loop.run()
-        events = [json.loads(each.value) for each in log.read(0, 999_999)]
+        events = [json.loads(each.value) for each in log.logs[0].read(0, 999_999)]
         return Counter(str(event | {"offset": 0, "time": 0}) for event in events)
 
 
