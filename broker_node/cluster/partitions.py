@@ -89,7 +89,7 @@ class ServedPartitions:
     # --- For the replicator ---------------------------------------------------------------------------------------
 
     def open(self, leader: SlotLeader) -> None:
-        """All data of the slot is committed: serve it, if it can be read."""
+        """All data of the shard is committed: serve it, if it can be read."""
         shard, slot = leader.shard, leader.shard.start
         self._leaders[slot] = leader
         on_damaged = partial(self.on_damaged, slot)
@@ -100,14 +100,9 @@ class ServedPartitions:
         except StorageError as failure:
             on_damaged(failure)
             return
-        try:
-            for each in shard:
-                self._broker.registry.load_slot(each, on_damaged)
-        except StorageError as failure:
-            on_damaged(failure)
+        self._broker.registry.load_shard(shard, on_damaged, leader.has_intact_replica)
         if leader.damage is not None and leader.has_intact_replica():  # else clients learn that damaged agents do not exist
-            for each in leader.shard:
-                self._broker.registry.unload_slot(each)
+            self._broker.registry.unload_shard(shard)
             partition.close()
             return
         self._partitions[slot] = partition
@@ -115,7 +110,8 @@ class ServedPartitions:
         self._events.on_opened(partition)
 
     def drop_memory(self, shard: range) -> None:
-        """Another broker has got these slots: the memory mailboxes that `close` has kept end."""
+        """Another broker has got these slots: drop the agents, memory mailboxes and outputs that `close` has kept."""
+        self._broker.registry.unload_shard(shard)
         self._host.memory.drop(shard)
         self._host.outputs.drop_shard(shard)
 
@@ -127,8 +123,6 @@ class ServedPartitions:
             for each in leader.shard:
                 del self._by_slot[each]
             self._events.on_closing(partition)
-            for each in leader.shard:
-                self._broker.registry.unload_slot(each)
             partition.close()
             if not self._will_collect:
                 self._will_collect = True

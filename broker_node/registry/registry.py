@@ -200,12 +200,6 @@ class Registry:
             pending.done(error("UNAVAILABLE", reason="the slot of this agent has moved to another broker"), "")
         self._move_slots()
 
-    def load_slot(self, slot: int, on_damaged: OnDamaged) -> None:
-        self.load_shard((slot,), on_damaged)
-
-    def unload_slot(self, slot: int) -> None:
-        self.unload_shard((slot,))
-
     def after_moves(self, call: Callable[[], None]) -> None:
         """Call it when the table has exactly the agents of the slots that this broker leads."""
         if self._arriving or self._leaving:
