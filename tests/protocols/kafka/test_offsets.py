@@ -11,6 +11,7 @@ from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error
 from mq9.limits import KAFKA_GROUPS_PER_SLOT_MAX, KAFKA_GROUPS_PER_USER_MAX, KAFKA_OFFSETS_KEPT_DAYS, KAFKA_OFFSETS_PER_GROUP_MAX
 from mq9.testing.broker import InProcessBroker
+from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 
 pytestmark = pytest.mark.anyio
 SLOT = 3
@@ -99,3 +100,15 @@ async def test_new_offsets_replace_old_ones_in_a_full_group(broker: InProcessBro
     await commit(broker, group(broker), {("recent", 0): Offset(2)})
     await commit(broker, group(broker), {("new", 0): Offset(3), ("old1", 0): Offset(4)})
     assert stored(broker) == {("recent", 0): 2, ("new", 0): 3, ("old1", 0): 4}
+
+
+async def test_offsets_stay_in_their_slot_across_merges_and_splits() -> None:
+    cluster = InProcessCluster("ab")
+    for number, shards in enumerate(({range(SLOTS): "a"}, {range(2): "a", range(2, SLOTS): "b"}, {range(SLOTS): "a"})):
+        cluster.reshape(shards)
+        leader = cluster[cluster.leaders[SLOT][0]]
+        offsets = StoredOffsets(leader.router.partition(SLOT), SLOT, "g", "")
+        assert [each.offset for each in offsets.all().values()] == list(range(number))
+        await commit(leader, offsets, {("box", number): Offset(number)})
+    assert {int.from_bytes(key[:2]) for key in cluster.store.keys(Table.KAFKA_OFFSET, b"", b"\xff" * 9, 99)} == {SLOT}
+    cluster.close()
