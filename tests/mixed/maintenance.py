@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -15,6 +16,7 @@ from typing import Any, Final
 
 from mq9.cli.cluster_session import change_cluster
 from mq9.errors import Mq9Error
+from mq9.meta.shards import shard_of
 from tests.cluster.load import pause
 from tests.mixed.cluster import BROKERS, METAS, MixedCluster, Stuck, wait_until
 from tests.mixed.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS, Scene, crash
@@ -22,6 +24,7 @@ from tests.mixed.history import PATIENCE_S, now
 from tests.support.server import environment
 
 MQ9: Final = (sys.executable, "-m", "mq9.cli")
+SPLIT_S: Final = 45.0
 
 # --- Brokers ----------------------------------------------------------------------------------------------------------------
 
@@ -97,6 +100,27 @@ async def join_or_drain_in_fault(scene: Scene) -> None:
     """The change begins shortly before another fault, or while that one lasts."""
     links = NETWORK_FAULTS if scene.cluster.network is not None else {}
     await join_or_drain(scene, scene.rng.choice([*PROCESS_FAULTS, *links, *DISK_FAULTS]))
+
+
+async def crash_at_split(scene: Scene) -> None:
+    """A broker joins. Others are killed at the moment in which the meta service splits a shard for it."""
+    cluster = scene.cluster
+    if len(cluster.members) == len(BROKERS):
+        await join_or_drain(scene)
+    victims = scene.rng.sample(cluster.members, scene.rng.randint(1, len(cluster.members)))
+    view = await cluster.patient_view()
+    sizes = {slot.slot: len(shard_of(slot)) for slot in view.slots}
+
+    async def kill() -> None:
+        with suppress(TimeoutError):  # the shards of an earlier join can still fit
+            async with asyncio.timeout(SPLIT_S), cluster.client() as client, aclosing(client.watch()) as deltas:
+                async for delta in deltas:
+                    if any(len(shard_of(slot)) < sizes[slot.slot] for slot in delta.slots):
+                        scene.say("a shard is split")
+                        break
+        await crash(scene, victims, 1)
+
+    await asyncio.gather(join_or_drain(scene), kill())
 
 
 # --- Backups ----------------------------------------------------------------------------------------------------------------

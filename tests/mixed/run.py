@@ -20,11 +20,13 @@ from tests.mixed.cluster import HOSTS, PEER, MixedCluster, Stuck
 from tests.mixed.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS, Scene, named, roll_back
 from tests.mixed.history import History, now
 from tests.mixed.load import Load
-from tests.mixed.maintenance import join_or_drain, join_or_drain_in_fault, restore
+from tests.mixed.maintenance import crash_at_split, join_or_drain, join_or_drain_in_fault, restore
 from tests.mixed.workloads.base import Context
 from tests.support.process import running_processes
 
-FAULTS: Final = PROCESS_FAULTS | NETWORK_FAULTS | DISK_FAULTS | named(join_or_drain, join_or_drain_in_fault, restore)
+FAULTS: Final = (
+    PROCESS_FAULTS | NETWORK_FAULTS | DISK_FAULTS | named(join_or_drain, join_or_drain_in_fault, crash_at_split, restore)
+)
 SABOTAGE: Final = "sabotage"  # the name of a fault that must cause violations
 EXTRA: Final = ("join-or-drain-in-fault",) * 2  # it has many forms, so it occurs more often than the others
 ROUND_FAULTS: Final = 10

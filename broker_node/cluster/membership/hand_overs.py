@@ -106,6 +106,8 @@ class HandOvers:
             return
         if not all(partition.prepare_hand_over(stays=True) for partition in served.values()):
             return
+        first, last = min(leader.shard.start for leader in served), max(leader.shard[-1] for leader in served)
+        log.info("slots %d-%d: changing from %d to %d shards", first, last, len(served), len(planned.cuts) + 1)
         reshaping = Reshaping(self._slots, list(served), planned.cuts)
         while not reshaping.is_over:
             await asyncio.sleep(POLL_S)
