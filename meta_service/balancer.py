@@ -1,7 +1,7 @@
-"""Which slots should get another leader, so that each broker leads as many as its weight says. Pure logic; callers pass the time.
+"""What the leaders should do with their shards: hand them over, split them, or merge them. Pure logic; callers pass the time.
 
-The leading meta node has this plan in memory. Each broker asks for its part of it, and hands these slots over without harm for
-their clients (docs/decisions/0031). The next slots follow when these have another leader.
+The leading meta node has this work in memory. Each broker asks for its part of it, and does it without harm for its clients
+(docs/decisions/0031). A split or a merge has no deadline: every reply contains it while it is wanted.
 
 Only brokers that have been in sync for some time get slots, so that a broker that restarts again and again attracts none. An
 operator can request the distribution at once.
@@ -12,23 +12,28 @@ does not do it in time, the caller proposes the change.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
 from meta_service.change import View
+from meta_service.shapes import reshapes
+from mq9.meta.shard_plan import ShardPlan, follows_plan
+from mq9.meta.shards import shard_of
 from mq9.meta.summary import balancing_transfers
 from mq9.v1 import meta_pb2 as meta
 
-SLOTS_PER_BROKER: Final = 8  # that a broker is to hand over at a time
+SHARDS_PER_BROKER: Final = 8  # that a broker is to hand over at a time
 QUIET_S: Final = 10.0  # how long a broker must have been in sync before it gets slots
 QUIET_S_MAX: Final = 600.0  # the same for a broker that has registered again and again
 STABLE_S: Final = 600.0  # a session that lasted this long proves that the broker is stable
 SILENT_S: Final = 5.0  # a broker that has not asked for this time hands no slots over
 HAND_OVER_S: Final = 5.0  # a broker that has not handed a slot over in this time does not do it
 KEPT_S: Final = 60.0  # before the next attempt with such a slot
+CHOSEN_S: Final = 60.0  # how long a shard stays at a leader that an operator has chosen
 REQUEST_S: Final = 120.0  # how long the request of an operator is valid
-CHECK_S: Final = 1.0  # between two checks while everything is in its place
+CHECK_S: Final = 1.0  # between two checks while a shard or a broker waits
 
 
 @dataclass(slots=True)
@@ -37,10 +42,10 @@ class _Member:
 
     incarnation: int
     since_s: float  # when this incarnation registered, or this node began to lead
-    in_sync_since_s: float
+    in_sync_since_s: float  # infinite while it is not
     restarts: int = 0  # since the last session that was stable
     asked_s: float = float("-inf")  # the last time that it asked for its plan
-    kept: frozenset[int] = frozenset()  # slots that it does not hand over now
+    kept: frozenset[int] | None = None  # slots that it does not hand over now; None until it has asked
 
     @property
     def quiet_s(self) -> float:
@@ -50,10 +55,9 @@ class _Member:
 
 @dataclass(slots=True)
 class _HandOver:
-    """A slot that its leader is to hand over."""
+    """A shard that its leader is to hand over."""
 
-    epoch: int
-    leader: str
+    shard: meta.Slot
     to: str
     is_required: bool  # not only for balance
     since_s: float | None = None  # when the leader learned of it
@@ -63,75 +67,105 @@ class _HandOver:
 class Balancer:
     """The plan of the leading meta node. A new leader begins with an empty one."""
 
+    kept_changes: int = 0  # rises when a broker names other slots that it keeps
     _members: dict[str, _Member] = field(default_factory=dict)
     _planned: dict[int, _HandOver] = field(default_factory=dict)
     _failed_until_s: dict[int, float] = field(default_factory=dict)  # slots that were not handed over in time
+    _chosen_until_s: dict[tuple[int, int], float] = field(default_factory=dict)  # by first slot and epoch
+    _reshapes: dict[str, list[meta.Reshape]] = field(default_factory=dict)  # by leader
     _requested_until_s: float = float("-inf")
     _next_check_s: float = float("-inf")
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
-    def on_request(self, request: meta.HandOverRequest, now_s: float) -> list[meta.HandOver]:
-        """A broker asks which slots it is to hand over."""
+    def on_request(self, request: meta.HandOverRequest, now_s: float) -> meta.HandOverReply:
+        """A broker asks for its work."""
         member = self._members.get(request.node)
         if member is None or member.incarnation != request.incarnation:
-            return []
-        member.asked_s, member.kept = now_s, frozenset(request.kept)
-        mine = [number for number, each in self._planned.items() if each.leader == request.node and number not in member.kept]
-        reply = []
-        for number in mine[:SLOTS_PER_BROKER]:
-            planned = self._planned[number]
+            return meta.HandOverReply()
+        kept = frozenset(request.kept)
+        self.kept_changes += kept != member.kept
+        member.asked_s, member.kept = now_s, kept
+        mine = [each for each in self._planned.values() if each.shard.primary == request.node and not self._kept_of(each.shard)]
+        reply = meta.HandOverReply(reshapes=self._reshapes.get(request.node, ()))
+        for planned in mine[:SHARDS_PER_BROKER]:
             planned.since_s = now_s if planned.since_s is None else planned.since_s
-            reply.append(meta.HandOver(slot=number, epoch=planned.epoch, to=planned.to))
+            reply.slots.add(slot=planned.shard.slot, epoch=planned.shard.epoch, to=planned.to)
         return reply
+
+    def on_transfer(self, slot: meta.Slot, now_s: float) -> None:
+        """Somebody requests another leader for the shard of this slot. If that was not planned, it is not undone at once."""
+        if (first := shard_of(slot).start) not in self._planned:
+            self._chosen_until_s[first, slot.epoch + 1] = now_s + CHOSEN_S
+
+    def may_be_kept(self, view: View) -> set[int]:
+        """The slots that must stay at their leader, and all slots of the leaders that have not asked yet."""
+        asked = {each.incarnation for each in self._members.values() if each.kept is not None}
+        known = {name for name, broker in view.brokers.items() if broker.incarnation in asked}
+        return {slot for each in view.shards() for slot in (self._kept_of(each) if each.primary in known else shard_of(each))}
+
+    def _kept_of(self, shard: meta.Slot) -> frozenset[int]:
+        member = self._members.get(shard.primary)
+        return member.kept.intersection(shard_of(shard)) if member and member.kept else frozenset()
 
     def balance_now(self, now_s: float) -> None:
         """An operator wants the leaders to be distributed, whatever has happened to the brokers before."""
         self._requested_until_s = now_s + REQUEST_S
         self._next_check_s = now_s
         self._failed_until_s.clear()
+        self._chosen_until_s.clear()
 
     def hand_over(self, slot: meta.Slot, to: str, now_s: float) -> bool:
         """Another broker must lead the slot. False: the present leader does not help, so the caller proposes the change."""
-        if not self._can_hand_over(slot.slot, slot.primary, now_s):
+        if not self._can_hand_over(slot, now_s):
             return False
         planned = self._planned.get(slot.slot)
-        if planned is None or planned.epoch != slot.epoch or not planned.is_required:
-            self._planned[slot.slot] = _HandOver(slot.epoch, slot.primary, to, is_required=True)
+        if planned is None or planned.shard.epoch != slot.epoch or not planned.is_required:
+            self._planned[slot.slot] = _HandOver(slot, to, is_required=True)
         return True
 
     # --- Time -----------------------------------------------------------------------------------------------------
 
-    def update(self, view: View, now_s: float) -> list[meta.TransferPrimary]:
-        """Plan the next hand-overs. Returns changes that an operator has requested, and with which no broker helps: the caller
-        proposes them. Call this a few times a second."""
+    def update(self, view: View, plan: ShardPlan, now_s: float, *, has_changed: bool = True) -> list[meta.TransferPrimary]:
+        """Plan the next work. Returns changes that an operator has requested, and with which no broker helps: the caller
+        proposes them. Call this a few times a second. `has_changed`: the view or `kept_changes`, since the last call."""
         self._drop_finished(view, now_s)
-        if now_s < self._next_check_s or any(not each.is_required for each in self._planned.values()):
+        if not has_changed and now_s < self._next_check_s:
             return []
         self._update_members(view, now_s)
-        changes = self._balance(view, now_s)
-        if not changes and not self._planned:
-            self._next_check_s = now_s + CHECK_S
+        self._failed_until_s = {slot: until_s for slot, until_s in self._failed_until_s.items() if now_s < until_s}
+        self._chosen_until_s = {key: until_s for key, until_s in self._chosen_until_s.items() if now_s < until_s}
+        wanted = self._wanted_leaders(view, plan, now_s)
+        changes = self._balance(wanted, now_s)
+        self._reshapes = {}
+        kept = {slot for shard in view.shards() for slot in self._kept_of(shard)}
+        for reshape in reshapes(view, plan, kept) if follows_plan(view.config) else ():
+            if not any(each.slot in self._planned for each in reshape.shards):
+                self._reshapes.setdefault(view.slots[reshape.shards[0].slot].primary, []).append(reshape)
+        deadlines = [*self._failed_until_s.values(), *self._chosen_until_s.values()]
+        deadlines += [member.in_sync_since_s + member.quiet_s for member in self._members.values()]
+        deadlines += [now_s + CHECK_S] if wanted or self._planned else []
+        self._next_check_s = min((each for each in deadlines if each > now_s), default=math.inf)
         return changes
 
     def _drop_finished(self, view: View, now_s: float) -> None:
         for number, planned in list(self._planned.items()):
             slot = view.slots.get(number)
-            if slot is None or slot.epoch != planned.epoch or planned.to not in slot.isr or not view.is_serving(planned.to):
+            if slot is None or slot.epoch != planned.shard.epoch or planned.to not in slot.isr or not view.is_serving(planned.to):
                 del self._planned[number]
             elif planned.since_s is not None and now_s - planned.since_s > HAND_OVER_S:
                 del self._planned[number]
                 self._failed_until_s[number] = now_s + KEPT_S
-            elif not self._can_hand_over(number, planned.leader, now_s):
+            elif not self._can_hand_over(slot, now_s):
                 del self._planned[number]
 
-    def _can_hand_over(self, slot: int, leader: str, now_s: float) -> bool:
-        member = self._members.get(leader)
-        is_asking = member is not None and now_s - member.asked_s < SILENT_S and slot not in member.kept
-        return is_asking and now_s >= self._failed_until_s.get(slot, now_s)
+    def _can_hand_over(self, shard: meta.Slot, now_s: float) -> bool:
+        member = self._members.get(shard.primary)
+        is_asking = member is not None and now_s - member.asked_s < SILENT_S and not self._kept_of(shard)
+        return is_asking and now_s >= self._failed_until_s.get(shard.slot, now_s)
 
     def _update_members(self, view: View, now_s: float) -> None:
-        lagging = {name for slot in view.slots.values() for name in slot.replicas if name not in slot.isr}
+        lagging = {name for slot in view.shards() for name in slot.replicas if name not in slot.isr}
         for name, broker in view.brokers.items():
             member = self._members.get(name)
             if member is None:
@@ -139,27 +173,42 @@ class Balancer:
             elif member.incarnation != broker.incarnation:
                 restarts = member.restarts + 1 if now_s - member.since_s < STABLE_S else 1
                 member = self._members[name] = _Member(broker.incarnation, now_s, now_s, restarts)
-            if name in lagging or broker.state != meta.ALIVE:
-                member.in_sync_since_s = now_s
+            is_in_sync = name not in lagging and broker.state == meta.ALIVE
+            member.in_sync_since_s = min(member.in_sync_since_s, now_s) if is_in_sync else math.inf
         for name in self._members.keys() - view.brokers.keys():
             del self._members[name]
 
-    def _balance(self, view: View, now_s: float) -> list[meta.TransferPrimary]:
-        is_requested = now_s < self._requested_until_s
-        if not (is_requested or view.config.rebalance):
+    def _is_ready(self, name: str, now_s: float) -> bool:
+        """Whether a broker may get shards."""
+        return now_s < self._requested_until_s or now_s >= self._members[name].in_sync_since_s + self._members[name].quiet_s
+
+    def _wanted_leaders(self, view: View, plan: ShardPlan, now_s: float) -> list[tuple[meta.Slot, str]]:
+        """The shards that should get another leader. The next ones follow when the last ones are handed over."""
+        is_on = view.config.rebalance or now_s < self._requested_until_s
+        if not is_on or any(not each.is_required for each in self._planned.values()):
             return []
-        ready = {name for name, each in self._members.items() if is_requested or now_s - each.in_sync_since_s >= each.quiet_s}
+        shards, fixed = view.shards(), {*self._planned, *self._failed_until_s}
+        fixed.update(each.slot for each in shards if self._kept_of(each) or (each.slot, each.epoch) in self._chosen_until_s)
+        if follows_plan(view.config):
+            return [
+                (shard, to)
+                for shard in shards
+                if shard.slot not in fixed and shard_of(shard)[-1] in plan.targets[shard.slot].slots
+                if (to := plan.next_leader(shard)) and view.is_serving(to)
+            ]
         # A broker that has only just started gets its share soon. Nobody waits for one that restarts again and again.
-        brokers = [each for name, each in view.brokers.items() if name in ready or self._members[name].quiet_s <= QUIET_S]
-        self._failed_until_s = {slot: until_s for slot, until_s in self._failed_until_s.items() if now_s < until_s}
-        fixed = {*self._planned, *self._failed_until_s, *(slot for member in self._members.values() for slot in member.kept)}
+        names = [name for name, each in self._members.items() if self._is_ready(name, now_s) or each.quiet_s <= QUIET_S]
+        return balancing_transfers((view.brokers[name] for name in names), view.slots.values(), fixed)
+
+    def _balance(self, wanted: list[tuple[meta.Slot, str]], now_s: float) -> list[meta.TransferPrimary]:
+        is_requested = now_s < self._requested_until_s
         counts: Counter[str] = Counter()
         changes = []
-        for slot, to in balancing_transfers(brokers, view.slots.values(), fixed):
-            if to not in ready or counts[slot.primary] == SLOTS_PER_BROKER:
+        for slot, to in wanted:
+            if not self._is_ready(to, now_s) or counts[slot.primary] == SHARDS_PER_BROKER:
                 continue
-            if self._can_hand_over(slot.slot, slot.primary, now_s):
-                self._planned[slot.slot] = _HandOver(slot.epoch, slot.primary, to, is_required=False)
+            if self._can_hand_over(slot, now_s):
+                self._planned[slot.slot] = _HandOver(slot, to, is_required=False)
             elif is_requested and now_s - self._members[slot.primary].since_s >= SILENT_S:  # it has had time to ask
                 changes.append(meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=to))
             else:

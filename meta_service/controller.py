@@ -3,22 +3,24 @@
 Each command contains the epoch and the version for which it was planned. So an outdated plan changes nothing,
 and of two leaders that plan at the same time, only one can succeed. The most urgent commands come first.
 
-- A slot without replicas gets its first ones when there are as many brokers as it needs replicas.
+- Slots without replicas get their first ones when there are as many brokers as they need replicas.
 - A move ends when its new replicas are in sync. It is cancelled if a new replica stops.
-- A leader that is drained, or that the end of a move removes, hands over to the member of the in-sync set
-  that placement ranks first. So a new broker gets its share of the slots that change their leader anyway.
-  balancer.py changes leaders for balance alone.
-- Slots move to their targets, a few at a time, while every slot has enough in-sync replicas.
+- A leader that is drained, or that the end of a move removes, hands over to the member of the in-sync set that the plan ranks
+  first. balancer.py changes leaders for balance alone, and has shards split and merged.
+- Shards move to their targets, a few at a time, while every shard has enough in-sync replicas.
+- The replicas of a shard get the order of the plan. Elections follow it, and so does the plan of the next leading meta node.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
+from itertools import groupby, islice
 
 from meta_service.change import View
-from meta_service.placement import Targets
-from mq9.meta.placement import Place, places_of, target
+from meta_service.placement import Targets, move_to
+from mq9.meta.shard_plan import ShardPlan, Target, follows_plan
+from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -27,18 +29,15 @@ FIRST_COPIES_PER_BROKER_MAX = 32  # the same for slots that wait for their secon
 ASSIGNMENTS_PER_COMMAND_MAX = 512
 
 
-def plan(view: View, targets: Targets) -> list[pb.MetaCommand]:
-    """The commands to propose now; empty if everything is in its place. `targets` caches placement between
-    calls."""
+def plan(view: View, targets: Targets, kept: Container[int] = ()) -> list[pb.MetaCommand]:
+    """The commands to propose now; empty if everything is in its place. Clients need the slots in `kept` at their leader."""
     if not view.is_bootstrapped:
         return []
-    ranking = targets.get(*placement(view))
-    return [*_assign(view), *_end_moves(view), *_hand_over(view, ranking), *_start_moves(view, ranking)]
-
-
-def placement(view: View) -> tuple[int, dict[str, Place], int]:
-    """The arguments of `Targets.get`: number of slots, brokers, replicas of each slot."""
-    return view.config.slots, places_of(view.brokers.values()), view.config.replication_factor
+    wanted = targets.get(view)
+    return [
+        *_assign(_first_replicas(view, wanted)), *_end_moves(view), *_hand_over(view, wanted),
+        *_start_moves(view, wanted, kept if wanted.is_optional else ()), *_assign(_orders(view, wanted)),
+    ]  # fmt: skip
 
 
 def _version(slot: meta.Slot) -> dict[str, int]:
@@ -46,22 +45,29 @@ def _version(slot: meta.Slot) -> dict[str, int]:
     return {"slot": slot.slot, "epoch": slot.epoch, "ver": slot.ver}
 
 
-def _assign(view: View) -> Iterator[pb.MetaCommand]:
-    replicas_needed = view.config.replication_factor
-    serving = places_of(broker for broker in view.brokers.values() if broker.state != meta.FENCED)
-    assign = pb.Assign()
-    for slot in view.slots.values():
-        if slot.replicas or len(assign.assignments) == ASSIGNMENTS_PER_COMMAND_MAX:
-            continue
-        replicas = target(slot.slot, serving, replicas_needed)
-        if len(replicas) == replicas_needed:
-            assign.assignments.add(replicas=replicas, **_version(slot))
-    if assign.assignments:
-        yield pb.MetaCommand(assign=assign)
+def _assign(assignments: Iterator[pb.Assignment]) -> Iterator[pb.MetaCommand]:
+    if first := list(islice(assignments, ASSIGNMENTS_PER_COMMAND_MAX)):
+        yield pb.MetaCommand(assign=pb.Assign(assignments=first))
+
+
+def _first_replicas(view: View, wanted: ShardPlan) -> Iterator[pb.Assignment]:
+    for target, slots in groupby(view.shards(), key=lambda slot: None if slot.replicas else wanted.targets[slot.slot]):
+        if target and len(target.replicas) == view.config.replication_factor:
+            first, *others = slots
+            yield pb.Assignment(replicas=target.replicas, slots_after=len(others), **_version(first))
+
+
+def _orders(view: View, wanted: ShardPlan) -> Iterator[pb.Assignment]:
+    for slot in view.shards() if follows_plan(view.config) else ():
+        target = wanted.targets[slot.slot]
+        if slot.primary and shard_of(slot)[-1] in target.slots and not any(move_to(target, slot, view.config)):
+            order = list(dict.fromkeys((*target.replicas, *slot.replicas)))
+            if order != list(slot.replicas):
+                yield pb.Assignment(replicas=order, **_version(slot))
 
 
 def _end_moves(view: View) -> Iterator[pb.MetaCommand]:
-    for slot in view.slots.values():
+    for slot in view.shards():
         if not (slot.adding or slot.removing) or not slot.primary:
             continue
         if all(name in slot.isr for name in slot.adding):
@@ -88,8 +94,8 @@ def _staying_successors(view: View, slot: meta.Slot) -> list[str]:
     return [name for name in _successors(view, slot) if name not in slot.removing]
 
 
-def _hand_over(view: View, ranking: list[list[str]]) -> Iterator[pb.MetaCommand]:
-    for slot in view.slots.values():
+def _hand_over(view: View, wanted: ShardPlan) -> Iterator[pb.MetaCommand]:
+    for slot in view.shards():
         leader = view.brokers.get(slot.primary)
         if leader is None or not (leader.drain or _is_removed_next(view, slot)):
             continue
@@ -97,7 +103,7 @@ def _hand_over(view: View, ranking: list[list[str]]) -> Iterator[pb.MetaCommand]
         # turns.
         successors = _staying_successors(view, slot) or (_successors(view, slot) if leader.drain else [])
         if successors:
-            successor = next((name for name in ranking[slot.slot] if name in successors), successors[0])
+            successor = next((name for name in wanted.targets[slot.slot].replicas if name in successors), successors[0])
             yield pb.MetaCommand(transfer=meta.TransferPrimary(to=successor, **_version(slot)))
 
 
@@ -106,26 +112,31 @@ def _is_removed_next(view: View, slot: meta.Slot) -> bool:
     return slot.primary in slot.removing and all(name in slot.isr for name in slot.adding) and _can_finish(view, slot)
 
 
-def _start_moves(view: View, ranking: list[list[str]]) -> Iterator[pb.MetaCommand]:
-    assigned = [slot for slot in view.slots.values() if slot.replicas]
+def _start_moves(view: View, wanted: ShardPlan, kept: Container[int]) -> Iterator[pb.MetaCommand]:
+    assigned = [slot for slot in view.shards() if slot.replicas]
     if not view.config.rebalance or any(len(slot.isr) < min(view.config.min_in_sync, len(slot.replicas)) for slot in assigned):
         return
     adding = Counter(name for slot in assigned for name in slot.adding)
     removing = Counter(name for slot in assigned for name in slot.removing)
-    # A broker that is only fenced keeps its slots: it may be back soon, with nearly all data. An operator
-    # drains a broker that will not come back.
     for slot in assigned:
-        if slot.adding or slot.removing or not slot.primary:
+        if slot.adding or slot.removing or not slot.primary or not (target := _next_target(view, slot, wanted, kept)):
             continue
-        chosen = ranking[slot.slot]
-        add = [name for name in chosen if name not in slot.replicas]
-        spare = len(slot.replicas) + len(add) - view.config.replication_factor
-        remove = [name for name in slot.replicas if name not in chosen][: max(0, spare)]
+        add, remove = move_to(target, slot, view.config)
         if not (add or remove) or not all(view.is_serving(name) for name in add):
             continue
-        limit = FIRST_COPIES_PER_BROKER_MAX if len(slot.replicas) == 1 and spare <= 0 else MOVES_PER_BROKER_MAX
+        limit = FIRST_COPIES_PER_BROKER_MAX if len(slot.replicas) == 1 and not remove else MOVES_PER_BROKER_MAX
         if any(count >= limit for count in [*(adding[name] for name in add), *(removing[name] for name in remove)]):
             continue
         adding.update(add)
         removing.update(remove)
         yield pb.MetaCommand(start_move=meta.StartMove(add=add, remove=remove, **_version(slot)))
+
+
+def _next_target(view: View, slot: meta.Slot, wanted: ShardPlan, kept: Container[int]) -> Target | None:
+    """Where a shard should move; None if it must be split first, or stay. A drain and a missing replica wait for nothing."""
+    targets = Counter(wanted.targets[number] for number in shard_of(slot))
+    [(largest, _)] = targets.most_common(1)
+    if len(slot.replicas) < view.config.replication_factor or any(view.brokers[name].drain for name in slot.replicas):
+        return largest
+    is_kept = slot.primary not in largest.replicas and any(number in kept for number in shard_of(slot))
+    return None if is_kept or any({*each.replicas} != {*largest.replicas} for each in targets) else largest

@@ -1,5 +1,5 @@
-"""What the leading meta node does by itself: it ends sessions, demotes suspected brokers, moves slots, and distributes their
-leaders."""
+"""What the leading meta node does by itself: it ends sessions, demotes suspected brokers, and brings the shards to
+their places."""
 
 from __future__ import annotations
 
@@ -8,19 +8,52 @@ import logging
 from typing import Final
 
 import anyio
+from anyio.abc import TaskGroup
 
 from meta_service import controller
+from meta_service.balancer import Balancer
+from meta_service.change import View
 from meta_service.engine import Engine
 from meta_service.placement import Targets
 from meta_service.sessions import Sessions
 from meta_service.watch_cache import WatchCache
 from mq9.clock import Clock
+from mq9.meta.shard_plan import ShardPlan
 from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 
 INTERVAL_S_MAX: Final = 0.2
 PROPOSALS_PER_TURN_MAX: Final = 64
+
+
+class Planner:
+    """Combines the controller and the balancer, for one term of the leading node. It reads the slots only after a change."""
+
+    def __init__(self, balancer: Balancer) -> None:
+        self.balancer = balancer
+        self.targets = Targets()
+        self._plan = ShardPlan()
+        self._settled: tuple[int, int] | None = None  # the state for which the controller has planned nothing
+
+    def has_work(self, rev: int) -> bool:
+        """Whether the controller must read the view, whose last change has this revision."""
+        return self._settled != (rev, self.balancer.kept_changes)
+
+    def turn(self, view: View, rev: int, now_s: float) -> list[pb.MetaCommand]:
+        """The commands to propose now."""
+        balancer, commands = self.balancer, []
+        if has_work := self.has_work(rev):
+            self._plan = self.targets.get(view)
+            commands = controller.plan(view, self.targets, balancer.may_be_kept(view))
+            self._settled = None if commands else (rev, balancer.kept_changes)
+        commands = [
+            each
+            for each in commands
+            if not each.HasField("transfer") or not balancer.hand_over(view.slots[each.transfer.slot], each.transfer.to, now_s)
+        ]
+        commands += [pb.MetaCommand(transfer=each) for each in balancer.update(view, self._plan, now_s, has_changed=has_work)]
+        return commands[:PROPOSALS_PER_TURN_MAX]
 
 
 class Duties:
@@ -32,16 +65,17 @@ class Duties:
         self._sessions = sessions
         self._clock = clock
         self._in_flight: set[asyncio.Future[pb.CommandResult]] = set()
-        self._targets = Targets()
-        self._settled_rev = -1  # the revision of a view for which the controller has planned nothing
+        self._planner = Planner(sessions.balancer)
+        self._is_computing = False
 
     async def run(self) -> None:
-        """Do the duties until cancelled."""
-        while True:
-            await anyio.sleep(min(INTERVAL_S_MAX, self._sessions.leases.pause_s / 4))
-            if self._sessions.is_leader:
-                self._check_sessions()
-                await self._move_slots()
+        """Do the duties until cancelled. A failover does not wait for the computation of a plan."""
+        async with anyio.create_task_group() as group:
+            while True:
+                await anyio.sleep(min(INTERVAL_S_MAX, self._sessions.leases.pause_s / 4))
+                if self._sessions.is_leader:
+                    self._check_sessions()
+                    self._place_shards(group)
 
     def _check_sessions(self) -> None:
         now_s, brokers = self._clock.monotonic_s(), self._cache.view.brokers.values()
@@ -52,31 +86,25 @@ class Duties:
             log.warning("demoting %s: other brokers lost the connection to it; deliveries wait %d ms", broker.id, hold_ms)
             self._propose(pb.MetaCommand(depose=pb.Depose(node=broker.id, incarnation=broker.incarnation, hold_ms=hold_ms)))
 
-    async def _move_slots(self) -> None:
-        placement = controller.placement(self._cache.view)
-        if not self._targets.is_current(*placement):
-            # For a thousand brokers, the first computation takes seconds. The API must answer heartbeats
-            # meanwhile.
-            await asyncio.to_thread(self._targets.get, *placement)
-        if not self._in_flight:  # the view does not show the results of commands in flight yet
-            view, balancer, now_s = self._cache.view, self._sessions.balancer, self._clock.monotonic_s()
-            commands = [
-                command
-                for command in self._plan()
-                if not command.HasField("transfer")
-                or not balancer.hand_over(view.slots[command.transfer.slot], command.transfer.to, now_s)
-            ]
-            commands += [pb.MetaCommand(transfer=change) for change in balancer.update(view, now_s)]
-            for command in commands[:PROPOSALS_PER_TURN_MAX]:
-                self._propose(command)
+    def _place_shards(self, group: TaskGroup) -> None:
+        if self._in_flight or self._is_computing:  # the view does not show the results of commands in flight yet
+            return
+        if self._planner.balancer is not self._sessions.balancer:  # another node has led meanwhile, with its own plan
+            self._planner = Planner(self._sessions.balancer)
+        view, rev = self._cache.view, self._cache.changed_rev
+        if self._planner.has_work(rev) and not self._planner.targets.is_current(view):
+            self._is_computing = True
+            group.start_soon(self._compute, View(view.config, dict(view.brokers), dict(view.slots)), group)
+            return
+        for command in self._planner.turn(view, rev, self._clock.monotonic_s()):
+            self._propose(command)
 
-    def _plan(self) -> list[pb.MetaCommand]:
-        """The commands of the controller. It reads every slot, so it runs again only if the view has changed or had work."""
-        if self._cache.changed_rev == self._settled_rev:
-            return []
-        commands = controller.plan(self._cache.view, self._targets)
-        self._settled_rev = -1 if commands else self._cache.changed_rev
-        return commands
+    async def _compute(self, view: View, group: TaskGroup) -> None:
+        """For hundreds of new brokers, a plan takes seconds. The API must answer heartbeats meanwhile."""
+        await asyncio.to_thread(self._planner.targets.get, view)
+        self._is_computing = False
+        if self._sessions.is_leader:
+            self._place_shards(group)
 
     def _propose(self, command: pb.MetaCommand) -> None:
         """Propose a command. The view shows its effect; if it was too late, a later turn plans it again."""

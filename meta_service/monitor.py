@@ -121,5 +121,6 @@ class _Numbers(Collector):
         yield GaugeMetricFamily("mq9_meta_brokers_without_storage", "Running brokers with weight 0.", without_storage)
         slots = summary(view.config, view.brokers.values(), view.slots.values())
         yield GaugeMetricFamily("mq9_meta_slots", "Slots of the cluster.", len(view.slots))
+        yield GaugeMetricFamily("mq9_meta_shards", "Ranges of slots with one leader and one log.", len(view.shards()))
         for name, doc in _SLOTS.items():
             yield GaugeMetricFamily(f"mq9_meta_slots_{name}", doc, len(getattr(slots, name)))

@@ -1,41 +1,45 @@
-"""The targets of all slots (mq9/meta/placement.py), which the leading meta node needs several times a second."""
+"""The plan (mq9/meta/shard_plan.py) that the leading meta node follows, and how a shard differs from it."""
 
 from __future__ import annotations
 
-from mq9.meta.placement import Place, score, target
+from meta_service.change import View
+from mq9.features import SHARDS
+from mq9.meta.placement import Place, places_of
+from mq9.meta.shard_plan import ShardPlan, Target, plan_shards
+from mq9.v1 import meta_pb2 as meta
 
 
 class Targets:
-    """Caches the targets of all slots. After a change of the brokers, it computes only the slots that the
-    change can affect."""
+    """Keeps one plan until the brokers or the configuration change, so that no step undoes an earlier one."""
 
     def __init__(self) -> None:
-        self._places: dict[str, Place] = {}
-        self._replicas = 0
-        self._chosen: list[list[str]] = []
+        self._made_for: object = None
+        self._plan = ShardPlan()
 
-    def is_current(self, slots: int, places: dict[str, Place], replicas: int) -> bool:
+    def is_current(self, view: View) -> bool:
         """Whether `get` needs no computation."""
-        return (len(self._chosen), self._places, self._replicas) == (slots, places, replicas)
+        return self._made_for == _conditions(view)
 
-    def get(self, slots: int, places: dict[str, Place], replicas: int) -> list[list[str]]:
-        """The target of each slot. The caller must not change it."""
-        if len(self._chosen) != slots or self._replicas != replicas:
-            self._chosen = [target(slot, places, replicas) for slot in range(slots)]
-        elif places != self._places:
-            before = self._places
-            removed = {name for name, place in before.items() if places.get(name) != place}
-            added = [(name, place.weight) for name, place in places.items() if before.get(name) != place]
-            for slot, chosen in enumerate(self._chosen):
-                if not removed.isdisjoint(chosen) or (added and self._may_enter(slot, chosen, added, replicas)):
-                    self._chosen[slot] = target(slot, places, replicas)
-        self._places, self._replicas = places, replicas
-        return self._chosen
+    def get(self, view: View) -> ShardPlan:
+        """The plan for this view."""
+        if not self.is_current(view):
+            self._plan, self._made_for = plan_shards(view.config, _places(view), view.slots.values()), _conditions(view)
+        return self._plan
 
-    def _may_enter(self, slot: int, chosen: list[str], added: list[tuple[str, int]], replicas: int) -> bool:
-        """Whether an added broker may belong to the chosen ones, none of which was removed."""
-        zones = {self._places[name].zone or name for name in chosen}
-        if len(zones) < replicas:
-            return True  # with too few brokers or zones, a new broker may be better although its score is lower
-        lowest = min(score(slot, name, self._places[name].weight) for name in chosen)
-        return any(score(slot, name, weight) >= lowest for name, weight in added)
+
+def _conditions(view: View) -> object:
+    config = view.config
+    return _places(view), config.slots, config.replication_factor, config.rebalance, config.feature_level >= SHARDS
+
+
+def _places(view: View) -> dict[str, Place]:
+    """A fenced broker gets no first replicas. Later it keeps its share: it may be back soon, with nearly all data."""
+    is_assigned = all(slot.replicas for slot in view.slots.values())
+    return places_of(broker for broker in view.brokers.values() if is_assigned or broker.state != meta.FENCED)
+
+
+def move_to(target: Target, shard: meta.Slot, config: meta.ClusterConfig) -> tuple[list[str], list[str]]:
+    """The replicas to add, and those to remove. A drained one stays while there are too few others."""
+    add = [name for name in target.replicas if name not in shard.replicas]
+    spare = len(shard.replicas) + len(add) - config.replication_factor
+    return add, [name for name in shard.replicas if name not in target.replicas][: max(0, spare)]

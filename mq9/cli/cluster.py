@@ -36,7 +36,7 @@ _OF_EACH_BROKER: Final = {
 }
 
 Node = Annotated[str, argument("Name of the broker.")]
-SlotNumber = Annotated[int, argument("Number of the slot.")]
+SlotNumber = Annotated[int, argument("Number of a slot. The command applies to all slots of its shard.")]
 DataDir = Annotated[Path, option(envvar="MQ9_CLUSTER_DIR", metavar="DIR", help="Directory of the cluster.")]
 
 
@@ -152,7 +152,7 @@ async def status(
     slots: Annotated[bool, option(help="Also show every slot with its leader and its replicas.")] = False,
     groups: Annotated[bool, option(help="Show more consumer groups: the 20 with the largest lag of each broker.")] = False,
 ) -> None:
-    """Show the meta nodes, the brokers with their slots, the consumer groups with the largest lag,
+    """Show the meta nodes, the brokers, the shards, the consumer groups with the largest lag,
     and slots with problems."""
     from mq9.cli.cluster_status import ClusterStatus  # noqa: PLC0415  # needs gRPC
 
@@ -162,18 +162,31 @@ async def status(
 # --- Changes ----------------------------------------------------------------------------------------------------------
 
 
-async def _slot_version(client: MetaClient, number: int) -> dict[str, int]:
-    """A slot with its epoch and version, which each operation on a slot must contain."""
+async def _read_slot(client: MetaClient, number: int) -> meta.Slot:
     for slot in (await client.view()).slots:
         if slot.slot == number:
-            return {"slot": number, "epoch": slot.epoch, "ver": slot.ver}
+            return slot
     raise error("INVALID_REQUEST", reason=f"there is no slot {number}")
 
 
-def _print_slot(session: ClusterSession, text: str, slot: meta.Slot) -> None:
-    from mq9.cli.cluster_status import slot_fields  # noqa: PLC0415  # needs gRPC
+def _version(slot: meta.Slot) -> dict[str, int]:
+    """A slot with its epoch and version, which each operation on a slot must contain."""
+    return {"slot": slot.slot, "epoch": slot.epoch, "ver": slot.ver}
 
-    output.result(slot_fields(slot), text, as_json=session.json)
+
+def _has_neighbours(slot: meta.Slot) -> bool:
+    """Then it is no error if a change has happened already: a loop over slots names the same shard again."""
+    return bool(slot.slots_before or slot.slots_after)
+
+
+def _print_slot(session: ClusterSession, text: str, number: int, slot: meta.Slot) -> None:
+    """`slot` is any slot in the shard of the one with this number."""
+    from mq9.cli.cluster_status import shard_fields  # noqa: PLC0415  # needs gRPC, as the next one
+    from mq9.meta.shards import describe_shard, shard_of  # noqa: PLC0415
+
+    output.result({"slot": number, **shard_fields(slot)}, text, as_json=session.json)
+    if len(shard_of(slot)) > 1 and not session.json:
+        output.note(f"this applies to its whole shard: {describe_shard(shard_of(slot))}")
 
 
 @command(app, "backup")
@@ -237,10 +250,12 @@ async def forget(session: ClusterSession, node: Node) -> None:
 
 @command(app, "transfer")
 async def transfer(session: ClusterSession, slot: SlotNumber, node: Node) -> None:
-    """Make another in-sync replica the leader of a slot."""
+    """Make another in-sync replica the leader of a slot and its shard."""
     async with session.client() as client:
-        result = await change_cluster(client, transfer={**await _slot_version(client, slot), "to": node})
-    _print_slot(session, f"{node} leads slot {slot} in epoch {result.slot.epoch}", result.slot)
+        found = await _read_slot(client, slot)
+        if not (_has_neighbours(found) and found.primary == node):
+            found = (await change_cluster(client, transfer={**_version(found), "to": node})).slot
+    _print_slot(session, f"{node} leads slot {slot} in epoch {found.epoch}", slot, found)
 
 
 @command(app, "move")
@@ -251,15 +266,21 @@ async def move(
     remove: Annotated[tuple[str, ...], option(help="Replica to remove; can be repeated.")] = (),
     cancel: Annotated[bool, option(help="Cancel the running move.")] = False,
 ) -> None:
-    """Move replicas of a slot. New replicas synchronise first.
+    """Move replicas of a slot and its shard. New replicas synchronise first.
     Without `rebalance --no-auto`, the slot may move back later."""
     async with session.client() as client:
-        version = await _slot_version(client, slot)
+        found = await _read_slot(client, slot)
         if cancel:
-            result = await change_cluster(client, cancel_move=version)
-        else:
-            result = await change_cluster(client, start_move={**version, "add": add, "remove": remove})
-    _print_slot(session, f"slot {slot} {'stays' if cancel else 'is moving'}", result.slot)
+            found = (await change_cluster(client, cancel_move=_version(found))).slot
+        elif not (_has_neighbours(found) and _is_moved(found, {*add}, {*remove})):
+            found = (await change_cluster(client, start_move={**_version(found), "add": add, "remove": remove})).slot
+    _print_slot(session, f"slot {slot} {'stays' if cancel else 'is moving'}", slot, found)
+
+
+def _is_moved(slot: meta.Slot, add: set[str], remove: set[str]) -> bool:
+    """Whether this move runs, or has ended. Without new replicas, an ended move looks like a wrong name."""
+    after = {*slot.replicas, *slot.adding} - {*slot.removing}
+    return bool(add or remove & {*slot.removing}) and add <= after and after.isdisjoint(remove)
 
 
 @command(app, "elect")
@@ -269,7 +290,7 @@ async def elect(
     node: Annotated[str | None, argument("Name of the broker. Default with `all`: the replica with the newest log.")] = None,
     lose_data: Annotated[bool, option(help="Required: confirms that messages can be lost.")] = False,
 ) -> None:
-    """Make an out-of-sync replica the leader of a slot.
+    """Make an out-of-sync replica the leader of a slot and its shard.
     Messages that only the lost in-sync replicas had are lost."""
     is_all = slot.lower() == "all"
     if not is_all and (node is None or not slot.strip().isdecimal()):
@@ -282,5 +303,7 @@ async def elect(
 
             await elect_all(client, node, as_json=session.json)
             return
-        result = await change_cluster(client, unclean_elect={**await _slot_version(client, int(slot)), "to": node})
-    _print_slot(session, f"{node} leads slot {slot} in epoch {result.slot.epoch}", result.slot)
+        found = await _read_slot(client, int(slot))
+        if not (_has_neighbours(found) and found.primary == node):
+            found = (await change_cluster(client, unclean_elect={**_version(found), "to": node})).slot
+    _print_slot(session, f"{node} leads slot {slot} in epoch {found.epoch}", int(slot), found)

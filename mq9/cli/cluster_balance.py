@@ -8,6 +8,9 @@ from typing import Final
 
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
+from mq9.meta.placement import places_of
+from mq9.meta.shard_plan import follows_plan, plan_shards
+from mq9.meta.shards import shard_of
 from mq9.meta.summary import balancing_transfers
 from mq9.v1 import meta_pb2 as meta
 
@@ -31,10 +34,18 @@ async def distribute_leaders(client: MetaClient) -> tuple[int, int]:
         now = {slot.slot: slot.primary for slot in view.slots}
         if now != leaders:
             leaders, changed_s = now, time.monotonic()
-        remaining = len(balancing_transfers(view.brokers, view.slots))
+        remaining = misplaced_slots(view)
         if not remaining or time.monotonic() - changed_s > STALLED_S:
             return sum(leaders[slot] != leader for slot, leader in before.items()), remaining
         await asyncio.sleep(POLL_S)
+
+
+def misplaced_slots(view: meta.Delta) -> int:
+    """How many slots should get another of their in-sync replicas as their leader."""
+    if not follows_plan(view.config):
+        return sum(len(shard_of(shard)) for shard, _ in balancing_transfers(view.brokers, view.slots))
+    plan = plan_shards(view.config, places_of(view.brokers), view.slots)
+    return sum(bool(plan.next_leader(slot)) for slot in view.slots)
 
 
 async def _transfer_all(client: MetaClient) -> None:

@@ -11,7 +11,7 @@ from mq9.cli import exits, output
 from mq9.cli.cluster_session import ClusterSession, change_cluster
 from mq9.cli.cluster_status import share_fields
 from mq9.clock import Clock, SystemClock
-from mq9.meta.placement import places_of, target
+from mq9.meta.placement import places_of
 from mq9.meta.summary import Share, shortage, summary
 from mq9.v1 import meta_pb2 as meta
 
@@ -60,8 +60,8 @@ class Drain:
             return ""
         if not config.rebalance:
             return MOVES_OFF
-        chosen = {name for slot in own for name in target(slot.slot, self._places, config.replication_factor)}
-        if stopped := ", ".join(sorted(chosen - self._running)):
+        takers = (name for name in self._places.keys() - self._running if any(name not in slot.replicas for slot in own))
+        if (stopped := ", ".join(sorted(takers))) and not any(slot.adding for slot in view.slots):
             return f"its slots wait for {stopped}; start these brokers, or drain them too"
         return shortage(config, view.brokers, view.slots)
 

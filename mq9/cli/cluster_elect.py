@@ -9,6 +9,7 @@ from mq9.cli import output
 from mq9.cli.cluster_status import slot_fields
 from mq9.errors import error
 from mq9.meta.client import MetaClient
+from mq9.meta.shards import shard_of, shards_in
 from mq9.v1 import meta_pb2 as meta
 
 _ROUNDS: Final = 3  # a report of a replica can change a slot between the view and the election
@@ -28,7 +29,7 @@ async def elect_all(client: MetaClient, node: str | None, *, as_json: bool) -> N
 
 async def _elect(client: MetaClient, node: str | None) -> tuple[list[meta.Slot], list[int]]:
     """The slots with their new leaders, and the numbers of those that still have none."""
-    elected: list[meta.Slot] = []
+    elected: set[int] = set()
     waiting: list[meta.Slot] = []
     for round_ in range(_ROUNDS + 1):
         view = await client.view()
@@ -36,13 +37,13 @@ async def _elect(client: MetaClient, node: str | None) -> tuple[list[meta.Slot],
         if node is not None and node not in running:
             raise error("INVALID_REQUEST", reason=f"no broker with the name {node} is running")
         waiting = [slot for slot in view.slots if slot.replicas and slot.primary not in running]
-        for slot in waiting if round_ < _ROUNDS else ():
+        for slot in shards_in(waiting) if round_ < _ROUNDS else ():
             election = meta.UncleanElect(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=node or _newest(slot, running))
             if election.to in slot.replicas:
                 result = (await client.admin(meta.AdminRequest(unclean_elect=election))).result
                 if result.outcome == meta.OK:
-                    elected.append(result.slot)
-    return elected, [slot.slot for slot in waiting]
+                    elected.update(shard_of(slot))
+    return [slot for slot in view.slots if slot.slot in elected], [slot.slot for slot in waiting]
 
 
 def _newest(slot: meta.Slot, running: dict[str, int]) -> str:

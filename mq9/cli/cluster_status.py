@@ -13,11 +13,13 @@ from mq9.cli.peers import print_peers
 from mq9.errors import Mq9Error
 from mq9.limits import GROUP_LAG_COUNT_MAX
 from mq9.meta.client import MetaClient
+from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.summary import Share, Summary, shortage, summary
 from mq9.peer_status import PeerStatus, totals
 from mq9.v1 import meta_pb2 as meta
 
 NUMBERS_SHOWN_MAX: Final = 12
+SHARDS_SHOWN_MAX: Final = 64  # with more, the text has only their number
 GROUPS_SHOWN: Final = 5  # without --groups
 CONFIG_FIELDS: Final = ("slots", "replication_factor", "min_in_sync", "rebalance", "feature_level")
 ELECT: Final = "or accept the loss with `mq9 cluster elect all --lose-data`"
@@ -112,12 +114,13 @@ class ClusterStatus:
         if not all_groups:
             groups = [group for group in groups if group["lag"]][:GROUPS_SHOWN]
         slots = [slot_fields(each) for each in self.view.slots] if with_slots else []
+        shards = [shard_fields(each) for each in shards_in(self.view.slots) if each.replicas]
         problems = self.problems()
         if as_json:
             result = {
                 "problems": problems, "cluster": {**config, "rev": self.view.rev, **lists}, "meta": self.meta_nodes,
                 "brokers": [self._broker(each) for each in self.view.brokers], "groups": groups,
-                "other_clusters": msgspec.to_builtins(self.other_clusters),
+                "other_clusters": msgspec.to_builtins(self.other_clusters), "shards": shards,
             }  # fmt: skip
             output.json_line({**result, "slots": slots} if with_slots else result)
             return
@@ -126,6 +129,8 @@ class ClusterStatus:
         rows = [[_state(node.get(name, "-")) for name in names] for node in self.meta_nodes]
         output.table(("META", "ADDRESS", "ROLE", "TERM", "COMMITTED", "APPLIED"), rows)
         self._print_brokers()
+        if 0 < len(shards) <= SHARDS_SHOWN_MAX:
+            output.table(("SHARD", "LEADER", "IN SYNC", "REPLICAS", "ADDING", "REMOVING"), [_shard_row(each) for each in shards])
         if self.other_clusters:
             print_peers(self.other_clusters)
         if groups:
@@ -133,7 +138,8 @@ class ClusterStatus:
         if slots:
             columns = ("SLOT", "EPOCH", "PRIMARY", "IN SYNC", "REPLICAS", "ADDING", "REMOVING", "ELIGIBLE")
             output.table(columns, [[_cell(value) for value in slot.values()] for slot in slots])
-        output.fields({**config, **{name.replace("_", " "): _numbers(numbers) for name, numbers in lists.items()}})
+        conditions = {name.replace("_", " "): _numbers(numbers) for name, numbers in lists.items()}
+        output.fields({**config, "shards": len(shards), **conditions})
 
     def _print_brokers(self) -> None:
         columns = ("BROKER", "STATE", "CLIENTS", "PEERS", "ZONE", "LEADS", "FOLLOWS", "NOT IN SYNC", "OFFSETS LAG", "DISK FREE")
@@ -207,6 +213,17 @@ def slot_fields(slot: meta.Slot) -> dict[str, Any]:
         "replicas": list(slot.replicas), "adding": list(slot.adding), "removing": list(slot.removing),
         "eligible": list(slot.eligible),
     }  # fmt: skip
+
+
+def shard_fields(slot: meta.Slot) -> dict[str, Any]:
+    """The shard of a slot, and its replicas."""
+    fields = {name: value for name, value in slot_fields(slot).items() if name != "slot"}
+    return {"first_slot": shard_of(slot).start, "last_slot": shard_of(slot)[-1], **fields}
+
+
+def _shard_row(shard: dict[str, Any]) -> list[str]:
+    cells = [_cell(shard[name]) for name in ("primary", "in_sync", "replicas", "adding", "removing")]
+    return [f"{shard['first_slot']}-{shard['last_slot']}", *cells]
 
 
 def _group_row(group: dict[str, Any]) -> tuple[object, ...]:

@@ -1,10 +1,8 @@
-"""On which brokers the slots should be: pure functions. The slot table says where they are, and only commands
-change it.
+"""The share of each broker, by weights and zones: pure functions. shard_plan.py makes shards of these shares.
 
-Rendezvous hashing: each pair of slot and broker has a score, and a slot belongs to the brokers with the
-highest scores. When a broker joins or leaves, only the slots that it wins or had move. Scores are weighted as
-in "Weighted Distributed Hash Tables" (Schindelhauer, Schomaker, 2005): -weight / ln(u) with u uniform in (0,
-1), so that shares are proportional to weights.
+Below the feature level SHARDS, `target` places each slot, as the older brokers and meta nodes of such a cluster expect. It uses
+rendezvous hashing: a slot belongs to the brokers with the highest scores. These are weighted as in "Weighted Distributed Hash
+Tables" (Schindelhauer, Schomaker, 2005): -weight / ln(u) with u uniform in (0, 1).
 """
 
 from __future__ import annotations
@@ -36,15 +34,46 @@ def _draws(broker: str) -> array[float]:
     return array("d", [-1 / math.log(((word >> 11) + 0.5) / 2**53) for word in words])
 
 
-def score(slot: int, broker: str, weight: int) -> float:
-    """The slot belongs to the brokers with the highest scores. `weight` is relative to the weights of other
-    brokers."""
-    return weight * _draws(broker)[slot]
-
-
 def places_of(brokers: Iterable[meta.Broker]) -> dict[str, Place]:
     """The brokers that may get slots: all with storage but the drained ones."""
     return {broker.id: Place(broker.weight, broker.zone) for broker in brokers if not (broker.drain or broker.without_storage)}
+
+
+def zone_of(name: str, place: Place) -> str:
+    """A broker without a zone is a zone of its own."""
+    return f"zone {place.zone}" if place.zone else f"broker {name}"
+
+
+def leader_shares(places: Mapping[str, Place], slots: int) -> dict[str, float]:
+    """How many slots each broker should lead."""
+    return _divide(slots, {name: (place.weight, 0, slots) for name, place in places.items()})
+
+
+def replica_shares(places: Mapping[str, Place], slots: int, replicas: int) -> dict[str, float]:
+    """How many slots each broker should hold. A zone has at most one copy of each; with too few zones, at least one."""
+    zones: dict[str, list[str]] = {}
+    for name, place in places.items():
+        zones.setdefault(zone_of(name, place), []).append(name)
+    claims = {}
+    for zone, names in zones.items():
+        weight = sum(places[name].weight for name in names)
+        claims[zone] = (weight, 0, slots) if len(zones) >= replicas else (weight, slots, slots * len(names))
+    shares: dict[str, float] = {}
+    for zone, total in _divide(slots * replicas, claims).items():
+        shares |= _divide(total, {name: (places[name].weight, 0, slots) for name in zones[zone]})
+    return shares
+
+
+def _divide(total: float, claims: Mapping[str, tuple[int, int, int]]) -> dict[str, float]:
+    """Divide by weight, within limits. Each claim is a weight, a minimum and a maximum."""
+    weights = sum(weight for weight, _, _ in claims.values())
+    plain = {name: total * weight / weights for name, (weight, _, _) in claims.items()}
+    limited = {name: min(max(plain[name], low), high) for name, (_, low, high) in claims.items()}
+    is_raised = math.fsum(limited.values()) > total  # then the others get less, so those at their minimum stay there
+    final = {name: share for name, share in limited.items() if share != plain[name] and (share > plain[name]) == is_raised}
+    if not final:
+        return {name: round(share * 2**20) / 2**20 for name, share in limited.items()}  # sums of such numbers are exact
+    return final | _divide(total - sum(final.values()), {name: claim for name, claim in claims.items() if name not in final})
 
 
 def target(slot: int, places: Mapping[str, Place], replicas: int) -> list[str]:
@@ -53,7 +82,7 @@ def target(slot: int, places: Mapping[str, Place], replicas: int) -> list[str]:
     The caller decides whether fenced brokers are among `places`. The result is shorter than `replicas` if
     there are not enough brokers.
     """
-    ranked = [(-score(slot, name, place.weight), name) for name, place in places.items()]
+    ranked = [(-place.weight * _draws(name)[slot], name) for name, place in places.items()]
     heapq.heapify(ranked)  # only the first few are needed
     chosen: list[tuple[float, str]] = []
     same_zone: list[tuple[float, str]] = []

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
+from mq9.meta.shards import shard_of, shards_in
 from mq9.v1 import meta_pb2 as meta
 
 
@@ -79,8 +80,8 @@ def shortage(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: 
 def balancing_transfers(
     brokers: Iterable[meta.Broker], slots: Iterable[meta.Slot], fixed: Container[int] = ()
 ) -> list[tuple[meta.Slot, str]]:
-    """Slots and their new leaders, so that each broker leads as many slots as its weight says, with as few
-    changes as possible. The slots in `fixed` count, but keep their leader."""
+    """Whole shards and their new leaders, so that each broker leads as many slots as its weight says, with few changes.
+    The shards in `fixed` count, but keep their leader. This is for clusters that do not follow shard_plan.py."""
     weights = {broker.id: max(1, broker.weight) for broker in brokers if broker.state == meta.ALIVE}
     led = Counter(dict.fromkeys(weights, 0))
     movable = [slot for slot in slots if slot.primary and not (slot.adding or slot.removing)]
@@ -88,15 +89,16 @@ def balancing_transfers(
     if not weights or min((led[each] + 1) / weights[each] for each in led) > max((led[each] - 1) / weights[each] for each in led):
         return []  # balanced, as usual: no pair of brokers meets the condition below
     transfers = []
-    for slot in movable:
+    for slot in shards_in(movable):
         if slot.primary not in weights or slot.slot in fixed:
             continue
+        size = len(shard_of(slot))
         successors = [name for name in slot.isr if name in weights and name != slot.primary]
-        to = min(successors, key=lambda name: ((led[name] + 1) / weights[name], name), default="")
+        to = min(successors, key=lambda name: ((led[name] + size) / weights[name], name), default="")
         # The new leader must not lead more than the old one afterwards. Otherwise the two would swap the slot
         # without end.
-        if to and (led[to] + 1) / weights[to] <= (led[slot.primary] - 1) / weights[slot.primary]:
-            led[slot.primary] -= 1
-            led[to] += 1
+        if to and (led[to] + size) / weights[to] <= (led[slot.primary] - size) / weights[slot.primary]:
+            led[slot.primary] -= size
+            led[to] += size
             transfers.append((slot, to))
     return transfers

@@ -24,6 +24,7 @@ from mq9.cli.cluster_files import load, lock_owner, prepare
 from mq9.cli.cluster_status import ClusterStatus
 from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error
+from mq9.features import SHARDS
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.summary import summary
 from mq9.v1 import meta_pb2 as meta
@@ -102,12 +103,12 @@ def _wait_until_in_sync(up: Up) -> None:
     asyncio.run(until("all replicas in sync", all_in_sync))
 
 
-def register(up: Up, *names: str) -> None:
+def register(up: Up, *names: str, feature_level: int = 0) -> None:
     """Register brokers that do not run. With three of them, the slots have leaders."""
 
     async def work(client: MetaClient) -> None:
         for name in names:
-            request = meta.RegisterRequest(node=name, disk_id=name.encode())
+            request = meta.RegisterRequest(node=name, disk_id=name.encode(), feature_level=feature_level)
             request.peer_address, request.client_address = f"{name}:1", f"{name}:2"
             await client.register(request)
 
@@ -514,6 +515,24 @@ def test_slot_move_can_be_cancelled(three: Up) -> None:
     done = three("cluster", "move", "3", "--add", "nobody")
     assert (done.code, "is a replica already, or is not serving" in done.err) == (1, True)
     assert three("cluster", "transfer", "999", "b1").code == 1
+
+
+@pytest.mark.slow
+def test_a_command_for_a_slot_applies_to_its_shard(up: Up) -> None:
+    register(up, "b1", "b2", "b3", feature_level=SHARDS)
+    shards = [(each["first_slot"], each["last_slot"], each["primary"]) for each in up.status()["shards"]]
+    assert shards == [(0, 3, "b1"), (4, 7, "b2"), (8, 11, "b3")]
+    assert ["4-7", "b2"] in [line.split()[:2] for line in up.ok("cluster", "status").lines]
+    for slot in "56":
+        done = up.ok("cluster", "transfer", slot, "b1")
+        assert (done.out, done.err) == (f"b1 leads slot {slot} in epoch 2\n", "this applies to its whole shard: slots 4-7\n")
+    assert up.ok("cluster", "rebalance", "--json").json["transferred"] == 4
+    up.ok("cluster", "rebalance", "--no-auto")
+    register(up, "b4", feature_level=SHARDS)
+    for slot in "23":
+        moving = up.ok("cluster", "move", slot, "--add", "b4", "--remove", "b1", "--json").json
+        assert (moving["slot"], moving["first_slot"], moving["adding"]) == (int(slot), 0, ["b4"])
+    assert up.status()["cluster"]["moving"] == [0, 1, 2, 3]
 
 
 @pytest.mark.slow

@@ -28,6 +28,8 @@ from broker_node.storage.layout import slot_of
 from mq9.certificates import cluster_tls
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
+from mq9.meta.placement import places_of
+from mq9.meta.shard_plan import follows_plan, plan_shards
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.namespaces import Network
 from tests.meta.cluster import MetaCluster, Place, until
@@ -234,6 +236,8 @@ class Cluster:
             slots = list(view.slots)
             if not slots or not all(slot.primary and len(slot.isr) >= isr_size and not slot.adding for slot in slots):
                 return False
+            if _has_moves_left(view):
+                return False
             counts: dict[str, int] = dict.fromkeys((each.values["node_id"] for each in self.running), 0)
             for slot in slots:
                 counts[slot.primary] = counts.get(slot.primary, 0) + 1
@@ -274,3 +278,14 @@ class Cluster:
                 return None
 
         return await asyncio.to_thread(read)
+
+
+def _has_moves_left(view: meta.Delta) -> bool:
+    """Whether slots will get further replicas. Before the split of their shard, the view shows no move."""
+    is_complete = all(each.state != meta.FENCED for each in view.brokers) and all(
+        len(s.isr) == len(s.replicas) for s in view.slots
+    )
+    if not (is_complete and follows_plan(view.config)):
+        return False
+    plan = plan_shards(view.config, places_of(view.brokers), view.slots)
+    return not plan.is_optional and any({*plan.targets[slot.slot].replicas} - {*slot.replicas} for slot in view.slots)

@@ -11,12 +11,15 @@ from meta_service import rules
 from meta_service.change import Change, Refused, View
 from meta_service.controller import plan
 from meta_service.placement import Targets
+from meta_service.shapes import reshapes
 from meta_service.state import RULES
 from mq9.features import FEATURE_LEVEL
 from mq9.limits import OUT_OF_SYNC_READY_S
+from mq9.meta.shards import shards_in
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
+from tests.meta.planned import with_versions
 
 SLOTS = 16
 
@@ -33,7 +36,7 @@ class Pods:
     """A cluster whose replicas catch up when the test says so."""
 
     def __init__(self, replication_factor: int = 3, min_in_sync: int = 2) -> None:
-        self.view, self.clock = View(), ManualClock()
+        self.view, self.clock, self.targets = View(), ManualClock(), Targets()
         self.running: dict[str, Readiness] = {}
         found = pb.Found(cluster_id=b"c", slots=SLOTS, replication_factor=replication_factor, min_in_sync=min_in_sync)
         self.apply(rules.bootstrap, found)
@@ -41,6 +44,7 @@ class Pods:
     def apply(self, rule: Callable[[Change, Any], object], op: object) -> None:
         change = Change(self.view, 1)
         rule(change, op)
+        change.copy_to_shards()
         self.view.config.CopyFrom(change.config_after or self.view.config)
         self.view.brokers.update(change.brokers)
         self.view.slots.update(change.slots)
@@ -69,29 +73,32 @@ class Pods:
     def drop(self, name: str, leader: str) -> int:
         """The slots of one leader continue without this follower. Returns their number."""
         slots = [slot for slot in self.view.slots.values() if slot.primary == leader]
-        for slot in slots:
+        for slot in shards_in(slots):
             self.set_isr(slot, [each for each in slot.isr if each != name])
         return len(slots)
 
     def control(self) -> bool:
         """One turn of the leading meta node. False: it had nothing to do."""
-        commands = plan(self.view, Targets())
+        commands = plan(self.view, self.targets)
         for command in commands:
             kind = str(command.WhichOneof("op"))
             with suppress(Refused):  # an earlier command has changed the slot
                 self.apply(RULES[kind], getattr(command, kind))
-        return bool(commands)
+        planned = list(reshapes(self.view, self.targets.get(self.view), ())) if self.view.config.rebalance else []
+        for reshape in planned:
+            self.apply(RULES["reshape"], with_versions(reshape, self.view))
+        return bool(commands or planned)
 
     def catch_up(self) -> None:
         """The running replicas compare their logs, and get all entries."""
         for name in self.running:
             positions = [
                 meta.SlotPosition(slot=slot.slot, epoch=slot.epoch, position=meta.LogPosition(), waited_ms=60_000)
-                for slot in self.view.slots.values()
+                for slot in self.view.shards()
             ]
             report = meta.PositionsRequest(node=name, incarnation=self.view.brokers[name].incarnation, slots=positions)
             self.apply(RULES["positions"], report)
-        for slot in list(self.view.slots.values()):
+        for slot in self.view.shards():
             if slot.primary in self.running:
                 self.set_isr(slot, [name for name in (*slot.replicas, *slot.adding) if name in self.running])
 
@@ -212,6 +219,14 @@ def test_new_broker_does_not_wait_for_moves_that_are_off() -> None:
     pods.apply(rules.configure, meta.Configure(rebalance=False))
     pods.start("d")
     assert pods.ready() == "abcd"
+
+
+def test_new_broker_does_not_wait_for_a_split_that_needs_a_stopped_broker() -> None:
+    pods = cluster_of("abc")
+    pods.stop("c")
+    pods.start("d")
+    pods.settle()
+    assert pods.ready() == "abd"
 
 
 def test_brokers_stay_ready_while_they_take_over_slots() -> None:

@@ -15,6 +15,7 @@ import grpc
 import pytest
 
 from mq9.errors import Mq9Error
+from mq9.features import SHARDS
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.rpc import CHANNEL_OPTIONS
 from mq9.v1 import meta_pb2 as meta
@@ -478,3 +479,15 @@ async def test_a_node_without_settings_is_a_cluster(tmp_path: Path) -> None:
     process.send_signal(signal.SIGHUP)  # a meta node ignores it
     process.terminate()
     assert await process.wait() == 0
+
+
+@pytest.mark.slow
+async def test_a_split_stays_out_of_the_log_of_an_older_cluster(single: MetaCluster) -> None:
+    """The log would remember the refusal for this request id."""
+    async with single.client() as client:
+        await bootstrapped(client)
+        request = meta.AdminRequest(reshape=meta.Reshape(), request=meta.RequestId(client="c", seq=1))
+        assert (await client.admin(request)).result.outcome == meta.REFUSED
+        await client.register(register("a", feature_level=SHARDS))
+        with pytest.raises(Mq9Error, match="splits one shard"):
+            await client.admin(request)

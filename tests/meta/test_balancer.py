@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from meta_service.balancer import HAND_OVER_S, QUIET_S, SILENT_S, SLOTS_PER_BROKER, STABLE_S, Balancer
+from meta_service.balancer import HAND_OVER_S, QUIET_S, SHARDS_PER_BROKER, SILENT_S, STABLE_S, Balancer
 from meta_service.change import View
+from mq9.meta.shard_plan import ShardPlan
 from mq9.v1 import meta_pb2 as meta
 
 SLOTS = 60
@@ -41,16 +42,16 @@ class Cluster:
     def ask(self, name: str) -> list[meta.HandOver]:
         incarnation = self.view.brokers[name].incarnation
         request = meta.HandOverRequest(node=name, incarnation=incarnation, kept=self.kept.get(name, []))
-        return self.balancer.on_request(request, self.now_s)
+        return list(self.balancer.on_request(request, self.now_s).slots)
 
     def run(self, seconds: float, *, helps: bool = True) -> Counter[str]:
         """Let time pass. Brokers hand over what the plan says, if they help. Returns how many slots each broker leads."""
         for _ in range(round(seconds * 2)):
             self.now_s += 0.5
-            self.proposed += self.balancer.update(self.view, self.now_s)
+            self.proposed += self.balancer.update(self.view, ShardPlan(), self.now_s)
             for name in self.view.brokers.keys() - self.silent:
                 planned = self.ask(name)
-                assert len(planned) <= SLOTS_PER_BROKER
+                assert len(planned) <= SHARDS_PER_BROKER
                 for each in planned if helps else ():
                     self.lead(each.slot, each.to)
         return self.led
@@ -63,7 +64,7 @@ class Cluster:
 def test_leaders_are_distributed_slowly_after_a_quiet_time() -> None:
     cluster = Cluster()
     assert cluster.run(QUIET_S - 1) == {"a": SLOTS}
-    assert cluster.run(3)["a"] >= SLOTS - 5 * SLOTS_PER_BROKER
+    assert cluster.run(3)["a"] >= SLOTS - 5 * SHARDS_PER_BROKER
     assert cluster.run(30) == {"a": 20, "b": 20, "c": 20}
     epochs = sum(slot.epoch - 1 for slot in cluster.view.slots.values())
     cluster.run(60)
@@ -118,8 +119,8 @@ def test_an_older_leader_keeps_its_slots_until_an_operator_asks() -> None:
     assert cluster.run(100) == {"a": SLOTS}
     assert cluster.proposed == []
     cluster.balancer.balance_now(cluster.now_s)
-    changes = cluster.balancer.update(cluster.view, cluster.now_s)
-    assert len(changes) == SLOTS_PER_BROKER
+    changes = cluster.balancer.update(cluster.view, ShardPlan(), cluster.now_s)
+    assert len(changes) == SHARDS_PER_BROKER
     assert {change.to for change in changes} == {"b", "c"}
 
 
@@ -127,7 +128,7 @@ def test_a_new_leader_has_time_to_help_the_operator() -> None:
     """Its first question can come after the request. Without its help, clients would lose their leases."""
     cluster = Cluster()
     cluster.balancer.balance_now(cluster.now_s)
-    assert cluster.balancer.update(cluster.view, cluster.now_s) == []
+    assert cluster.balancer.update(cluster.view, ShardPlan(), cluster.now_s) == []
     assert max(cluster.run(SILENT_S).values()) < SLOTS
     assert cluster.proposed == []
 

@@ -364,21 +364,6 @@ def test_replicas_are_in_different_zones() -> None:
         assert len(set(target(slot, places_of(brokers(6, zones=2)), 3))) == 3
 
 
-def test_cached_targets_equal_computed_ones() -> None:
-    """Several brokers at a time join, leave, are drained, or get another weight or zone."""
-    rng = random.Random(9)
-    targets = Targets()
-    all_of_them = brokers(12, zones=4)
-    for round_ in range(150):
-        for broker in rng.sample(all_of_them, rng.randrange(3)):
-            broker.drain = rng.random() < 0.3
-            broker.weight = rng.choice((50, 100, 100, 300))
-            broker.zone = rng.choice(("", "z0", "z1", "z2"))
-        places = places_of(all_of_them[: rng.randrange(1, 13)])
-        replicas = 3 if round_ < 100 else 2
-        assert targets.get(64, places, replicas) == [target(slot, places, replicas) for slot in range(64)]
-
-
 def run_controller(world: World) -> int:
     """Run the commands of the controller until it plans no more. Leaders add new replicas to the in-sync set.
     Returns the moves."""

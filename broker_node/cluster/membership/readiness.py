@@ -16,7 +16,9 @@ from typing import Final, Protocol
 
 from mq9.clock import Clock
 from mq9.limits import OUT_OF_SYNC_READY_S
-from mq9.meta.placement import places_of, target
+from mq9.meta.placement import places_of
+from mq9.meta.shard_plan import ShardPlan, plan_shards
+from mq9.meta.shards import shard_of
 from mq9.meta.summary import shortage
 from mq9.v1 import meta_pb2 as meta
 
@@ -44,10 +46,12 @@ class Readiness:
         self._left_s: dict[int, float] = {}  # slots that were in sync in this session -> when that ended; infinite if it lasts
         self._is_new = False  # the broker had no replica at its start
         self._has_reached_leaders = False
-        self._has_share = False  # since its start, the broker once had all slots that placement gives it
+        self._has_share = False  # since its start, the broker once had all slots that the plan gives it
+        self._plan = ShardPlan()  # for the present view; empty until it is needed
 
     def on_slots_changed(self, slots: Iterable[meta.Slot]) -> None:
         """The view has changed, with these slots."""
+        self._plan = ShardPlan()
         node, mine = self._view.node, self._view.brokers.get(self._view.node)
         if mine is not None and mine.incarnation != self._incarnation:
             slots = self._view.slots.values()
@@ -153,17 +157,26 @@ class Readiness:
         config, node, slots = self._config, self._view.node, self._view.slots.values()
         places = places_of(self._view.brokers.values())
         enough = min(config.min_in_sync + 1, config.replication_factor)
-        coming = [
-            (slot, chosen)
+        lacking = [
+            slot
             for slot in (slots if node in places else ())
             if node not in (*slot.replicas, *slot.isr) and (self._is_new or len(slot.replicas) < enough)
-            if node in (chosen := target(slot.slot, places, config.replication_factor))
+        ]
+        if lacking and not self._plan.targets:
+            self._plan = plan_shards(config, places, slots)
+        coming = [
+            slot
+            for slot in lacking
+            if node in slot.adding or (node in self._plan.targets[slot.slot].replicas and not self._plan.is_optional)
         ]
         self._has_share = not coming
         # The same conditions as in meta_service/controller.py. The broker does not wait for a move that cannot start.
         may_move = config.rebalance and all(len(slot.isr) >= min(config.min_in_sync, len(slot.replicas)) for slot in slots)
-        return sum(
-            node in slot.adding or (may_move and all(map(self._is_running, {*chosen} - {*slot.replicas})))
-            for slot, chosen in coming
-            if slot.primary
-        )
+        return sum(node in slot.adding or (may_move and self._has_brokers(slot)) for slot in coming if slot.primary)
+
+    def _has_brokers(self, slot: meta.Slot) -> bool:
+        """Whether the brokers run that the move of a slot needs: its new replicas, and for a split also the present ones."""
+        needed = {*self._plan.targets[slot.slot].replicas} - {*slot.replicas}
+        if len(shard_of(slot)) > 1:
+            needed.update(name for name in slot.replicas if not self._view.brokers[name].drain)
+        return all(map(self._is_running, needed))
