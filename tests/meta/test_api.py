@@ -485,7 +485,7 @@ async def test_a_node_without_settings_is_a_cluster(tmp_path: Path) -> None:
 async def test_a_split_stays_out_of_the_log_of_an_older_cluster(single: MetaCluster) -> None:
     """The log would remember the refusal for this request id."""
     async with single.client() as client:
-        await bootstrapped(client)
+        await client.register(register("a"))
         request = meta.AdminRequest(reshape=meta.Reshape(), request=meta.RequestId(client="c", seq=1))
         assert (await client.admin(request)).result.outcome == meta.REFUSED
         await client.register(register("a", feature_level=SHARDS))
