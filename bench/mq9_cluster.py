@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import signal
 import subprocess
+from collections.abc import Collection, Iterable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
@@ -13,12 +14,12 @@ from typing import Any, Final
 from bench.broker import LoadFailed
 from bench.systems import PLACES, READY_S, Box, ask, attempts, create_all
 from broker_node.storage.layout import slot_of
-from meta_service import controller
-from meta_service.change import View
-from meta_service.placement import Targets
 from mq9 import settings
 from mq9.cli import cluster_files, local_cluster
 from mq9.meta.client import Access, MetaClient
+from mq9.meta.placement import places_of
+from mq9.meta.shard_plan import plan_shards
+from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from tests.support.process import Process
 
@@ -140,8 +141,7 @@ class Mq9Cluster:
         """Without replicas, the first broker that registers can get all slots, and then some of them move for a minute."""
         for _ in attempts("all slots to be in their places", PLACED_S):
             state = self.view()
-            view = View(state.config, {each.id: each for each in state.brokers}, {each.slot: each for each in state.slots})
-            if not any(slot.adding or slot.removing for slot in state.slots) and not controller.plan(view, Targets()):
+            if is_placed(state.config, state.brokers, state.slots):
                 return
 
     def leaders(self) -> dict[int, str]:
@@ -188,6 +188,16 @@ class Mq9Cluster:
                     process.stop()
                 except subprocess.TimeoutExpired:
                     continue  # it was killed
+
+
+def is_placed(config: meta.ClusterConfig, brokers: Iterable[meta.Broker], slots: Collection[meta.Slot]) -> bool:
+    """Whether the meta service has nothing to move, to hand over, to split or to merge."""
+    targets = plan_shards(config, places_of(brokers), slots).targets
+    return all(
+        (shard_of(slot), slot.primary, {*slot.isr}) == (target.slots, target.replicas[0], {*target.replicas})
+        for slot in slots
+        for target in [targets[slot.slot]]
+    )
 
 
 def processes_of(plans: list[local_cluster.Plan]) -> dict[str, Process]:

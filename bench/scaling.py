@@ -27,17 +27,20 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
+import anyio
+
 from bench.broker import cpu_s
 from bench.cluster import end
-from bench.mq9_cluster import processes_of, start_all
+from bench.mq9_cluster import is_placed, processes_of, start_all
 from broker_node.cluster.membership.broker_session import BrokerSession
+from broker_node.cluster.membership.hand_overs import ASK_S, NEXT_S
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
 from mq9.cli import cluster_files, local_cluster
 from mq9.cli.cluster_files import ClusterFiles
 from mq9.clock import SystemClock
 from mq9.errors import Mq9Error
-from mq9.meta.placement import places_of, target
+from mq9.meta.shards import shards_in
 from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
 
@@ -46,6 +49,7 @@ CHANGES: Final = 20
 FLOORS: Final = 1000  # of one command
 AT_ONCE: Final = 4  # commands of floors on their way
 POLL_S: Final = 0.005
+PLAN_POLL_S: Final = 0.5  # each look computes a plan
 WAIT_S: Final = 300.0
 
 
@@ -80,11 +84,25 @@ class StandIn:
         """A broker without data serves nothing."""
 
     def on_view_changed(self, delta: meta.Delta) -> None:
-        wanted = [slot for slot in delta.slots if slot.primary == self.name and set(slot.adding) - set(slot.isr)]
+        wanted = [slot for slot in shards_in(delta.slots) if slot.primary == self.name and set(slot.adding) - set(slot.isr)]
         if wanted:
             task = asyncio.ensure_future(self._let_in(wanted))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+
+    async def follow_plan(self) -> None:
+        """Hand over, split and merge whatever the meta service asks for, until the task is cancelled."""
+        client = self.membership.client
+        while True:
+            plan = await client.plan_hand_overs(meta.HandOverRequest(node=self.name, incarnation=self.membership.incarnation))
+            for each in plan.slots:
+                transfer = meta.TransferPrimary(slot=each.slot, epoch=each.epoch, ver=self.slots[each.slot].ver, to=each.to)
+                await client.admin(meta.AdminRequest(transfer=transfer))
+            for reshape in plan.reshapes:
+                for shard in reshape.shards:
+                    shard.ver = self.slots[shard.slot].ver
+                await client.admin(meta.AdminRequest(reshape=reshape))
+            await asyncio.sleep(NEXT_S if plan.slots or plan.reshapes else ASK_S)
 
     async def _let_in(self, slots: list[meta.Slot]) -> None:
         request = meta.AlterIsrRequest(node=self.name, incarnation=self.membership.incarnation)
@@ -114,12 +132,18 @@ class Scaling:
         began_s = time.monotonic()
         await asyncio.gather(*(broker.membership.start(broker.address, f"{broker.name}:1") for broker in later))
         registered_s = time.monotonic() - began_s
-        await self._until(self._is_shared)
+        async with anyio.create_task_group() as tasks:
+            for broker in self.brokers:
+                tasks.start_soon(broker.follow_plan)
+            await self._until(self._is_shared, PLAN_POLL_S)
+            shared_s, at_rest = time.monotonic() - began_s, await self._rest()
+            tasks.cancel_scope.cancel()  # the next measurement changes the leaders
         figures = {
             "brokers": len(self.brokers),
             f"registered beside {REPLICAS} in s": round(registered_s, 2),
-            "all have their share of the slots after s": round(time.monotonic() - began_s, 2),
-            **await self._rest(),
+            "all have their share of the slots after s": round(shared_s, 2),
+            "shards": len(shards_in(first[0].slots.values())),
+            **at_rest,
             **await self._change(),
             **await self._floors(),
             **await self._death(),
@@ -128,21 +152,18 @@ class Scaling:
             await broker.membership.close()
         return figures
 
-    async def _until(self, is_so: Callable[[], bool]) -> None:
+    async def _until(self, is_so: Callable[[], bool], poll_s: float = POLL_S) -> None:
         async with asyncio.timeout(WAIT_S):
             while not is_so():  # noqa: ASYNC110 - looked at less often than it changes
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(poll_s)
 
     def _is_shared(self) -> bool:
         """All slots are on their preferred brokers, and all brokers know it."""
-        first = self.brokers[0].slots
-        if not first or any(broker.membership.rev != self.brokers[0].membership.rev for broker in self.brokers):
+        first = self.brokers[0].membership
+        if first.config is None or len(first.brokers) < len(self.brokers):
             return False
-        places = places_of(self.brokers[0].membership.brokers.values())
-        return all(
-            slot.primary and set(slot.replicas) == set(slot.isr) == set(target(slot.slot, places, REPLICAS))
-            for slot in first.values()
-        )
+        is_known = (broker.slots == first.slots for broker in self.brokers)
+        return is_placed(first.config, first.brokers.values(), first.slots.values()) and all(is_known)
 
     def _have_seen(self, slot: int, epoch: int) -> bool:
         return all(broker.slots[slot].epoch >= epoch for broker in self.brokers)
@@ -158,7 +179,7 @@ class Scaling:
         client = self.brokers[0].membership.client
         took_ms = []
         for number in range(CHANGES):
-            slots = self.brokers[0].slots
+            slots = shards_in(self.brokers[0].slots.values())
             slot = slots[number % len(slots)]
             heir = next(node for node in slot.isr if node != slot.primary)
             op = meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=heir)
