@@ -33,10 +33,9 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
@@ -45,6 +44,7 @@ from broker_node.mailbox.model import Definition, Mailbox, StorageBackend, Trans
 from broker_node.mailbox.writing.admission import Offer, admit, from_transfer
 from broker_node.mailbox.writing.delay_queue import DelayQueue
 from broker_node.mailbox.writing.restored_transfers import RestoredTransfers
+from broker_node.mailbox.writing.transfer_queue import SlotPair, TransferQueue, waiting_pairs
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
 from broker_node.storage.interface import Table
@@ -111,53 +111,6 @@ _inquiries: Final = msgspec.msgpack.Decoder(Inquiry)
 _parcels: Final = msgspec.msgpack.Decoder(Parcel)
 
 
-class _Pair(NamedTuple):
-    """A slot of this partition, and another one."""
-
-    backend: StorageBackend
-    source: int
-    target: int
-
-    def key(self, number: int, direction: Direction = Direction.OUT) -> bytes:
-        return transfer_key(self.source, direction, self.target, number)
-
-
-def _waiting_pairs(backend: StorageBackend, source: int, targets: range) -> Iterator[_Pair]:
-    """Those that have OUT rows."""
-    start, stop = (_Pair(backend, source, target).key(0) for target in (targets.start, targets.stop))
-    while keys := backend.store.keys(Table.TRANSFER, start, stop, 1):
-        target = unpack_transfer_key(keys[0])[2]
-        yield _Pair(backend, source, target)
-        start = _Pair(backend, source, target + 1).key(0)
-
-
-@dataclass(slots=True, eq=False)
-class _Queue:
-    """The messages on their way from one slot to another."""
-
-    pair: _Pair
-    stream: int
-    last: int  # the number of the newest message
-    committed: int  # messages up to this number are committed; a later one may not be sent, because it may be undone
-    waiting: Shares  # messages that the other slot has not stored, as far as is known
-    accounts: dict[int, str] = field(default_factory=dict)  # the payer of each number; none for those of an earlier leader
-    delivered: int = 0  # the other slot has stored the messages up to this number
-    is_active: bool = False  # a request is on its way, or a timer will send one
-    failures: int = 0  # of the last requests; then the next one contains only one message
-    watches: list[tuple[int, Done]] = field(default_factory=list)  # each waits until the message with this number is delivered
-
-    def notify(self, failure: Mq9Error | None, number: int) -> None:
-        """End the watches up to this number."""
-        ended = [done for each, done in self.watches if each <= number]
-        del self.watches[: len(ended)]
-        for done in ended:
-            done(failure)
-
-    def end(self, number: int) -> None:
-        """The message with this number does not wait any more."""
-        self.waiting.add(self.accounts.pop(number, ""), -1)
-
-
 class TransferOwner(Protocol):
     """The part of `PartitionOwner` that sends requests."""
 
@@ -206,7 +159,7 @@ class Transfers:
         self._mailboxes = writer.mailboxes
         self._shard = self._mailboxes.durable.shard
         self._backends = self._mailboxes.durable, self._mailboxes.memory
-        self._queues: dict[_Pair, _Queue] = {}
+        self._queues: dict[SlotPair, TransferQueue] = {}
         self._last_in: dict[bytes, int] = {}  # by LAST_IN key: numbers that are staged or stored
         self._objects = self._mailboxes.large_objects
         self._objects.send_hold = self._send_hold
@@ -243,7 +196,7 @@ class Transfers:
                 done(failure)
                 return
         here: list[bytes] = []
-        others: dict[_Pair, list[bytes]] = {}
+        others: dict[SlotPair, list[bytes]] = {}
         for address in addresses:
             pair = self._pair(source.backend, source.slot, address)
             (here if pair is None else others.setdefault(pair, [])).append(address)
@@ -277,7 +230,7 @@ class Transfers:
             transfer = msgspec.structs.replace(transfer, idempotency_id=without_owner(transfer.idempotency_id))
         self._enqueue(pair, transfer, transfer.account or source.definition.account)
 
-    def _enqueue(self, pair: _Pair, transfer: Transfer, account: str) -> None:
+    def _enqueue(self, pair: SlotPair, transfer: Transfer, account: str) -> None:
         backend, queue = pair.backend, self._queue(pair)
         queue.last += 1
         queue.accounts[queue.last] = account
@@ -311,7 +264,7 @@ class Transfers:
             queue.watches.append((queue.committed, done))
             self._activate(queue)
 
-        queue = self._queue(_Pair(source.backend, source.slot or 0, slot))
+        queue = self._queue(SlotPair(source.backend, source.slot or 0, slot))
         source.backend.commit.then(on_committed)
 
     def other_slot(self, source: Mailbox, address: bytes) -> int | None:
@@ -319,18 +272,18 @@ class Transfers:
         pair = self._pair(source.backend, source.slot, address)
         return None if pair is None else pair.target
 
-    def _pair(self, backend: StorageBackend, source: int | None, address: bytes) -> _Pair | None:
+    def _pair(self, backend: StorageBackend, source: int | None, address: bytes) -> SlotPair | None:
         """The way from a slot to a mailbox; None if a message is a part of the commit."""
         if self._shard is None or source is None:
             return None
-        pair = _Pair(backend, source, self._slot_of(address))
+        pair = SlotPair(backend, source, self._slot_of(address))
         return None if pair.target in self._shard and pair not in self._detours else pair
 
     @cached_property
-    def _detours(self) -> set[_Pair]:
+    def _detours(self) -> set[SlotPair]:
         """The pairs inside this partition between which messages wait."""
         shard = self._shard or range(0)
-        return {pair for backend in self._backends for source in shard for pair in _waiting_pairs(backend, source, shard)}
+        return {pair for backend in self._backends for source in shard for pair in waiting_pairs(backend, source, shard)}
 
     def _check_remote(self, source: Mailbox, address: bytes, account: str, missing: Definition | None = None) -> bool:
         """Whether the mailbox is in another cluster. Raises an Mq9Error if the outbox cannot take a message for it."""
@@ -384,11 +337,11 @@ class Transfers:
         if mailbox is not None and not is_dead_letter:  # a dead letter leaves the room that it had in its old mailbox
             self._writer.check_room(mailbox, 0)
 
-    def _check_others(self, others: dict[_Pair, list[bytes]], done: Done, missing: Definition | None) -> None:
+    def _check_others(self, others: dict[SlotPair, list[bytes]], done: Done, missing: Definition | None) -> None:
         """Ask the leaders of the other slots. The first failure ends the check."""
         waiting = set(others)
 
-        def on_reply(pair: _Pair, failure: Mq9Error | None, _: bytes) -> None:
+        def on_reply(pair: SlotPair, failure: Mq9Error | None, _: bytes) -> None:
             if pair not in waiting:
                 return
             waiting.discard(pair)
@@ -403,7 +356,7 @@ class Transfers:
             body = msgspec.msgpack.encode(Inquiry(tuple(addresses), pair.backend.is_memory, missing))
             self._owner.request_slot(pair.target, CHECK, body, partial(on_reply, pair))
 
-    def _check_queue(self, pair: _Pair, account: str) -> None:
+    def _check_queue(self, pair: SlotPair, account: str) -> None:
         if self._owner.feature_level < TRANSFERS:
             raise error("UNAVAILABLE", reason="messages to this mailbox need the newest release on all brokers")
         if not self._queue(pair).waiting.has_room(account):
@@ -463,7 +416,7 @@ class Transfers:
 
     # --- Sending --------------------------------------------------------------------------------------------------
 
-    def _queue(self, pair: _Pair) -> _Queue:
+    def _queue(self, pair: SlotPair) -> TransferQueue:
         """When a queue is loaded, all its rows are committed."""
         queue = self._queues.get(pair)
         if queue is None:
@@ -477,7 +430,7 @@ class Transfers:
                 stored, stream = unpack_u64(value[:8]), int.from_bytes(value[8:])
                 waiting.add("", len(store.keys(Table.TRANSFER, pair.key(0), pair.key(stored + 1), TRANSFERS_WAITING_MAX)))
             last = max(stored, self._mailboxes.clock.wall_ms() << _TIME_SHIFT)
-            queue = self._queues[pair] = _Queue(pair, stream, last, last, waiting)
+            queue = self._queues[pair] = TransferQueue(pair, stream, last, last, waiting)
         return queue
 
     def _resume(self, sources: range) -> None:
@@ -485,23 +438,23 @@ class Transfers:
         if len(sources) > 1:
             self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._resume, sources[1:])
         for backend in self._backends:
-            for pair in _waiting_pairs(backend, sources[0], range(self._mailboxes.slots)):
+            for pair in waiting_pairs(backend, sources[0], range(self._mailboxes.slots)):
                 self._activate(self._queue(pair))
 
-    def _on_staged(self, failure: Mq9Error | None, queue: _Queue, number: int) -> None:
+    def _on_staged(self, failure: Mq9Error | None, queue: TransferQueue, number: int) -> None:
         if failure is None:
             queue.committed = number
             self._activate(queue)
         else:
             queue.end(number)
 
-    def _activate(self, queue: _Queue) -> None:
+    def _activate(self, queue: TransferQueue) -> None:
         """Send the messages of the queue in the next turn of the loop, when the whole commit has returned."""
         if not queue.is_active:
             queue.is_active = True
             self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s(), self._send, queue)
 
-    def _send(self, queue: _Queue) -> None:
+    def _send(self, queue: TransferQueue) -> None:
         """Send the next messages. There is never more than one request for a queue."""
         pair = queue.pair
         start, stop = pair.key(queue.delivered + 1), pair.key(queue.committed + 1)
@@ -524,7 +477,7 @@ class Transfers:
         body = msgspec.msgpack.encode((pair.source, queue.stream, transfers))
         self._owner.request_slot(pair.target, STORE, body, partial(self._on_reply, queue, [row_key for row_key, _ in rows]))
 
-    def _on_reply(self, queue: _Queue, keys: list[bytes], failure: Mq9Error | None, _: bytes) -> None:
+    def _on_reply(self, queue: TransferQueue, keys: list[bytes], failure: Mq9Error | None, _: bytes) -> None:
         if self.is_closed:
             return
         if failure is not None:
@@ -539,7 +492,7 @@ class Transfers:
         queue.notify(None, queue.delivered)
         self._send(queue)
 
-    def _retry_later(self, queue: _Queue, failure: Mq9Error) -> None:
+    def _retry_later(self, queue: TransferQueue, failure: Mq9Error) -> None:
         queue.failures += 1
         if queue.failures == 1:
             log.warning(
