@@ -18,6 +18,7 @@ from broker_node.storage.layout import sequence_key, slot_of, slot_range
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.records import unseal
 from mq9.errors import Mq9Error, StorageError
+from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.in_process_cluster import InProcessCluster, StubLeader
 from tests.cluster.processes import Cluster
@@ -223,7 +224,7 @@ async def wait_for_newer_epoch(cluster: Cluster, number: int, epoch: int) -> Non
 @pytest.mark.slow
 @pytest.mark.anyio
 async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -> None:
-    tables = [Table.MESSAGE, Table.MAILBOX, Table.STATE, Table.GROUP, Table.SLOT, Table.SLOT_LOG, Table.META, Table.AGENT]
+    tables = [Table.SLOT_LOG, Table.SLOT, Table.MESSAGE, Table.MAILBOX, Table.STATE, Table.GROUP, Table.META, Table.AGENT]
     async with Cluster(tmp_path, metas=1) as cluster:
         boxes: dict[Table, str] = {}
         names = iter(f"box{number}" for number in range(1000))
@@ -243,23 +244,25 @@ async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -
             await retried(client, f"MSG.ACK.{box}", {"group_name": "g", "msg_id": ACKED})
             await retried(client, "AGENT.REGISTER", {"name": box, "agent_card": {"name": box}})
         process = cluster.brokers["b1"]
-        assert await asyncio.to_thread(process.stop) == 0
-        damage_tables(process.data_dir, slots)
-        await asyncio.to_thread(process.start)
-        await cluster.settled()
-        for table, box in boxes.items():
+        for table, box in boxes.items():  # one at a time, because a repair replaces the rows of a whole shard
+            shard = next(shard_of(each) for each in (await cluster.view()).slots if each.slot == slots[table])
+            is_of_shard = table in (Table.SLOT, Table.SLOT_LOG)
+            assert await asyncio.to_thread(process.stop) == 0
+            damage_tables(process.data_dir, {table: shard.start if is_of_shard else slots[table]})
+            await asyncio.to_thread(process.start)
+            await cluster.settled()
             epoch = await transfer(cluster, slots[table], "b1")
             found = await retried(client, f"MSG.FETCH.{box}", FETCH)
             assert [message["payload"] for message in found["messages"]] == SENT[ACKED:], table.name
             assert (await retried(client, f"MSG.QUERY.{box}", {"limit": 100}))["messages"], table.name
             assert (await retried(client, "AGENT.REPORT", {"name": box}))["error"] == "", table.name
-            if table not in (Table.SLOT, Table.SLOT_LOG):  # damage of these is detected at the start, and repaired at once
+            if not is_of_shard:  # damage of these is detected at the start, and repaired at once
                 await wait_for_newer_epoch(cluster, slots[table], epoch)
             await cluster.settled()
         await wait_until_equal(cluster)
         await client.close()
         assert await asyncio.to_thread(process.stop) == 0
-        assert [row for slot in slots.values() for row in damaged(process.data_dir, slot)] == []
+        assert [row for slot in range(cluster.slots) for row in damaged(process.data_dir, slot)] == []
         await asyncio.to_thread(process.start)
 
 
