@@ -82,7 +82,7 @@ class Partition:
         """The caller closes `store` and its `commit`. `shard` has some of the `slots`; None is for a single server."""
         self.settings, self.clock, hooks, self._owner = host.settings, host.clock, host.hooks, host.owner
         self.shard = shard
-        self.slot = self._first_slot = None if shard is None else shard.start
+        self._first_slot = None if shard is None else shard.start
         self.hooks = hooks
         self._timer: Cancellable | None = None
         self._timer_due_s = 0.0

@@ -132,13 +132,13 @@ class AuditLog:
         self._counters = host.counters
         self._slots = 1 if backend.shard is None else slots
         bytes_max = host.settings.audit_max_bytes // self._slots
-        self.logs = {slot: SlotLog(backend.store, slot, host, bytes_max, on_damaged) for slot in backend.shard or (0,)}
+        self.logs = {slot: SlotAudit(backend.store, slot, host, bytes_max, on_damaged) for slot in backend.shard or (0,)}
         self._first = next(iter(self.logs.values()))
-        self._events: dict[SlotLog, list[AuditEvent]] = {}  # those that are in no row yet
-        self._due: dict[SlotLog, None] = {}  # the open batch will contain their events
-        self._staged: deque[dict[SlotLog, int]] = deque()  # by commit that has not returned: the next offsets after it
+        self._events: dict[SlotAudit, list[AuditEvent]] = {}  # those that are in no row yet
+        self._due: dict[SlotAudit, None] = {}  # the open batch will contain their events
+        self._staged: deque[dict[SlotAudit, int]] = deque()  # by commit that has not returned: the next offsets after it
         self._new_rows = 0  # since the last deletion
-        self._unchecked: dict[SlotLog, None] = {}  # they may have old rows
+        self._unchecked: dict[SlotAudit, None] = {}  # they may have old rows
         self._expiry_ms: float = 0  # no row of the other logs expires earlier
         self._request: Audited | None = None  # the request that is being processed
         self._mailbox: Mailbox | None = None  # that it concerns
@@ -229,7 +229,7 @@ class AuditLog:
             logs[self._append(event, mailbox.slot, now_ms)] = True
         self._commit(*logs)
 
-    def _append(self, event: AuditEvent, slot: int | None, now_ms: int) -> SlotLog:
+    def _append(self, event: AuditEvent, slot: int | None, now_ms: int) -> SlotAudit:
         """An event that concerns no slot of this partition goes to its first log."""
         log = self._first
         if self._slots > 1:
@@ -245,7 +245,7 @@ class AuditLog:
         number = id_in_address(target) if target[:1] == b"$" else None
         return slot_of(target, self._slots) if number is None else number >> SEQUENCE_BITS
 
-    def _commit(self, *logs: SlotLog) -> None:
+    def _commit(self, *logs: SlotAudit) -> None:
         had_commit = bool(self._due)
         for log in logs:
             self._due[log] = None
@@ -317,7 +317,7 @@ class AuditLog:
         return sum(log.size_bytes for log in self.logs.values())
 
 
-class SlotLog:
+class SlotAudit:
     """The rows of one log."""
 
     def __init__(

@@ -164,8 +164,9 @@ def test_ordinary_leases_do_not_keep_a_shard(cluster: InProcessCluster) -> None:
     cluster.move(0, "b")
     assert not any(fetch(other, box) for box in BOXES)
     assert worker.command("MSG.ACK.box0", {"group_name": "g", "msg_id": 3}) == {"error": ""}
+    assert len(fetch(worker, "box1")) == 3, "the next FETCH of the worker ends its lease"
     cluster.advance(5)
-    assert [[each["deliveries"] for each in fetch(other, box)] for box in BOXES[:3]] == [[], [2, 2, 2], [2, 2, 2]]
+    assert [[each["deliveries"] for each in fetch(other, box)] for box in BOXES[:3]] == [[], [], [2, 2, 2]]
 
 
 @pytest.mark.parametrize("moves", [True, False])

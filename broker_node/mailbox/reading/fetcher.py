@@ -101,7 +101,7 @@ class Fetcher:
                 self.on_disconnected(replaced)  # its broker may be silent, and later messages must not overtake its leases
             if not params.keep_leases and poll.window is None:
                 self.leases.end_of(mailbox, group, params.owner)
-            if params.request:
+            if params.request or NO_CONNECTION in group.leases:
                 self.leases.end_lost(mailbox, group, params)
             self._attempt(poll)
             return

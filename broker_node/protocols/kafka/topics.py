@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 from broker_node.broker import Broker
 from broker_node.commands.request import Request
-from broker_node.mailbox.audit_log import SlotLog
+from broker_node.mailbox.audit_log import SlotAudit
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.group_store import FROM_ID, FetchParams
 from broker_node.partition import Partition
@@ -137,7 +137,7 @@ def _message_record(item: Fetched, is_stream: bool) -> Record:
 class AuditTopic:
     """A partition of the audit log as a topic."""
 
-    def __init__(self, client: KafkaClient, audit: SlotLog) -> None:
+    def __init__(self, client: KafkaClient, audit: SlotAudit) -> None:
         self._client = client
         self._audit = audit
         self._timer: asyncio.TimerHandle | None = None
