@@ -31,6 +31,7 @@ async def _elect(client: MetaClient, node: str | None) -> tuple[list[meta.Slot],
     """The slots with their new leaders, and the numbers of those that still have none."""
     elected: set[int] = set()
     waiting: list[meta.Slot] = []
+    view = meta.Delta()
     for round_ in range(_ROUNDS + 1):
         view = await client.view()
         running = {broker.id: broker.incarnation for broker in view.brokers if broker.state != meta.FENCED}

@@ -221,7 +221,7 @@ def test_new_broker_does_not_wait_for_moves_that_are_off() -> None:
     assert pods.ready() == "abcd"
 
 
-def test_new_broker_does_not_wait_for_a_split_that_needs_a_stopped_broker() -> None:
+def test_new_broker_does_not_wait_for_a_blocked_split() -> None:
     pods = cluster_of("abc")
     pods.stop("c")
     pods.start("d")

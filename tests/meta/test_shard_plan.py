@@ -57,7 +57,7 @@ def test_only_the_share_of_new_or_drained_brokers_is_copied(before: int, after: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("brokers", "copies", "copied_max"), [(1, 1, 0), (3, 3, 0), (6, 3, 0.45), (4, 1, 0.7)])
-def test_an_old_cluster_merges_after_its_last_broker_is_upgraded(brokers: int, copies: int, copied_max: float) -> None:
+def test_an_old_cluster_merges_after_its_upgrade(brokers: int, copies: int, copied_max: float) -> None:
     cluster = Planned(brokers, copies, level=SHARDS - 1)
     places = places_of(cluster.view.brokers.values())
     cluster.start(*names(brokers, 1))
@@ -71,7 +71,7 @@ def test_an_old_cluster_merges_after_its_last_broker_is_upgraded(brokers: int, c
 
 
 @pytest.mark.parametrize(("brokers", "successors"), [(3, 1), (8, 2)])
-def test_shards_return_after_a_failure_under_a_new_meta_leader(brokers: int, successors: int) -> None:
+def test_shards_return_also_under_a_new_meta_leader(brokers: int, successors: int) -> None:
     cluster = Planned(brokers)
     before = cluster.shards
     cluster.stop("b1")
