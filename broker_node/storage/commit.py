@@ -262,7 +262,7 @@ class GroupCommit:
             self._on_paused()
             return
         if not self._queue:
-            if not self._waiting and not self.batch:
+            if not self._waiting and not self.batch.bytes_staged:
                 self._seal_at = _IDLE
                 return
             self.seal()
@@ -308,7 +308,7 @@ class GroupCommit:
         complete(group.waiting, None)
         if not self._closed:
             self.flush_output()  # before the loop reads more input
-        if group.batch:
+        if group.batch.bytes_staged:
             self.stats.on_committed(group.batch, len(group.waiting), sync_s)
             self._choose_thread(commit_s)
         else:
@@ -316,7 +316,7 @@ class GroupCommit:
 
     def _continue(self) -> None:
         """Start or schedule the next commit; become idle when nothing is staged."""
-        if not self._queue and not self._waiting and not self.batch:
+        if not self._queue and not self._waiting and not self.batch.bytes_staged:
             self._seal_at = _IDLE
         elif self.stats.inline:
             self._call_soon(self._on_turn)  # between two commits on its thread, the loop reads its sockets

@@ -164,7 +164,7 @@ class Store(Protocol):
         Raises STORAGE_FULL (nothing changed, and a later commit may succeed) or STORAGE_FAILED. After
         STORAGE_FAILED the state of the disk is unknown and every later commit fails too, because a retry
         cannot repair a failed fsync. An empty key, or a key longer than 511 bytes, is a bug of the caller:
-        ValueError, nothing changed. After an empty batch, `stat` includes all earlier ones.
+        ValueError, nothing changed. After two empty batches in a row, `stat` includes all earlier ones.
         """
 
     def stat(self) -> StoreStat:

@@ -218,7 +218,7 @@ class Journal:
         """Begin a new journal after the commit with the number `commit`. The data file must be complete on the disk.
 
         `checkpoints`: the directory has had at least so many. `begin` begins a read transaction.
-        `apply` writes all commits to LMDB, and then calls `on_applied`.
+        `apply` writes all commits to LMDB, between `on_applying` and `on_applied`.
         """
         path = directory / JOURNAL_FILE
         is_new = not path.exists()
@@ -232,6 +232,8 @@ class Journal:
         self._position = self._last_position = 0  # of the next record, and of the last one
         self._used_bytes = 0  # of the ring: the journal has written nothing behind them
         self._applied = commit, 0  # the last commit in LMDB, and the position after it
+        self._applying = self._applied  # the same after the running transaction
+        self._is_after_transaction = False  # none runs, and one has ended since the last commit
         self._written_bytes = 0  # pages that LMDB has written since the last checkpoint began, estimated
         self._copied_bytes = 0
         self._failure: OSError | None = None  # of the thread
@@ -250,6 +252,11 @@ class Journal:
     def checkpoints(self) -> int:
         """The number of the newest checkpoint whose header is durable."""
         return self._checkpoint.number
+
+    @property
+    def is_checkpoint_due(self) -> bool:
+        """Whether a checkpoint begins with the commit that follows the next transaction of LMDB."""
+        return self._running is None and self._written_bytes > self.checkpoint_bytes
 
     def _allocate(self) -> int:
         """Allocate the file. Returns the size of the ring, which is that of the last start if it is larger than the first one."""
@@ -287,12 +294,14 @@ class Journal:
         number = self.commit + 1
         content = _encode({-self.id: _NO_CHANGES, _COMMIT_TAG - number: _NO_CHANGES, **batch.tables})
         record = _frame(content, _SEED.pack(self.id, number))
-        if self._running is None and self._written_bytes > self.checkpoint_bytes:
-            self._apply()
+        if self._is_after_transaction and self.is_checkpoint_due:
             self._start_checkpoint()
+        self._is_after_transaction = False
         self._written_bytes += _COMMIT_BYTES + 2 * len(record)
         while (position := self._place(len(record))) is None:
             self._apply()
+            if self._running is not None and self._ring_bytes < self.ring_bytes_max:
+                self._finish_checkpoint()  # the ring is too small for the time of a checkpoint
             if self._running is None:
                 self._grow()
             self._finish_checkpoint()
@@ -335,13 +344,17 @@ class Journal:
         sync_data(self._fd)
         self._trim()
 
+    def on_applying(self) -> None:
+        """A transaction of LMDB begins, with all commits so far. No checkpoint may begin until it has ended."""
+        self._applying, self._is_after_transaction = (self.commit, self._position), False
+
     def on_applied(self, copied_bytes: int = 0) -> None:
-        """LMDB has the changes of all commits. `copied_bytes`: how much more the data file has grown than their size explains.
+        """LMDB has the changes of these commits. `copied_bytes`: how much more the data file has grown than their size explains.
 
         Keys in random order need a copy of a page each, which is free again only after a checkpoint. Only a transaction that
         finds no free pages shows this, so the next ones count as similar.
         """
-        self._applied = self.commit, self._position
+        self._applied, self._is_after_transaction = self._applying, True
         self._copied_bytes = max(copied_bytes, int(_COPIES_FADING * self._copied_bytes))
         self._written_bytes += self._copied_bytes if self._copied_bytes > CHECKPOINT_BYTES // 2 else _TRANSACTION_BYTES
 

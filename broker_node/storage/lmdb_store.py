@@ -24,9 +24,11 @@ import mmap
 import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import islice, repeat, takewhile
+from math import inf
 from operator import itemgetter
 from pathlib import Path
 from typing import ClassVar, Final
@@ -50,6 +52,7 @@ from broker_node.storage.lmdb_tables import (
     DAMAGE,
     create_data_file,
     finish,
+    no_pause,
     open_environment,
     open_failure,
     open_tables,
@@ -60,6 +63,7 @@ from broker_node.storage.lmdb_tables import (
 from broker_node.storage.loss import advice, examine
 from broker_node.storage.recent import RecentChanges
 from broker_node.storage.recovery import repeat_commits
+from broker_node.storage.spread_write import SpreadWrite
 from broker_node.storage.verify import verify_directory
 from broker_node.storage.verify_child import check_directory
 from mq9 import limits
@@ -69,12 +73,15 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, chec
 log = logging.getLogger("mq9.storage")
 
 _TRANSACTION_OVERHEAD_BYTES: Final = 1024 * 1024  # for the pages that LMDB writes besides rows: roots, free list
+_UNCHECKED_BYTES: Final = 8 * 1024  # small commits share the checks whether a transaction is due
+_EMPTY_COMMITS_MAX: Final = 8  # the tick of a broker makes them; so under little load, the sizes are at most two seconds old
 
 
 class LmdbStore:
     """A `Store` on disk. `sync_s` is how long the last commit waited for the journal."""
 
     recent_bytes_max: ClassVar[int] = limits.RECENT_BYTES_MAX
+    spread_rows_min: ClassVar[int] = 512  # fewer rows take about a millisecond, and are not worth a thread
     journal_type: ClassVar[type[Journal]] = Journal
 
     def __init__(
@@ -116,6 +123,11 @@ class LmdbStore:
         self._reuse_bytes = 4 * reserve  # with so much free space inside the file, the disk may be full
         self._small_bytes = reserve // 256  # batches up to this size are accepted on a full disk
         self._recent = RecentChanges()  # the changes of commits that are not in LMDB yet
+        self._unchecked_bytes = 0  # of further commits that need no `_prepare_commit`
+        self._spread: SpreadWrite | None = None  # it has the older ones of them
+        self._expected_bytes = 0  # where the last page may end after the running transaction
+        self._empty_commits = 0  # since the last transaction has begun
+        self._is_idle = False  # the last commit was empty
         self._txn = 0  # the newest transaction of LMDB
         self._page_bytes = 0
         make_directory(self.directory)
@@ -318,16 +330,18 @@ class LmdbStore:
     def commit(self, batch: Batch) -> None:
         if self._failure is not None:
             raise self._failure
-        if not batch:
-            with suppress(Mq9Error):  # the next commit raises it
-                self._apply()
+        was_idle, self._is_idle = self._is_idle, not batch.bytes_staged
+        if self._is_idle:
+            self._empty_commits += bool(self._recent)
+            self._unchecked_bytes = 0
+            if was_idle or not self._is_writable:
+                self.flush()
             return
         for changes in batch.tables.values():
             if changes and (b"" in changes or max(map(len, changes)) > KEY_BYTES_MAX):
                 raise ValueError(f"a key is empty or longer than {KEY_BYTES_MAX} bytes")
-        must_apply = not self._has_room(batch) or self._journal is None or batch.bytes_staged > self._recent_limit
-        if must_apply or self._recent.bytes_staged > self._recent_limit or len(self._recent) > limits.RECENT_ROWS_MAX:
-            self._apply()
+        self._unchecked_bytes -= batch.bytes_staged
+        must_apply = (self._unchecked_bytes < 0 or not self._is_writable) and not self._prepare_commit(batch)
         if self._journal is not None:
             started_s = time.perf_counter()
             try:
@@ -337,10 +351,53 @@ class LmdbStore:
             self.sync_s = time.perf_counter() - started_s
         with self._map_lock:
             self._recent.add(batch)
+        if self._spread is not None:
+            self._spread.later.add(batch)
+            self._spread.wait()
         if must_apply:
             self._apply_last()
         if self._counter is not None and self._journal is not None:
             self._counter.advance(self._journal.commit)
+
+    def flush(self) -> None:
+        """Write all commits to LMDB, as the second empty commit in a row does."""
+        if self._failure is not None:
+            raise self._failure
+        with suppress(Mq9Error):  # the next commit raises it
+            self._apply()
+
+    def _prepare_commit(self, batch: Batch) -> bool:
+        """Begin, continue or end a transaction for earlier commits. False: LMDB has all of them, and the batch cannot wait."""
+        journal, spread, is_due, self._unchecked_bytes = self._journal, self._spread, False, 0
+        if spread is None:
+            is_due = self._is_transaction_due()
+        elif spread.has_ended or len(spread.later) > limits.RECENT_ROWS_MAX:
+            self._end_transaction()
+        if is_due:
+            self._room_bytes = 0  # the commits during the transaction need room too
+        if not self._has_room(batch) or journal is None or batch.bytes_staged > self._recent_limit:
+            self._apply()
+            return False
+        if is_due and len(self._recent) < self.spread_rows_min:
+            self._apply()
+        elif is_due:
+            self._begin_transaction()
+            self._spread = SpreadWrite(self._recent, partial(self._write, journal.commit))
+        if self._spread is not None:
+            self._spread.allow(batch.bytes_staged)
+        else:
+            left_bytes = min(self._room_bytes, self._recent_limit) - self._recent.bytes_staged - batch.bytes_staged
+            self._unchecked_bytes = min(left_bytes, _UNCHECKED_BYTES)
+        return True
+
+    def _is_transaction_due(self) -> bool:
+        recent = self._recent
+        return recent.bytes_staged > 0 and (
+            recent.bytes_staged > self._recent_limit
+            or len(recent) > limits.RECENT_ROWS_MAX
+            or self._empty_commits >= _EMPTY_COMMITS_MAX
+            or (self._journal is not None and self._journal.is_checkpoint_due)
+        )
 
     def _end_bytes(self) -> int:
         """Where the last page of LMDB ends."""
@@ -355,9 +412,10 @@ class LmdbStore:
 
         False: LMDB must write the changes at once, because there may be no room for them later.
         """
-        size = self._recent.bytes_staged + batch.bytes_staged
-        if size <= self._room_bytes and self._is_writable:
+        if self._recent.bytes_staged + batch.bytes_staged <= self._room_bytes and self._is_writable:
             return True
+        if self._spread is not None:  # the file and the map must not change while it writes
+            self._end_transaction()
         disk = os.statvfs(self.directory)
         is_roomy = disk.f_bavail * disk.f_frsize >= self._reserve_of(disk) + limits.RECENT_FREE_BYTES
         self._recent_limit = self.recent_bytes_max if is_roomy else min(self.recent_bytes_max, limits.RECENT_BYTES_MIN)
@@ -369,28 +427,39 @@ class LmdbStore:
         if self._map_bytes - used < limits.MAP_RESERVE_BYTES + needed:
             self._grow(used + limits.MAP_RESERVE_BYTES + needed)
         has_room = self._is_writable and not self._ballast.starved and self._map_bytes - used > needed
-        self._room_bytes = size + self._recent_limit if has_room else 0
+        self._room_bytes = self._recent.bytes_staged + batch.bytes_staged + self._recent_limit if has_room else 0
         return has_room
 
     def _apply(self) -> None:
         """Write the recent changes to LMDB. Raises as `commit` does."""
         while self._recent.bytes_staged:
-            expected_bytes = self._end_bytes() + self._needed_bytes()
-            try:
-                self._write([self._recent])
-            except lmdb.MapFullError as failure:
-                # Rare: the changes need many more pages than their size suggests. Nothing is written: grow the map, retry.
-                if not self._grow(2 * self._map_bytes):
-                    raise self._full(self._needed_bytes()) from failure
-            except (OSError, lmdb.Error, SystemError) as failure:  # py-lmdb's cursor.delete raises SystemError for a damaged page
-                raise self._classify_failure(failure, self._needed_bytes()) from failure
-            else:
-                with self._map_lock:  # a read that has begun before the transaction of LMDB ended needs the changes
-                    self._recent = RecentChanges()
-                self._room_bytes = 0
-                if self._journal is not None:
-                    self._journal.on_applied(self._end_bytes() - expected_bytes)
-                    self._lock.advance(self._progress())
+            if self._spread is None:
+                self._begin_transaction()
+            self._end_transaction()
+
+    def _begin_transaction(self) -> None:
+        self._empty_commits, self._expected_bytes = 0, self._end_bytes() + self._needed_bytes()
+        if self._journal is not None:
+            self._journal.on_applying()
+
+    def _end_transaction(self) -> None:
+        """Wait for the spread write; without one, write all recent changes. After a failure, they all stay in memory."""
+        spread, self._spread = self._spread, None
+        try:
+            self._txn = self._write(self._progress().commit, [self._recent]) if spread is None else spread.result()
+        except lmdb.MapFullError as failure:
+            # Rare: the changes need many more pages than their size suggests. Nothing is written: grow the map, retry.
+            if not self._grow(2 * self._map_bytes):
+                raise self._full(self._needed_bytes()) from failure
+        except (OSError, lmdb.Error, SystemError) as failure:  # py-lmdb's cursor.delete raises SystemError for a damaged page
+            raise self._classify_failure(failure, self._needed_bytes()) from failure
+        else:
+            with self._map_lock:  # a read that has begun before the transaction of LMDB ended needs the changes
+                self._recent = RecentChanges() if spread is None else spread.later
+            self._room_bytes = self._unchecked_bytes = 0
+            if self._journal is not None:
+                self._journal.on_applied(self._end_bytes() - self._expected_bytes)
+                self._lock.advance(self._progress())
 
     def _apply_last(self) -> None:
         """Write the last commit to LMDB, which has all earlier ones. If there is no room, the commit must have no effect."""
@@ -404,12 +473,13 @@ class LmdbStore:
         if self._ballast.starved:
             self._checkpoint()  # LMDB can use its free pages only after a checkpoint, and there are no others
 
-    def _write(self, batches: Iterable[Batch]) -> None:
-        """Write the batches in one transaction of LMDB."""
+    def _write(self, commit: int, batches: Iterable[Batch], on_step: Callable[[float], None] = no_pause) -> int:
+        """Write the batches, which end with this commit, in one transaction of LMDB. Returns its number."""
         txn = self._env.begin(write=True)
         try:
             for batch in batches:
-                write_rows(txn, self._tables, batch, self._journal.commit if self._journal is not None else 0)
+                write_rows(txn, self._tables, batch, commit, on_step)
+            on_step(inf)
             number = txn.id()
             finish(txn)
         except BaseException:  # an open write transaction would block every later one
@@ -417,7 +487,7 @@ class LmdbStore:
             raise
         with self._map_lock:
             self._end_reading()
-        self._txn = number
+        return number
 
     def commit_together(self, batches: Iterable[Batch]) -> None:
         """Commit many batches in one transaction: a change that needs more memory than there is. Later batches overwrite
@@ -426,7 +496,7 @@ class LmdbStore:
         used = self._end_bytes()
         self._grow(4 * used + limits.MAP_RESERVE_BYTES)  # the transaction cannot use a page twice
         try:
-            self._write(batches)
+            self._txn = self._write(self._progress().commit, batches)
         except lmdb.MapFullError as failure:
             raise self._full(used) from failure
         except (lmdb.Error, SystemError) as failure:
@@ -549,8 +619,10 @@ class LmdbStore:
             return
         self._closed = True
         if self._failure is None:
-            with suppress(Mq9Error):  # the next start repeats the commits
-                self._apply()
+            self.flush()  # if this fails, the next start repeats the commits
+        elif self._spread is not None:
+            with suppress(OSError, lmdb.Error, SystemError):  # the store has failed already
+                self._spread.result()
         is_complete = self._failure is None and not self._recent.bytes_staged
         self._failure = self._failure or error("STORAGE_FAILED", reason=f"{self.directory} is closed")
         is_complete = self._close_files(is_complete=is_complete)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, compress, cycle, islice
 from operator import not_
 from pathlib import Path
@@ -24,6 +24,7 @@ _NEW_DIRECTORY: Final = "new"  # a new data file is created in this folder
 # Ascending keys before the end of a table leave each page half empty. So a second pass puts some of them into this space.
 _FIRST_PASS: Final = (True, False, True, False, True, False, True)
 _RUN_ROWS: Final = 200
+_STEP_ROWS: Final = 128
 _SMALL_ROW_BYTES: Final = 320
 # LMDB reports a bad transaction when an earlier call in it has read a damaged page.
 DAMAGE: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.BadTxnError)
@@ -91,23 +92,36 @@ def open_tables(env: lmdb.Environment, found: Format, commit: int) -> list[lmdb.
     return tables
 
 
-def write_rows(txn: lmdb.Transaction[bytes], tables: list[lmdb._Database], batch: Batch, commit: int) -> None:
-    """Write the changes, the number of the transaction, and the number of the last commit in it."""
+def no_pause(_rows: float) -> None:
+    """The default of `on_step`."""
+
+
+def write_rows(
+    txn: lmdb.Transaction[bytes],
+    tables: list[lmdb._Database],
+    batch: Batch,
+    commit: int,
+    on_step: Callable[[float], None] = no_pause,
+) -> None:
+    """Write the changes, the number of the transaction, and the number of the last commit in it. `on_step` gets numbers of rows."""
     for table, changes in batch.tables.items():
-        if changes:
-            _apply(txn, tables[table], changes)
+        for rows in _apply(txn, tables[table], changes) if changes else ():
+            on_step(rows)
     txn.put(COMMIT_KEY, commit_row(txn.id(), commit), db=tables[Table.META])
 
 
-def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[bytes, bytes | None]) -> None:
-    """Apply the changes of one table."""
+def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[bytes, bytes | None]) -> Iterator[int]:
+    """Apply the changes of one table in steps, and yield the number of rows of each."""
     cursor = txn.cursor(table)
     if all(changes.values()):  # takes a third of the time of a search for None
         keys = sorted(changes)  # and no list of rows: it would take longer to sort, and cause garbage collections
     else:
         last = cursor.key() if cursor.last() else b""
-        for _ in filter(cursor.set_key, sorted([key for key, row in changes.items() if row is None and key <= last])):
-            cursor.delete()
+        keys = sorted([key for key, row in changes.items() if row is None and key <= last])
+        for start in range(0, len(keys), _STEP_ROWS):
+            for _ in filter(cursor.set_key, step := keys[start : start + _STEP_ROWS]):
+                cursor.delete()
+            yield len(step)
         keys = sorted([key for key, row in changes.items() if row is not None])
     if not keys:
         return
@@ -118,10 +132,9 @@ def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[by
         inner = keys[:beyond]
         keys[:beyond] = chain(compress(inner, cycle(_FIRST_PASS)), compress(inner, cycle(map(not_, _FIRST_PASS))))
     rows = cast("Iterator[Row]", zip(keys, map(changes.__getitem__, keys), strict=True))
-    if beyond:
-        cursor.putmulti(islice(rows, beyond))
-    if beyond < len(keys):
-        cursor.putmulti(rows, append=True)
+    for count, is_beyond in ((beyond, False), (len(keys) - beyond, True)):
+        for left in range(count, 0, -_STEP_ROWS):
+            yield cursor.putmulti(islice(rows, min(left, _STEP_ROWS)), append=is_beyond)[0]
 
 
 def _is_run_of_small_rows(keys: list[bytes], count: int, changes: dict[bytes, bytes | None]) -> bool:

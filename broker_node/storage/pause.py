@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Final
 
 from broker_node.storage.commit import GroupCommit
-from broker_node.storage.interface import Batch
 from broker_node.storage.lmdb_store import LmdbStore
 from mq9.clock import Clock
 from mq9.limits import BACKUP_PAUSE_S_MAX
@@ -92,7 +91,7 @@ class Pauses:
         self._call_later(POLL_S, self._poll)
 
     def _on_paused(self) -> None:
-        self._store.commit(Batch())
+        self._store.flush()
         if self._store.stat().writable:  # otherwise, LMDB may have had no room, and the backup must read the journal
             self._reply(_PAUSED)
 

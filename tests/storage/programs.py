@@ -44,6 +44,7 @@ from broker_node.storage.findings import Finding
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.journal import Journal
 from broker_node.storage.lmdb_store import LmdbStore
+from broker_node.storage.spread_write import SpreadWrite
 from broker_node.storage.verify_child import check_directory
 from mq9.clock import SystemClock
 from mq9.errors import Mq9Error
@@ -67,6 +68,7 @@ def commit_workload(directory: str, count: str, *options: str) -> None:
         Journal.ring_bytes_max = 100_000
         Journal.checkpoint_bytes = 500_000
         LmdbStore.recent_bytes_max = 20_000
+        LmdbStore.spread_rows_min = SpreadWrite.rows_min = 1
     # The next two break the recovery on purpose: the replay of power failures must find the losses.
     if "no_data_sync" in options:
         Journal._sync_data = lambda self: None  # type: ignore[method-assign]

@@ -144,12 +144,14 @@ def test_used_bytes_grow_with_data_and_shrink_with_deletes(store: Store) -> None
     keys = [n.to_bytes(4, "big") for n in range(2000)]
     before = store.stat().used_bytes
     store.commit(batch_of(*((Table.MESSAGE, key, b"v" * 500) for key in keys)))
+    store.commit(Batch())
     store.commit(Batch())  # then the sizes include all earlier commits
     full = store.stat()
     assert full.used_bytes - before >= 2000 * 500
     assert full.file_bytes >= full.used_bytes
     assert full.writable
     store.commit(batch_of(*((Table.MESSAGE, key, None) for key in keys)))
+    store.commit(Batch())
     store.commit(Batch())
     assert store.stat().used_bytes < before + 100_000
 

@@ -257,7 +257,7 @@ def test_free_pages_inside_file_count_as_space(open_lmdb: OpenLmdb) -> None:
 def test_stat_counts_in_bytes(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
     store = open_lmdb()
     store.commit(batch_of((Table.MESSAGE, b"k", os.urandom(1_000_000))))
-    store.commit(Batch())  # then the sizes include all earlier commits
+    store.flush()  # then the sizes include all earlier commits
     measured = store.stat()
     assert 1_000_000 < measured.used_bytes < 1_100_000
     assert measured.file_bytes == (tmp_path / "data" / DATA_FILE).stat().st_size
