@@ -82,6 +82,7 @@ class LmdbStore:
 
     recent_bytes_max: ClassVar[int] = limits.RECENT_BYTES_MAX
     spread_rows_min: ClassVar[int] = 512  # fewer rows take about a millisecond, and are not worth a thread
+    spread_s_min: ClassVar[float] = 0.006  # nor is a shorter transaction, such as one for a single mailbox
     journal_type: ClassVar[type[Journal]] = Journal
 
     def __init__(
@@ -125,6 +126,7 @@ class LmdbStore:
         self._recent = RecentChanges()  # the changes of commits that are not in LMDB yet
         self._unchecked_bytes = 0  # of further commits that need no `_prepare_commit`
         self._spread: SpreadWrite | None = None  # it has the older ones of them
+        self._write_s = inf  # processor time of the last transaction
         self._expected_bytes = 0  # where the last page may end after the running transaction
         self._empty_commits = 0  # since the last transaction has begun
         self._is_idle = False  # the last commit was empty
@@ -365,6 +367,7 @@ class LmdbStore:
             raise self._failure
         with suppress(Mq9Error):  # the next commit raises it
             self._apply()
+        self._write_s = inf  # the next load may be different
 
     def _prepare_commit(self, batch: Batch) -> bool:
         """Begin, continue or end a transaction for earlier commits. False: LMDB has all of them, and the batch cannot wait."""
@@ -378,7 +381,7 @@ class LmdbStore:
         if not self._has_room(batch) or journal is None or batch.bytes_staged > self._recent_limit:
             self._apply()
             return False
-        if is_due and len(self._recent) < self.spread_rows_min:
+        if is_due and (len(self._recent) < self.spread_rows_min or self._write_s < self.spread_s_min):
             self._apply()
         elif is_due:
             self._begin_transaction()
@@ -475,7 +478,7 @@ class LmdbStore:
 
     def _write(self, commit: int, batches: Iterable[Batch], on_step: Callable[[float], None] = no_pause) -> int:
         """Write the batches, which end with this commit, in one transaction of LMDB. Returns its number."""
-        txn = self._env.begin(write=True)
+        started_s, txn = time.thread_time(), self._env.begin(write=True)
         try:
             for batch in batches:
                 write_rows(txn, self._tables, batch, commit, on_step)
@@ -487,6 +490,7 @@ class LmdbStore:
             raise
         with self._map_lock:
             self._end_reading()
+        self._write_s = time.thread_time() - started_s
         return number
 
     def commit_together(self, batches: Iterable[Batch]) -> None:

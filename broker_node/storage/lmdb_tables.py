@@ -103,7 +103,7 @@ def write_rows(
     commit: int,
     on_step: Callable[[float], None] = no_pause,
 ) -> None:
-    """Write the changes, the number of the transaction, and the number of the last commit in it. `on_step` gets numbers of rows."""
+    """Write the changes, the number of the transaction, and the number of the last commit in it. `on_step` gets row counts."""
     for table, changes in batch.tables.items():
         for rows in _apply(txn, tables[table], changes) if changes else ():
             on_step(rows)

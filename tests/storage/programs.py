@@ -69,6 +69,7 @@ def commit_workload(directory: str, count: str, *options: str) -> None:
         Journal.checkpoint_bytes = 500_000
         LmdbStore.recent_bytes_max = 20_000
         LmdbStore.spread_rows_min = SpreadWrite.rows_min = 1
+        LmdbStore.spread_s_min = 0.0
     # The next two break the recovery on purpose: the replay of power failures must find the losses.
     if "no_data_sync" in options:
         Journal._sync_data = lambda self: None  # type: ignore[method-assign]

@@ -103,6 +103,6 @@ def test_scattered_changes_bring_the_checkpoint_forward(open_lmdb: OpenLmdb) -> 
     before = read_headers(store.directory).checkpoint
     for turn in range(3):  # each copies all 13 MB
         store.commit(batch_of(*((Table.SUBJECT, key + b"%d" % turn, b"x") for key in keys[::3])))
-        store.commit(batch_of())
+        store.flush()
     store.close()
     assert read_headers(store.directory).checkpoint.number == before.number + 3  # two belong to `close`

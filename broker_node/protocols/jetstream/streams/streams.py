@@ -66,7 +66,7 @@ class Streams(PartitionPart):
 
     def _slot_of(self, name: str) -> int:
         """A single server has one directory, and one limit."""
-        return 0 if self.partition.shard is None else self.partition.slot_of(STREAM_PREFIX + name.encode())
+        return self.partition.slot_of(STREAM_PREFIX + name.encode()) or 0
 
     def _directory_of(self, name: str) -> SlotDirectory:
         return self._directories[self._slot_of(name)]
