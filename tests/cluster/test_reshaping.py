@@ -26,7 +26,14 @@ RESULTS = {"split": range(1), "merge": range(3)}
 
 
 @pytest.fixture
-def wiped(monkeypatch):
+def patch():
+    """The simulation runs with other limits and rules, as in test_simulation.py."""
+    with pytest.MonkeyPatch.context() as context:
+        yield context
+
+
+@pytest.fixture
+def wiped(patch):
     """The brokers that have deleted a shard, for a snapshot."""
     names, wipe = [], Follower.wipe
 
@@ -34,7 +41,7 @@ def wiped(monkeypatch):
         names.append(self.host.session.node)
         wipe(self, *arguments, **options)
 
-    monkeypatch.setattr(Follower, "wipe", record)
+    patch.setattr(Follower, "wipe", record)
     return names
 
 
@@ -141,9 +148,9 @@ def test_logs_of_equal_length_with_other_rows_differ():
     assert len(offsets) == 3
 
 
-def test_replica_with_a_late_view_keeps_the_probe(monkeypatch):
+def test_replica_with_a_late_view_keeps_the_probe(patch):
     """Clients wait until it has replied."""
-    monkeypatch.setattr(leader, "PROBE_RETRY_S", 1000)
+    patch.setattr(leader, "PROBE_RETRY_S", 1000)
     world = before("split")
     world.brokers["b"].lag_s = 0.2
     run_steps(world, "split", 100)
@@ -188,17 +195,17 @@ def test_leader_stays_closed_after_a_stale_reply():
     assert (attempt.step(), attempt.is_over) == (None, True)
 
 
-def test_simulation_detects_a_log_that_ignores_the_origin(monkeypatch):
-    monkeypatch.setattr(shard_logs, "_position", lambda slot, _: (slot.origin_epoch, 1000 * slot.origin_epoch))
+def test_simulation_detects_a_log_that_ignores_the_origin(patch):
+    patch.setattr(shard_logs, "_position", lambda slot, _: (slot.origin_epoch, 1000 * slot.origin_epoch))
     with pytest.raises(InvariantError):
         test_newest_disk_leads_if_all_are_older_than_the_shard("merge")
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-def test_replica_that_is_far_behind_keeps_its_rows(crashes, wiped, monkeypatch):
+def test_replica_that_is_far_behind_keeps_its_rows(crashes, wiped, patch):
     """It gets the changes in parts, while clients continue to write. After a crash, the copy continues."""
-    monkeypatch.setattr(leader, "COPY_BYTES", 500)
-    monkeypatch.setattr("broker_node.cluster.replication.snapshot.COPY_BYTES", 500)
+    patch.setattr(leader, "COPY_BYTES", 500)
+    patch.setattr("broker_node.cluster.replication.snapshot.COPY_BYTES", 500)
     world = before("split")
     world.kill("b")
     for _ in range(60):

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker_node.mailbox.audit_log import SlotLog
+from broker_node.mailbox.audit_log import SlotAudit
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
@@ -38,7 +38,7 @@ def audited(store: MemoryStore | None = None, **settings: Any) -> InProcessBroke
     return InProcessBroker(store=store, **{"audit_retention_s": DAY_S, "embedding": "none", **settings})
 
 
-def log_of(broker: InProcessBroker) -> SlotLog:
+def log_of(broker: InProcessBroker) -> SlotAudit:
     log = broker.broker.partition.audit
     assert log is not None
     return log.logs[0]
