@@ -113,7 +113,7 @@ def test_slot_needs_a_holder_that_reaches_the_mark(
 
 
 @pytest.mark.parametrize(("offset", "mark", "is_lost"), [(5, (3, 0), False), (4, (3, 0), True), (5, (4, 9), True)])
-def test_logs_from_before_a_merge_are_complete_until_the_next_entry(offset: int, mark: tuple[int, int], is_lost: bool) -> None:
+def test_logs_from_before_a_merge_reach_its_first_mark(offset: int, mark: tuple[int, int], is_lost: bool) -> None:
     shared = {"replicas": "a", "isr": "a", "origin": origin_of([(range(1), 1, 7), (range(1, 3), 2, 5)]), "origin_epoch": 3}
     view = View(
         brokers={"a": meta.Broker(id="a", disk_id=b"a")},

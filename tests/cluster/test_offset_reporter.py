@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
+import anyio
 import msgspec
 import pytest
 
@@ -55,13 +55,13 @@ class Service:
         return sorted((floor.mailbox, floor.floor) for each in slots for floor in each.floors if floor.mailbox >> 48 == each.slot)
 
 
-async def test_one_report_has_the_newest_floors_of_all_slots_and_none_of_removed_mailboxes() -> None:
+async def test_report_has_the_newest_floors_of_existing_mailboxes() -> None:
     service = Service()
     removed, *kept = mailboxes = sorted(number % 4 << 48 | number for number in range(1, 701))
     for floor in (1, 2):
         for mailbox in mailboxes:
             service.reporter.on_floors_changed((group_row(mailbox, floor), {}))
-        await asyncio.sleep(0)  # the task of the reporter runs
+        await anyio.wait_all_tasks_blocked()
     service.reporter.on_floors_changed(({}, {pack_u64(removed): b"row"}))
     assert not service.requests
     await service.reporter.finish(30)

@@ -139,7 +139,7 @@ def test_private_address_is_hidden_and_age_is_of_the_oldest() -> None:
     broker.close()
 
 
-def test_rows_are_read_again_only_after_a_commit_with_other_slots_or_after_a_minute() -> None:
+def test_unchanged_rows_are_read_once_a_minute() -> None:
     store, commits = CountingStore(), 0
     broker = InProcessBroker(store=store)
     client = broker.client()
