@@ -12,8 +12,6 @@
 #define SUBJECT_BYTES_MAX 1024 /* longer ones are rare: the parser reads them */
 #define SIZE_DIGITS_MAX 9
 #define MESSAGE_TABLE 3     /* see Table in broker_node/storage/interface.py */
-#define SLOT_TABLE 13
-#define SLOT_LOG_TABLE 14
 #define KEY_BYTES 17        /* of a MESSAGE row: mailbox u64, tier u8, msg_id u64 */
 #define SEAL_BYTES 5        /* see broker_node/storage/records.py */
 #define MESSAGE_BYTES 24
@@ -28,7 +26,7 @@ static PyObject *plain_idempotency_id; /* of mq9.protocol.headers */
 static PyObject *empty;        /* b"" */
 static PyObject *field_names[3]; /* reply, header, payload */
 static PyObject *route_names[3]; /* command, argument, owner_hash */
-static PyObject *subject_name, *batch_name, *message_table, *slot_table, *slot_log_table;
+static PyObject *subject_name, *batch_name, *message_table;
 static PyObject *head_names[2]; /* last, total */
 static uint32_t crc_tables[8][256];
 #ifdef __x86_64__
@@ -1353,114 +1351,6 @@ static PyObject *read_acks(PyObject *module, PyObject *arguments) {
     return seqs;
 }
 
-/* --- The rows of replicated slots -------------------------------------------------------------------------------- */
-
-#define NUMBER_BYTES_MAX 9 /* of a number in msgpack, and of the head of an array, a map or bytes */
-
-static char *put_wide(char *at, unsigned char kind, uint64_t number, int bytes) {
-    *at++ = (char)kind;
-    while (bytes--) *at++ = (char)(number >> 8 * bytes);
-    return at;
-}
-
-static char *put_msgpack_number(char *at, uint64_t number) {
-    if (number < 0x80) return put_wide(at, (unsigned char)number, 0, 0);
-    int width = number >> 32 ? 3 : number >> 16 ? 2 : number >> 8 ? 1 : 0;
-    return put_wide(at, 0xcc + width, number, 1 << width);
-}
-
-/* The head of an array or a map. `small` and `wide` are its first byte with up to 15 and with up to 65,535 elements. */
-static char *put_msgpack_count(char *at, unsigned char small, unsigned char wide, Py_ssize_t count) {
-    if (count < 16) return put_wide(at, small | (unsigned char)count, 0, 0);
-    return count >> 16 ? put_wide(at, wide + 1, count, 4) : put_wide(at, wide, count, 2);
-}
-
-static char *put_msgpack_bytes(char *at, PyObject *bytes) {
-    Py_ssize_t size = PyBytes_GET_SIZE(bytes);
-    int width = size >> 16 ? 2 : size >> 8 ? 1 : 0;
-    return put_span(put_wide(at, 0xc4 + width, size, 1 << width), bytes);
-}
-
-/* Ends a row that was allocated with enough room: its payload ends at `end`. Takes the reference. */
-static PyObject *finish_sealed(PyObject *row, const char *end, const char *key, Py_ssize_t key_size) {
-    char *start = PyBytes_AS_STRING(row);
-    uint32_t crc = crc32_of(0, (const unsigned char *)key, key_size);
-    start[0] = 1;
-    put_little_endian(start + 1, crc32_of(crc, (unsigned char *)start + SEAL_BYTES, end - start - SEAL_BYTES), 4);
-    return _PyBytes_Resize(&row, end - start) ? NULL : row;
-}
-
-static PyObject *new_slot_row(unsigned short slot, uint64_t last, PyObject *row_end) {
-    const char key[2] = {(char)(slot >> 8), (char)slot};
-    PyObject *row = PyBytes_FromStringAndSize(NULL, SEAL_BYTES + 1 + NUMBER_BYTES_MAX + PyBytes_GET_SIZE(row_end));
-    if (!row) return NULL;
-    return finish_sealed(row, put_span(put_msgpack_number(put_wide(PyBytes_AS_STRING(row) + SEAL_BYTES, 0x93, 0, 0), last), row_end), key, 2);
-}
-
-static PyObject *pack_slot_row(PyObject *module, PyObject *arguments) {
-    PyObject *row_end;
-    unsigned short slot;
-    unsigned long long last;
-    return PyArg_ParseTuple(arguments, "HKS", &slot, &last, &row_end) ? new_slot_row(slot, last, row_end) : NULL;
-}
-
-/* No Python code runs between the two loops, so the dictionaries do not change. */
-static PyObject *new_log_row(Span key, uint64_t first, PyObject *rows) {
-    PyObject *table, *changes, *changed;
-    Py_ssize_t room = SEAL_BYTES + 1 + 2 * NUMBER_BYTES_MAX;
-    for (Py_ssize_t position = 0; PyDict_Next(rows, &position, &table, &changes); room += 2 * NUMBER_BYTES_MAX) {
-        if (!PyDict_Check(changes)) return PyErr_Format(PyExc_TypeError, "the changes of a table must be a dictionary");
-        if (PyLong_AsSize_t(table) == (size_t)-1 && PyErr_Occurred()) return NULL;
-        for (Py_ssize_t place = 0; PyDict_Next(changes, &place, &changed, NULL); room += NUMBER_BYTES_MAX + PyBytes_GET_SIZE(changed))
-            if (!PyBytes_CheckExact(changed)) return PyErr_Format(PyExc_TypeError, "a key must be bytes");
-    }
-    PyObject *row = PyBytes_FromStringAndSize(NULL, room);
-    if (!row) return NULL;
-    char *at = put_msgpack_number(put_wide(PyBytes_AS_STRING(row) + SEAL_BYTES, 0x92, 0, 0), first);
-    at = put_msgpack_count(at, 0x80, 0xde, PyDict_GET_SIZE(rows));
-    for (Py_ssize_t position = 0; PyDict_Next(rows, &position, &table, &changes);) {
-        at = put_msgpack_count(put_msgpack_number(at, PyLong_AsSize_t(table)), 0x90, 0xdc, PyDict_GET_SIZE(changes));
-        for (Py_ssize_t place = 0; PyDict_Next(changes, &place, &changed, NULL);) at = put_msgpack_bytes(at, changed);
-    }
-    return finish_sealed(row, at, key.start, key.size);
-}
-
-/* The changes of one table in a batch, as a new reference. */
-static PyObject *changes_of(PyObject *tables, PyObject *table) {
-    PyObject *changes = PyObject_GetItem(tables, table);
-    if (!changes || PyDict_Check(changes)) return changes;
-    Py_DECREF(changes);
-    return PyErr_Format(PyExc_TypeError, "the changes of a table must be a dictionary");
-}
-
-/* `put_row` for a table of a batch. */
-static Py_ssize_t put_in_table(PyObject *tables, PyObject *table, Span key, PyObject *value) {
-    PyObject *changes = value ? changes_of(tables, table) : NULL;
-    Py_ssize_t size = put_row(changes, changes ? to_bytes(key) : NULL, value);
-    Py_XDECREF(changes);
-    return size;
-}
-
-static PyObject *stage_entry(PyObject *module, PyObject *arguments) {
-    PyObject *tables, *rows, *row_end, *table, *changes;
-    unsigned short slot;
-    unsigned long long first, last;
-    if (!PyArg_ParseTuple(arguments, "OO!HKKS", &tables, &PyDict_Type, &rows, &slot, &first, &last, &row_end)) return NULL;
-    char key[10] = {(char)(slot >> 8), (char)slot};
-    put_big_endian(key + 2, last);
-    PyObject *row = new_log_row((Span){key, 10}, first, rows); /* first of all, because it checks the rows */
-    for (Py_ssize_t position = 0; row && PyDict_Next(rows, &position, &table, &changes);) {
-        Py_INCREF(changes); /* a new table can cause a garbage collection */
-        PyObject *staged = changes_of(tables, table);
-        if (!staged || PyDict_Update(staged, changes)) Py_CLEAR(row);
-        Py_XDECREF(staged);
-        Py_DECREF(changes);
-    }
-    Py_ssize_t size = put_in_table(tables, slot_log_table, (Span){key, 10}, row);
-    if (size < 0 || put_in_table(tables, slot_table, (Span){key, 2}, new_slot_row(slot, last, row_end)) < 0) return NULL;
-    return PyLong_FromSsize_t(size);
-}
-
 /* --- The module -------------------------------------------------------------------------------------------------- */
 
 static PyMethodDef functions[] = {
@@ -1486,8 +1376,6 @@ static PyMethodDef functions[] = {
     {"read_heads", read_heads, METH_VARARGS, NULL},
     {"delivery_parts", delivery_parts, METH_VARARGS, NULL},
     {"read_acks", read_acks, METH_VARARGS, NULL},
-    {"pack_slot_row", pack_slot_row, METH_VARARGS, NULL},
-    {"stage_entry", stage_entry, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, "broker_node.base._loops", NULL, -1, functions, NULL, NULL, NULL, NULL};
@@ -1509,7 +1397,6 @@ PyMODINIT_FUNC PyInit__loops(void) {
         if (!(route_names[i] = PyUnicode_InternFromString(parts[i]))) return NULL;
     if (!(subject_name = PyUnicode_InternFromString("subject")) || !(batch_name = PyUnicode_InternFromString("batch"))) return NULL;
     if (!(message_table = PyLong_FromLong(MESSAGE_TABLE))) return NULL;
-    if (!(slot_table = PyLong_FromLong(SLOT_TABLE)) || !(slot_log_table = PyLong_FromLong(SLOT_LOG_TABLE))) return NULL;
     if (!(head_names[0] = PyUnicode_InternFromString("last")) || !(head_names[1] = PyUnicode_InternFromString("total"))) return NULL;
     if (!(empty = PyBytes_FromStringAndSize(NULL, 0))) return NULL;
     publish_type = import_type("mq9.nats.frames", "Publish");

@@ -1,7 +1,7 @@
 """Functions that process many messages in one call: they parse publications, pack records and write replies.
 
-`_loops.c` contains the same functions. They take a fifth of the time, and replace those of this file if `pip` has found a C
-compiler.
+`_loops.c` contains the same functions, except those for replicated slots. They take a fifth of the time, and replace those of
+this file if `pip` has found a C compiler.
 """
 
 from __future__ import annotations

@@ -1,17 +1,16 @@
-"""The functions for replicated slots, in C and in Python, write the rows that `SlotLog` reads."""
+"""The functions for replicated slots write the rows that `SlotLog` reads."""
 
 from __future__ import annotations
 
 from typing import Any
 
-import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from broker_node.base.loops import pack_slot_row, stage_entry
 from broker_node.cluster.replication.slot_log import LogRow, SlotRow, encode
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.records import seal
-from tests.base.test_loops import c_loops, python_loops
 
 # Both sides of each limit at which msgpack uses more bytes.
 NUMBERS = st.sampled_from([number - less for number in (1, 1 << 7, 1 << 8, 1 << 16, 1 << 32, 1 << 63) for less in (0, 1)])
@@ -30,17 +29,8 @@ def test_rows_of_an_entry_have_the_format(rows: Any, slot: int, first: int, last
     slot_row = seal(slot_key, encode(SlotRow(last, history)))
     wanted = rows | {Table.SLOT_LOG: {log_key: log_row}, Table.SLOT: {slot_key: slot_row}}
     wanted[Table.MESSAGE] = {b"earlier": b"stays"} | rows.get(Table.MESSAGE, {})
-    for module in (c_loops, python_loops):
-        batch = Batch()
-        batch.put(Table.MESSAGE, b"earlier", b"stays")
-        assert module.stage_entry(batch.tables, rows, slot, first, last, row_end) == len(log_row)
-        assert batch.tables == wanted
-        assert module.pack_slot_row(slot, last, row_end) == slot_row
-
-
-@pytest.mark.parametrize("rows", [{3: [b"key"]}, {3: {"key": b""}}, {"3": {}}, {-1: {}}])
-def test_c_stages_nothing_of_invalid_rows(rows: Any) -> None:
     batch = Batch()
-    with pytest.raises((TypeError, OverflowError)):
-        c_loops.stage_entry(batch.tables, {4: {b"key": b""}} | rows, 1, 1, 1, b"")
-    assert not batch.tables
+    batch.put(Table.MESSAGE, b"earlier", b"stays")
+    assert stage_entry(batch.tables, rows, slot, first, last, row_end) == len(log_row)
+    assert batch.tables == wanted
+    assert pack_slot_row(slot, last, row_end) == slot_row

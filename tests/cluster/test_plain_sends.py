@@ -305,3 +305,21 @@ def test_sends_keep_their_order_while_a_shard_splits(cluster: InProcessCluster, 
                 cluster["b"].open_slot(first)
     cluster.advance(0.2)
     assert [payloads(alice, box) for box in boxes] == [["first", *map(str, range(12))]] * 2
+
+
+def test_pages_and_subscriptions_continue_in_other_shards(cluster: InProcessCluster) -> None:
+    alice = cluster["a"].client()
+    boxes = boxes_in(cluster, alice, range(SLOTS))
+    subscribers = [cluster[name].client() for name in "ab"]
+    for each in subscribers:
+        each.subscribe(f"MAILBOX.MSG.{boxes[5]}.*".encode())
+    listed, after = [], ""
+    for shards in ({range(SLOTS): "b"}, {range(4): "b", range(4, SLOTS): "b"}, {range(4, SLOTS): "a"}):
+        page = alice.command("MAILBOX.LS", {"limit": 3, "after": after})
+        listed += [each["mail_address"] for each in page["mailboxes"]]
+        after = page.get("next", "")
+        cluster.reshape(shards)
+        alice.send(boxes[5], b"x")
+        cluster.advance(0.2)
+    assert listed == boxes
+    assert [[payload for _, _, payload in each.received] for each in subscribers] == [[b"first", b"x", b"x", b"x"]] * 2

@@ -55,9 +55,9 @@ OF_REQUESTS: Final[Holdings] = {
     "DiscoveryCoordinator": "_in_flight _retries queries_in_progress",
     # The cluster
     "AuditRelay": "_events _on_stored",
-    "Forwarder": "unanswered miscounted miscounted_bytes _probes",
-    "PendingRequests": "_queues _bytes_of _places_of _accounts bytes",
-    "RemoteRequestHandler": "_dropped",
+    "Forwarder": "unanswered miscounted miscounted_bytes _probes _returning _open_rows",
+    "PendingRequests": "_queues _bytes_of _places_of _accounts bytes returned",
+    "RemoteRequestHandler": "_dropped _acknowledged _returning",
     "RemoteDeliveries": "_unconfirmed _congested _questions",
     "Replicator": "uncommitted_bytes",
     "Link": "queued_bytes",
