@@ -93,9 +93,11 @@ def split_run(row: Forward, slot_of: Callable[[bytes], int]) -> list[Forward]:
     if not row.following:
         return [row]
     shared = row.epoch, row.client, row.dialect
-    last = row.client_name, row.is_permitted, row.account, row.actor, (), row.author
+    last = row.client_name, row.is_permitted, row.account, row.actor
     return [
-        Forward(number, slot_of(each.subject), *shared, each.subject, each.reply, each.header, each.payload, *last)
+        Forward(
+            number, slot_of(each.subject), *shared, each.subject, each.reply, each.header, each.payload, *last, author=row.author
+        )
         for number, each in enumerate(sends_in(row), row.request)
     ]
 
