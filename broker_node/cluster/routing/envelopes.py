@@ -92,14 +92,13 @@ def split_run(row: Forward, slot_of: Callable[[bytes], int]) -> list[Forward]:
     """A row for each request in this one. `slot_of` gets a subject."""
     if not row.following:
         return [row]
-    shared = row.epoch, row.client, row.dialect
-    last = row.client_name, row.is_permitted, row.account, row.actor
     return [
         Forward(
-            number, slot_of(each.subject), *shared, each.subject, each.reply, each.header, each.payload, *last, author=row.author
+            number, slot_of(each.subject), row.epoch, row.client, row.dialect, each.subject, each.reply, each.header,
+            each.payload, row.client_name, row.is_permitted, row.account, row.actor, author=row.author,
         )
         for number, each in enumerate(sends_in(row), row.request)
-    ]
+    ]  # fmt: skip
 
 
 read_forwards = msgspec.msgpack.Decoder(list[Forward]).decode
