@@ -41,10 +41,8 @@ from broker_node.storage.directory import (
     CrashMarker,
     DirectoryLock,
     Progress,
-    is_damage_accepted,
     make_directory,
 )
-from broker_node.storage.findings import Finding
 from broker_node.storage.format import COMMIT_KEY, FORMAT, KEY_BYTES_MAX, check_format, read_format_row
 from broker_node.storage.interface import Batch, Row, StoreStat, Table
 from broker_node.storage.journal import Journal, close_journal
@@ -60,12 +58,11 @@ from broker_node.storage.lmdb_tables import (
     read_failure,
     write_rows,
 )
-from broker_node.storage.loss import advice, examine
+from broker_node.storage.loss import examine
 from broker_node.storage.recent import RecentChanges
 from broker_node.storage.recovery import repeat_commits
 from broker_node.storage.spread_write import SpreadWrite
-from broker_node.storage.verify import verify_directory
-from broker_node.storage.verify_child import check_directory
+from broker_node.storage.start_checks import check_small_file, verify_after_crash
 from mq9 import limits
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, check_file, write_meta_pages
@@ -164,9 +161,9 @@ class LmdbStore:
             found.check()
             if found.checkpoint is not None:
                 write_meta_pages(path, found.checkpoint.meta_pages)
-            self._verify_after_crash()
+            verify_after_crash(self.directory, self._crash, self._lock)
             if crash_marker:
-                self._check_small_file()
+                check_small_file(self.directory)
             self._lock.mark(b"opening", progress)  # from here on, LMDB reads the file
             if crash_marker:
                 self._crash.arm()
@@ -175,31 +172,6 @@ class LmdbStore:
                 close_journal(self.directory, found.checkpoint)
         except OSError as failure:
             raise open_failure(failure, path) from failure
-
-    def _verify_after_crash(self) -> None:
-        """If damage may have ended the last process, let a child process verify the data first."""
-        crash = self._crash.read()
-        if not crash and self._lock.previous.phase != "opening":
-            return
-        reason = f"failed:\n{crash}" if crash else "died while it opened the data"
-        log.warning("the last process on %s %s; verifying", self.directory, reason)
-        report = verify_directory(self.directory, locked=True)
-        if not report.ok:
-            raise error("DATA_DAMAGED", reason=f"{report.summary()}; {advice(self.directory)}")
-        self._crash.archive()
-
-    def _check_small_file(self) -> None:
-        """Find lost and misplaced writes of pages, which the checksums of rows do not show. This reader cannot crash."""
-        meta = check_file(self.directory / DATA_FILE)
-        if meta.last_page * meta.page_bytes > limits.CHECKED_BYTES_MAX:
-            return
-        findings: list[Finding] = []
-        check_directory(self.directory, findings.append)
-        in_tree = [finding for finding in findings if finding.is_in_tree]
-        if in_tree and not is_damage_accepted(self.directory):
-            raise error("DATA_DAMAGED", reason=f"{DATA_FILE}: {in_tree[0]}; {advice(self.directory)}")
-        if findings:
-            log.warning("%s has damaged or missing rows, first in table %s: run `mq9 verify`", DATA_FILE, findings[0].table)
 
     def _open(self, ballast_bytes: int) -> None:
         path = self.directory / DATA_FILE

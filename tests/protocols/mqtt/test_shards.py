@@ -34,7 +34,7 @@ def test_a_device_gets_each_message_once(site: Site) -> None:
     assert site.device.is_ready()
 
 
-def test_sessions_wills_and_retained_messages_stay_in_their_slots(site: Site) -> None:
+def test_sessions_wills_and_retained_messages_move(site: Site) -> None:
     names, wills = [f"device{number}" for number in range(6)], watch_wills(site["b"])
     publisher = SimulatedDevice(site["b"], "publisher")
     for some, shards in ((names[:3], {ALL: "a"}), (names[3:], apart("cab"))):
