@@ -17,8 +17,8 @@ STORE: Final = "journal and LMDB"
 LOOP: Final = "event loop and other"
 # The innermost function in one of these places decides.
 PARTS: Final = {
-    "/mq9/storage/lmdb_": STORE,
-    "/mq9/storage/commit.py": "group commit",
+    "/broker_node/storage/lmdb_": STORE,
+    "/broker_node/storage/commit.py": "group commit",
     "/broker_node/cluster/replication/": "entries",
     "/broker_node/cluster/transport/": "links",
     "/broker_node/cluster/routing/": "forwarding",

@@ -16,6 +16,7 @@ LMDB_LOCK_FILE: Final = "lock.mdb"
 META_NODE_LOCK_FILE: Final = "mq9-meta.lock"
 _LMDB_LOCK_BYTES: Final = 16 * 1024  # LMDB needs 8 KiB for its 126 readers
 _NOT_SUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EINVAL, errno.ENOTTY})  # by this file system, such as one in a network
+_SYNC_FILE_RANGE_WRITE: Final = 2  # of Linux; with the size 0, for the whole file
 _ZEROS: Final = bytes(256 * 1024)
 # On macOS, fsync only gives the data to the drive, which can lose them in a power failure. This call waits for the drive.
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
@@ -55,6 +56,14 @@ def allocate_lmdb_lock(folder: Path) -> None:
         allocate(fd, 0, _LMDB_LOCK_BYTES)
     finally:
         os.close(fd)
+
+
+def begin_sync(fd: int) -> None:
+    """Let the system begin to write the changed pages of a file, if it can. The next sync reports all errors."""
+    import ctypes  # noqa: PLC0415  # only a busy broker needs it
+
+    if (call := getattr(ctypes.CDLL(None), "sync_file_range", None)) is not None:
+        call(fd, ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WRITE)
 
 
 # Make the content and the size of a file durable. Raises OSError.

@@ -189,7 +189,7 @@ ACTIVE_MAILBOXES_MAX: Final = 50_000  # mailboxes with state in memory; the brok
 
 # --- Streams --------------------------------------------------------------------------------------------------
 
-STREAMS_MAX: Final = 10_000  # streams of one partition; each stays in memory, with its configuration
+STREAMS_MAX: Final = 10_000  # streams of one slot, or of a single server; each stays in memory, with its configuration
 STREAM_NAME_BYTES_MAX: Final = 250  # with `$js.`, the name is the address of a mailbox
 STREAM_SUBJECT_BYTES_MAX: Final = 493  # a subject is a part of an LMDB key, which has up to 511 bytes
 STREAM_SUBJECTS_MAX: Final = 256  # patterns in the configuration of one stream; each is compared with all others

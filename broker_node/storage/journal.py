@@ -33,7 +33,7 @@ import msgspec
 
 from broker_node.storage.directory import sync_directory
 from broker_node.storage.interface import Batch, Changes
-from mq9.disk import allocate, sync_data
+from mq9.disk import allocate, begin_sync, sync_data
 from mq9.limits import CHECKPOINT_BYTES, JOURNAL_BYTES
 from mq9.lmdb_format.lmdb_file import DATA_FILE, read_meta_pages
 
@@ -357,6 +357,10 @@ class Journal:
         self._applied, self._is_after_transaction = self._applying, True
         self._copied_bytes = max(copied_bytes, int(_COPIES_FADING * self._copied_bytes))
         self._written_bytes += self._copied_bytes if self._copied_bytes > CHECKPOINT_BYTES // 2 else _TRANSACTION_BYTES
+
+    def prepare_checkpoint(self) -> None:
+        """Begin to write the pages of a large transaction. If a checkpoint wrote those of many, commits would wait behind it."""
+        begin_sync(self._data_fd)
 
     def checkpoint(self) -> None:
         """Wait until the data file is complete on the disk. Then LMDB may use all free pages."""

@@ -357,7 +357,7 @@ class LmdbStore:
             self._apply()
         elif is_due:
             self._begin_transaction()
-            self._spread = SpreadWrite(self._recent, partial(self._write, journal.commit))
+            self._spread = SpreadWrite(self._recent, partial(self._write, journal.commit), journal.prepare_checkpoint)
         if self._spread is not None:
             self._spread.allow(batch.bytes_staged)
         else:

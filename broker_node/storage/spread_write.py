@@ -26,7 +26,8 @@ class SpreadWrite:
 
     rows_min: ClassVar[int] = 128  # for each commit
 
-    def __init__(self, changes: Batch, write: Write) -> None:
+    def __init__(self, changes: Batch, write: Write, on_done: Callable[[], None]) -> None:
+        self._on_done = on_done  # for the thread
         self.later = RecentChanges()
         self._rows_per_byte = _PACE * len(changes) / changes.bytes_staged
         self._allowed = self._written = 0.0  # rows
@@ -65,6 +66,7 @@ class SpreadWrite:
         try:
             self._on_written(0)
             self._result = write([changes], self._on_written)
+            self._on_done()
         except Exception as failure:  # noqa: BLE001  # `result` raises it
             self._result = failure
             self._on_written(inf)

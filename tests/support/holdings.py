@@ -74,7 +74,7 @@ OF_REQUESTS: Final[Holdings] = {
     "Trimmer": "waiting",
     # MQTT
     "Copies": "waiting_bytes _lanes _held _work",
-    "SessionBrokers": "_updates _on_told _readings _on_current",
+    "SessionBrokers": "_updates _on_told _readings _on_current _held_replies",
     "MqttSessions": "_unsaved_ends",
     # Federation
     "Inbox": "active",
