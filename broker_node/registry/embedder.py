@@ -10,11 +10,15 @@ from __future__ import annotations
 import logging
 import threading
 from collections import OrderedDict
-from typing import Final, NamedTuple
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 
-from broker_node.registry.embedding import Blend, EmbeddingFailed, EmbeddingProvider, Vectors, WordLlama
+from broker_node.registry.embedding import Blend, EmbeddingFailed, EmbeddingProvider, NotReady, Vectors, WordLlama
 from broker_node.registry.embedding_http import HttpEmbedding
 from broker_node.registry.multilingual import LocalModel
 from mq9.clock import Clock
@@ -25,6 +29,9 @@ log = logging.getLogger("mq9.registry")
 RETRY_S_MIN: Final = 30.0  # a change of the model embeds all agents again, so it must not follow every short failure
 RETRY_S_MAX: Final = 600.0
 CACHED_TEXTS: Final = 2048  # 3 MB; agents often register the same texts again, and clients often repeat queries
+SERVICE_WAIT_S: Final = 2.0  # a request can be behind one other call, and clients give up after 5 s
+
+T = TypeVar("T")
 
 
 class Embedded(NamedTuple):
@@ -40,7 +47,10 @@ class Embedded(NamedTuple):
 class Embedder:
     """Thread-safe. Without a `fallback`, there are no vectors while the provider fails."""
 
-    def __init__(self, provider: EmbeddingProvider, fallback: EmbeddingProvider | None, clock: Clock) -> None:
+    def __init__(self, provider: EmbeddingProvider, fallback: EmbeddingProvider | None, clock: Clock, wait_s: float = 0) -> None:
+        """With `wait_s`, a slower call of the provider continues in the background, and only fills the cache."""
+        self._wait_s = wait_s
+        self._overdue: Callable[[], bool] = lambda: False  # whether such a call runs
         self._provider = provider
         self._fallback = fallback
         self._clock = clock
@@ -58,11 +68,36 @@ class Embedder:
 
     def embed(self, texts: list[str], *, query: bool = False, is_private: bool = False) -> Embedded:
         """Embed texts with the current model. Raises EmbeddingFailed if no model works. Private texts are not cached."""
+        call = partial(self._embed_with_any, texts, query=query, is_private=is_private)
+        return call() if is_private or self._current() is not self._provider else self._in_time(call)
+
+    def _in_time(self, call: Callable[[], T]) -> T:
+        """The result of a call of the provider. Raises NotReady if it is slow, or an earlier slow one has not ended."""
+        if not self._wait_s:
+            return call()
+        future: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                future.set_result(call())
+            except Exception as failure:  # noqa: BLE001  the waiting thread raises it
+                future.set_exception(failure)
+
+        if not self._overdue():
+            threading.Thread(target=run, name="mq9-embed", daemon=True).start()
+            if wait([future], self._wait_s).done:
+                return future.result()
+            self._overdue = lambda: not future.done()
+        raise NotReady("the service is slow")
+
+    def _embed_with_any(self, texts: list[str], *, query: bool, is_private: bool) -> Embedded:
         provider = self._current()
         if provider is self._provider and self.is_failing and self._clock.monotonic_s() < self._retry_at_s:
             raise EmbeddingFailed("the model has just failed")
         try:
             return self._embed(provider, texts, query=query, is_private=is_private)
+        except NotReady:
+            raise
         except EmbeddingFailed as failure:
             if provider is self._provider:
                 self._on_failure(failure)
@@ -77,6 +112,10 @@ class Embedder:
         """
         if not self.is_failing or self._clock.monotonic_s() < self._retry_at_s:
             return
+        with suppress(NotReady):
+            self._in_time(self._probe)
+
+    def _probe(self) -> None:
         try:
             self._provider.embed(["ready"])
         except EmbeddingFailed as failure:
@@ -161,4 +200,5 @@ def make_embedder(settings: Settings, clock: Clock) -> Embedder | None:
         )
     elif choice == "http":
         log.error("--embedding http needs --embedding-url; using the local model")
-    return Embedder(provider, local if provider is not local else None, clock)
+    wait_s = SERVICE_WAIT_S if isinstance(provider, HttpEmbedding) else 0
+    return Embedder(provider, local if provider is not local else None, clock, wait_s)

@@ -40,6 +40,10 @@ class EmbeddingFailed(Exception):
     """The model could not embed the texts. The message gives the reason."""
 
 
+class NotReady(EmbeddingFailed):
+    """The model has not failed, but no request may wait for it: its download runs, or its service is slow."""
+
+
 class EmbeddingProvider(Protocol):
     """An embedding model. Vectors are comparable if they have the same `model_id`."""
 
@@ -90,10 +94,11 @@ class MiniLm:
     def _load(self) -> tuple[Any, WordPiece]:
         with self._lock:
             if self._session is None or self._tokenizer is None:
-                self._tokenizer = WordPiece.load()
                 path = self._download.path()
                 if path is None:
-                    raise EmbeddingFailed("the language model is not downloaded yet")
+                    kind = EmbeddingFailed if self._download.has_failed else NotReady
+                    raise kind("the language model is not downloaded yet")
+                self._tokenizer = WordPiece.load()
                 self._session = open_session(verified(path, hub.SHA256), self.threads)
             return self._session, self._tokenizer
 

@@ -21,7 +21,6 @@ REPOSITORY: Final = "Xenova/all-MiniLM-L6-v2"
 REVISION: Final = "751bff37182d3f1213fa05d7196b954e230abad9"
 NAME: Final = "onnx/model_quantized.onnx"  # 23 MB
 SHA256: Final = "afdb6f1a0e45b715d0bb9b11772f032c399babd23bfc31fed1c170afc848bdb1"
-DOWNLOAD_WAIT_S: Final = 5.0  # the first text waits this long, because most downloads are faster; also delays the shutdown
 
 ADVICE: Final = """\
 agents are found by keywords until the download works. Without internet access, copy the cache of another machine, and set \
@@ -44,14 +43,17 @@ class Download:
         self._thread: threading.Thread | None = None
         self._reason = ""
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether an attempt has ended without the file."""
+        return bool(self._reason)
+
     def path(self) -> Path | None:
-        """The file, or None if it is not in the cache. The first call waits a short time for the download."""
+        """The file, or None if it is not in the cache. Then the download begins."""
         path = Path(constants.HF_HUB_CACHE, f"models--{REPOSITORY.replace('/', '--')}", "snapshots", REVISION, NAME)
         if not path.exists() and (self._thread is None or not self._thread.is_alive()):
-            wait_s = DOWNLOAD_WAIT_S if self._thread is None else 0
             self._thread = threading.Thread(target=self._run, name="mq9-download", daemon=True)
             self._thread.start()
-            self._thread.join(wait_s)
         return path if path.exists() else None
 
     def _run(self) -> None:
@@ -59,7 +61,7 @@ class Download:
         try:
             download()
         except Exception as failure:  # noqa: BLE001  the client and its HTTP library have many exception classes
-            reason = str(failure.__cause__ or failure).partition("\n")[0]
+            reason = str(failure.__cause__ or failure).partition("\n")[0] or type(failure).__name__
             if reason != self._reason:  # the broker tries again every ten minutes
                 self._reason = reason
                 log.warning("the language model cannot be downloaded: %s; %s", reason, ADVICE)

@@ -32,6 +32,7 @@ TEXTS_PER_STEP: Final = 64  # texts embedded between two checks for new jobs: ab
 LOAD_PER_STEP: Final = 2000  # agents that a restart adds to the indexes with one commit: about 0.3 s
 EMBEDDED_WITH_LOAD_MAX: Final = 128  # if a load leaves at most this many agents without vectors, searches wait for them: 1 s
 PROBE_S: Final = 5.0  # time between two checks of a failed model
+NOT_READY_S: Final = 0.5  # the same for a model that is not ready yet
 
 
 class _Texts(NamedTuple):
@@ -166,7 +167,7 @@ class Indexer:
             self._lacking = deque(self._keys)
         self._follow_queries()
         if self._lacking and not self._embed_some():
-            return PROBE_S
+            return PROBE_S if engine.embedder.is_failing else NOT_READY_S
         if self._lacking or (engine.vectors is not None and engine.vectors.step()):
             return 0.0
         return PROBE_S if engine.embedder.is_failing else None
@@ -194,7 +195,7 @@ class Indexer:
         try:
             records = self._add_vectors(agents)
         except EmbeddingFailed:
-            self._lacking.extend(agent.doc for agent in agents)
+            self._lacking.extendleft(agent.doc for agent in reversed(agents))  # the cache may soon have their vectors
             return False
         for agent in agents:
             record = records.get(agent.doc)
