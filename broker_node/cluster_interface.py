@@ -7,6 +7,7 @@ from typing import Protocol
 
 from broker_node.client import Client
 from broker_node.commands.handlers import msg_send
+from broker_node.commands.names import OnUses
 from broker_node.commands.request import Agents, Request
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.reports.listing import Listed, Page
@@ -78,6 +79,9 @@ class Cluster(Protocol):
 
     def has_unflushed_messages(self, client: Client) -> bool:
         """Whether a socket has not accepted some messages. If it closes, other clients get them."""
+
+    def look_up(self, text: str, done: OnUses) -> None:
+        """Ask the leader of its slot what has this address or name."""
 
     def list_public(self, page: Page, done: Listed) -> None:
         """Find public mailboxes on all brokers."""

@@ -9,6 +9,7 @@ from broker_node.access.control import AccessControl
 from broker_node.base.scans import Scan, ScanQueue
 from broker_node.client import Client
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
+from broker_node.commands.names import OnUses, uses_of
 from broker_node.commands.request import Request
 from broker_node.extension import Extension
 from broker_node.mailbox.host import PartitionHost, PartitionOwner
@@ -98,6 +99,9 @@ class Standalone:
 
     def has_unflushed_messages(self, client: Client) -> bool:
         return self.only_partition.push_dispatcher.has_unflushed_messages(client)
+
+    def look_up(self, text: str, done: OnUses) -> None:
+        done(uses_of(text, self.only_partition.mailboxes, self.agents))
 
     def list_public(self, page: Page, done: Listed) -> None:
         def scan() -> Scan:

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from broker_node.commands.names import resolve
 from broker_node.commands.request import Request, Scope, address_in
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.partition import Partition
 from broker_node.registry.clients import MailboxOwner
 from mq9.access.principal import NO_ACCOUNT, Principal
 from mq9.errors import Mq9Error, error
+from mq9.protocol.agent_names import address_of
 
 
 def create_missing(request: Request, run: Callable[[Request], None], reject: Callable[[Mq9Error | None], None]) -> bool:
@@ -59,8 +61,11 @@ def create_missing(request: Request, run: Callable[[Request], None], reject: Cal
 
 
 def find_reservation(request: Request, address: bytes, create: Callable[[MailboxOwner | None], None]) -> None:
-    """Call `create` with the owner of a new mailbox: the agent that has registered its address, if there is one."""
-    partition = request.partition
+    """Call `create` with the owner of a new mailbox: the agent that has registered its address, if there is one.
+
+    The request fails if the address is a name, such as `support-triage`, that leads to the mailbox of an agent.
+    """
+    partition, name = request.partition, address.decode("utf-8", "replace")
 
     def on_owner(owner: MailboxOwner | None) -> None:
         try:
@@ -70,7 +75,17 @@ def find_reservation(request: Request, address: bytes, create: Callable[[Mailbox
             request.fail(failure)
 
     resume = on_owner if partition.audit is None else partition.audit.bind(on_owner)
-    request.broker.agents.find_mailbox_owner(address.decode("utf-8", "replace"), resume)
+
+    def on_resolved(found: str) -> None:
+        if found in ("", name):
+            request.broker.agents.find_mailbox_owner(name, resume)
+        else:
+            request.fail(error("MAILBOX_EXISTS", name=f"{name} (the name of an agent)"))
+
+    if address_of(name) == name:
+        on_resolved(name)
+    else:
+        resolve(request.broker, name, on_resolved, request.fail)
 
 
 def _create(partition: Partition, address: bytes, owner: MailboxOwner) -> None:

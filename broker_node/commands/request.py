@@ -25,6 +25,7 @@ from broker_node.base.subjects import DONE_PREFIX, QUEUE_COMMAND_PREFIX
 from broker_node.base.tracing import RequestSpan
 from broker_node.client import Client
 from broker_node.commands.audit import Audit
+from broker_node.commands.names import OnUses
 from broker_node.extension import Parts
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox
@@ -184,6 +185,9 @@ class Broker(Protocol):
 
     def process(self, request: Request) -> None:
         """Run a request that is permitted, here or at another broker."""
+
+    def look_up(self, text: str, done: OnUses) -> None:
+        """Ask the leader of its slot what has this address or name."""
 
     def list_public(self, page: Page, done: Listed) -> None:
         """Find public mailboxes on all brokers."""

@@ -13,6 +13,7 @@ from broker_node.commands.handlers import (
     agent_discover,
     agent_register,
     agent_report,
+    agent_resolve,
     agent_send,
     agent_unregister,
     audit_read,
@@ -105,6 +106,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"AGENT", b"DISCOVER"): Command(
         agent_discover.handle, _S.BROKER, _P.RECEIVE, b"$agents", _R.ALWAYS, error_fields={"agents": [], "total": 0}
     ),
+    (b"AGENT", b"RESOLVE"): Command(agent_resolve.handle, _S.BROKER, None, repeat=_R.ALWAYS),  # its result decides on the grant
     (b"AGENT", b"SEND"): Command(agent_send.handle, _S.BROKER, _P.RECEIVE, b"$agents"),
     (b"ACCESS", b"GET"): Command(access_get.handle, _S.BROKER, _P.MANAGE, b"$access"),
     (b"ACCESS", b"SET"): Command(access_set.handle, _S.BROKER, _P.MANAGE, b"$access"),

@@ -2,7 +2,7 @@
 
 The registry writes each change into the group commit. At the same time it gives a registration to the
 indexing thread. The registration becomes active, and the client receives its reply, when it is both durable
-and searchable. After this reply, every DISCOVER finds the agent by name, by keywords and by meaning; before
+and searchable. After this reply, every DISCOVER finds the agent, also by meaning if the model is ready; before
 it, none does. A removal becomes active when it is durable. It does not wait for the indexes, because every
 hit is checked against the table of agents.
 
@@ -370,6 +370,13 @@ class Registry:
         """The agent with this name or, if there is none, with this mailbox. Raises AGENT_NOT_FOUND."""
         self.expire()
         return self._find(mailbox, by_mailbox=True)[0]
+
+    def mailbox_of(self, name: str) -> tuple[int, str] | None:
+        """Since when this agent has its address (see `order_at`), and the address. Raises UNAVAILABLE."""
+        self._prepare_slot(name)
+        self.expire()
+        current = self._current(name)
+        return None if current is None else (current.mailbox_order or order_at(current.created_ms), current.mailbox)
 
     def find_mailbox_owner(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
         """Who owns the mailbox at `address`, which does not exist.

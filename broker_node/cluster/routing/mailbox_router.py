@@ -30,12 +30,15 @@ from broker_node.cluster.routing.remote_requests import InternalHandler, RemoteR
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.forwardable import Forwardable, InternalRequest
 from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
+from broker_node.commands.names import LOOK_UP, OnUses, Uses, uses_of
 from broker_node.commands.request import Agents, Request
 from broker_node.mailbox.context import context
 from broker_node.mailbox.writing import transfers
 from broker_node.partition import Partition
 from broker_node.pubsub.sublist import Subscription
+from broker_node.storage.layout import slot_of
 from mq9.errors import Mq9Error, UnavailableError, error
+from mq9.features import AGENT_NAMES
 from mq9.limits import RECLAIM_TICK_S
 from mq9.nats.frames import Publish
 from mq9.v1 import meta_pb2 as meta
@@ -88,6 +91,7 @@ class MailboxRouter:
             transfers.CHECK: lambda slot, body, done: self.partition(slot).transfers.on_check(body, done),
             transfers.STORE: lambda slot, body, done: self.partition(slot).transfers.on_store(body, done),
             context.SELECT: lambda slot, body, done: self.partition(slot).contexts.on_request(body, done),
+            LOOK_UP: self._on_look_up,
             OLD_DEAD_LETTER: _reject_dead_letter,
         }
         self.remote_requests = RemoteRequestHandler(broker, view, self.partitions_here, self.internal_handlers)
@@ -128,6 +132,18 @@ class MailboxRouter:
     def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
         slot = slot_of_mailbox(address, self._view.slots)
         return slot, self.partitions_here.get(slot)
+
+    def look_up(self, text: str, done: OnUses) -> None:
+        def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
+            done(failure or msgspec.msgpack.decode(reply, type=Uses))
+
+        if self._view.feature_level < AGENT_NAMES:
+            done(Uses())
+        else:
+            self.request_slot(slot_of(text.encode(), self._view.slots), LOOK_UP, text.encode(), on_reply)
+
+    def _on_look_up(self, slot: int, text: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
+        done(None, msgspec.msgpack.encode(uses_of(text.decode(), self.partition(slot).mailboxes, self._broker.registry)))
 
     def forward_sends(self, sends: SendRun, run: list[Publish]) -> int:
         return self.forwarder.forward_sends(sends, run)

@@ -35,7 +35,8 @@ def handle(request: Request) -> None:
     address, token = _address(partition, body)
     if request.event is not None:
         request.event.target = address
-    if body.name is None or partition.mailboxes.lookup(address) is not None:
+    mailbox = None if body.name is None else partition.mailboxes.lookup(address)
+    if body.name is None or (mailbox is not None and not mailbox.definition.is_provisional):
         _create(request, body, address, token, None)
     else:
         find_reservation(request, address, partial(_create, request, body, address, token))
