@@ -32,6 +32,7 @@ from broker_node.mailbox.reading.hand_over import HandOver
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.mailbox.reports.description import describe, describing_rows, summarize
 from broker_node.mailbox.reports.listing import Page
+from broker_node.mailbox.tasks.answers import Answers
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.dead_letters import DeadLetters
 from broker_node.mailbox.writing.delay_queue import DelayQueue
@@ -116,6 +117,7 @@ class Partition:
         self.tasks = Tasks(self.writer, self.transfers)
         self.contexts = Contexts(self.writer, self.transfers, host)
         self.sends = Sends(self.writer, self.transfers, self.tasks, self.contexts)
+        self.answers = Answers(self.mailboxes, self.tasks, self.sends)
         self.dead_letters = DeadLetters(self.ack_processor, self.deleter, self.transfers, self.tasks)
         self.push_dispatcher = PushDispatcher(self.mailboxes, self.fetcher)
         self.reclaimer = Reclaimer(self.mailboxes, self.deleter, self.archiver, self.tasks, self.retention)
@@ -437,9 +439,8 @@ class Partition:
         return self.tasks.lease(mailbox, group, delivery, message, lease)
 
     def on_task_received(self, transfer: Transfer, mailbox: Mailbox, msg_id: int) -> None:
-        """A message from another mailbox opens a task here, or belongs to one."""
-        assert transfer.opening is not None
-        self.tasks.open(mailbox, transfer.opening, transfer.tier, msg_id, transfer.ttl_ms)
+        """A message from another mailbox opens a task here, belongs to one, or is the dead letter of one."""
+        self.tasks.on_transfer(mailbox, transfer, msg_id)
 
     def on_dead_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str) -> None:
         """The group must not get this message again."""

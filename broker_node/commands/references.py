@@ -13,18 +13,20 @@ import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.writing.admission import Offer, attach
+from broker_node.mailbox.writing.admission import Offer, attach, attach_files
 from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.storage.object_rows import Link, object_digest
 from mq9.errors import Mq9Error, error
-from mq9.features import OBJECTS, SNAPSHOT_OBJECTS
+from mq9.features import OBJECTS, SNAPSHOT_OBJECTS, SUBTASKS
 from mq9.json_depth import shallow
-from mq9.limits import OBJECT_PARTS_MAX, TASK_SNAPSHOT_BYTES_MAX
+from mq9.limits import OBJECT_PARTS_MAX, TASK_FILES_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.policy.checks import is_sealed_message, is_sealed_value
-from mq9.protocol.headers import object_in
+from mq9.protocol.headers import object_in, parse_send_headers
 
 is_object_id: Final = re.compile(rb"[0-9a-f]{32}").fullmatch
 _ID_AND_COUNT: Final = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,9})")
+_FILE: Final = re.compile(rb" ?([0-9a-f]{32}) ([0-9]{1,9}) ([^\s~]{1,512})")
+may_name_files: Final = re.compile(rb"(?i)9-files").search
 _is_sha256: Final = re.compile(r"[0-9a-f]{64}").fullmatch
 
 
@@ -44,6 +46,7 @@ class _Value(msgspec.Struct, forbid_unknown_fields=True):
 
 
 _values: Final = msgspec.json.Decoder(_Value)
+OnFiles = Callable[[tuple[Link, ...], tuple[bytes, ...]], None]  # gets links, and beginnings for the content policy
 
 
 class Named(NamedTuple):
@@ -114,12 +117,7 @@ def link_of_result(request: Request, mailbox: Mailbox, task: bytes, result: byte
     named, partition = _named_for_task(request, mailbox, task), request.partition
     if named is None:
         return None, b""
-    known = partition.tasks.store.find(mailbox, task)
-    caller, names = known.head.opening.author if known is not None else None, request.broker.access.names
-    if caller is not None and names is not None and caller.name.encode() in names.peers:
-        raise error(
-            "INVALID_REQUEST", reason="the result cannot be a file (mq9-object), because the caller is in another cluster"
-        )
+    _check_caller(request, mailbox, task)
     found = partition.transfers.find_object_here(mailbox.backend, _inquiry(request, mailbox.address, named, b""))
     if found.link is not None and not is_sealed_value(result):
         _check_reference(request, named, found.link, result)
@@ -144,10 +142,22 @@ def _named_for_task(request: Request, mailbox: Mailbox, task: bytes) -> Named | 
     value = object_in(request.header) if request.header else b""
     if not value:
         return None
-    named, partition = parse_named(request, value), request.partition
+    named = parse_named(request, value)
+    return None if _is_over(request, mailbox, task) else named
+
+
+def _is_over(request: Request, mailbox: Mailbox, task: bytes) -> bool:
+    partition = request.partition
     known, request_id = partition.tasks.store.find(mailbox, task), request.request_id()
-    is_over = (known is not None and known.head.has_ended) or (request_id and partition.writer.ids.find(mailbox, request_id))
-    return None if is_over else named
+    return bool((known is not None and known.head.has_ended) or (request_id and partition.writer.ids.find(mailbox, request_id)))
+
+
+def _check_caller(request: Request, mailbox: Mailbox, task: bytes) -> None:
+    known = request.partition.tasks.store.find(mailbox, task)
+    caller, names = known.head.opening.author if known is not None else None, request.broker.access.names
+    if caller is not None and names is not None and caller.name.encode() in names.peers:
+        reason = "the result cannot be a file (mq9-object), because the caller is in another cluster"
+        raise error("INVALID_REQUEST", reason=reason)
 
 
 def find_object(request: Request, offer: Offer, acknowledged: int, then: Callable[[], None]) -> None:
@@ -171,3 +181,61 @@ def find_object(request: Request, offer: Offer, acknowledged: int, then: Callabl
             request.fail(refusal)
 
     request.partition.transfers.find_object(mailbox.backend, inquiry, on_found)
+
+
+# --- mq9-files --------------------------------------------------------------------------------------------------------
+
+
+def find_input_files(request: Request, offer: Offer, then: Callable[[], None]) -> None:
+    """Give a prepared message its files, and call `then`; or reject the request."""
+
+    def on_found(links: tuple[Link, ...], beginnings: tuple[bytes, ...]) -> None:
+        offer.is_owner = bool(request.owner_hash) and offer.address == request.argument
+        attach_files(request.partition.mailboxes, offer, links, beginnings)
+        then()
+
+    _find_files(request, offer.source, _parse_files(request, offer.options.files), [], on_found)
+
+
+def find_result_files(request: Request, mailbox: Mailbox, task: bytes, result: bytes, then: OnFiles) -> None:
+    """Call `then` with the files of a result; or reject the request."""
+    value = parse_send_headers(request.header).files
+    if not value or _is_over(request, mailbox, task):
+        then((), ())
+        return
+    if not result:
+        raise error("INVALID_HEADER", name="mq9-files", reason="the request has no result")
+    request.partition.check_level(SUBTASKS, "results with mq9-files")
+    _check_caller(request, mailbox, task)
+    _find_files(request, mailbox, _parse_files(request, value), [], then)
+
+
+def _parse_files(request: Request, value: bytes) -> list[ObjectInquiry]:
+    names, inquiries = request.broker.access.names, []
+    for entry in dict.fromkeys(value.split(b",")):
+        found = _FILE.fullmatch(entry)
+        if found is None or len(inquiries) == TASK_FILES_MAX:
+            reason = f"needs up to {TASK_FILES_MAX} times `ID PARTS MAILBOX`, with commas between them, and no owner token"
+            raise error("INVALID_HEADER", name="mq9-files", reason=reason)
+        address = found[3] if names is None else found[3].removesuffix(b"@" + names.own)
+        inquiries.append(msgspec.structs.replace(_inquiry(request, address, Named(found[1], int(found[2])), b""), is_shared=True))
+    return inquiries
+
+
+def _find_files(request: Request, mailbox: Mailbox, wanted: list[ObjectInquiry], found: list[ObjectReply], then: OnFiles) -> None:
+    """Ask for one file after the other."""
+
+    def on_found(failure: Mq9Error | None, reply: ObjectReply) -> None:
+        try:
+            if failure is not None:
+                raise failure
+            if request.mailbox() is not mailbox:
+                raise error("UNAVAILABLE", reason="the mailbox has changed while the request waited; retry")
+            _find_files(request, mailbox, wanted[1:], [*found, reply], then)
+        except Mq9Error as refusal:
+            request.fail(refusal)
+
+    if wanted:
+        request.partition.transfers.find_object(mailbox.backend, wanted[0], on_found)
+    else:
+        then(tuple([each.link for each in found if each.link]), tuple([each.beginning for each in found if each.beginning]))

@@ -10,14 +10,14 @@ from functools import partial
 from typing import Final
 
 from broker_node.commands.quarantine import admit_then
-from broker_node.commands.references import find_object
+from broker_node.commands.references import find_input_files, find_object
 from broker_node.commands.request import Request
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
-from broker_node.mailbox.writing.admission import SENDS, SESSION_COPY, NewMessage, Offer, admit, copy_for_session, prepare
+from broker_node.mailbox.writing.admission import SENDS, SESSION_COPY, NewMessage, Offer, Origin, admit, copy_for_session, prepare
 from broker_node.mailbox.writing.sends import without_delay
 from mq9.errors import Mq9Error, error
-from mq9.limits import HEADERS_BYTES_MAX, SENDS_MAX
+from mq9.limits import HEADERS_BYTES_MAX, SENDS_MAX, TASK_FILES_MAX
 from mq9.protocol.address import new_secret, split_token
 from mq9.protocol.headers import with_task
 from mq9.protocol.replies import BASE64, TEXT
@@ -50,7 +50,7 @@ def commit_with_sends(
         raise error("INVALID_REQUEST", reason=f"more than {SENDS_MAX} sends")
 
     def commit(sends: list[NewMessage]) -> None:
-        transfers = tuple([transfer for each in sends for transfer in _with_copy(request, mailbox, each)])
+        transfers = tuple([transfer for each in sends for transfer in with_copy(request, mailbox, each)])
         if acknowledged and (b"mq9-context" in request.payload or b"mq9-schedule" in request.payload):
             transfers = request.partition.sends.keep_headers(mailbox, acknowledged, transfers)
         tasks: list[str] = []
@@ -62,11 +62,23 @@ def commit_with_sends(
 
         request.partition.sends.commit_with(mailbox, transfers, request_id, apply, partial(done, tasks))
 
-    offers = [_offer(request, mailbox, item) for item in items]
+    admit_with_objects(request, [offer_of(SENDS, request, mailbox, item) for item in items], acknowledged, commit)
+
+
+def admit_with_objects(
+    request: Request, offers: list[Offer], acknowledged: int, then: Callable[[list[NewMessage]], None]
+) -> None:
+    """Give prepared messages their objects and files, admit them, and call `then`; or reject the request."""
     waiting = [each for each in offers if each.options.reference]
     if waiting and len({each.options.reference for each in waiting}) < len(waiting):
         raise error("OBJECT_NOT_FOUND", reason="two messages in sends name it, and it can belong to only one")
-    _with_objects(request, waiting, acknowledged, partial(admit_then, request, offers, commit))
+    with_files = [each for each in offers if each.options.files]
+    if len(with_files) > 1 and sum(each.options.files.count(b",") + 1 for each in with_files) > TASK_FILES_MAX:
+        raise error("INVALID_REQUEST", reason=f"the messages in sends have more than {TASK_FILES_MAX} files in mq9-files")
+    step = partial(admit_then, request, offers, then)
+    for offer in with_files:
+        step = partial(find_input_files, request, offer, step)
+    _with_objects(request, waiting, acknowledged, step)
 
 
 def _with_objects(request: Request, waiting: list[Offer], acknowledged: int, then: Callable[[], None]) -> None:
@@ -77,7 +89,7 @@ def _with_objects(request: Request, waiting: list[Offer], acknowledged: int, the
         then()
 
 
-def _with_copy(request: Request, mailbox: Mailbox, message: NewMessage) -> list[Transfer]:
+def with_copy(request: Request, mailbox: Mailbox, message: NewMessage) -> list[Transfer]:
     """One message, and its copy if it belongs to a session."""
     if not message.options.session:
         return [message.transfer()]
@@ -85,11 +97,12 @@ def _with_copy(request: Request, mailbox: Mailbox, message: NewMessage) -> list[
     return [message.transfer(), admit(request.partition.mailboxes, copy).transfer()]
 
 
-def _offer(request: Request, mailbox: Mailbox, item: SendItem) -> Offer:
+def offer_of(origin: Origin, request: Request, mailbox: Mailbox, item: SendItem) -> Offer:
+    """The prepared message of an item. Raises an Mq9Error."""
     if _has_line_end(item.to):  # a message for a quarantine has the address in a header, and nobody looks for this mailbox
         raise error("INVALID_ADDRESS", reason="an address in sends contains a line end")
     address, author = split_token(item.to.encode())[0], request.author
-    offer = Offer(SENDS, mailbox, address, headers_block(item.headers), b"", item_payload(item), author, request)
+    offer = Offer(origin, mailbox, address, headers_block(item.headers), b"", item_payload(item), author, request)
     options = prepare(request.partition.mailboxes, offer)
     if options.task:
         task = new_secret()

@@ -96,6 +96,9 @@ class TaskRow(IntEnum):
     SNAPSHOT = 2
     EVENT = 3
     OUTPUT = 4
+    INPUT = 5
+    TRACEBACK = 6
+    NODE = 7
 
 
 class TaskGroupRow(IntEnum):
@@ -425,7 +428,7 @@ def acked_range(mailbox: int, group: int) -> tuple[bytes, bytes]:
 
 
 def task_key(mailbox: int, task: bytes, kind: int, generation: int = 0) -> bytes:
-    """TASK key. Only events have a `generation`. Task ids contain no zero byte, so no id is a prefix of another."""
+    """TASK key. `generation` numbers the rows of a kind. Task ids contain no zero byte, so no id is a prefix of another."""
     return _U64.pack(mailbox) + task + _TASK_ROW.pack(0, kind, generation)
 
 

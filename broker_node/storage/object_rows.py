@@ -35,6 +35,9 @@ class ObjectRow(IntEnum):
     DELAYED = 5  # the delay id
     RESULT = 6  # the id of the task
     SNAPSHOT = 7  # the same
+    FILE = 8  # the id of a task, and the position of a file of its input
+    RESULT_FILE = 9  # the same for its result
+    INPUT = 10  # the same for the object of its kept first message
 
 
 class ObjectHead(msgspec.Struct, array_like=True):

@@ -9,6 +9,8 @@ from typing import Final
 NAMES: Final = (
     # Where the message comes from, and what came before it. A sender can ask for a context with the same name.
     "from", "to", "original-id", "copied-from", "republished-by", "dead-letter-[!-9;-~]*", "schedule", "due", "context",
+    # An answer that the broker has given at the deadline of a question.
+    "default",
     # One delivery.
     "attempt", "create-time", "deliveries", "expires-at", "reply", "fence", "rate-limit", "count", "ack-wait", "pull", "reason",
     # An option that must not apply again if the recipient passes the message on.
@@ -19,8 +21,8 @@ OF_STREAMS: Final = (
     "Stream", "Subject", "Sequence", "Time-Stamp", "Last-Sequence", "Num-Pending", "UpTo-Sequence", "Msg-Size", "Stream-Source",
     "Marker-Reason", "Pin-Id", "Last-Consumer", "Last-Stream", "Consumer-Stalled", "Pending-Messages", "Pending-Bytes",
 )  # fmt: skip
-# Options of a sender, which the broker replaces in a delivery. It reads them only without odd spaces, and so must the recipient.
-_REPLACED: Final = rb"(?:task|msg-id|priority)"
+# Options of a sender, which the broker checks or replaces. It reads them only without odd spaces, and so must the recipient.
+_REPLACED: Final = rb"(?:task|msg-id|priority|files)"
 
 # Some clients ignore any kind of space around the name of a header, or end a line at a single CR or LF.
 _SPACE: Final = rb"[^!-~\r\n]"

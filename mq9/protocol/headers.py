@@ -34,7 +34,7 @@ from mq9.protocol.priority import NAMES, NORMAL, tier_of
 # every NATS client.
 _SEND_HEADERS: Final = re.compile(
     rb"(?i)\r\nmq9-(priority|key|delay|ttl|tags|msg-id|task|if-generation|alternatives|start-within|session|capability|storage"
-    rb"|fair-key|attempt-timeout|max-deliver|retry-delay|task-group|imported)[ \t]*:[ \t]*([^\r\n]*)"
+    rb"|fair-key|attempt-timeout|max-deliver|retry-delay|task-group|imported|files)[ \t]*:[ \t]*([^\r\n]*)"
 )
 ONLY_MSG_ID: Final = re.compile(rb"NATS/1\.0\r\nmq9-msg-id: ([!-~]{1,%d})\r\n\r\n" % MSG_ID_HEADER_BYTES_MAX)
 _TRACE_LINE: Final = rb"(?:traceparent: [-0-9a-f]{55}\r\n)?"
@@ -96,6 +96,7 @@ class SendOptions(msgspec.Struct, frozen=True, gc=False):
     task_index: int = 0  # its number in this group
     reference: bytes = b""  # see `object_in`
     is_imported: bool = False  # its session has a copy already
+    files: bytes = b""  # the value of mq9-files
 
     def _replace(self, **changes: object) -> SendOptions:
         return msgspec.structs.replace(self, **changes)
@@ -166,6 +167,7 @@ def parse_send_headers(block: bytes) -> SendOptions:
         fair_key=_fair_key(values[b"fair-key"]) if b"fair-key" in values else b"",
         attempts=NO_ATTEMPTS if ATTEMPT_HEADERS.isdisjoint(values) else parse_attempts(values),
         reference=object_in(block) if has_special else b"",
+        files=values.get(b"files", b""),
     )
     if values.get(b"task-group"):
         options = _with_task_group(options, values)

@@ -80,6 +80,7 @@ class FetchConfig(msgspec.Struct):
     hold: bool | None = None  # mq9 extension: do not deliver again what this connection already leases
     fence: bool | None = None  # mq9 extension: return a fencing token with each message
     window: int | None = None  # mq9 extension: the request stays open for so many unacknowledged messages; 0: end it
+    worker: str | None = None  # mq9 extension: the name of the client in the attempts of tasks
 
 
 class FetchRequest(msgspec.Struct):
@@ -123,6 +124,7 @@ class AckRequest(msgspec.Struct):
     at: float | None = None  # instead of `delay`: seconds since 1970
     outcome: str | None = None
     reason: str | None = None
+    traceback: str | None = None
     fence: str | None = None
     ack_wait_ms: int | None = None
     sends: list[SendItem] | None = None
@@ -149,6 +151,15 @@ class TaskGetRequest(msgspec.Struct):
     objects: bool | None = None  # the worker can read a snapshot that is a reference
 
 
+class AskRequest(msgspec.Struct):
+    """`ask` of TASK.UPDATE. Null is a value for `default`."""
+
+    choices: list[Any] | None = None
+    type: str | None = None
+    timeout_ms: int | None = None
+    default: Any = UNSET
+
+
 class TaskUpdateRequest(msgspec.Struct):
     """TASK.UPDATE. `event`, `result` and `snapshot` are any JSON, which the broker stores unchanged.
     They are empty if absent; null is a value."""
@@ -160,6 +171,8 @@ class TaskUpdateRequest(msgspec.Struct):
     event: msgspec.Raw = msgspec.Raw()
     result: msgspec.Raw = msgspec.Raw()
     snapshot: msgspec.Raw = msgspec.Raw()
+    ask: AskRequest | None = None
+    traceback: str | None = None
     sends: list[SendItem] | None = None
     ack_wait_ms: int | None = None
 

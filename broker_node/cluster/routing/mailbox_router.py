@@ -33,6 +33,7 @@ from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.names import LOOK_UP, OnUses, Uses, uses_of
 from broker_node.commands.request import Agents, Request
 from broker_node.mailbox.context import context
+from broker_node.mailbox.tasks import answers
 from broker_node.mailbox.writing import transfers
 from broker_node.partition import Partition
 from broker_node.pubsub.sublist import Subscription
@@ -92,6 +93,7 @@ class MailboxRouter:
             transfers.STORE: lambda slot, body, done: self.partition(slot).transfers.on_store(body, done),
             context.SELECT: lambda slot, body, done: self.partition(slot).contexts.on_request(body, done),
             LOOK_UP: self._on_look_up,
+            answers.ANSWER: lambda slot, body, done: self.partition(slot).answers.on_request(body, done),
             OLD_DEAD_LETTER: _reject_dead_letter,
         }
         self.remote_requests = RemoteRequestHandler(broker, view, self.partitions_here, self.internal_handlers)

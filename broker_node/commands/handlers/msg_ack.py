@@ -10,10 +10,12 @@ from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.ack_processor import CUMULATIVE, SINGLE, Ack, Outcome
+from broker_node.mailbox.tasks.attempt_log import short_traceback
 from broker_node.partition import Partition
 from mq9 import limits
 from mq9.clock import stored_ms
 from mq9.errors import Mq9Error, error
+from mq9.features import SUBTASKS
 from mq9.nats.frames import Publish
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import OK, success
@@ -39,6 +41,9 @@ def handle(request: Request) -> None:
         describe(request.event, ack)
     if ack.reason:
         ack = ack._replace(reason=screen_reason(request, mailbox, ack.reason))
+    if body.traceback and ack.fence and ack.outcome in (Outcome.RETRY, Outcome.DEAD) and partition.feature_level >= SUBTASKS:
+        text = screen_reason(request, mailbox, short_traceback(body.traceback))
+        partition.tasks.add_traceback(mailbox, ack.group, ack.fence, ack.msg_ids[-1], text)
     if body.sends or (ack.fence and request.header):
         _commit_once(request, body, mailbox, ack)
     elif ack.group:

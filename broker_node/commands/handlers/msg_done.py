@@ -7,20 +7,23 @@ The payload is empty, or one of the words that the clients of JetStream send: `m
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Final
 
 import msgspec
 
 from broker_node.commands.content import screen_reason, screen_result
 from broker_node.commands.handlers.msg_ack import describe, lease_ms
-from broker_node.commands.references import link_of_result
+from broker_node.commands.references import find_result_files, link_of_result, may_name_files
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.ack_processor import SINGLE, Ack, Outcome
 from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.tasks.questions import as_json
 from broker_node.mailbox.tasks.task_store import TaskState
 from broker_node.mailbox.tasks.tasks import TaskUpdate
+from broker_node.storage.object_rows import Link
 from mq9.errors import Forbidden, Mq9Error, error
 from mq9.json_depth import shallow
 from mq9.limits import DELAY_S_MAX, JSON_BODY_BYTES_MAX
@@ -57,7 +60,10 @@ def handle(request: Request) -> None:
         raise partition.fetcher.leases.loss(fence, msg_id)
     outcome, delay_s, reason = _outcome(request.payload)
     if outcome is Outcome.DONE and request.payload not in (b"", b"+ACK") and (task := _task_of(group, msg_id)):
-        _complete(request, mailbox, task, fence)
+        if request.header and may_name_files(request.header):
+            find_result_files(request, mailbox, task, request.payload, partial(_complete, request, mailbox, task, fence))
+        else:
+            _complete(request, mailbox, task, fence, (), ())
         return
     ack = Ack(group.name, (msg_id,), SINGLE, outcome, delay_s, reason, fence, request.client.id, is_nack=True)
     if outcome is Outcome.WORKING:
@@ -104,15 +110,18 @@ def _task_of(group: Group, msg_id: int) -> bytes:
     return stored.task if stored is not None else b""
 
 
-def _complete(request: Request, mailbox: Mailbox, task: bytes, fence: int) -> None:
+def _complete(
+    request: Request, mailbox: Mailbox, task: bytes, fence: int, files: tuple[Link, ...], beginnings: tuple[bytes, ...]
+) -> None:
     """The payload is the result of a task. If the content policy rejects it, the task fails."""
     update = TaskUpdate(fence, state=TaskState.COMPLETED, result=_result(request), owner=request.client.id)
     link, beginning = link_of_result(request, mailbox, task, update.result)
     refusal: Mq9Error | None = None
     try:
         if request.broker.access.checks is not None:
-            screen_result(request, mailbox, update.result, beginning)
-        update.link = link
+            for each in (beginning, *beginnings):
+                screen_result(request, mailbox, update.result, each)
+        update.link, update.files = link, files
     except Forbidden as failure:  # most clients wait for no reply here, so the worker would repeat its work
         update.state, update.reason, update.result, refusal = TaskState.FAILED, failure.text, b"", failure
         if request.event is not None:
@@ -127,12 +136,7 @@ def _result(request: Request) -> bytes:
         raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=JSON_BODY_BYTES_MAX)
     headers = {name.lower(): value for name, value in header_dict(request.header).items()} if request.header else {}
     kind = "json" if "mq9-object" in headers else headers.get("mq9-type", "")  # then mq9-type describes the object
-    if kind == "json" or (kind != "text" and payload[:1] in (b"{", b"[")):
-        try:
-            return msgspec.json.encode(msgspec.json.decode(shallow(payload)))
-        except (msgspec.MsgspecError, UnicodeDecodeError):
-            pass  # it is a text
-    try:
-        return msgspec.json.encode(payload.decode())
-    except UnicodeDecodeError:
-        raise error("INVALID_REQUEST", reason="the result of a task is JSON, or text in UTF-8") from None
+    result = as_json(kind, payload)
+    if not result:
+        raise error("INVALID_REQUEST", reason="the result of a task is JSON, or text in UTF-8")
+    return result

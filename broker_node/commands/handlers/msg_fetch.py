@@ -106,6 +106,7 @@ def _params(partition: Partition, request: Request, body: FetchRequest, mailbox:
         reply_to=request.reply_to,
         on_leased=partial(log_lease, request) if request.event is not None else ignore_result,
         presence=request.client.presence if group else DISCONNECTED,
+        worker=(config.worker or "")[: limits.WORKER_NAME_CHARS_MAX],
     )
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from broker_node.base.loops import SEND_REPLY
 from broker_node.base.subjects import FROM_PEER
 from broker_node.commands.quarantine import admit_or_hold
-from broker_node.commands.references import attach_upload
+from broker_node.commands.references import attach_upload, find_input_files
 from broker_node.commands.request import Request, RequestRun, Route
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.writing.admission import CLIENT, RELAYED, NewMessage, Offer, admit, admit_usual, prepare
@@ -43,9 +43,17 @@ def handle(request: Request) -> None:
         offer.options = options = replace(options, idempotency_id=b"")  # its index is its idempotency id
     elif options.is_imported and not options.context_bytes:
         offer.options = options = replace(options, session=b"")
+    if options.files and not (options.idempotency_id and partition.writer.ids.find(mailbox, options.idempotency_id)):
+        find_input_files(request, offer, partial(_send, request, offer))
+    else:
+        _send(request, offer)
+
+
+def _send(request: Request, offer: Offer) -> None:
+    partition, mailbox, options, mailboxes = request.partition, offer.source, offer.options, request.partition.mailboxes
     if options.reference:
         offer.is_exempt = not attach_upload(request, offer)
-    message = _admit_or_hold(request, offer) if has_policy else admit(mailboxes, offer)
+    message = admit(mailboxes, offer) if mailboxes.access.checks is None else _admit_or_hold(request, offer)
     if message is None:
         return
     if options.task or options.session:

@@ -1,4 +1,4 @@
-"""TASK.STREAM.{address}.{task}: the live output of a task after a cursor. It can wait for the next part."""
+"""TASK.STREAM.{address}.{task}: the live output and the questions of a task after a cursor. It can wait for more."""
 
 from __future__ import annotations
 
@@ -13,17 +13,19 @@ from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_emit import omit_repeated_event
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.output import RESTART, Item, Output
+from broker_node.mailbox.tasks.output import QUESTION, RESTART, Item, Output
 from broker_node.mailbox.tasks.task_store import TaskHead, TaskState, TaskStore
 from broker_node.mailbox.tasks.task_watches import TaskWatch
+from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
 from broker_node.storage.layout import TaskRow
 from mq9.errors import Mq9Error, error
 from mq9.features import LIVE_OUTPUT
-from mq9.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES
+from mq9.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES, TREE_PAGE_BYTES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 
-_CURSOR: Final = re.compile(r"([0-9]{1,16})\.([0-9]{1,16})")
+_CURSOR: Final = re.compile(r"([0-9]{1,16})\.([0-9]{1,16})(?:\.([0-9]{1,16}))?")
+_QUESTIONS_MAX: Final = 100  # in one reply
 
 
 class TaskStreamRequest(msgspec.Struct):
@@ -31,6 +33,8 @@ class TaskStreamRequest(msgspec.Struct):
 
     after: str | None = None
     max_wait_ms: int | None = None
+    questions: bool | None = None
+    cursors: bool | None = None
 
 
 class Cursor(NamedTuple):
@@ -38,6 +42,10 @@ class Cursor(NamedTuple):
 
     attempt: int = 0
     number: int = 0
+    question: int = 0  # the number of the last question that it has got
+
+    def __str__(self) -> str:
+        return f"{self.attempt}.{self.number}" + (f".{self.question}" if self.question else "")
 
 
 _decoder: Final = msgspec.json.Decoder(TaskStreamRequest)
@@ -50,7 +58,7 @@ def handle(request: Request) -> None:
     partition, mailbox = request.partition, request.mailbox()
     partition.check_level(LIVE_OUTPUT, "parts of live output")
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
-    reader = _Reader(request, mailbox, task, _cursor(body.after))
+    reader = _Reader(request, mailbox, task, _cursor(body.after), body)
     if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
         partition.run_after_commit(mailbox, partial(reader.wait, wait_ms), request.fail)
     else:
@@ -63,7 +71,7 @@ def _cursor(after: str | None) -> Cursor:
     found = _CURSOR.fullmatch(after)
     if found is None:
         raise error("INVALID_REQUEST", reason="after must be the value of `next` in an earlier reply")
-    return Cursor(int(found[1]), int(found[2]))
+    return Cursor(int(found[1]), int(found[2]), int(found[3] or 0))
 
 
 @dataclass(slots=True)
@@ -74,6 +82,7 @@ class _Reader:
     mailbox: Mailbox
     task: bytes
     cursor: Cursor
+    body: TaskStreamRequest
 
     def wait(self, wait_ms: int) -> None:
         partition = self.request.partition
@@ -88,8 +97,10 @@ class _Reader:
 
     def _has_news(self) -> bool:
         """Whether the reply would have items, or end the output."""
-        head, (attempt, after) = self._head(), self.cursor
+        head, (attempt, after, question) = self._head(), self.cursor
         if head is None or head.has_ended or head.moved_to or (after and attempt != head.attempt):
+            return True
+        if self.body.questions and next(reversed(open_questions(head).values()), 0) > question:
             return True
         output = self.request.partition.mailboxes.outputs.find(self.mailbox, self.task, head.attempt)
         return output is not None and output.last > after
@@ -108,18 +119,23 @@ class _Reader:
         if head is None:
             raise error("TASK_NOT_FOUND", task=self.task.decode("utf-8", "replace"))
         items, cursor, size_bytes = self._items(head)
+        if self.body.questions or self.body.cursors:
+            for item in items:
+                item.cursor = str(cursor._replace(number=item.number))
+        if self.body.questions:
+            cursor = self._add_questions(head, items, cursor)
         if items:
             omit_repeated_event(request, mailbox, self.task)
         else:
             request.event = None  # the client has read nothing
         moved = {"moved_to": head.moved_to.decode("utf-8", "replace")} if head.moved_to else {}
-        reply = success(parts=items, next=f"{cursor.attempt}.{cursor.number}", ended=head.has_ended, **moved)
+        reply = success(parts=items, next=str(cursor), ended=head.has_ended, **moved)
         request.respond(reply)
         yield len(items) + (size_bytes + len(reply)) // SCAN_ROW_BYTES
 
     def _items(self, head: TaskHead) -> tuple[list[Item], Cursor, int]:
         """What the reader has not got, its next cursor, and the bytes that were loaded for it."""
-        attempt, after = self.cursor
+        attempt, after, question = self.cursor
         items: list[Item] = []
         if attempt != head.attempt or head.moved_to:
             items, after = [Item(RESTART, None, 0, head.attempt)] if after else [], 0
@@ -131,5 +147,19 @@ class _Reader:
             output = Output.from_row(bytes(row))
             size_bytes = output.size_bytes
         if output is None:
-            return items, Cursor(head.attempt, after), 0
-        return items + output.read(after), Cursor(head.attempt, max(after, output.last)), size_bytes
+            return items, Cursor(head.attempt, after, question), 0
+        return items + output.read(after), Cursor(head.attempt, max(after, output.last), question), size_bytes
+
+    def _add_questions(self, head: TaskHead, items: list[Item], cursor: Cursor) -> Cursor:
+        """Append the open questions that the reader has not got. Returns its next cursor."""
+        new = [each for each in open_questions(head).items() if each[1] > cursor.question]
+        size_bytes = 0
+        for node_id, number in new[:_QUESTIONS_MAX]:
+            node, cursor = read_node(self.mailbox, self.task, head, node_id), cursor._replace(question=number)
+            if node is not None and node.question:
+                value = msgspec.json.encode(question_fields(node, self.request.partition.clock))
+                items.append(Item(QUESTION, msgspec.Raw(value), cursor.number, head.attempt, cursor=str(cursor)))
+                size_bytes += len(value)
+            if size_bytes >= TREE_PAGE_BYTES:
+                break
+        return cursor

@@ -7,13 +7,17 @@ from typing import Final
 
 from broker_node.commands.content import screen_reason, screen_result, screen_snapshot, screen_values
 from broker_node.commands.handlers.msg_ack import lease_ms
-from broker_node.commands.references import link_of_result, link_of_snapshot
+from broker_node.commands.references import find_result_files, link_of_result, link_of_snapshot, may_name_files
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import TaskState
+from broker_node.mailbox.tasks.attempt_log import short_traceback
+from broker_node.mailbox.tasks.questions import parse_ask
+from broker_node.mailbox.tasks.task_store import ASKING, TaskState
 from broker_node.mailbox.tasks.tasks import WORKER_STATES, TaskUpdate
+from broker_node.storage.object_rows import Link
 from mq9.errors import Mq9Error, error
+from mq9.features import SUBTASKS
 from mq9.limits import TASK_EVENT_BYTES_MAX
 from mq9.protocol.headers import is_task_id
 from mq9.protocol.reason import short_reason
@@ -32,13 +36,37 @@ def handle(request: Request) -> None:
         raise error("INVALID_REQUEST", reason="the id of a task has 1 to 64 letters, digits, '-' and '_'")
     mailbox = request.mailbox()
     partition.check_tasks()
-    update = _update(request, body, mailbox)
+    if request.header and may_name_files(request.header):
+        find_result_files(request, mailbox, task, bytes(body.result), partial(_commit, request, body, mailbox, task))
+    else:
+        _commit(request, body, mailbox, task, (), ())
+
+
+def _commit(
+    request: Request,
+    body: TaskUpdateRequest,
+    mailbox: Mailbox,
+    task: bytes,
+    files: tuple[Link, ...],
+    beginnings: tuple[bytes, ...],
+) -> None:
+    partition, update = request.partition, _update(request, body, mailbox)
+    update.files = files
+    if body.ask is not None:
+        if update.state not in ASKING:
+            raise error("INVALID_REQUEST", reason="ask needs the state input-required or auth-required")
+        partition.check_level(SUBTASKS, "questions with choices, a type or a deadline")
+        update.ask = parse_ask(body.ask, partition.clock.wall_ms())
+    if body.traceback and update.fence and partition.feature_level >= SUBTASKS:
+        update.traceback = screen_reason(request, mailbox, short_traceback(body.traceback))
     if update.snapshot and not update.result:
         update.link, beginning = link_of_snapshot(request, mailbox, task, update.snapshot), b""
     else:
         update.link, beginning = link_of_result(request, mailbox, task, update.result)
     if request.broker.access.checks is not None:
-        screen_result(request, mailbox, update.result, beginning)
+        for each in (beginning, *beginnings):
+            screen_result(request, mailbox, update.result, each)
+        screen_values(request, mailbox, question=update.ask.content if update.ask is not None else b"")
         if update.link is not None and not update.result:
             screen_values(request, mailbox, event=update.event)
             screen_snapshot(request, mailbox, update.link)
@@ -46,7 +74,7 @@ def handle(request: Request) -> None:
             screen_values(request, mailbox, event=update.event, snapshot=update.snapshot)
         update.reason = screen_reason(request, mailbox, update.reason)
     change = partial(partition.tasks.stage_update, mailbox, task, update)
-    commit_with_sends(request, mailbox, body.sends, change, partial(_on_updated, request, mailbox, task))
+    commit_with_sends(request, mailbox, body.sends, change, partial(reply_with_state, request, mailbox, task))
 
 
 def _update(request: Request, body: TaskUpdateRequest, mailbox: Mailbox) -> TaskUpdate:
@@ -72,7 +100,8 @@ def _update(request: Request, body: TaskUpdateRequest, mailbox: Mailbox) -> Task
     )
 
 
-def _on_updated(request: Request, mailbox: Mailbox, task: bytes, tasks: list[str], failure: Mq9Error | None) -> None:
+def reply_with_state(request: Request, mailbox: Mailbox, task: bytes, tasks: list[str], failure: Mq9Error | None) -> None:
+    """A change of the task is durable, or has failed. `tasks`: those that it has opened."""
     if failure is not None:
         request.fail(failure)
         return

@@ -77,6 +77,7 @@ class Lease(msgspec.Struct, eq=False, weakref=True):
     former_owner: int = NO_CONNECTION  # a worker can fetch over one connection, and report over another one
     lasting: StoredLease | None = None  # without a token: it has places of `key_limit`, so only its client can end it early
     reply_to: bytes = b""  # of its FETCH. An ordinary lease gets its `request` only for a hand-over, because that takes time
+    worker: str = ""  # the name of its client, for the attempts of tasks
 
 
 def ranges_of(deliveries: Iterable[Delivery]) -> list[tuple[int, int, int]]:

@@ -71,6 +71,7 @@ class FetchParams(NamedTuple):
     stamp: tuple[int, ...] = ()  # for a group with one reader at a time: each connection has a higher one than the last
     reply_to: bytes = b""  # names the request for WAIT.END
     presence: Presence = DISCONNECTED  # of a worker: the request gets nothing while it is silent
+    worker: str = ""  # the name that the client has given itself
 
 
 class GroupSummary(msgspec.Struct):

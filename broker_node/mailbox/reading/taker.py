@@ -61,7 +61,8 @@ class Taker:
 
     def take(self, mailbox: Mailbox, group: Group, params: FetchParams, examined: list[int] | None = None) -> FetchBatch:
         """By tier, returned messages before new ones, by id. `examined`: see `LongPoll`."""
-        batch = FetchBatch(params, Lease(params.owner, params.fence), self.mailboxes.clock.wall_ms())
+        lease = Lease(params.owner, params.fence, worker=params.worker or params.account)
+        batch = FetchBatch(params, lease, self.mailboxes.clock.wall_ms())
         self.groups.on_used(mailbox, group, batch.now_ms)
         if mailbox.definition.rate_limit or mailbox.definition.overtake_limit or last_fair_ids(mailbox):
             self.fair.take(mailbox, group, batch, examined)

@@ -20,6 +20,7 @@ from mq9.limits import OUTPUT_PARTS_BYTES_MAX, OUTPUT_PARTS_MAX, OUTPUT_TEXT_BYT
 PART: Final = "part"
 SUMMARY: Final = "summary"
 RESTART: Final = "restart"
+QUESTION: Final = "question"
 
 _OUTPUT_BYTES: Final = 2048  # the objects of an empty output
 _PART_BYTES: Final = 160  # the objects of a single part, without its JSON
@@ -42,6 +43,7 @@ class Item(msgspec.Struct):
     number: int  # of the last part that it stands for
     attempt: int
     omitted: int = 0
+    cursor: str | msgspec.UnsetType = msgspec.UNSET  # continues behind this item
 
 
 class _Row(msgspec.Struct, array_like=True, frozen=True):

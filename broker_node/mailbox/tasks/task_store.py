@@ -5,6 +5,9 @@
                 mailbox, task, SNAPSHOT   JSON, or a reference to the object with this JSON
                 mailbox, task, OUTPUT     the text of its live output (output.py), from its end on
                 mailbox, task, EVENT, n   TaskEvent; n is its generation
+                mailbox, task, INPUT      a copy of its first message (reruns.py)
+                mailbox, task, TRACEBACK, n   see attempt_log.py
+                mailbox, task, NODE, n    a descendant (tree.py)
     TASK_ORDER  mailbox, latest event, task   the state
     EXPIRY      the next time when the broker must do something with the task
 
@@ -14,7 +17,7 @@ clients contain only what is durable. A task that has changed recently stays in 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from typing import Final
 
@@ -22,8 +25,10 @@ import msgspec
 
 from broker_node.mailbox.mailboxes import Done, Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
+from broker_node.mailbox.tasks.questions import Ask
 from broker_node.mailbox.tasks.task_options import TaskOptions
 from broker_node.mailbox.tasks.task_rights import forget_stops
+from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
     ExpiryKind,
@@ -37,8 +42,9 @@ from broker_node.storage.layout import (
 from broker_node.storage.object_rows import Link, ObjectRow, link_key
 from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error
-from mq9.limits import TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
+from mq9.limits import SUBTASK_CHECK_S, SUBTASKS_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 
+OWN_NODE: Final = 0  # names a task in its own tree
 _ROWS_BYTES: Final = 256  # the head, its EXPIRY row and its TASK_ORDER row, about
 _RECENT_MAX: Final = 4096  # tasks without staged changes that stay in memory
 _RECENT_IN_SLOT_MAX: Final = 128  # the same for each slot of a shard
@@ -64,6 +70,7 @@ class TaskState(StrEnum):
 
 ENDED: Final = frozenset({TaskState.COMPLETED, TaskState.FAILED, TaskState.REJECTED, TaskState.CANCELED})
 ASKING: Final = frozenset({TaskState.INPUT_REQUIRED, TaskState.AUTH_REQUIRED})
+_WORKING: Final = TaskState.WORKING
 
 
 class TaskEvent(msgspec.Struct, array_like=True, gc=False):
@@ -75,6 +82,41 @@ class TaskEvent(msgspec.Struct, array_like=True, gc=False):
     event: bytes = b""  # JSON of the worker
     tier: int = 0  # this field and the next: the message that caused the event
     msg_id: int = 0  # 0: none
+    ask: Ask | None = None
+
+
+class Attempt(msgspec.Struct, array_like=True, gc=False):
+    """The work of one worker on a task. Stored as a msgpack array: append fields with defaults."""
+
+    number: int
+    worker: str
+    started_ms: int = 0
+    ended_ms: int = 0
+    outcome: TaskState | None = None  # None: it continues
+    generation: int = 0  # of the event that has ended it
+
+
+class Letter(msgspec.Struct, array_like=True, frozen=True):
+    """Where the dead letter of a task is. Stored as a msgpack array: append fields with defaults."""
+
+    address: bytes
+    tier: int
+    msg_id: int
+
+
+class Family(msgspec.Struct, array_like=True):
+    """The counters of a task that has children or questions. Stored as a msgpack array: append fields with defaults."""
+
+    descendants: int = 0
+    open_children: int = 0
+    questions: int = 1  # the number of the latest one in its tree; 1 is for a question from an earlier release
+    asked: dict[int, int] = {}  # the numbers of the open ones by node, the oldest first
+
+    def set_question(self, node: int, *, is_open: bool) -> None:
+        """The earlier question of a node is closed, and it may have a new one."""
+        self.asked.pop(node, None)
+        if is_open:
+            self.asked[node] = self.questions = self.questions + 1
 
 
 class TaskHead(msgspec.Struct, array_like=True, gc=False):
@@ -108,6 +150,23 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     options: TaskOptions | None = None  # of this message, which a client can delete; None: as `first`, or an earlier release
     has_snapshot_object: bool = False  # the snapshot is a reference
     question: int = 0  # the number of its open question in its task group; 0: none
+    input: tuple[int, int] | None = None  # tier and id of its first message, when that is processed
+    attempts: tuple[Attempt, ...] = ()  # the latest ones
+    files: dict[int, int] | None = None  # how many links it has of each kind in `set_files`
+    ask: Ask | None = None  # of its open question
+    letter: Letter | None = None
+    run: int = 0  # the id of the message with which it has started again; 0: it has not
+    family: Family | None = None
+    cancel_after: int | None = None  # its children behind this node must still be canceled
+    check_ms: int = 0  # the time of the next step in subtasks.py
+    dismissal: str = ""  # why an ancestor wants it to be canceled
+    is_released: bool = False  # its parent does not need it any more
+    output_size: int = 0
+    extra_size: int = 0  # bytes of the rows from `put_row`, which `size` does not contain
+
+    @property
+    def has_result_files(self) -> bool:
+        return self.files is not None and ObjectRow.RESULT_FILE in self.files
 
     @property
     def has_ended(self) -> bool:
@@ -145,6 +204,27 @@ def snapshot_key(mailbox: Mailbox, task: bytes) -> bytes:
     return link_key(mailbox.id, ObjectRow.SNAPSHOT, task)
 
 
+def _file_key(mailbox: Mailbox, task: bytes, kind: int, position: int) -> bytes:
+    return link_key(mailbox.id, kind, b"%b %d" % (task, position))
+
+
+def latest_row(mailbox: Mailbox, task: bytes, kind: TaskRow, number: int) -> bytes:
+    """The value from `put_row`, also if it is not durable; empty if there is none."""
+    key = task_key(mailbox.id, task, kind, number)
+    row = read_row(mailbox, _TASK, key)
+    return b"" if row is None else unseal(key, row)
+
+
+def put_row(mailbox: Mailbox, task: Task, kind: TaskRow, number: int, value: bytes) -> None:
+    """Replace a row, in an atomic block that then stages the task. An empty value deletes it."""
+    key = task_key(mailbox.id, task.id, kind, number)
+    row = seal(key, value) if value else None
+    size = len(row or b"") - len(read_row(mailbox, _TASK, key) or b"")
+    task.head.extra_size += size
+    TaskStore.resize(mailbox, size)
+    stage_rows(mailbox, {(_TASK, key): row})
+
+
 def keep_ms(mailbox: Mailbox) -> int:
     """How long tasks stay after their end."""
     return (mailbox.definition.task_keep_s or TASK_KEEP_S_DEFAULT) * 1000
@@ -154,6 +234,8 @@ class TaskStore:
     """The tasks of one partition."""
 
     on_committed: Callable[[Mailbox, bytes], None]  # gets a durable change of a task for which requests wait
+    on_related: Callable[[Mailbox, Task, TaskEvent], None]  # gets a staged task with relatives and a new state or question
+    on_subtask_deleted: Callable[[Mailbox, Task], None]  # gets a completed one that its parent has not released
 
     def __init__(
         self,
@@ -213,6 +295,17 @@ class TaskStore:
         rows = mailbox.backend.store.scan(Table.TASK, start, stop, limit, budget)
         return [(int.from_bytes(key[-8:], "big"), _events.decode(unseal(key, row))) for key, row in rows]
 
+    @staticmethod
+    def read_event(mailbox: Mailbox, task: bytes, generation: int) -> TaskEvent | None:
+        """One event, if it is durable and still kept."""
+        row = latest_row(mailbox, task, _EVENT, generation)
+        return _events.decode(row) if row else None
+
+    def files(self, mailbox: Mailbox, task: Task, kind: int) -> tuple[Link, ...]:
+        """The links from `set_files`."""
+        keys = [_file_key(mailbox, task.id, kind, position) for position in range((task.head.files or {}).get(kind, 0))]
+        return tuple(filter(None, [self._objects.link(mailbox, key) for key in keys]))
+
     # --- Changing -------------------------------------------------------------------------------------------------
 
     def change(self, mailbox: Mailbox, task: Task, event: TaskEvent | None) -> None:
@@ -229,9 +322,9 @@ class TaskStore:
         if mailbox.is_removed:
             return
         head = task.head
-        size_before = head.size
+        size_before, previous = head.size, head.state if head.updated_ms else None
         if event is not None:
-            self._put_event(mailbox, task, event, result)
+            self._put_event(mailbox, task, event, result, previous)
         if result:
             head.size += self._put_json(mailbox, task, TaskRow.RESULT, result) - head.result_size
             head.result_size = len(result)
@@ -245,15 +338,43 @@ class TaskStore:
                 self.set_snapshot_object(mailbox, task, None)
             if event is not None and (output := self._outputs.end(mailbox, task.id, head.attempt)):
                 head.size += self._put_json(mailbox, task, TaskRow.OUTPUT, output)
+                head.output_size = len(output)
         if snapshot or (has_ended and head.snapshot_size):
             head.size += self._put_json(mailbox, task, TaskRow.SNAPSHOT, snapshot) - head.snapshot_size
             head.snapshot_size = len(snapshot)
-        if has_ended or head.due_ms or head.deadline_ms or head.start_by_ms:
+        if has_ended or head.due_ms or head.deadline_ms or head.start_by_ms or head.check_ms or head.ask:
             self._schedule(mailbox, task)
         key = task.head_key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
         mailbox.backend.commit.batch.put(_TASK, key, seal(key, _encode(head)))
         self.resize(mailbox, head.size - size_before)
         self._await_commit(mailbox, task)
+        if (head.family or head.opening.ancestors) and event is not None and (event.state is not previous or previous in ASKING):
+            self.on_related(mailbox, task, event)
+
+    def set_files(self, mailbox: Mailbox, task: Task, kind: int, links: Sequence[Link]) -> None:
+        """Replace the links of a kind by new ones from `hold`, in the atomic block that then stages the task."""
+        counts = task.head.files or {}
+        for position in range(len(links), counts.pop(kind, 0)):
+            self._objects.release(mailbox, _file_key(mailbox, task.id, kind, position))
+        for position, link in enumerate(links):
+            self._objects.attach(mailbox, _file_key(mailbox, task.id, kind, position), link)
+            counts[kind] = position + 1
+        task.head.files = counts or None
+
+    def clear_outcome(self, mailbox: Mailbox, task: Task) -> None:
+        """Remove what the end of a task has stored, in the atomic block that then stages it."""
+        head = task.head
+        size, head.result_size, head.output_size = head.result_size + head.output_size, 0, 0
+        head.size -= size
+        self.resize(mailbox, -size)
+        self._put_json(mailbox, task, TaskRow.RESULT, b"")
+        self._put_json(mailbox, task, TaskRow.OUTPUT, b"")
+        put_row(mailbox, task, TaskRow.INPUT, 0, b"")
+        self._outputs.drop(mailbox, task.id)
+        self._objects.release(mailbox, result_key(mailbox, task.id))
+        head.object_bytes = None
+        self.set_files(mailbox, task, ObjectRow.RESULT_FILE, ())
+        self.set_files(mailbox, task, ObjectRow.INPUT, ())
 
     def set_snapshot_object(self, mailbox: Mailbox, task: Task, link: Link | None) -> None:
         """Replace or remove the object of the snapshot, in the atomic block that stages the task."""
@@ -269,10 +390,9 @@ class TaskStore:
         mailbox.staged_acks += 1
         mailbox.backend.commit.then(self._on_committed, mailbox, task)
 
-    def _put_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes) -> None:
+    def _put_event(self, mailbox: Mailbox, task: Task, event: TaskEvent, result: bytes, previous: TaskState | None) -> None:
         head, batch, state = task.head, mailbox.backend.commit.batch, event.state
         now_ms = self._clock.wall_ms()
-        previous = head.state if head.updated_ms else None
         if previous is None:
             head.size = _ROWS_BYTES
         elif now_ms > head.updated_ms:
@@ -282,6 +402,17 @@ class TaskStore:
             task.order_key = task_order_key(mailbox.id, head.updated_ms, task.id)
         head.state, head.reason, event.time_ms = state, event.reason, head.updated_ms
         head.generation += 1
+        if head.attempts and head.attempts[-1].number == head.attempt:
+            attempt = head.attempts[-1]
+            if state is _WORKING:  # also if an expired lease continues
+                attempt.started_ms, attempt.outcome = attempt.started_ms or event.time_ms, None
+            elif attempt.outcome is None:
+                attempt.ended_ms, attempt.outcome, attempt.generation = event.time_ms, state, head.generation
+        if head.family or state in ASKING:
+            head.family, head.ask = head.family or Family(), event.ask
+            head.family.set_question(OWN_NODE, is_open=state in ASKING)
+        if head.opening.ancestors:
+            head.check_ms = 0 if state in ENDED else head.check_ms or now_ms + SUBTASK_CHECK_S * 1000
         key = task_key(mailbox.id, task.id, _EVENT, head.generation)
         row = seal(key, _encode(event))
         head.size += len(row)
@@ -316,10 +447,13 @@ class TaskStore:
     def _schedule(self, mailbox: Mailbox, task: Task) -> None:
         """Update the EXPIRY row, if the next time has changed."""
         head = task.head
-        if head.has_ended:
-            due_ms = 0 if head.task_group else head.updated_ms + keep_ms(mailbox)  # its group deletes it
+        if head.cancel_after is not None:
+            due_ms = head.check_ms
+        elif head.state in ENDED:
+            due_ms = 0 if head.task_group else max(head.updated_ms + keep_ms(mailbox), head.check_ms)  # its group deletes it
         else:
-            due_ms = min(filter(None, (head.deadline_ms, head.start_by_ms)), default=0)
+            answer_ms = head.ask.deadline_ms if head.ask else 0
+            due_ms = min(filter(None, (head.deadline_ms, head.start_by_ms, head.check_ms, answer_ms)), default=0)
         if due_ms == head.due_ms:
             return
         target = pack_u64(mailbox.id) + task.id
@@ -349,10 +483,17 @@ class TaskStore:
             self.on_committed(mailbox, task.id)
 
     def delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
-        """Delete all rows of a task without staged changes. Returns their number."""
+        """Delete all rows of a task without staged events. Returns their number."""
+        with mailbox.backend.commit.atomic():
+            return self._delete(mailbox, task, done)
+
+    def _delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
         self._recent.pop((mailbox.id, task.id), None)
         batch = mailbox.backend.commit.batch
-        keys = mailbox.backend.store.keys(Table.TASK, *task_range(mailbox.id, task.id), 2 * TASK_EVENTS_MAX)
+        start, stop = task_range(mailbox.id, task.id)
+        keys = mailbox.backend.store.keys(Table.TASK, start, stop, 2 * TASK_EVENTS_MAX + SUBTASKS_MAX)
+        if task.staged:  # a descendant has just reported
+            keys = [*keys, *(key for table, key in mailbox.staged_rows if table is _TASK and start <= key < stop)]
         for key in keys:
             batch.delete(Table.TASK, key)
         batch.delete(Table.TASK_ORDER, task_order_key(mailbox.id, task.head.updated_ms, task.id))
@@ -364,9 +505,13 @@ class TaskStore:
             forget_stops(self._stops, mailbox, task.head.opening.author)
         if task.head.delay_id:
             batch.delete(Table.DELAY_ID, delay_id_key(mailbox.id, task.head.delay_id))
-        self.resize(mailbox, -task.head.size)
+        self.resize(mailbox, -task.head.size - task.head.extra_size)
+        for kind in list(task.head.files or ()):
+            self.set_files(mailbox, task, kind, ())
         if task.head.object_bytes is not None:
             self._objects.release(mailbox, result_key(mailbox, task.id))
         self._await_commit(mailbox, Task(task.id, task.head, is_deleted=True))
+        if task.head.opening.ancestors and not task.head.is_released and task.head.state is TaskState.COMPLETED:
+            self.on_subtask_deleted(mailbox, task)
         mailbox.backend.commit.then(done)
         return len(keys)

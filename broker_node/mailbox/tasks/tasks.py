@@ -12,40 +12,45 @@ The work of a task consists of ordinary messages of its mailbox. A consumer grou
 
 A delayed task has no message until it is due (delay_queue.py). When a task has ended, its group acknowledges the remaining
 messages: at once those that it has reached, also if a worker has one, and the others when it reaches them.
-
-A task can name alternatives: mailboxes of other agents. The next one gets the task if the first one rejects it, or does
-not start it in time. The record then stays as a reference to the new place.
 """
 
 from __future__ import annotations
 
+from broker_node.mailbox.writing.admission import NewMessage
 from collections.abc import Iterable
-from functools import partial
 from typing import Final
 
 import msgspec
 
 from broker_node.mailbox.mailboxes import Done, ignore_result
-from broker_node.mailbox.model import ConnectionId, Mailbox, TaskOpening
+from broker_node.mailbox.model import UNTIL_ACKED, ConnectionId, Mailbox, Receipt, StorageBackend, TaskOpening, Transfer
 from broker_node.mailbox.reading.delivery import ACKED, CLAIMED, DELAYED, Delivery, Lease, StoredDelivery
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.tasks.attempt_log import put_traceback
+from broker_node.mailbox.tasks.moves import Moves
+from broker_node.mailbox.tasks.notes import DropLetter, LetterStored, Report, decode_note
+from broker_node.mailbox.tasks.questions import Ask
+from broker_node.mailbox.tasks.reruns import Reruns, kept_input
+from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
-from broker_node.mailbox.tasks.task_options import TaskOptions, options_in
-from broker_node.mailbox.tasks.task_rights import COPIES, MOVES, may_pass_on
-from broker_node.mailbox.tasks.task_store import ENDED, Task, TaskEvent, TaskHead, TaskState, TaskStore, result_key
+from broker_node.mailbox.tasks.task_options import TaskOptions, inherit, options_in
+from broker_node.mailbox.tasks.task_rights import COPIES, may_pass_on
+from broker_node.mailbox.tasks.task_store import ENDED, Attempt, Task, TaskEvent, TaskHead, TaskState, TaskStore, result_key
 from broker_node.mailbox.tasks.task_watches import TaskWatches
-from broker_node.mailbox.writing.admission import NEXT_AGENT, TASK_SESSION, Offer, admit
+from broker_node.mailbox.writing.admission import BROKER, TASK_SESSION, Offer, admit
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
-from broker_node.storage.object_rows import Link
+from broker_node.storage.object_rows import Link, ObjectRow
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
-from mq9.limits import SESSION_RESULT_BYTES_MAX, TASK_EVENT_BYTES_MAX, TASK_MESSAGES_MAX
+from mq9.features import SUBTASKS
+from mq9.limits import SESSION_RESULT_BYTES_MAX, TASK_ATTEMPTS_KEPT, TASK_EVENT_BYTES_MAX, TASK_MESSAGES_MAX
 from mq9.protocol.headers import SendOptions, task_in, with_task, without_task
 from mq9.protocol.message import Fetched, StoredMessage
 
-_MOVE_RETRY_MS: Final = 5000
+_DEFAULT_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\nmq9-default: true\r\n\r\n"
+_UNFINISHED: Final = ENDED - {TaskState.COMPLETED}
 _EVENT_TAG: Final = b"task"
 
 
@@ -62,6 +67,9 @@ class TaskUpdate(msgspec.Struct):
     owner: ConnectionId = 0  # the connection that continues the lease
     lease_ms: int = 0
     link: Link | None = None  # of the upload that the result refers to; without a result, the snapshot
+    files: tuple[Link, ...] = ()  # of the result
+    ask: Ask | None = None
+    traceback: str = ""
 
 
 class Tasks:
@@ -71,6 +79,9 @@ class Tasks:
         self.store = TaskStore(writer.mailboxes, self._on_event, self._on_member)
         self.watches = TaskWatches(writer.mailboxes, self.store)
         self.groups = TaskGroups(writer, self.store, self.watches.on_changed)
+        self.subtasks = Subtasks(writer.mailboxes, self.store, transfers)
+        self.reruns = Reruns(writer, self.store, transfers)
+        self._moves = Moves(writer, self.store, transfers)
         self._writer = writer
         self._fetcher = writer.fetcher
         self._clock = writer.mailboxes.clock
@@ -79,13 +90,19 @@ class Tasks:
         self._transfers = transfers
         self.delays = transfers.delay_queue
         self.delays.on_task_due = self._on_promoted
+        transfers.on_note = self._on_note
 
-    def _running(self, mailbox: Mailbox, task_id: bytes) -> Task:
-        """The task, if it exists and has not ended."""
+    def get(self, mailbox: Mailbox, task_id: bytes) -> Task:
+        """The task with its latest changes. Raises TASK_NOT_FOUND."""
         task = self.store.find(mailbox, task_id)
         if task is None:
             raise error("TASK_NOT_FOUND", task=task_id.decode("utf-8", "replace"))
-        if task.head.has_ended:
+        return task
+
+    def _running(self, mailbox: Mailbox, task_id: bytes) -> Task:
+        """The task, if it exists and has not ended."""
+        task = self.get(mailbox, task_id)
+        if task.head.state in ENDED:
             raise _ended(task)
         return task
 
@@ -97,12 +114,25 @@ class Tasks:
         group = mailbox.groups.get(task.head.group or "") if event.state in ENDED else None
         if group is not None:
             self._withdraw(mailbox, group, task)
+        if event.state in _UNFINISHED:
+            self._keep_input(mailbox, task)
         if task.head.first and event.state in ENDED:
             self._writer.retention.on_released(mailbox)
         if task.head.delayed_ms and event.state in ENDED:
             self._remove_delayed(mailbox, task)
         if task.head.opening.session and self.may_copy(mailbox, task):
             self._copy_event(mailbox, task, event, result)
+
+    def _keep_input(self, mailbox: Mailbox, task: Task) -> None:
+        """Other inputs stay until their mailbox needs the room. With a copy, a cancellation would make the mailbox fuller."""
+        head, mailboxes = task.head, self._writer.mailboxes
+        may_leave = head.state is TaskState.FAILED or head.deadline_ms or mailbox.definition.retention == UNTIL_ACKED
+        if may_leave and not head.moved_to and mailboxes.owner.feature_level >= SUBTASKS:
+            try:
+                if (first := self._read_first(mailbox, task, 0)) is not None:  # at the deadline, it has just expired
+                    self.reruns.keep_input(mailbox, task, first)
+            except StorageError as failure:
+                mailboxes.report_damage(mailbox, failure)
 
     def may_copy(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the session of the task gets its events and messages now."""
@@ -144,15 +174,17 @@ class Tasks:
 
     # --- Messages of callers --------------------------------------------------------------------------------------
 
-    def check_message(self, mailbox: Mailbox, task_id: bytes, if_generation: int) -> Task:
+    def check_message(self, mailbox: Mailbox, task_id: bytes, message: NewMessage) -> Task:
         """The task that gets one more message. Raises an error if it accepts none."""
         task = self._running(mailbox, task_id)
-        if if_generation not in (-1, task.head.generation):
+        if message.options.if_generation not in (-1, task.head.generation):
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
         if task.head.delayed_ms:
             raise error("INVALID_REQUEST", reason="the task is delayed, and accepts messages when it is due")
         if len(task.head.messages) >= TASK_MESSAGES_MAX:
             raise error("LIMIT_EXCEEDED", reason=f"{TASK_MESSAGES_MAX} messages of the task that no worker has processed")
+        if task.head.ask is not None:
+            task.head.ask.check(message.header, message.payload)
         return task
 
     def options_of(self, mailbox: Mailbox, task: Task) -> TaskOptions:
@@ -164,13 +196,16 @@ class Tasks:
 
     def first_message(self, mailbox: Mailbox, task: Task) -> Fetched | None:
         """The input of a task; None if it has none, or a client has deleted it."""
+        return self._read_first(mailbox, task, self._clock.wall_ms()) or kept_input(mailbox, task.id)
+
+    def _read_first(self, mailbox: Mailbox, task: Task, now_ms: int) -> Fetched | None:
         head = task.head
-        first = head.first if head.processed else next(iter(head.messages), None)
+        first = head.first or head.input if head.processed else next(iter(head.messages), None)
         if first is None and head.processed:  # an earlier release has written the head
             events = self.store.read_events(mailbox, task.id, 0, head.generation, TASK_MESSAGES_MAX, TASK_EVENT_BYTES_MAX)
             first = next(((event.tier, event.msg_id) for _, event in events if event.msg_id), None)
         try:
-            message = None if first is None else self._fetcher.reader.read(mailbox, *first, self._clock.wall_ms())
+            message = None if first is None else self._fetcher.reader.read(mailbox, *first, now_ms)
         except NotLoaded:  # messages of tasks are never archived
             return None
         return None if first is None or message is None else Fetched(*first, message, 0)
@@ -182,6 +217,12 @@ class Tasks:
         """
         task = self.store.find(mailbox, opening.task) or self._new(mailbox, opening, msg_id, ttl_ms)
         return self._begin(mailbox, task, tier, msg_id)
+
+    def add_files(self, mailbox: Mailbox, task_id: bytes, links: tuple[Link, ...]) -> None:
+        """Give a task the files of its input, in the atomic block that opens it. The links are from `hold`."""
+        task = self.get(mailbox, task_id)
+        self.store.set_files(mailbox, task, ObjectRow.FILE, links)
+        self.store.stage(mailbox, task, None)
 
     def open_new(self, mailbox: Mailbox, opening: TaskOpening, tier: int, msg_id: int) -> None:
         """`open` in an atomic block, for a new id and a message without a delay, a deadline and alternatives."""
@@ -222,6 +263,51 @@ class Tasks:
             self.store.change(mailbox, task, TaskEvent(state, tier=tier, msg_id=msg_id))
         return head.generation
 
+    # --- Other mailboxes ------------------------------------------------------------------------------------------
+
+    def on_transfer(self, mailbox: Mailbox, transfer: Transfer, msg_id: int) -> None:
+        """A staged message has an `opening` or a `receipt`."""
+        opening = transfer.opening
+        if opening is None:
+            assert transfer.receipt is not None
+            self.reruns.confirm_letter(mailbox, transfer.receipt, transfer.tier, msg_id)
+            return
+        child = self.store.find(mailbox, opening.task) if opening.ancestors else None
+        if child is None:
+            self.open(mailbox, opening, transfer.tier, msg_id, transfer.ttl_ms)
+        elif child.head.state in _UNFINISHED:
+            child.head.opening = opening
+            self.reruns.begin(mailbox, child, transfer.tier, msg_id, transfer.ttl_ms)
+        else:  # it needs no second run, so its group only acknowledges the message
+            for link in transfer.files:
+                self._objects.send_hold(mailbox.backend, mailbox.slot, link, -1)
+            return
+        if transfer.files or child is not None:
+            self.add_files(mailbox, opening.task, transfer.files)
+
+    def _on_note(self, backend: StorageBackend, address: bytes, data: bytes) -> None:
+        note, mailbox = decode_note(data), self._writer.mailboxes.lookup(address)
+        mailbox = mailbox if mailbox is not None and mailbox.backend is backend else None
+        if isinstance(note, Report):
+            self.subtasks.on_report(backend, address, mailbox, note)
+        elif mailbox is None:
+            return
+        elif isinstance(note, LetterStored):
+            self.reruns.on_letter_stored(mailbox, note)
+        elif isinstance(note, DropLetter):
+            self.reruns.drop_letter(None, mailbox, note)
+        else:
+            self.subtasks.on_order(mailbox, note)
+
+    def for_letter(self, mailbox: Mailbox, group: Group, item: Fetched) -> tuple[Receipt | None, tuple[Link, ...]]:
+        """The receipt for a dead letter, and the files to which it refers."""
+        task_id = task_in(item.message.header)
+        task = self.store.find(mailbox, task_id) if task_id and self._writer.mailboxes.owner.feature_level >= SUBTASKS else None
+        if task is None:
+            return None, ()
+        receipt = Receipt(mailbox.address, task.id, item.msg_id) if task.head.group == group.name else None
+        return receipt, self.store.files(mailbox, task, ObjectRow.FILE)
+
     # --- Deliveries -----------------------------------------------------------------------------------------------
 
     def lease(
@@ -232,6 +318,8 @@ class Tasks:
         task = self.store.find(mailbox, task_id)
         if task is not None and task.head.task_group:
             self.groups.stop_if_canceled(mailbox, task)
+        if task is not None and task.head.dismissal and not task.head.has_ended:
+            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=task.head.dismissal))
         if task is not None and task.head.group not in mailbox.groups:
             task.head.group = None  # its group was removed, and another one can continue
         is_next = task is not None and task.current == delivery.msg_id and not task.head.has_ended
@@ -255,6 +343,7 @@ class Tasks:
             self._fetcher.leases.store(mailbox, group, delivery, fence=lease.fence)
             head.group = group.name
             head.attempt += 1
+            head.attempts = (*head.attempts[1 - TASK_ATTEMPTS_KEPT :], Attempt(head.attempt, lease.worker))
             head.start_by_ms = 0
             self.store.stage(mailbox, task, TaskEvent(TaskState.WORKING))
         create_ms, expires_ms, header, key, tags, reply, payload = message
@@ -322,6 +411,8 @@ class Tasks:
         # A worker may begin again.
         if not head.processed and mailbox.has_links is not False and self._objects.keep(mailbox, task.current, is_kept=True):
             head.kept_id = task.current
+        if not head.processed:
+            head.input = head.messages[0]
         head.messages = head.messages[1:]
         head.processed += 1
         following = group.by_id.get(task.current) if head.messages else None
@@ -353,6 +444,7 @@ class Tasks:
             task, state = self._update_delivery(mailbox, task, update)
         elif update.if_generation != task.head.generation:
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
+        held = [self._objects.hold(mailbox, link) for link in update.files] if update.files else []
         if update.snapshot and (task.head.has_snapshot_object or (update.link is not None and not update.result)):
             self.store.set_snapshot_object(mailbox, task, None if update.result else update.link)
         if update.result and update.link is not None:
@@ -361,9 +453,13 @@ class Tasks:
         elif update.result and task.head.object_bytes is not None:
             self._objects.release(mailbox, result_key(mailbox, task_id))
             task.head.object_bytes = None
+        if update.result and (update.files or task.head.files):
+            self.store.set_files(mailbox, task, ObjectRow.RESULT_FILE, held)
+        if update.traceback:
+            put_traceback(mailbox, task, update.traceback)
         has_event = update.state or update.reason or update.event or update.result or not task.head.generation
-        if has_event or update.snapshot:
-            event = TaskEvent(state, reason=update.reason, event=update.event) if has_event else None
+        if has_event or update.snapshot or update.traceback:
+            event = TaskEvent(state, reason=update.reason, event=update.event, ask=update.ask) if has_event else None
             self.store.stage(mailbox, task, event, update.result, update.snapshot)
             mailbox.backend.commit.then(done)
         else:
@@ -387,6 +483,15 @@ class Tasks:
         self._end_message(mailbox, task, group, is_last=state in ENDED)
         return task, state
 
+    def add_traceback(self, mailbox: Mailbox, name: str, fence: int, msg_id: int, text: str) -> None:
+        """A worker of this group is about to return a message. Does nothing unless it has a task with this token."""
+        group = self._fetcher.groups.find(mailbox, name)
+        if group is not None and msg_id in group.stored and not self._fetcher.leases.hold(mailbox, group, fence, (msg_id,)):
+            for task, _ in self._tasks_of(mailbox, group, [group.by_id[msg_id]]):
+                with mailbox.backend.commit.atomic():
+                    put_traceback(mailbox, task, text)
+                    self.store.stage(mailbox, task, None)
+
     def check_fence(self, mailbox: Mailbox, task_id: bytes, fence: int) -> None:
         """Raise DELIVERY_LOST unless the worker with this token has the task."""
         self._delivery_of(mailbox, self._running(mailbox, task_id), fence)
@@ -409,12 +514,10 @@ class Tasks:
 
     def delete(self, mailbox: Mailbox, task_id: bytes, done: Done) -> None:
         """Delete the record of a task that has ended."""
-        task = self.store.find(mailbox, task_id)
-        if task is None:
-            raise error("TASK_NOT_FOUND", task=task_id.decode("utf-8", "replace"))
+        task = self.get(mailbox, task_id)
         if not task.head.has_ended:
             raise error("INVALID_REQUEST", reason="the task has not ended; cancel it first")
-        if task.staged:
+        if task.staged or task.head.cancel_after is not None:
             raise error("UNAVAILABLE", reason="the task has just ended; retry")
         self.store.delete(mailbox, task, done)
 
@@ -469,68 +572,35 @@ class Tasks:
             return 1
         head = task.head
         head.due_ms = 0
-        if head.has_ended:
+        if head.cancel_after is not None:
+            return self.subtasks.cancel_next(mailbox, task)
+        if head.has_ended and (head.is_released or not head.opening.ancestors):
             return self.store.delete(mailbox, task, ignore_result)
-        if 0 < head.deadline_ms <= now_ms:
+        if head.has_ended:
+            self.subtasks.check_parent(mailbox, task)
+        elif head.dismissal:
+            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.dismissal))
+        elif 0 < head.deadline_ms <= now_ms:
             self.store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="the deadline has passed"))
+        elif head.ask is not None and 0 < head.ask.deadline_ms <= now_ms:
+            head.check_ms = head.check_ms and max(head.check_ms, now_ms + 1)  # not the time of the row that is being deleted
+            self._answer_by_default(mailbox, task, head.ask.default)
+        elif head.opening.alternatives:
+            self._moves.begin(mailbox, task)
         else:
-            head.start_by_ms = now_ms + _MOVE_RETRY_MS  # in case this process ends before the move
-            self.store.change(mailbox, task, None)
-            self._move(mailbox, task)
-        return 4
+            self.subtasks.check_parent(mailbox, task)
+        return 4 + 4 * len(head.opening.ancestors)
 
-    def _move(self, mailbox: Mailbox, task: Task) -> None:
-        """Give the task to the next agent, if its mailbox can take messages."""
-        address = task.head.opening.alternatives[0]
-        done = partial(self._on_next_checked, mailbox, task.id, task.head.generation)
-        if may_pass_on(self._stops, MOVES, mailbox, task.head.opening, address):
-            self._transfers.check(mailbox, (address,), done)
-        else:
-            done(error("FORBIDDEN", reason="the caller lacks a grant"))
-
-    def _on_next_checked(self, mailbox: Mailbox, task_id: bytes, generation: int, failure: Mq9Error | None) -> None:
-        task = None if self._transfers.is_closed or mailbox.is_removed else self.store.find(mailbox, task_id)
-        if task is None or task.head.generation != generation or (failure is not None and failure.code == "UNAVAILABLE"):
-            return  # it has changed, or `on_due` tries again
-        head = task.head
-        address, *others = head.opening.alternatives
-        opening = msgspec.structs.replace(
-            head.opening, alternatives=tuple(others), generation=head.generation + 1, is_by_grant=True
-        )
-        offers = self._messages_for(address, mailbox, task, opening) if failure is None else []
-        try:  # The conditions that count messages have counted these when the task was opened.
-            transfers = [admit(self._writer.mailboxes, each).transfer() for each in offers]
-        except Mq9Error as refusal:
-            failure, transfers = refusal, []
-        if failure is None:
-            with mailbox.backend.commit.atomic():
-                for transfer in transfers:
-                    self._transfers.stage(mailbox, self._transfers.hold(mailbox, transfer))
-                head.moved_to = address
-                self.store.change(mailbox, task, TaskEvent(TaskState.REJECTED, reason="another agent has the task"))
+    def _answer_by_default(self, mailbox: Mailbox, task: Task, default: bytes) -> None:
+        """A full mailbox accepts the message too: the default had its room as a part of the question."""
+        if not default:
+            self.store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="nobody has answered the question in time"))
             return
-        head.opening = msgspec.structs.replace(head.opening, alternatives=tuple(others))
-        if others:
-            self.store.change(mailbox, task, None)
-            self._move(mailbox, task)
-        else:  # the task stays here, unless its agent has rejected it
-            head.start_by_ms = 0
-            event = TaskEvent(TaskState.REJECTED, reason="no other agent can take the task") if head.is_rejected else None
-            self.store.change(mailbox, task, event)
-
-    def _messages_for(self, address: bytes, mailbox: Mailbox, task: Task, opening: TaskOpening) -> list[Offer]:
-        """The messages of the task for the next agent."""
-        now_ms = self._clock.wall_ms()
-        ttl_ms = max(task.head.deadline_ms - now_ms, 1) if task.head.deadline_ms else 0
-        return [
-            Offer(
-                NEXT_AGENT, mailbox, address, each.header, each.reply, each.payload, opening.author,
-                options=SendOptions(tier, ttl_ms=ttl_ms, tags=each.tags), account="", opening=opening,
-                link=self._objects.of_message(mailbox, msg_id),
-            )
-            for tier, msg_id in task.head.messages
-            if (each := self._fetcher.reader.read(mailbox, tier, msg_id, now_ms)) is not None
-        ]  # fmt: skip
+        options, header = inherit(self.options_of(mailbox, task), SendOptions(), _DEFAULT_HEADER)
+        answer = Offer(BROKER, mailbox, mailbox.address, with_task(header, task.id), b"", default, options=options)
+        with mailbox.backend.commit.atomic():
+            self._writer.accept(mailbox, admit(self._writer.mailboxes, answer))
+            self.add_message(mailbox, task, options.tier, mailbox.last_id)
 
 
 def _ended(task: Task) -> Mq9Error:
@@ -544,6 +614,8 @@ def event_fields(generation: int, event: TaskEvent, clock: Clock) -> dict[str, o
         fields["reason"] = event.reason
     if event.event:
         fields["event"] = msgspec.Raw(event.event)
+    if event.ask is not None:
+        fields["ask"] = event.ask.fields(clock)
     if event.msg_id:
         fields["msg_id"] = event.msg_id
     return fields

@@ -80,6 +80,7 @@ USES: Final = {
     "session": Use("mq9-session", "session is_imported", lambda options: options.session),
     "delay": Use("mq9-delay", "delay_ms", lambda options: options.delay_ms),
     "file": Use("mq9-object", "reference", lambda options: options.reference),
+    "files": Use("mq9-files", "files", lambda options: options.files),
     "memory": Use("mq9-storage", "storage", lambda options: options.storage == IN_MEMORY),
     "archive": Use("mq9-storage", "storage", lambda options: options.storage == IN_ARCHIVE),
 }
@@ -101,6 +102,7 @@ _LEVELS: Final = (
     _Level(features.TASKS, "tasks, sessions and fencing tokens need", lambda options: options.task or options.session, True),
     _Level(features.DELAY_IDS, "delayed tasks need", lambda options: options.task and options.delay_ms),
     _Level(features.ARCHIVED_MESSAGES, "mq9-storage: archive needs", USES["archive"].is_in, True),
+    _Level(features.SUBTASKS, "mq9-files needs", USES["files"].is_in),
     _Level(features.CONTEXT, "mq9-context needs", USES["context"].is_in),
     _Level(features.FAIR_KEYS, "fair keys need", lambda options: options.fair_key and not options.delay_ms, True),
 )
@@ -185,7 +187,7 @@ V1: Final = Origin(
 )
 SENDS: Final = Origin(
     name="`sends`",
-    permits=("new task", "alternatives", "session", "delay", "file", "memory", "archive"),
+    permits=("new task", "alternatives", "session", "delay", "file", "files", "memory", "archive"),
     grant=None,
     policy="request",
     can_release=True,
@@ -228,6 +230,8 @@ class Offer(msgspec.Struct):
     opening: TaskOpening | None = None
     is_exempt: bool = False  # from the content policy: no line applies, or it is a duplicate and is not stored
     is_prepared: bool = False
+    files: tuple[Link, ...] = ()  # those in mq9-files
+    beginnings: tuple[bytes, ...] = ()  # of these files, for the policy "request"
 
 
 class NewMessage(msgspec.Struct, frozen=True, gc=False):
@@ -242,6 +246,7 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False):
     account: str = ""
     link: Link | None = None
     opening: TaskOpening | None = None
+    files: tuple[Link, ...] = ()
     is_held: bool = False  # it has become a dead letter, and `address` is the quarantine
 
     def transfer(self) -> Transfer:
@@ -250,6 +255,7 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False):
         return Transfer(
             self.address, self.header, self.reply, self.payload, options.tier, options.key, options.delay_ms, options.ttl_ms,
             options.tags, options.idempotency_id, self.opening, None, self.account, self.link, author=self.author,
+            files=self.files,
         )  # fmt: skip
 
 
@@ -291,6 +297,8 @@ def prepare(mailboxes: Mailboxes, offer: Offer) -> SendOptions:
         offer.options = options = origin.parse(header)
         if options.needs_cleaning and not origin.is_clean:
             offer.header = cleaned(header)
+        if options.files and options.task != NEW_TASK:
+            raise error("INVALID_HEADER", name="mq9-files", reason="only for a message with `mq9-task: new`, and for a result")
         if options.storage == IN_ARCHIVE and origin.is_for_source and offer.source.definition.memory:
             raise error("INVALID_HEADER", name="mq9-storage", reason="this mailbox has no archive, because it is in memory")
         if (level := mailboxes.owner.feature_level) < _LEVEL_MAX:
@@ -325,6 +333,12 @@ def attach(mailboxes: Mailboxes, offer: Offer, link: Link | None, beginning: byt
         _check_recipients(mailboxes.access, offer, is_counted=True)
 
 
+def attach_files(mailboxes: Mailboxes, offer: Offer, links: tuple[Link, ...], beginnings: tuple[bytes, ...]) -> None:
+    """`attach` for the files in mq9-files."""
+    offer.files, offer.beginnings = links, beginnings
+    _check_recipients(mailboxes.access, offer, is_counted=True)
+
+
 def copy_for_session(origin: Origin, source: Mailbox, message: NewMessage, session: bytes, lines: bytes = b"") -> Offer:
     """The copy of a message for a session. `lines` contains additional header lines."""
     header = with_lines(without_task(message.header), b"mq9-to: %b\r\n" % message.address + lines)
@@ -345,8 +359,9 @@ def _admitted(offer: Offer) -> NewMessage:
     if account is None:
         account = "" if author is None else author.name
     return NewMessage(
-        offer.address, offer.header, offer.reply, offer.payload, offer.options, author, account, offer.link, offer.opening
-    )
+        offer.address, offer.header, offer.reply, offer.payload, offer.options, author, account, offer.link, offer.opening,
+        offer.files,
+    )  # fmt: skip
 
 
 def _marked(message: NewMessage, findings: list[Finding]) -> NewMessage:
@@ -385,6 +400,7 @@ def _check_grant(access: AccessControl, offer: Offer, author: Author) -> None:
 
 def _check_recipients(access: AccessControl, offer: Offer, *, is_counted: bool) -> None:
     size_bytes, priority = len(offer.payload) if offer.link is None else offer.link.size, NAMES[offer.options.tier]
+    size_bytes += sum([each.size for each in offer.files])
     access.check_later(offer.author, offer.address, size_bytes, priority, is_counted=is_counted, is_owner=offer.is_owner)
     for address in _others(offer.options):
         access.check_later(offer.author, address, size_bytes, priority, is_counted=True)

@@ -106,10 +106,11 @@ class DeadLetters:
         header = dead_letter_header(
             message.header, mailbox.address, reason, item.deliveries, msg_id, _history(group, item, self.mailboxes.clock)
         )
+        receipt, files = self.tasks.for_letter(mailbox, group, original)
         letter = Offer(
             DEAD_LETTER, mailbox, source.dead_letter.encode(), header, message.reply, message.payload, source.author,
             options=SendOptions(tier, tags=message.tags), account="",
-            link=self.mailboxes.large_objects.of_message(mailbox, msg_id),
+            link=self.mailboxes.large_objects.of_message(mailbox, msg_id), files=files,
         )  # fmt: skip
         # With access control, the owner of the old mailbox may send to the new one, and perhaps not read it.
         is_own = not self.mailboxes.access.has_grants() or letter.address == mailbox.address + b".dead"
@@ -119,7 +120,8 @@ class DeadLetters:
         )  # fmt: skip
         done = partial(self._on_checked, mailbox, group, delivery, item)
         try:
-            admitted = _Letter(admit(self.mailboxes, letter).transfer(), letter.link is not None, original, reason)
+            transfer = msgspec.structs.replace(admit(self.mailboxes, letter).transfer(), files=(), receipt=receipt)
+            admitted = _Letter(transfer, letter.link is not None, original, reason)
         except Mq9Error as refusal:
             done(_Letter(None, letter.link is not None, original, reason), refusal)
         else:

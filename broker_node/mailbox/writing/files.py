@@ -5,6 +5,7 @@ An object exists while a link refers to it. Each link counts the size of the obj
     the first part                 makes a link for the upload, which ends OBJECT_UNUSED_S after the last part
     a SEND, or a result            takes over this link (`claim`, `attach`)
     a copy of the message          gets a link of its own (`hold`): a dead letter, a session, the next agent of a task
+    a task with mq9-files          gets such a link for each file, wherever that is
     the removal of an owner        ends its link (`release`)
 
 Each link has a hold at the head. If the head is in another slot, the begin and the end of the hold travel as transfers. A link
@@ -60,7 +61,7 @@ class LargeObjects:
         self._clock = clock
         self._on_damaged = on_damaged
         # Called with the slot of a link when its hold begins (1) or ends (-1). `Transfers` sets it.
-        self.send_hold: Callable[[StorageBackend, int, Link, int], None]
+        self.send_hold: Callable[[StorageBackend, int | None, Link, int], None]
 
     # --- Parts ----------------------------------------------------------------------------------------------------
 
@@ -150,12 +151,22 @@ class LargeObjects:
         payload = self._read_intact(mailbox.backend, key)
         return None if payload is None else decode_upload(payload)
 
-    def close(self, mailbox: Mailbox, link: Link) -> None:
+    def find_any(self, backend: StorageBackend, address: bytes, digest: bytes, parts: int) -> Link:
+        """A link for `hold`, to an upload or to the object of any owner. Closes the object. Raises OBJECT_NOT_FOUND."""
+        head = self.head(backend, address, digest)
+        if head is None or not head.parts == head.end == parts:
+            raise error("OBJECT_NOT_FOUND", reason="a file in mq9-files was removed, or has another number of parts")
+        link = Link(address, digest, head.size, parts)
+        with backend.commit.atomic():
+            self.close(backend, link)
+        return link
+
+    def close(self, backend: StorageBackend, link: Link) -> None:
         """A message for this upload is on its way: it gets no more parts, and more time."""
-        head = self.head(mailbox.backend, link.address, link.digest)
+        head = self.head(backend, link.address, link.digest)
         if head is not None and not head.is_closed:
             head.is_closed = True
-            _set_head(mailbox.backend, link.digest, head, self._clock.wall_ms() + OBJECT_UNUSED_S * 1000)
+            _set_head(backend, link.digest, head, self._clock.wall_ms() + OBJECT_UNUSED_S * 1000)
 
     def attach(self, mailbox: Mailbox, key: bytes, link: Link) -> None:
         """Give an object to the owner with this key. `link` is that of the upload, or one from `hold`."""

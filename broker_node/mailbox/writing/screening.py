@@ -79,7 +79,7 @@ def find(mailboxes: Mailboxes, offers: Sequence[Offer]) -> list[list[Finding]]:
     if not any(lines):
         return [[]] * len(offers)
     found = [
-        [finding for check in checks for finding in check.find(each.header, _content(each))]
+        [finding for check in checks for finding in (*check.find(each.header, _content(each)), *_in_files(check, each))]
         for each, checks in zip(offers, lines, strict=True)
     ]
     for each, findings in zip(offers, found, strict=True):
@@ -100,7 +100,17 @@ def _find_later(mailboxes: Mailboxes, offer: Offer) -> list[Finding]:
         return []
     if offer.link is not None and access.other_line(came_from, offer.address) is not None:
         content = searched_content(offer.header, content, mailboxes.large_objects.beginning(offer.source.backend, offer.link))
-    return access.screen_later(came_from, offer.address, offer.header, content)
+    findings = access.screen_later(came_from, offer.address, offer.header, content)
+    for link in offer.files if offer.files and access.other_line(came_from, offer.address) is not None else ():
+        content = searched_content(offer.header, offer.payload, mailboxes.large_objects.beginning(offer.source.backend, link))
+        findings = findings + access.screen_later(came_from, offer.address, offer.header, content)
+    return findings
+
+
+def _in_files(check: Check, offer: Offer) -> list[Finding]:
+    """The lines read each file in mq9-files like the object of a message."""
+    contents = (searched_content(offer.header, offer.payload, each) for each in offer.beginnings)
+    return [finding for content in contents for finding in check.find(offer.header, content)]
 
 
 def _lines(request: Request, offer: Offer) -> list[Check]:
@@ -134,7 +144,10 @@ def _add_scores(request: Request, offers: Sequence[Offer], lines: list[list[Chec
     scored = [[check for check in checks if INJECTION in check.actions] for checks in lines]
     if not any(scored):
         return
-    texts = [prose(_content(each)) if checks else "" for each, checks in zip(offers, scored, strict=True)]
+    texts = [
+        "\n".join(filter(None, map(prose, (_content(each), *each.beginnings)))) if checks else ""
+        for each, checks in zip(offers, scored, strict=True)
+    ]
     verdicts = request.broker.injection_scores.verdicts(request.author.name if request.author is not None else "", texts)
     for each, checks, text, findings in zip(offers, scored, texts, found, strict=True):
         is_injection = verdicts.get(text) if text else False

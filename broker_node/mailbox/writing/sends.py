@@ -248,7 +248,7 @@ class Sends:
         mailbox, options, message = send.mailbox, send.message.options, send.message
         is_new = options.task == NEW_TASK
         task_id = new_secret() if is_new else options.task
-        task = self._tasks.check_message(mailbox, task_id, options.if_generation) if task_id and not is_new else None
+        task = self._tasks.check_message(mailbox, task_id, message) if task_id and not is_new else None
         if task is not None:
             options, header = inherit(self._tasks.options_of(mailbox, task), options, message.header)
             message = replace(message, header=header, options=options)
@@ -277,6 +277,9 @@ class Sends:
                 generation = self._tasks.open_member(mailbox, opening, options, msg_id, send.refusal)
             else:
                 generation = self._tasks.open(mailbox, opening, options.tier, msg_id, options.ttl_ms)
+            if message.files:
+                links = [self._mailboxes.large_objects.hold(mailbox, each) for each in message.files]
+                self._tasks.add_files(mailbox, task_id, tuple(links))
             fields.update(task=task_id.decode(), generation=generation)
             if send.refusal:
                 fields.update(state=TaskState.REJECTED, reason=send.refusal)

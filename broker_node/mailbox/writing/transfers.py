@@ -81,6 +81,7 @@ class ObjectInquiry(msgspec.Struct, array_like=True, frozen=True):
     idempotency_id: bytes
     is_searched: bool  # the content policy needs the beginning of the object
     link: Link | None = None  # of a message that is passed on; None: the object is an upload
+    is_shared: bool = False  # it is in mq9-files, and can have other owners
 
 
 class ObjectReply(msgspec.Struct, array_like=True, frozen=True):
@@ -142,6 +143,8 @@ class RemoteMailboxes(Protocol):
 class Transfers:
     """Sends and receives the transfers of one partition."""
 
+    on_note: Callable[[StorageBackend, bytes, bytes], None]  # gets an address and a note for it, in an atomic block
+
     def __init__(
         self,
         writer: MessageWriter,
@@ -149,7 +152,7 @@ class Transfers:
         owner: TransferOwner,
         on_task: Callable[[Transfer, Mailbox, int], None],
     ) -> None:
-        """`on_task` is called in the block that stores a message with an `opening`, with the msg_id for `Tasks.open`."""
+        """`on_task` is called in the block that stores a message with an `opening` or a `receipt`, with its msg_id."""
         self.is_closed = False
         self.outbox: RemoteMailboxes | None = None  # None without peers
         self._writer = writer
@@ -229,6 +232,15 @@ class Transfers:
         if transfer.idempotency_id and self._owner.feature_level < OWNED_IDS:
             transfer = msgspec.structs.replace(transfer, idempotency_id=without_owner(transfer.idempotency_id))
         self._enqueue(pair, transfer, transfer.account or source.definition.account)
+
+    def send_note(self, backend: StorageBackend, source: bytes, address: bytes, note: msgspec.Struct) -> None:
+        """Send a note (tasks/notes.py) with the open atomic block. Neither mailbox needs to exist."""
+        transfer = Transfer(address, b"", b"", b"", note=msgspec.msgpack.encode(note))
+        pair = self._pair(backend, backend.slot_of(source), address)
+        if pair is None:
+            self._store(backend, transfer)
+        else:
+            self._enqueue(pair, transfer, "")
 
     def _enqueue(self, pair: SlotPair, transfer: Transfer, account: str) -> None:
         backend, queue = pair.backend, self._queue(pair)
@@ -366,6 +378,10 @@ class Transfers:
 
     def hold(self, source: Mailbox, transfer: Transfer) -> Transfer:
         """The message with a link of its own to its object. Call this for all messages of a change, and then `stage`."""
+        if transfer.files:
+            transfer = msgspec.structs.replace(
+                transfer, files=tuple([self._objects.hold(source, each) for each in transfer.files])
+            )
         if transfer.link is None:
             return transfer
         if self.outbox is not None and self.outbox.is_remote(transfer.address):  # the session of a task; it cannot read objects
@@ -400,7 +416,9 @@ class Transfers:
     def find_object_here(self, backend: StorageBackend, inquiry: ObjectInquiry) -> ObjectReply:
         """The object for a new message. Raises MAILBOX_NOT_FOUND or OBJECT_NOT_FOUND."""
         link = inquiry.link
-        if link is None:
+        if inquiry.is_shared:
+            link = self._objects.find_any(backend, inquiry.address, inquiry.digest, inquiry.parts)
+        elif link is None:
             mailbox = self._mailboxes.find(inquiry.address, None)
             if inquiry.idempotency_id and self._writer.ids.find(mailbox, inquiry.idempotency_id) is not None:
                 return ObjectReply()
@@ -410,8 +428,8 @@ class Transfers:
     def _on_object_inquiry(self, backend: StorageBackend, inquiry: ObjectInquiry, done: ReplyDone) -> None:
         found = self.find_object_here(backend, inquiry)
         with backend.commit.atomic():
-            if found.link is not None and inquiry.link is None:
-                self._objects.close(self._mailboxes.find(inquiry.address, None), found.link)
+            if found.link is not None and inquiry.link is None and not inquiry.is_shared:
+                self._objects.close(self._mailboxes.find(inquiry.address, None).backend, found.link)
             backend.commit.then(done, msgspec.msgpack.encode(found))
 
     # --- Sending --------------------------------------------------------------------------------------------------
@@ -500,7 +518,7 @@ class Transfers:
             )
         pause_s = min(queue.failures * _RETRY_S, _RETRY_S_MAX)
         self._mailboxes.timers.at(self._mailboxes.clock.monotonic_s() + pause_s, self._send, queue)
-        queue.notify(error("UNAVAILABLE", reason="earlier messages have not reached the session yet, retry"), queue.last)
+        queue.notify(error("UNAVAILABLE", reason="earlier messages have not reached the other mailbox yet, retry"), queue.last)
 
     def _is_intact_elsewhere(self, failure: StorageError) -> bool:
         """A record cannot be read. If another broker has an intact copy, it will lead the slot; else a message is lost."""
@@ -533,7 +551,7 @@ class Transfers:
         """Messages from another slot: store those that are new, and reply when they are durable."""
         parcel = _parcels.decode(body)
         backend = self._mailboxes.memory if parcel.stream else self._mailboxes.durable
-        if not (backend.is_writable or all(each.hold_change for _, each in parcel.transfers)):  # holds can free space
+        if not (backend.is_writable or all(each.hold_change or each.note for _, each in parcel.transfers)):  # they can free space
             raise error("STORAGE_FULL")
         if not parcel.transfers:  # all rows were damaged
             done(None, b"")
@@ -573,8 +591,15 @@ class Transfers:
         link = transfer.link
         if link is not None and transfer.hold_change:
             self._objects.on_hold(backend, link, transfer.hold_change)
-        elif not self._store_message(backend, transfer) and link is not None:
-            self._send_hold(backend, self._slot_of(transfer.address), link, -1)
+        elif transfer.note:
+            try:
+                self.on_note(backend, transfer.address, transfer.note)
+            except StorageError as failure:
+                if self._is_intact_elsewhere(failure):
+                    raise
+        elif not self._store_message(backend, transfer):
+            for each in filter(None, (link, *transfer.files)):
+                self._send_hold(backend, self._slot_of(transfer.address), each, -1)
 
     def _store_message(self, backend: StorageBackend, transfer: Transfer) -> bool:
         """False: the message is a duplicate, or its mailbox was removed after the check."""
@@ -601,6 +626,6 @@ class Transfers:
             return False
         if transfer.link is not None:
             self._objects.attach(mailbox, message_link_key(mailbox.id, delayed or mailbox.last_id), transfer.link)
-        if transfer.opening is not None:
+        if transfer.opening is not None or transfer.receipt is not None:
             self._on_task(transfer, mailbox, delayed or mailbox.last_id)
         return True

@@ -1,0 +1,127 @@
+"""TASK.SUBMIT.{address}.{task}: the worker of a task starts a subtask, or finds the one that an earlier attempt has started."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from broker_node.commands.content import screen_reason
+from broker_node.commands.request import Request, id_in
+from broker_node.commands.sends import admit_with_objects, offer_of, with_copy
+from broker_node.mailbox.model import Mailbox, Transfer
+from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.tasks.tree import node_name
+from broker_node.mailbox.writing.admission import NewMessage, Origin
+from mq9.errors import Mq9Error, error
+from mq9.features import SUBTASKS
+from mq9.limits import KEY_BYTES_MAX
+from mq9.protocol.address import split_token
+from mq9.protocol.headers import with_task
+from mq9.protocol.replies import OK, success
+from mq9.protocol.requests import SendItem, decode, parse_fence
+
+_ORIGIN: Final = Origin(
+    name="a subtask", permits=("new task", "session", "delay", "file", "files", "archive"), grant=None, policy="request"
+)
+
+
+class TaskSubmitRequest(msgspec.Struct):
+    """TASK.SUBMIT. The message is in `sends`, where the gate finds it."""
+
+    fence: str
+    key: str
+    sends: tuple[SendItem]
+    probe: bool | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(TaskSubmitRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, task, mail_address, node, duplicate?}`, once the mailbox of the child has stored it."""
+    body = decode(_decoder, request.payload)
+    partition, mailbox, [item] = request.partition, request.mailbox(), body.sends
+    partition.check_level(SUBTASKS, "subtasks")
+    address, outbox = split_token(item.to.encode())[0], partition.transfers.outbox
+    if not (parse_fence(body.fence) and 0 < len(body.key.encode()) <= KEY_BYTES_MAX):
+        raise error("INVALID_REQUEST", reason=f"a subtask needs the fence of its parent, and a key of 1 to {KEY_BYTES_MAX} bytes")
+    if outbox is not None and outbox.is_remote(address):
+        raise error("INVALID_ADDRESS", reason="a subtask must be in the cluster of its parent")
+    call = _Call(request, mailbox, body, address)
+    parent = call.parent()
+    if call.reply_if_known(parent):
+        return
+    if body.probe:
+        request.respond(OK)
+        return
+    partition.writer.check_bytes(mailbox, 0)
+    headers = {name: value for name, value in (item.headers or {}).items() if name.lower() not in ("mq9-task", "mq9-msg-id")}
+    offer = offer_of(_ORIGIN, request, mailbox, replace(item, headers={**headers, "mq9-task": "new"}))
+    is_serial = address == mailbox.address and mailbox.definition.key_limit == 1
+    if is_serial and offer.options.fair_key == partition.tasks.options_of(mailbox, parent).get(b"fair-key"):
+        raise error("INVALID_REQUEST", reason="the subtask could never start: its parent has the only place of this fair key")
+    admit_with_objects(request, [offer], parent.head.kept_id or parent.current, call.on_admitted)
+
+
+@dataclass(slots=True)
+class _Call:
+    """One request."""
+
+    request: Request
+    mailbox: Mailbox
+    body: TaskSubmitRequest
+    address: bytes  # of the child
+
+    def parent(self) -> Task:
+        """Raises an error unless the worker has the task now."""
+        tasks, task = self.request.partition.tasks, id_in(self.request.argument)
+        tasks.check_fence(self.mailbox, task, parse_fence(self.body.fence))
+        return tasks.get(self.mailbox, task)
+
+    def reply_if_known(self, parent: Task) -> bool:
+        node = self.request.partition.tasks.subtasks.find(self.mailbox, parent, self.address, self.body.key)
+        if node is not None:
+            self._reply(node.task, node.id, duplicate=True)
+        return node is not None
+
+    def on_admitted(self, messages: list[NewMessage]) -> None:
+        sends = with_copy(self.request, self.mailbox, messages[0])
+        addresses, done = [each.address for each in sends], partial(self._on_checked, sends)
+        self.request.partition.transfers.check(self.mailbox, addresses, done, account=sends[0].account)
+
+    def _on_checked(self, sends: list[Transfer], failure: Mq9Error | None) -> None:
+        """While the request waited, the parent may have ended, or another request may have started the child."""
+        try:
+            if failure is not None:
+                raise failure
+            self.mailbox = self.request.mailbox()
+            parent = self.parent()
+            if not self.reply_if_known(parent):
+                with self.mailbox.backend.commit.atomic():
+                    self._stage(parent, *sends)
+        except Mq9Error as refusal:
+            self.request.fail(refusal)
+
+    def _stage(self, parent: Task, child: Transfer, *copies: Transfer) -> None:
+        partition, mailbox, key = self.request.partition, self.mailbox, self.body.key
+        assert child.opening is not None
+        shown = key if screen_reason(self.request, mailbox, key) == key else ""
+        opening = partition.tasks.subtasks.add(mailbox, parent, self.address, key, replace(child.opening, key=shown))
+        if opening.task != child.opening.task:  # it runs again
+            child = replace(child, header=with_task(child.header, opening.task), delay_ms=0)
+        for each in [partition.transfers.hold(mailbox, each) for each in (replace(child, opening=opening), *copies)]:
+            partition.transfers.stage(mailbox, each)
+        self._reply(opening.task, opening.node)
+
+    def _reply(self, task: bytes, node: int, **more: bool) -> None:
+        reply = success(task=task.decode(), mail_address=self.address.decode(), node=node_name(node), **more)
+        transfers, done = self.request.partition.transfers, partial(self.request.finish, reply=reply)
+        slot = transfers.other_slot(self.mailbox, self.address)
+        if slot is None:
+            self.mailbox.backend.commit.then(done)
+        else:
+            transfers.after_arrival(self.mailbox, slot, done)

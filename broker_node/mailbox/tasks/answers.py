@@ -1,0 +1,64 @@
+"""Brings the message of a TASK.ANSWER to the task that has asked. Only the leader of that task knows whether it still asks."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Done, Mailboxes
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from broker_node.mailbox.writing.sends import Sends
+from broker_node.mailbox.writing.transfers import ReplyDone
+from broker_node.storage.layout import slot_of
+from mq9.errors import error
+from mq9.protocol.headers import is_sealed
+
+ANSWER: Final = b"$mq9.IN.TASK.ANSWER"  # the subject of a request to the leader of another slot
+# The handler has applied the content policy.
+_CHECKED: Final = Origin(name="an answer", permits=("open task",), grant="send", policy=None, is_clean=True, is_counted=True)
+
+
+class Answer(msgspec.Struct, array_like=True, frozen=True):
+    """Brokers send it as a msgpack array: append fields with defaults."""
+
+    address: bytes
+    task: bytes
+    header: bytes
+    payload: bytes
+    is_for_descendant: bool  # then it needs the grant of the worker that has submitted the task
+
+
+class Answers:
+    """Sends and receives the answers of one partition."""
+
+    def __init__(self, mailboxes: Mailboxes, tasks: Tasks, sends: Sends) -> None:
+        self._mailboxes = mailboxes
+        self._tasks = tasks
+        self._sends = sends
+
+    def send(self, source: Mailbox, answer: Answer, done: Done) -> None:
+        """Call `done` when the answer is durable or refused. Can also raise the error."""
+        if source.backend.has_address(answer.address):
+            self._store(answer, done)
+        else:
+            slot, body = slot_of(answer.address, self._mailboxes.slots), msgspec.msgpack.encode(answer)
+            self._mailboxes.owner.request_slot(slot, ANSWER, body, lambda failure, _: done(failure))
+
+    def on_request(self, body: bytes, done: ReplyDone) -> None:
+        """An answer from another slot."""
+        self._store(msgspec.msgpack.decode(body, type=Answer), lambda failure: done(failure, b""))
+
+    def _store(self, answer: Answer, done: Done) -> None:
+        mailbox = self._mailboxes.lookup(answer.address)
+        task = None if mailbox is None else self._tasks.store.find(mailbox, answer.task)
+        if mailbox is None or task is None:
+            raise error("TASK_NOT_FOUND", task=answer.task.decode())
+        first = self._tasks.first_message(mailbox, task)
+        if first is not None and is_sealed(first.message.header):
+            raise error("INVALID_REQUEST", reason="the task is sealed, so only the client that has submitted it can answer")
+        author = task.head.opening.author if answer.is_for_descendant else None
+        message = admit(self._mailboxes, Offer(_CHECKED, mailbox, answer.address, answer.header, b"", answer.payload, author))
+        self._sends.send(mailbox, message, lambda failure, _: done(failure))

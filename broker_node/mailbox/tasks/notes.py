@@ -1,0 +1,55 @@
+"""Notes: what a change of a task tells another mailbox. They are transfers, so they arrive once, and in their order.
+
+They are stored as msgpack arrays: append fields with defaults, and never change a tag.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.tasks.task_store import Letter
+from broker_node.mailbox.tasks.tree import Node
+
+
+class Note(msgspec.Struct, array_like=True, frozen=True):
+    """What all notes have."""
+
+    task: bytes
+
+
+class Report(Note, frozen=True, tag=1):
+    """To an ancestor: the state of a descendant."""
+
+    node: Node
+    is_child: bool
+
+
+class Cancel(Note, frozen=True, tag=2):
+    """To a child: its parent has ended."""
+
+    reason: str
+
+
+class Dismiss(Note, frozen=True, tag=3):
+    """The reply to a report: the task must not continue."""
+
+    reason: str
+    is_released: bool  # its parent will not need it again
+
+
+class LetterStored(Note, frozen=True, tag=4):
+    """To a task: where its dead letter is."""
+
+    letter: Letter
+    original_id: int  # of the message that has become the letter
+
+
+class DropLetter(Note, frozen=True, tag=5):
+    """To a dead-letter mailbox: the task runs again."""
+
+    letter: Letter
+
+
+decode_note: Final = msgspec.msgpack.Decoder(Report | Cancel | Dismiss | LetterStored | DropLetter).decode

@@ -1,0 +1,92 @@
+"""A task that has not completed runs again under its id: its kept input, its new beginning, and its dead letter."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.mailbox.model import Mailbox, Receipt
+from broker_node.mailbox.tasks.notes import DropLetter, LetterStored
+from broker_node.mailbox.tasks.task_store import Letter, Task, TaskEvent, TaskState, TaskStore, latest_row, put_row
+from broker_node.mailbox.writing.transfers import Transfers
+from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.storage.layout import TaskRow
+from broker_node.storage.object_rows import Link, ObjectRow
+from mq9.errors import Mq9Error
+from mq9.protocol.message import Fetched, StoredMessage
+
+_inputs: Final = msgspec.msgpack.Decoder(tuple[int, int, StoredMessage])  # tier, id, message
+
+
+def kept_input(mailbox: Mailbox, task: bytes) -> Fetched | None:
+    """The copy from `Reruns.keep_input`."""
+    row = latest_row(mailbox, task, TaskRow.INPUT, 0)
+    return Fetched(*_inputs.decode(row), 0) if row else None
+
+
+class Reruns:
+    """Its methods need an atomic block."""
+
+    def __init__(self, writer: MessageWriter, store: TaskStore, transfers: Transfers) -> None:
+        self._writer = writer
+        self._store = store
+        self._transfers = transfers
+        self._objects = writer.mailboxes.large_objects
+
+    def keep_input(self, mailbox: Mailbox, task: Task, first: Fetched) -> None:
+        """Copy the first message of a task that is being staged, because the message may leave the mailbox."""
+        put_row(mailbox, task, TaskRow.INPUT, 0, msgspec.msgpack.encode((first.tier, first.msg_id, first.message)))
+        if (link := self._objects.of_message(mailbox, first.msg_id)) is not None:
+            self._store.set_files(mailbox, task, ObjectRow.INPUT, [self._objects.hold(mailbox, link)])
+
+    def link_of_input(self, mailbox: Mailbox, task: Task, first: Fetched) -> Link | None:
+        """That of the object in mq9-object."""
+        kept = self._store.files(mailbox, task, ObjectRow.INPUT)
+        return kept[0] if kept else self._objects.of_message(mailbox, first.msg_id)
+
+    def begin(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int, ttl_ms: int) -> None:
+        """A staged message is the new input of a task that has ended."""
+        head = task.head
+        letter, head.letter = head.letter, None
+        self._store.clear_outcome(mailbox, task)
+        head.run, head.messages, head.processed = msg_id, [(tier, msg_id)], 0
+        head.first = head.options = head.input = head.cancel_after = None
+        head.start_by_ms, head.check_ms, head.is_rejected, head.dismissal = 0, 0, False, ""
+        head.deadline_ms = ttl_ms and self._writer.mailboxes.clock.wall_ms() + ttl_ms
+        if head.is_released:  # it has no parent any more
+            head.opening = msgspec.structs.replace(head.opening, ancestors=())
+        self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, tier=tier, msg_id=msg_id))
+        if letter is not None:
+            self._transfers.send_note(mailbox.backend, mailbox.address, letter.address, DropLetter(task.id, letter))
+
+    # --- Dead letters ---------------------------------------------------------------------------------------------
+
+    def confirm_letter(self, mailbox: Mailbox, receipt: Receipt, tier: int, msg_id: int) -> None:
+        """This mailbox stores the dead letter of a task."""
+        note = LetterStored(receipt.task, Letter(mailbox.address, tier, msg_id), receipt.msg_id)
+        self._transfers.send_note(mailbox.backend, mailbox.address, receipt.address, note)
+
+    def on_letter_stored(self, mailbox: Mailbox, note: LetterStored) -> None:
+        """Keep the place of the letter, unless the task has started again in the meantime."""
+        task = self._store.find(mailbox, note.task)
+        if task is not None and note.original_id < task.head.run:
+            self._transfers.send_note(mailbox.backend, mailbox.address, note.letter.address, DropLetter(task.id, note.letter))
+        elif task is not None:
+            task.head.letter = note.letter
+            self._store.stage(mailbox, task, None)
+
+    def drop_letter(self, failure: Mq9Error | None, mailbox: Mailbox, note: DropLetter) -> None:
+        """Delete the letter when it is visible. A new mailbox with the same address can have another message with its id."""
+        letter = note.letter
+        if failure is not None or mailbox.is_removed or self._transfers.is_closed:
+            return
+        if mailbox.staged_ops and mailbox.visible_id < letter.msg_id <= mailbox.last_id:
+            mailbox.after_ack_commit(self.drop_letter, mailbox, note)
+            return
+        with suppress(Mq9Error):  # it is being deleted, or stays in an archive
+            message = self._writer.fetcher.reader.read(mailbox, letter.tier, letter.msg_id, 0)
+            if message is not None and b"\r\nmq9-dead-letter-task: %b\r\n" % note.task in message.header:
+                self._writer.deleter.delete(mailbox, letter.msg_id, ignore_result)

@@ -1,0 +1,187 @@
+"""Subtasks: how a task and its descendants in other mailboxes follow each other. Decision 0084 has the reasons.
+
+    cause                                     note, in the same commit
+    a subtask has a new state or question     Report to each ancestor, which stores it as a node (tree.py)
+    a task with children has ended            Cancel to each child, in steps
+    a subtask would expire, or is open        the same, every SUBTASK_CHECK_S
+    the parent is gone or has completed       Dismiss, as the reply to a report; only then can the child expire
+
+Inside a partition, a note arrives before the call that sends it returns. So a task sends notes only after it is staged, and
+Dismiss changes no state: its task may be in the middle of a change.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from broker_node.access.control import Need
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
+from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Report
+from broker_node.mailbox.tasks.task_store import ENDED, Family, Task, TaskEvent, TaskState, TaskStore, put_row
+from broker_node.mailbox.tasks.tree import Node, latest_node, node_id, node_of, own_node, read_nodes
+from broker_node.mailbox.writing.transfers import Transfers
+from broker_node.storage.layout import TaskRow
+from mq9.errors import Mq9Error, StorageError, error
+from mq9.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
+from mq9.policy.checks import Action
+
+_STEP_NODES: Final = 16  # each canceled child can change all its ancestors in the same turn
+_STEP_RETRY_MS: Final = 1000  # then the reclaimer continues, if this process has ended
+_TOO_MANY: Final = f"{SUBTASKS_MAX} subtasks below one task"
+
+
+class Subtasks:
+    """The parents and children in one partition."""
+
+    def __init__(self, mailboxes: Mailboxes, store: TaskStore, transfers: Transfers) -> None:
+        self._mailboxes = mailboxes
+        self._clock = mailboxes.clock
+        self._store = store
+        self._transfers = transfers
+        store.on_related = self._on_state
+        store.on_subtask_deleted = self._on_deleted
+
+    # --- The parent -----------------------------------------------------------------------------------------------
+
+    @staticmethod
+    def find(mailbox: Mailbox, parent: Task, address: bytes, key: str) -> Node | None:
+        """The child with this key, unless it must start. Raises LIMIT_EXCEEDED if it cannot."""
+        head, node = parent.head, latest_node(mailbox, parent.id, node_id(parent.id, address, key))
+        if node is not None:
+            return node if node.run == head.run or node.state is TaskState.COMPLETED else None
+        if len(head.opening.ancestors) >= SUBTASK_DEPTH_MAX:
+            raise error("LIMIT_EXCEEDED", reason=f"{SUBTASK_DEPTH_MAX} levels of subtasks")
+        if head.family is not None and head.family.descendants >= SUBTASKS_MAX:
+            raise error("LIMIT_EXCEEDED", reason=_TOO_MANY)
+        return None
+
+    def add(self, mailbox: Mailbox, parent: Task, address: bytes, key: str, opening: TaskOpening) -> TaskOpening:
+        """Stage the node of a child, in the atomic block of its message. A child that runs again keeps its id."""
+        own, now_ms, child = parent.head.opening, self._clock.wall_ms(), node_id(parent.id, address, key)
+        old = latest_node(mailbox, parent.id, child)
+        node = replace(old or Node(child, own.node, opening.key, address, opening.task, now_ms, now_ms), run=parent.head.run)
+        self._put(mailbox, parent, old, node)
+        ancestors = (*own.ancestors, (mailbox.address, parent.id))
+        return replace(opening, task=node.task, ancestors=ancestors, node=child, parent_node=own.node)
+
+    def _put(self, mailbox: Mailbox, task: Task, old: Node | None, node: Node) -> None:
+        family = task.head.family = task.head.family or Family()
+        family.descendants += old is None
+        node.position = node.position or family.descendants
+        if node.parent == task.head.opening.node:
+            family.open_children += (node.state not in ENDED) - (old is not None and old.state not in ENDED)
+        if old is None or (old.generation, old.question) != (node.generation, node.question):
+            family.set_question(node.id, is_open=bool(node.question))
+        node.add_time(node.state, node.updated_ms)
+        put_row(mailbox, task, TaskRow.NODE, node.id, msgspec.msgpack.encode(node))
+        self._store.stage(mailbox, task, None)
+
+    def on_report(self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, report: Report) -> None:
+        """Store the state of a descendant. `mailbox` is None if none has this address any more."""
+        node, task = report.node, None if mailbox is None else self._store.find(mailbox, report.task)
+        reply = None
+        if mailbox is None or task is None or task.head.family is None:
+            reply = Dismiss(node.task, "its parent was deleted", is_released=True) if report.is_child else None
+        elif (old := latest_node(mailbox, task.id, node.id)) is None and task.head.family.descendants >= SUBTASKS_MAX:
+            reply = None if node.state in ENDED else Dismiss(node.task, f"more than {_TOO_MANY}", is_released=False)
+        else:
+            node = node if old is None else replace(node, times=old.times, position=old.position, run=old.run)
+            if node != old:
+                self._put(mailbox, task, old, node)
+            if report.is_child and node.state in ENDED and task.head.state is TaskState.COMPLETED:
+                reply = Dismiss(node.task, "", is_released=True)
+        if reply is not None:
+            self._transfers.send_note(backend, address, node.address, reply)
+
+    def _plan_step(self, mailbox: Mailbox, task: Task, after: int | None) -> None:
+        """Continue the cancellation behind this node after the commit, when the store has all nodes. None: it is complete."""
+        task.head.cancel_after = after
+        task.head.check_ms = self._clock.wall_ms() + (1 if after is None else _STEP_RETRY_MS)
+        self._store.stage(mailbox, task, None)
+        if after is not None:
+            mailbox.backend.commit.then(self._on_planned, mailbox, task.id)
+
+    def _on_planned(self, failure: Mq9Error | None, mailbox: Mailbox, task_id: bytes) -> None:
+        if failure is None:
+            self._mailboxes.timers.at(self._clock.monotonic_s(), self._step, mailbox, task_id)
+
+    def _step(self, mailbox: Mailbox, task_id: bytes) -> None:
+        try:
+            if self._mailboxes.by_id.get(mailbox.id) is mailbox and (task := self._store.find(mailbox, task_id)) is not None:
+                self.cancel_next(mailbox, task)
+        except StorageError as failure:
+            self._mailboxes.report_damage(mailbox, failure)
+
+    def cancel_next(self, mailbox: Mailbox, task: Task) -> int:
+        """Cancel the next children of a task that has ended. Returns about how many rows this changes."""
+        head = task.head
+        if head.cancel_after is None:
+            return 0
+        nodes = read_nodes(mailbox, task.id, head.cancel_after, _STEP_NODES)
+        with mailbox.backend.commit.atomic():
+            self._plan_step(mailbox, task, nodes[-1].id if nodes else None)
+            for node in nodes:
+                # A child that has failed may run again, and its report may be on its way.
+                if node.parent == head.opening.node and node.state is not TaskState.COMPLETED:
+                    note = Cancel(node.task, f"its parent has ended: {head.state}")
+                    self._transfers.send_note(mailbox.backend, mailbox.address, node.address, note)
+        return 1 + len(nodes) * SUBTASK_DEPTH_MAX
+
+    # --- The child ------------------------------------------------------------------------------------------------
+
+    def _on_state(self, mailbox: Mailbox, task: Task, event: TaskEvent) -> None:
+        head, family = task.head, task.head.family
+        if head.has_ended and family is not None and (family.open_children or (head.run and family.descendants)):
+            self._plan_step(mailbox, task, 0)
+        if head.opening.ancestors:
+            self._report(mailbox, task, node_of(mailbox, task.id, head, event.event))
+
+    def _on_deleted(self, mailbox: Mailbox, task: Task) -> None:
+        """A client has deleted a result that the parent may need. The child starts again if the parent does."""
+        node = node_of(mailbox, task.id, task.head, b"")
+        self._report(mailbox, task, replace(node, state=TaskState.CANCELED, reason="the task was deleted"))
+
+    def _report(self, mailbox: Mailbox, task: Task, node: Node) -> None:
+        for level, (address, ancestor) in enumerate(reversed(task.head.opening.ancestors)):
+            shown = node if self._may_show(task.head.opening, node, address) else replace(node, reason="", question=b"", ask=None)
+            self._transfers.send_note(mailbox.backend, mailbox.address, address, Report(ancestor, shown, is_child=not level))
+
+    def _may_show(self, opening: TaskOpening, node: Node, address: bytes) -> bool:
+        """Whether the worker that has submitted the task may still read it, and its texts may enter the other mailbox."""
+        access = self._mailboxes.access
+        if access.refusal(opening.author, [Need("send", node.address)]) is not None:
+            return False
+        check = access.other_line(node.address, address)
+        if check is None:
+            return True
+        findings = list(check.find_in_text(node.reason.encode(), "the reason"))
+        for value in filter(None, (node.question, node.ask and node.ask.content)):
+            findings += check.find_in_value(value, "the question")
+        return all(each.action is Action.TAG for each in findings)
+
+    def check_parent(self, mailbox: Mailbox, task: Task) -> None:
+        """Find out whether the parent still needs the task: it tells nobody when it expires, or when its mailbox is removed."""
+        head, is_durable = task.head, not task.staged
+        node = replace(own_node(mailbox, task.id, head), id=head.opening.node)
+        with mailbox.backend.commit.atomic():
+            head.check_ms = self._clock.wall_ms() + (SUBTASK_CHECK_S * 1000 if is_durable else 1)
+            self._store.stage(mailbox, task, None)
+            if is_durable:
+                self._report(mailbox, task, node)
+
+    def on_order(self, mailbox: Mailbox, note: Cancel | Dismiss) -> None:
+        """An ancestor stops a task."""
+        task = self._store.find(mailbox, note.task)
+        if task is None:
+            return
+        head = task.head
+        if isinstance(note, Dismiss):
+            head.is_released |= note.is_released
+            head.dismissal, head.check_ms = note.reason, self._clock.wall_ms() + 1
+            self._store.stage(mailbox, task, None)
+        elif not head.has_ended:
+            self._store.stage(mailbox, task, TaskEvent(TaskState.CANCELED, reason=note.reason))

@@ -1,0 +1,111 @@
+"""What a task knows about its descendants: one NODE row for each. subtasks.py keeps the rows up to date."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.questions import Ask
+from broker_node.mailbox.tasks.task_store import ASKING, OWN_NODE, TaskHead, TaskState, TaskStore, latest_row
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import TaskRow, task_key
+from broker_node.storage.records import unseal
+from mq9.clock import Clock
+from mq9.limits import TREE_PAGE_BYTES, TREE_TIMES_KEPT
+
+
+class Node(msgspec.Struct, array_like=True):
+    """A task as its ancestors see it. Stored as a msgpack array: append fields with defaults."""
+
+    id: int  # names the task in the tree. Unlike the id of the task, it is no permission
+    parent: int
+    key: str
+    address: bytes
+    task: bytes
+    created_ms: int
+    updated_ms: int
+    state: TaskState = TaskState.SUBMITTED
+    generation: int = 0
+    attempt: int = 0
+    agent: str = ""
+    reason: str = ""
+    question: bytes = b""  # JSON; empty: it has none that the ancestor may see
+    ask: Ask | None = None
+    times: list[tuple[TaskState, int]] = []  # the ancestor adds this field and the following ones
+    position: int = 0  # how many nodes it had when this one was added
+    run: int = 0  # `TaskHead.run` of the parent, when this has last submitted it
+
+    def add_time(self, state: TaskState, time_ms: int) -> None:
+        """Keep the time of an event that changes the state."""
+        if not self.times or self.times[-1][0] is not state:
+            self.times = [*self.times, (state, time_ms)][-TREE_TIMES_KEPT:]
+
+
+_nodes: Final = msgspec.msgpack.Decoder(Node)
+
+
+def node_id(parent: bytes, address: bytes, key: str) -> int:
+    """That of a child. It is never OWN_NODE."""
+    return int.from_bytes(blake2b(msgspec.msgpack.encode((parent, address, key)), digest_size=8).digest()) >> 1 | 1
+
+
+def node_name(node: int) -> str:
+    """The id as clients get it."""
+    return "" if node == OWN_NODE else f"{node:016x}"
+
+
+def node_of(mailbox: Mailbox, task: bytes, head: TaskHead, event: bytes) -> Node:
+    """`event`: the JSON of the latest event."""
+    opening, question = head.opening, event or b"null" if head.state in ASKING else b""
+    return Node(
+        opening.node, opening.parent_node, opening.key, mailbox.address, task, head.created_ms, head.updated_ms, head.state,
+        head.generation, head.attempt, mailbox.definition.agent, head.reason, question, head.ask,
+    )  # fmt: skip
+
+
+def latest_node(mailbox: Mailbox, task: bytes, node: int) -> Node | None:
+    """A descendant with its latest changes, also if they are not durable."""
+    row = latest_row(mailbox, task, TaskRow.NODE, node)
+    return _nodes.decode(row) if row else None
+
+
+def read_nodes(mailbox: Mailbox, task: bytes, after: int, limit: int) -> list[Node]:
+    """The next durable descendants, by their ids."""
+    start, stop = task_key(mailbox.id, task, TaskRow.NODE, after + 1), task_key(mailbox.id, task, TaskRow.NODE + 1)
+    rows = mailbox.backend.store.scan(Table.TASK, start, stop, limit, TREE_PAGE_BYTES)
+    return [_nodes.decode(unseal(key, row)) for key, row in rows]
+
+
+def own_node(mailbox: Mailbox, task: bytes, head: TaskHead) -> Node:
+    """The root of the tree, for a durable head."""
+    event = TaskStore.read_event(mailbox, task, head.generation) if head.state in ASKING else None
+    return msgspec.structs.replace(node_of(mailbox, task, head, event.event if event else b""), id=OWN_NODE)
+
+
+def read_node(mailbox: Mailbox, task: bytes, head: TaskHead, node: int) -> Node | None:
+    """The task itself, or a durable descendant."""
+    if node == OWN_NODE:
+        return own_node(mailbox, task, head)
+    return next((each for each in read_nodes(mailbox, task, node - 1, 1) if each.id == node), None)
+
+
+def open_questions(head: TaskHead) -> dict[int, int]:
+    """The numbers of the open questions of a tree by node, the oldest first."""
+    if head.family is None:
+        return {OWN_NODE: 1} if head.state in ASKING else {}  # an earlier release has stored the question
+    return {} if head.has_ended else head.family.asked
+
+
+def place_fields(node: Node) -> dict[str, object]:
+    """What a node and its question have in common, as clients get it."""
+    agent = {"agent": node.agent} if node.agent else {}
+    return {"node": node_name(node.id), "mail_address": node.address.decode("utf-8", "replace"), **agent, "state": node.state}
+
+
+def question_fields(node: Node, clock: Clock) -> dict[str, object]:
+    """The open question of a node, as clients get it."""
+    form = node.ask.fields(clock) if node.ask is not None else {}
+    return {"id": f"{node_name(node.id)}.{node.generation}", **place_fields(node), "question": msgspec.Raw(node.question), **form}
