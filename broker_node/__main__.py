@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from functools import partial
 
+from broker_node.base import c_functions
 from broker_node.base.event_loop import new_event_loop
 from broker_node.cluster.membership.server_data import MergeWorkers, cannot_merge
 from broker_node.growing_server import GrowingServer
@@ -18,6 +20,7 @@ from mq9.settings import FIELDS, Settings, resolve
 def run(settings: Settings, merge_workers: MergeWorkers = cannot_merge) -> int:
     """Run a broker with these settings; return the exit code."""
     logs.configure(settings.log_level, settings.log_format)
+    c_functions.warn_if_missing(logging.getLogger("mq9.server").warning)
     if settings.uses_disk:
         warn_if_remote(settings.data_dir)
     make_server = partial(GrowingServer, settings, SystemClock(), merge_workers, program.stop_on_signals)

@@ -58,6 +58,10 @@ class PartitionPart:
         """Fields for MAILBOX.LS, if this is a hidden mailbox of the part, and the name of its owner has the text."""
         return {}
 
+    def listed(self, having: str, mailbox: Mailbox) -> object:
+        """The value for MAILBOX.LS, if `having` names what this part keeps. It contains no secret."""
+        return None
+
     def has_moving_clients(self) -> bool:
         """Whether a broker that stops should wait a moment, until clients have connected to another one."""
         return False

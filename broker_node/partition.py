@@ -220,6 +220,10 @@ class Partition:
         """See `PartitionPart.search`."""
         return {name: value for part in self._attached for name, value in part.search(address, has_text).items()}
 
+    def listed(self, having: str, mailbox: Mailbox) -> object:
+        """See `PartitionPart.listed`."""
+        return next(filter(None, (part.listed(having, mailbox) for part in self._attached)), None)
+
     def request_leader(self, address: bytes, subject: bytes, body: bytes, done: Callable[[Mq9Error | None, bytes], None]) -> None:
         """In a cluster: send a request to the broker that serves a mailbox with a name. It is repeated if a connection breaks."""
         self._owner.request_slot(slot_of(address, self.mailboxes.slots), subject, body, done)

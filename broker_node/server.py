@@ -193,6 +193,7 @@ class Server:
                 extension.on_joined(self)
             if settings.monitor_port >= 0:
                 self.monitor_port = await self._start_monitor(settings.monitor_port, "--monitor-port")
+                clients.info["monitor_port"] = self.monitor_port  # for `mq9 top`, which may know only the URL for clients
                 self._cluster_pages.start()
                 if settings.uses_disk:
                     save_monitor(Path(settings.data_dir), settings.monitor_host, self.monitor_port)

@@ -55,6 +55,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    Also, SENDs to several mailboxes share a row between brokers, and a broker announces that it returns requests.
    OPEN_WINDOWS: the window of a client of another broker stays open at the leader. Brokers of level 5 reply once.
    SUBTASKS: tasks have relatives, several files, forms of questions and a kept input, which brokers of level 5 would drop.
+   MAILBOXES_HAVING: a search for mailboxes has the field `having`. Brokers of level 5 would ignore it.
 """
 
 from __future__ import annotations
@@ -105,5 +106,6 @@ PURGED_RANGES: Final = 5
 MQTT_FILTER_COPIES: Final = 5
 AGENT_NAMES: Final = 6
 SHARDS: Final = 6
+MAILBOXES_HAVING: Final = 6
 OPEN_WINDOWS: Final = 6
 SUBTASKS: Final = 6

@@ -213,6 +213,7 @@ class ListRequest(msgspec.Struct):
     contains: str | None = None
     all: bool | None = None
     task_state: list[str] | str | None = None
+    having: str | None = None
 
 
 class AccessRequest(msgspec.Struct):

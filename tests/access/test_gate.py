@@ -59,6 +59,7 @@ GRANTS: Final = {
     "SCHEDULE.SET": "manage ADDRESS",
     "SCHEDULE.LIST": "manage ADDRESS",
     "SCHEDULE.PAUSE": "manage ADDRESS",
+    "SCHEDULE.RUN": "manage ADDRESS",
     "SCHEDULE.REMOVE": "manage ADDRESS",
     "AGENT.REGISTER": "manage $agents",
     "AGENT.REPORT": "manage $agents",

@@ -11,6 +11,7 @@ from typing import Any
 
 from broker_node.commands.handlers.task_list import parse_states
 from broker_node.commands.request import Permission, Request
+from broker_node.mailbox.reports.having import TABLES
 from broker_node.mailbox.reports.listing import Page, Search
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
@@ -18,12 +19,14 @@ from mq9.protocol.requests import ListRequest, bounded, decode, list_decoder
 
 _PAGE_DEFAULT = 100
 _PAGE_MAX = 1000
+_HAVING_PAGE_MAX = 25  # with their schedules, these fit into a reply
 
 
 def handle(request: Request) -> None:
     """Reply: `{error, mailboxes:[...], next?}`; pass `next` as `after` to get the next page."""
     body = decode(list_decoder, request.payload)
     limit = bounded("limit", body.limit, _PAGE_DEFAULT, 1, _PAGE_MAX)
+    limit = min(limit, _HAVING_PAGE_MAX) if body.having else limit
     prefix = (body.prefix or "").encode()
     try:
         after = base64.urlsafe_b64decode(body.after) if body.after else b""
@@ -33,6 +36,8 @@ def handle(request: Request) -> None:
     def on_page(failure: Mq9Error | None, found: list[dict[str, Any]], following: bytes) -> None:
         if body.all:
             found = [each for each in found if _may_manage(request, each["id"])]
+        if body.having:
+            found = [each for each in found if each.get(body.having) and _may_manage_address(request, each["mail_address"])]
         if failure is not None:
             request.fail(failure)
         elif following:
@@ -45,6 +50,8 @@ def handle(request: Request) -> None:
 
 
 def _search(request: Request, body: ListRequest) -> Search | None:
+    if body.having and not (body.all and body.having in TABLES):
+        raise error("INVALID_REQUEST", reason=f"having needs all, and is one of {', '.join(TABLES)}")
     if body.task_state and not body.all:
         raise error("INVALID_REQUEST", reason="task_state needs all")
     if body.all and not _may_manage(request, "0"):
@@ -52,12 +59,15 @@ def _search(request: Request, body: ListRequest) -> Search | None:
         raise error("FORBIDDEN", reason=reason)
     if not (body.all or body.contains):
         return None
-    return Search(
-        (body.contains or "").casefold(), bool(body.all), parse_states(body.task_state) if body.task_state else frozenset()
-    )
+    states = parse_states(body.task_state) if body.task_state else frozenset()
+    return Search((body.contains or "").casefold(), bool(body.all), states, having=body.having or "")
 
 
 def _may_manage(request: Request, mailbox_id: str) -> bool:
     """Whether the client may learn the address of a mailbox, as with MAILBOX.INFO."""
+    return _may_manage_address(request, f"$mailboxes.{mailbox_id}")
+
+
+def _may_manage_address(request: Request, address: str) -> bool:
     access = request.client.access
-    return access is not None and access.decide(Permission.MANAGE, f"$mailboxes.{mailbox_id}".encode()).is_permitted
+    return access is not None and access.decide(Permission.MANAGE, address.encode()).is_permitted

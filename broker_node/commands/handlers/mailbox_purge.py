@@ -1,12 +1,13 @@
-"""MAILBOX.PURGE.{address}: remove unused uploads, task groups or delayed messages. Not in the published protocol.
+"""MAILBOX.PURGE.{address}: remove all messages, unused uploads or task groups. Not in the published protocol.
 
-Their ids are secrets of their senders, so the owner of the mailbox cannot name them.
+The ids of uploads, task groups and delayed messages are secrets of their senders, so the owner of the mailbox cannot name them.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -14,13 +15,15 @@ import msgspec
 
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
-from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import Mailbox
 from broker_node.partition import Partition
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import pack_u64, unpack_u64
+from broker_node.storage.layout import TIERS, pack_u64, tier_range, unpack_u64
 from broker_node.storage.object_rows import ObjectRow
-from mq9.errors import Mq9Error, error
+from broker_node.storage.records import unpack_head
+from mq9.errors import Mq9Error, NotFound, NotLoaded, error
+from mq9.protocol.headers import TASK_START, task_in
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 
@@ -66,12 +69,28 @@ def _remove_delayed(partition: Partition, mailbox: Mailbox, delay_id: bytes, _: 
     return True
 
 
+def _remove_message(partition: Partition, mailbox: Mailbox, position: bytes, _: str | None) -> bool:
+    key, msg_id = pack_u64(mailbox.id) + position, unpack_u64(position[1:])
+    row = mailbox.store.get(Table.MESSAGE, key)
+    if row is None:
+        return False
+    header = unpack_head(key, row).header
+    has_task = header.startswith(TASK_START) and partition.is_needed(mailbox, task_in(header), msg_id)
+    if has_task:
+        partition.tasks.cancel(mailbox, task_in(header), "the owner of the mailbox has removed its messages", ignore_result)
+    with suppress(NotFound):  # it has expired, or its removal is staged
+        partition.deleter.delete(mailbox, msg_id, ignore_result)
+        return True
+    return has_task
+
+
 _GROUPS: Final = _Kind(Table.TASK_GROUP, b"\1", b"\xff", slice(-10), _remove_group)
 _KINDS: Final = {
     "uploads": _Kind(Table.OBJECT, bytes((ObjectRow.UPLOAD,)), bytes((ObjectRow.UPLOAD + 1,)), slice(1, None), _remove_upload),
     "empty_task_groups": _GROUPS,
     "idle_task_groups": _GROUPS._replace(remove=partial(_remove_group, with_tasks=True)),
     "delayed": _Kind(Table.DELAY_ID, b"", b"\xff", slice(None), _remove_delayed),
+    "messages": _Kind(Table.MESSAGE, b"\0", bytes((TIERS,)), slice(None), _remove_message),
 }
 _decoder: Final = msgspec.json.Decoder(PurgeRequest)
 
@@ -82,8 +101,8 @@ def handle(request: Request) -> None:
     kind = _KINDS.get(body.what or "")
     if kind is None:
         raise error("INVALID_REQUEST", reason=f"what must be one of {', '.join(_KINDS)}")
-    if body.user and body.what == "delayed":
-        raise error("INVALID_REQUEST", reason="the broker does not know the user of a delayed message")
+    if body.user and body.what in ("delayed", "messages"):
+        raise error("INVALID_REQUEST", reason="the broker does not know the user of a message")
     if not _is_position(body.after or ""):
         raise error("INVALID_REQUEST", reason="after is not a `next` of this command")
     mailbox = request.mailbox()
@@ -99,18 +118,39 @@ def _purge(request: Request, mailbox: Mailbox, kind: _Kind, start: bytes, user: 
     for _ in range(_PAGE):
         yield _ROWS_PER_REMOVAL
         mailbox = request.mailbox()  # again, because it can be removed, or dropped from memory
-        prefix = pack_u64(mailbox.id)
-        keys = mailbox.backend.store.keys(kind.table, prefix + start, prefix + kind.stop, 1)
-        if not keys:
-            start = b""
+        try:
+            start = _purge_next(request.partition, mailbox, kind, start, user, results.append)
+        except NotLoaded as missing:
+            yield missing
+            continue
+        if not start:
             break
-        position = keys[0].removeprefix(prefix)
-        start = position[: kind.id_bytes.stop] + b"\1"  # after all rows with this id
-        with mailbox.backend.commit.atomic():
-            if kind.remove(request.partition, mailbox, position[kind.id_bytes], user):
-                mailbox.backend.commit.then(results.append)
 
     def on_durable(failure: Mq9Error | None) -> None:
         request.finish(next(filter(None, results), failure), success(removed=len(results), next=start.hex()))
 
     mailbox.backend.commit.then(on_durable)
+
+
+def _purge_next(partition: Partition, mailbox: Mailbox, kind: _Kind, start: bytes, user: str | None, removed: Done) -> bytes:
+    """Examine the first thing from `start` on. Returns the position after it; empty if there is none."""
+    key = next(_first_keys(mailbox, kind, start), None)
+    if key is None:
+        return b""
+    position = key.removeprefix(pack_u64(mailbox.id))
+    with mailbox.backend.commit.atomic():
+        if kind.remove(partition, mailbox, position[kind.id_bytes], user):
+            mailbox.backend.commit.then(removed)
+    return position[: kind.id_bytes.stop] + b"\1"  # after all rows with this id
+
+
+def _first_keys(mailbox: Mailbox, kind: _Kind, start: bytes) -> Iterator[bytes]:
+    """Messages can be in the archive, which reads one tier at a time."""
+    if kind.table is not Table.MESSAGE:
+        prefix = pack_u64(mailbox.id)
+        yield from mailbox.backend.store.keys(kind.table, prefix + start, prefix + kind.stop, 1)
+        return
+    for tier in range(start[0], TIERS):
+        after_id = int.from_bytes(start[1:9]) if tier == start[0] else 0
+        if after_id < mailbox.visible_id:
+            yield from mailbox.store.keys(kind.table, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), 1)

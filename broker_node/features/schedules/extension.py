@@ -7,7 +7,7 @@ from typing import ClassVar, Final
 from broker_node.broker import Broker
 from broker_node.commands.request import Command, Permission, Repeat, Scope
 from broker_node.extension import Extension
-from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_set
+from broker_node.features.schedules import schedule_list, schedule_pause, schedule_remove, schedule_run, schedule_set
 from broker_node.features.schedules.places import SchedulePlaces
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.partition import Partition
@@ -22,6 +22,7 @@ class ScheduleExtension(Extension):
         (b"SCHEDULE", b"LIST"): Command(schedule_list.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
         (b"SCHEDULE", b"PAUSE"): Command(schedule_pause.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
         (b"SCHEDULE", b"REMOVE"): Command(schedule_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS),
+        (b"SCHEDULE", b"RUN"): Command(schedule_run.handle, Scope.ADDRESS, Permission.MANAGE),
     }
 
     def __init__(self, broker: Broker) -> None:

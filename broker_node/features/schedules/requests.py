@@ -1,9 +1,11 @@
-"""What the four SCHEDULE commands have in common: the name in a request, and the schedule in a reply."""
+"""What the SCHEDULE commands have in common: the name in a request, and the schedule in a reply."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
+
+import msgspec
 
 from broker_node.commands.request import Request
 from broker_node.features.schedules.store import Schedule
@@ -12,8 +14,18 @@ from mq9.clock import Clock, shown_ms
 from mq9.errors import error
 from mq9.features import SCHEDULES
 from mq9.limits import SCHEDULE_NAME_BYTES_MAX
+from mq9.protocol.requests import decode
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
+
+
+class NameRequest(msgspec.Struct):
+    """SCHEDULE.REMOVE and SCHEDULE.RUN."""
+
+    name: str | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(NameRequest)
 
 
 def find_mailbox(request: Request) -> Mailbox:
@@ -32,6 +44,11 @@ def parse_name(request: Request, name: str | None) -> bytes:
     if request.event is not None:
         request.event.detail = name
     return name.encode()
+
+
+def name_in_body(request: Request) -> bytes:
+    """`parse_name` for a request without other fields."""
+    return parse_name(request, decode(_decoder, request.payload).name)
 
 
 def next_ms(schedule: Schedule, clock: Clock) -> int:

@@ -8,7 +8,7 @@ import msgspec
 
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
-from broker_node.features.schedules.requests import describe, find_mailbox
+from broker_node.features.schedules.requests import find_mailbox
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.mailbox.model import Mailbox
 from mq9.errors import error
@@ -41,7 +41,6 @@ def handle(request: Request) -> None:
 
 
 def _list(request: Request, mailbox: Mailbox, after: bytes, limit: int) -> Scan:
-    found = request.partition.parts[Schedules].store.page(mailbox, after, limit + 1)
-    schedules = [describe(name, each, request.partition.clock) for name, each in found[:limit] if each is not None]
-    yield 2 * len(found)
-    request.respond(success(schedules=schedules, next=found[limit - 1][0].decode() if len(found) > limit else ""))
+    page = request.partition.parts[Schedules].page(mailbox, after, limit)
+    yield 2 * len(page["schedules"])
+    request.respond(success(**page))

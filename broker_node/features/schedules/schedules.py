@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -18,6 +18,7 @@ from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
 from broker_node.extension import PartitionPart
 from broker_node.features.schedules.places import OwnTimers, SchedulePlaces
+from broker_node.features.schedules.requests import describe
 from broker_node.features.schedules.store import (
     Queue,
     Schedule,
@@ -32,10 +33,10 @@ from broker_node.mailbox.audit_log import AuditEvent, name_of
 from broker_node.mailbox.mailboxes import Mailboxes, ignore_result
 from broker_node.mailbox.model import NEVER_MS, Mailbox, StorageBackend
 from broker_node.mailbox.writing.admission import ALL_USES, Offer, Origin, admit
-from broker_node.mailbox.writing.sends import Sends
+from broker_node.mailbox.writing.sends import ReplyDone, Sends
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
-from mq9.access.principal import NO_ACTOR, Actor
+from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import (
@@ -59,6 +60,7 @@ _ENTRIES_PER_QUEUE: Final = 64  # in one round
 _ROUND_BYTES_MAX: Final = 4 * 1024 * 1024  # no further run is staged before the commit
 _RUN_BYTES: Final = 4096  # a run counts as so many bytes more than its message, so a round has at most 1,024 runs
 _ROWS_PER_RUN: Final = 25  # a scan reads this many rows in the time of one run
+_LISTED: Final = 10  # for each mailbox in MAILBOX.LS, whose page then has as many as one of SCHEDULE.LIST
 _FIRST_OWNER: Final = -(1 << 20)  # of the scans; neither connections nor the reclaimer have these ids
 
 RUNS: Final = Activity("schedule")
@@ -106,6 +108,15 @@ class Schedules(PartitionPart):
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
+    def page(self, mailbox: Mailbox, after: bytes, limit: int) -> dict[str, Any]:
+        """The fields of a reply to SCHEDULE.LIST."""
+        found = self.store.page(mailbox, after, limit + 1)
+        schedules = [describe(name, each, self._clock) for name, each in found[:limit] if each is not None]
+        return {"schedules": schedules, "next": found[limit - 1][0].decode() if len(found) > limit else ""}
+
+    def listed(self, having: str, mailbox: Mailbox) -> object:
+        return self.page(mailbox, b"", _LISTED) if having == "schedules" else None
+
     def set(self, mailbox: Mailbox, name: bytes, wanted: Schedule, message: ScheduledMessage) -> tuple[Schedule, bool]:
         """Create or replace a schedule. Returns it, and whether it is new. Raises an Mq9Error before any change."""
         old, times = self.store.find(mailbox, name), wanted.times
@@ -149,6 +160,12 @@ class Schedules(PartitionPart):
         """Remove a schedule. Its messages stay. Raises SCHEDULE_NOT_FOUND."""
         self.store.change(mailbox, name, self._find(mailbox, name), None)
         self._mailboxes.stops.forget(RUNS, mailbox.address, name.decode())
+
+    def run_now(self, mailbox: Mailbox, name: bytes, author: Author | None, done: ReplyDone, *, is_owner: bool) -> None:
+        """Stage one more message, with the rights of the client that asks for it. Raises an Mq9Error before any change."""
+        self._find(mailbox, name)
+        message = replace(self.store.message(mailbox, name), author=author, is_owner=is_owner)
+        self._send(mailbox, name, message, self._clock.real_ms(), done)
 
     def _find(self, mailbox: Mailbox, name: bytes) -> Schedule:
         schedule = self.store.find(mailbox, name)
@@ -334,14 +351,17 @@ class Schedules(PartitionPart):
             stops, resume = self._mailboxes.stops, partial(self._resume, mailbox.address, name)
             if not stops.permits(RUNS, mailbox.address, name.decode(), message.author, message.needs(mailbox), resume):
                 raise error("FORBIDDEN", reason=stops.reason(RUNS, mailbox.address, name.decode()))
+        results: list[Mq9Error | None] = []  # a rejection arrives at once
+        self._send(mailbox, name, message, due_ms, lambda failure, _: results.append(failure))
+        if results and results[0] is not None:
+            raise results[0]
+
+    def _send(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int, done: ReplyDone) -> None:
         offer = Offer(RUN, mailbox, mailbox.address, message.header, b"", message.payload, message.author)
         offer.is_owner = message.is_owner
         new = admit(self._mailboxes, offer)
         header = with_lines(new.header, b"mq9-schedule: %b\r\nmq9-due: %d\r\n" % (name, due_ms))
-        results: list[Mq9Error | None] = []  # a rejection arrives at once
-        self._sends.send(mailbox, replace(new, header=header), lambda failure, _: results.append(failure))
-        if results and results[0] is not None:
-            raise results[0]
+        self._sends.send(mailbox, replace(new, header=header), done)
 
     def _resume(self, address: bytes, name: bytes) -> None:
         """The author has its rights again: end the pause before the next attempt."""

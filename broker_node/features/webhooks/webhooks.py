@@ -195,6 +195,11 @@ class Webhooks(PartitionPart):
             "problem": self._mailboxes.stops.reason(CALLS, mailbox.address, "") or webhook.problem,
         }
 
+    def listed(self, having: str, mailbox: Mailbox) -> object:
+        if having != "webhook" or self._watch_of(mailbox.backend, mailbox.id) is None:
+            return None
+        return {name: value for name, value in self.describe(mailbox).items() if name != "secret"}
+
     def set(self, mailbox: Mailbox, webhook: Webhook) -> None:
         """Stage a webhook. Without a key, it gets the present one or a new one. Raises STORAGE_FULL or LIMIT_EXCEEDED."""
         watch = self._watch_of(mailbox.backend, mailbox.id)

@@ -21,6 +21,7 @@ class Search(msgspec.Struct, array_like=True):
     is_of_all: bool = False  # also private mailboxes: see search.py
     task_states: frozenset[str] = frozenset()  # of all mailboxes, those with a task in one of these states
     rows_left: int = QUERY_SCAN_MAX  # that this broker may still read for the page
+    having: str = ""  # of all mailboxes, those that have this: see having.py
 
     def has_text(self, address: bytes) -> bool:
         """Whether the address contains the text."""

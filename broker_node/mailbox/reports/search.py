@@ -15,6 +15,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import QUEUE_PREFIX, Mailbox, StorageBackend
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reports.description import describe, describing_rows
+from broker_node.mailbox.reports.having import DEAD_LETTERS, look_for
 from broker_node.mailbox.reports.listing import Page, Search
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import slot_range, unpack_u64
@@ -35,6 +36,8 @@ class Partition(Protocol):
     groups: GroupStore
 
     def search_hidden(self, address: bytes, has_text: Callable[[bytes], bool]) -> dict[str, Any]: ...
+
+    def listed(self, having: str, mailbox: Mailbox) -> object: ...
 
     def find_public(self, page: Page, found: Found) -> Generator[int, None, bytes]: ...
 
@@ -65,12 +68,14 @@ def find_mailboxes(partition: Partition, page: Page, found: Found) -> Generator[
                 if not (session if is_of_queues else _is_match(row, search)):
                     continue
                 after = row[0][:_ID_BYTES] + _AFTER_ALL_ROWS
+                if search.having and not (yield from _has(partition, backend, row, search)):
+                    continue
                 mailbox = _live_mailbox(mailboxes, backend, unpack_u64(row[0][:_ID_BYTES]))
                 if mailbox is None or mailbox.definition.is_mqtt_queue != is_of_queues:
                     continue
                 if not (is_of_queues or (mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address))):
                     continue
-                fields = describe(mailbox, partition.groups, mailboxes.clock, for_owner=True)
+                fields = _describe(partition, mailbox, search.having)
                 found.append((bytes((number,)) + after, {"id": str(mailbox.id), **fields, **session}))
                 if len(found) >= page.limit:
                     return found[-1][0]
@@ -82,6 +87,21 @@ def find_mailboxes(partition: Partition, page: Page, found: Found) -> Generator[
             partition.check_open()
         after = b""
     return b""
+
+
+def _has(partition: Partition, backend: StorageBackend, row: Row, search: Search) -> Generator[int, None, bool]:
+    has, work = look_for(search.having, backend.store, unpack_u64(row[0][:_ID_BYTES]))
+    search.rows_left -= work
+    yield work
+    partition.check_open()
+    return has
+
+
+def _describe(partition: Partition, mailbox: Mailbox, having: str) -> dict[str, Any]:
+    fields = describe(mailbox, partition.groups, partition.mailboxes.clock, for_owner=True)
+    if having:
+        fields[having] = mailbox.messages if having == DEAD_LETTERS else partition.listed(having, mailbox)
+    return fields
 
 
 def _is_match(row: Row, search: Search) -> bool:

@@ -26,7 +26,7 @@ ROUND_S: Final = 60.0  # minimum time from the beginning of one round to the nex
 REST: Final = 100  # after a round, the walk rests so many times as long as it has worked
 REDRIVE_GROUP: Final = b"mq9-redrive"  # returns dead letters when a person asks for it, so it does not count as a reader
 _CHUNK: Final = 50
-_dead_letter_reason: Final = re.compile(rb"\r\nmq9-dead-letter-reason: (\w+)").search
+dead_letter_reason: Final = re.compile(rb"\r\nmq9-dead-letter-reason: (\w+)").search
 _is_copy: Final = re.compile(rb"(?i)\r\nmq9-(?:dead-letter-[a-z-]+|to|original-id)[ \t]*:").search
 
 
@@ -79,7 +79,7 @@ class UnreadMailboxes:
             return
         for key, row in self._store.scan(Table.MESSAGE, *rows, 1):
             head = unpack_head(key, row)
-            reason = _dead_letter_reason(head.header)
+            reason = dead_letter_reason(head.header)
             if reason is not None and len(letters) < MAILBOXES_MAX:
                 letters[mailbox] = reason[1] == b"policy"
             is_reported = head.create_ms < self._clock.wall_ms() - UNREAD_MS and len(found) < MAILBOXES_MAX

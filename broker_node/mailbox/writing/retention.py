@@ -48,7 +48,7 @@ _REST: Final = 9  # searches that find nothing take a tenth of the time
 _FRUITLESS_MAX: Final = 2  # steps of one SEND that may find nothing; then the client must retry
 _ROUND_S: Final = 5.0  # between two searches of all mailboxes, while the disk or an account is full
 _MAILBOXES_PER_TURN: Final = 16  # that such a search examines together
-_PURGE: Final = "the owner removes them with MAILBOX.PURGE or `mq9 mailbox purge`"
+_PURGE: Final = "the owner removes them with MAILBOX.PURGE or `mq9 mailbox purge --what`"
 _MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as this many messages
 
 

@@ -1,0 +1,14 @@
+"""Tells the operator if the functions of `_loops.c` are missing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+
+
+def warn_if_missing(warn: Callable[[str], None]) -> None:
+    """For the start of a broker, or of the program that starts several ones and keeps their logs in files."""
+    try:
+        import_module("broker_node.base._loops")
+    except ImportError:
+        warn("the C functions are missing, so the broker is slower; install a C compiler, and then install mq9 again")

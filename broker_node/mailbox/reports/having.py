@@ -1,0 +1,26 @@
+"""What a list of all mailboxes can select with `having`. This reads one row, and does not load the mailbox."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker_node.mailbox.reports.unread import dead_letter_reason
+from broker_node.storage.interface import Store, Table
+from broker_node.storage.layout import mailbox_range
+from broker_node.storage.records import unpack_head
+from mq9.limits import SCAN_ROW_BYTES
+
+DEAD_LETTERS: Final = "dead_letters"
+TABLES: Final = {"schedules": Table.SCHEDULE, "webhook": Table.WEBHOOK, DEAD_LETTERS: Table.MESSAGE}
+_SEEK_ROWS: Final = 4  # a scan reads this many rows in the time of one lookup
+
+
+def look_for(having: str, store: Store, mailbox_id: int) -> tuple[bool, int]:
+    """Whether the mailbox has it, and the work in rows. A mailbox has dead letters if it begins with one, as in unread.py."""
+    for key, row in store.scan(TABLES[having], *mailbox_range(mailbox_id), 1):
+        work = _SEEK_ROWS + len(row) // SCAN_ROW_BYTES
+        if having != DEAD_LETTERS:
+            return True, work
+        reason = dead_letter_reason(unpack_head(key, row).header)
+        return reason is not None and reason[1] != b"policy", work
+    return False, _SEEK_ROWS
