@@ -27,10 +27,10 @@ def create_missing(request: Request, run: Callable[[Request], None], reject: Cal
     Returns False if the mailbox exists, and the client has no access to it. Otherwise calls `run` or `reject`, either
     immediately or when all brokers have replied. `reject` gets None if no agent has registered the mailbox.
     """
-    partition, scope = request.partition, request.command.scope
+    scope = request.command.scope
     if scope in {Scope.BROKER, Scope.AGENT, Scope.IN_BODY}:
         return False
-    address = address_in(scope, request.argument)
+    partition, address = request.partition, address_in(scope, request.argument)
     if partition.mailboxes.lookup(address) is not None:
         return False
 
