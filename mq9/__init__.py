@@ -21,13 +21,16 @@ if TYPE_CHECKING:
     from mq9.client.compat import Mq9Client
     from mq9.client.consumer import Consumer
     from mq9.client.content import Content
+    from mq9.client.files import File
     from mq9.client.live_output import Part
     from mq9.client.message import Agents, Capability, GroupInfo, Mailbox, MailboxInfo, MailboxPage, Message, Priority, Receipt
     from mq9.client.running_task import RunningTask, SyncRunningTask
     from mq9.client.schedules import Schedule
-    from mq9.client.sync import SyncClient, SyncConsumer, SyncTask, SyncTaskGroup, connect_sync
+    from mq9.client.sync import SyncClient, SyncConsumer, SyncTaskGroup, connect_sync
+    from mq9.client.sync_task import SyncTask
     from mq9.client.task import RetryLater, Task, TaskEvent, TaskFailed, TaskPage, TaskStatus
     from mq9.client.task_group import TaskGroup, TaskGroupStatus
+    from mq9.client.task_records import Attempt, Question, TaskNode
     from mq9.client.webhooks import Webhook
     from mq9.errors import (
         AlreadyExists,
@@ -51,12 +54,14 @@ __all__ = [
     "Agent",
     "Agents",
     "AlreadyExists",
+    "Attempt",
     "Capability",
     "CapacityError",
     "Client",
     "Consumer",
     "Content",
     "DeliveryLost",
+    "File",
     "Forbidden",
     "GroupInfo",
     "InternalError",
@@ -69,6 +74,7 @@ __all__ = [
     "NotFound",
     "Part",
     "Priority",
+    "Question",
     "Receipt",
     "RequestError",
     "RequestTimeout",
@@ -88,6 +94,7 @@ __all__ = [
     "TaskFailed",
     "TaskGroup",
     "TaskGroupStatus",
+    "TaskNode",
     "TaskPage",
     "TaskStatus",
     "UnavailableError",

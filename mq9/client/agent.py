@@ -19,6 +19,7 @@ from mq9.client.agent_mailbox import AgentMailbox
 from mq9.client.calls import Call
 from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
 from mq9.client.message import AgentAddress, MailboxInfo, Message
+from mq9.client.wire import MailboxSettings, check_options
 from mq9.errors import Mq9Error, NotFound, error
 from mq9.protocol.address import public_address
 from mq9.protocol.agent_names import address_of, dead_letter_address
@@ -46,14 +47,16 @@ class Agent:
 
     def __init__(
         self, client: Client, name: str, description: str, *, mailbox: str | None = None, card: Mapping[str, Any] | None = None,
-        key: str | None = None,
+        key: str | None = None, **limits: Unpack[MailboxSettings],
     ) -> None:  # fmt: skip
+        check_options(limits, MailboxSettings)
         if not name.strip():
             raise error("INVALID_REQUEST", reason="an agent needs a name")
         self.name = name
         self.address = AgentAddress(mailbox or address_of(name))
         self._client = client
         self._mailbox = AgentMailbox(client, name, mailbox, key)
+        self._limits = limits
         self._card = {**(card or {}), "name": name, "heartbeat": HEARTBEAT_S, "ttl": TTL_S}
         if description:
             self._card["description"] = description
@@ -85,6 +88,8 @@ class Agent:
     async def _register(self) -> None:
         """Create the mailbox, if it does not exist, and register the agent."""
         mailbox = await self._mailbox.open()
+        if any(value is not None for value in self._limits.values()):
+            await self._client.mailbox_update(mailbox, **self._limits)
         self.address = AgentAddress(mailbox)
         dead_letters = dead_letter_address(mailbox)
         self._client.own_agents[self.name] = mailbox

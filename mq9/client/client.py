@@ -12,9 +12,10 @@ from typing import Any, Final, NoReturn, Self, Unpack
 from mq9.client.agent import Agent
 from mq9.client.background import acquire, call_on, process_number, run_on
 from mq9.client.commands import TIMEOUT_S
-from mq9.client.connection import DEFAULT_URL, ConnectOptions
+from mq9.client.connection import DEFAULT_URL, ConnectOptions, server_list
 from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
 from mq9.client.delays import DelayCommands
+from mq9.client.environment import with_environment
 from mq9.client.functions import Function
 from mq9.client.message import Message
 from mq9.client.older_forms import accepts_handler, accepts_older
@@ -23,11 +24,11 @@ from mq9.client.receive import Receiver
 from mq9.client.receive_signals import receive_loops
 from mq9.client.schedules import ScheduleCommands
 from mq9.client.tail import watch
-from mq9.client.task import Task, TaskPage, task_status
+from mq9.client.task import Task, TaskPage, submitted_task, task_status
 from mq9.client.task_group import GroupSender, TaskGroup
-from mq9.client.values import is_file
+from mq9.client.values import FileInValue, is_file
 from mq9.client.webhooks import WebhookCommands
-from mq9.client.wire import Payload, SendOptions, StartOptions, TaskFilters, check_options
+from mq9.client.wire import MailboxSettings, Payload, SendOptions, StartOptions, TaskFilters, check_options
 from mq9.protocol.address import public_address
 
 DRAIN_TIMEOUT_S: Final = 30.0  # after a signal, functions have less time: see termination.py
@@ -42,14 +43,14 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
     `servers` is one URL, a list of URLs, or several URLs separated by commas; without it, the environment variable
     MQ9_URL, or the broker on this machine. `timeout_s` is the default deadline of a call. Connecting raises UNAVAILABLE
     if no server answers, and FORBIDDEN if a server rejects the credentials. After that, the client reconnects
-    automatically.
+    automatically. Without credentials in the arguments, the server of MQ9_URL gets those in MQ9_TOKEN and similar variables.
     """
 
     def __init__(
         self, servers: str | Iterable[str] | None = None, *, timeout_s: float = TIMEOUT_S, **options: Unpack[ConnectOptions]
     ) -> None:
-        servers = os.environ.get("MQ9_URL", DEFAULT_URL) if servers is None else servers
-        super().__init__(servers, timeout_s, options)
+        urls = server_list((os.environ.get("MQ9_URL") or DEFAULT_URL) if servers is None else servers)
+        super().__init__(urls, timeout_s, with_environment(urls, options, os.environ))
         self._reading: Reading | None = None  # from the first mailbox that the program reads
 
     async def connect(self) -> None:
@@ -120,15 +121,20 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         """Send a message that opens a task: `task = await client.submit("translator", "bonjour"); await task.result()`
 
         The payload and the options are those of `send`. `ttl_s` is the deadline of the task. With the same `msg_id`,
-        a caller that was restarted gets its task again, for one day.
+        a caller that was restarted gets its task again, for one day. The payload can also have files as fields: see `File`.
         """
         if is_file(payload):
-            payload, options = await self.objects.file_message(mail_address, payload, options, timeout_s)
-        fields = await self.post(mail_address, payload, options, {"mq9-task": "new"}, timeout_s)
-        if (name := options.get("seal_for")) is not None:  # the id says what the values of the task must belong to
-            seal = f"{self.sealer.recipient(name).id}.{fields['sealed_id']}"
-            return Task(self, f"{public_address(self._destination(mail_address))}/{fields['task']}.{seal}")
-        return Task(self, f"{public_address(fields.get('mail_address') or self._destination(mail_address))}/{fields['task']}")
+            payload, options = await self.objects.task_message(mail_address, payload, options, timeout_s)
+        try:
+            fields = await self.post(mail_address, payload, options, {"mq9-task": "new"}, timeout_s)
+        except FileInValue:  # nothing is sent; so usual values need no search for files
+            fields = None
+        if fields is None:
+            payload, options = await self.objects.task_message(mail_address, payload, options, timeout_s)
+            return await self.submit(mail_address, payload, timeout_s=timeout_s, **options)
+        if (name := options.get("seal_for")) is not None:
+            return submitted_task(self, self._destination(mail_address), fields["task"], name, fields["sealed_id"])
+        return submitted_task(self, fields.get("mail_address") or self._destination(mail_address), fields["task"])
 
     def task(self, id: str) -> Task:  # noqa: A002  # the name of the attribute
         """The task with this `id`, for example one that another process has submitted."""
@@ -152,7 +158,7 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
     async def task_list(self, mail_address: str, *, timeout_s: float | None = None, **filters: Unpack[TaskFilters]) -> TaskPage:
         """The tasks of a mailbox, the latest change first, without their results."""
         check_options(filters, TaskFilters)
-        reply = await self.command("TASK.LIST", mail_address, fields=filters, timeout_s=timeout_s)
+        reply = await self.command("TASK.LIST", mail_address, fields={**filters, "why": True}, timeout_s=timeout_s)
         address = public_address(self._complete(mail_address))
         tasks = (task_status(f"{address}/{fields['task']}", fields) for fields in reply["tasks"])
         return TaskPage(tuple(tasks), reply.get("next"))
@@ -192,18 +198,19 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
 
     def agent(
         self, name: str, description: str = "", *, mailbox: str | None = None, card: Mapping[str, Any] | None = None,
-        key: str | None = None,
+        key: str | None = None, **limits: Unpack[MailboxSettings],
     ) -> Agent:  # fmt: skip
         """Run an agent: `async with client.agent("Payment Agent", "Pays invoices") as me: ...`
 
         Creates its mailbox and registers it, so that others can find and contact it. Sends heartbeats during the
         block, and unregisters the agent at the end. The address of the mailbox is `mailbox`, or made from the name.
-        `card` contains more fields for the registry, for example `tags`.
+        `card` contains more fields for the registry, for example `tags`. `limits` are those of `mailbox_update`, for example
+        `key_limit=1`. Each start sets them, and keeps the other settings of the mailbox.
 
         Only programs with the same `key` can run the agent and read its mailbox. Without it, the client uses the variable
         MQ9_AGENT_KEY, or a key that all programs of this user on this machine share.
         """
-        return Agent(self, name, description, mailbox=mailbox, card=card, key=key)
+        return Agent(self, name, description, mailbox=mailbox, card=card, key=key, **limits)
 
     # --- Closing ----------------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
 import msgspec
 
 from mq9.client.ack_ids import AckIds
-from mq9.client.agent_addresses import find_agent, finds_agent, open_with_key
+from mq9.client.agent_addresses import Names, find_agent, finds_agent, looks_like_address, open_with_key, resolve
 from mq9.client.connection import Connection, ConnectOptions, server_list
 from mq9.client.message import AgentAddress, Agents, Capability, Mailbox, MailboxInfo, MailboxPage, Message, Receipt
 from mq9.client.objects import ObjectStore
@@ -54,7 +54,17 @@ from mq9.client.wire import (
     take_context,
     usual_message,
 )
-from mq9.errors import AlreadyExists, DeliveryLost, Mq9Error, NotFound, RequestError, UnavailableError, error, from_reply
+from mq9.errors import (
+    AlreadyExists,
+    DeliveryLost,
+    Forbidden,
+    Mq9Error,
+    NotFound,
+    RequestError,
+    UnavailableError,
+    error,
+    from_reply,
+)
 from mq9.limits import FETCH_MESSAGES_DEFAULT, FETCH_MESSAGES_MAX
 from mq9.nats.replies import Delivery, publish, read_headers
 from mq9.protocol.address import public_address
@@ -75,6 +85,8 @@ Batch = tuple[list[Message], bytes]
 
 class WindowEvents(Protocol):
     """What happens to a window."""
+
+    worker: str | None  # the name of the program, if it runs a function
 
     def on_messages(self, batches: list[Batch]) -> None:
         """Messages have arrived."""
@@ -114,6 +126,7 @@ class CommandClient:
         self._is_closing = False
         self.own_mailboxes: dict[str, str] = {}  # complete addresses of agents that this client can read, by public address
         self.own_agents: dict[str, str] = {}  # the same by name
+        self.names = Names()
 
     @property
     def generation(self) -> int:
@@ -126,7 +139,7 @@ class CommandClient:
             return self
         other = CommandClient(self._connection.urls, self.timeout_s, self._options, self.sealer)
         other._connection.open_on_demand(self._connection)
-        other.own_mailboxes = self.own_mailboxes
+        other.own_mailboxes, other.names = self.own_mailboxes, self.names
         return other
 
     async def close(self) -> None:
@@ -155,7 +168,7 @@ class CommandClient:
         return own or (mail_address.mailbox if isinstance(mail_address, AgentAddress) else mail_address)
 
     def _destination(self, mail_address: str) -> str:
-        """The address for sending. It differs if the program uses the one of an earlier release."""
+        """The address for sending. It differs if the program uses a name, or the address of an earlier release."""
         own = self.own_mailboxes.get(mail_address)
         return public_address(own) if own else mail_address
 
@@ -181,12 +194,16 @@ class CommandClient:
         """
         limit_s = (self.timeout_s if timeout_s is None else timeout_s) + wait_s
         headers = {"mq9-msg-id": msg_id} if msg_id else None
-        try:
-            return await self._command_with(name, arguments, fields, headers, limit_s)
-        except NotFound as failure:
-            if not (arguments and await find_agent(self, arguments[0], failure)):
-                raise
-        return await self._command_with(name, arguments, fields, headers, limit_s)
+        address = arguments[0] if arguments else ""
+        if address and not looks_like_address(address):
+            await resolve(self, address, timeout_s)
+        while True:
+            used = self.own_mailboxes.get(address)
+            try:
+                return await self._command_with(name, arguments, fields, headers, limit_s)
+            except (NotFound, Forbidden) as failure:
+                if not (address and await find_agent(self, address, failure, used)):
+                    raise
 
     def _command_with(
         self, name: str, arguments: tuple[str, ...], fields: Mapping[str, object], headers: dict[str, str] | None,
@@ -269,13 +286,16 @@ class CommandClient:
 
     async def mailbox_remove(self, mail_address: str, *, timeout_s: float | None = None) -> None:
         """Remove a mailbox and all its messages. Raises NotFound."""
-        attempts = self._attempts(timeout_s)
+        if not looks_like_address(mail_address):
+            await resolve(self, mail_address, timeout_s)
+        attempts, used = self._attempts(timeout_s), self.own_mailboxes.get(mail_address)
         try:
             await self._connection.call(attempts, self._subject("MAILBOX.REMOVE", mail_address), b"{}", reply_fields)
-        except NotFound as failure:
-            if await find_agent(self, mail_address, failure):  # at most once for an address
+        except (NotFound, Forbidden) as failure:
+            # If a lost attempt has removed the mailbox, its address can now be the name of an agent with another one.
+            if await find_agent(self, mail_address, failure, used, by_name=not attempts.responses_lost):
                 await self.mailbox_remove(mail_address, timeout_s=timeout_s)
-            elif not attempts.responses_lost:  # otherwise that attempt has removed it
+            elif isinstance(failure, Forbidden) or not attempts.responses_lost:  # otherwise that attempt has removed it
                 raise
 
     @finds_agent
@@ -313,18 +333,21 @@ class CommandClient:
         headers = send_headers(options, msg_id) if options else {"mq9-msg-id": msg_id}
         headers.update(extra)
         raw, headers = encode_message(payload, headers)
+        if mail_address and not looks_like_address(mail_address):
+            await resolve(self, mail_address, timeout_s)
+        used = self.own_mailboxes.get(mail_address)
         if isinstance(mail_address, Capability):
             headers["mq9-capability"] = " ".join(mail_address.split())
             target = subject("AGENT.SEND")
         else:
-            target = subject("MSG.SEND", self._destination(mail_address))
+            target = subject("MSG.SEND", public_address(used) if used else mail_address)
         if (name := options.get("seal_for")) is not None:  # once for all attempts
             head = head or new_head("message", self._destination(mail_address), new_id(options.get("msg_id")))
             raw, headers = self.sealer.seal_message(name, head, raw, headers)
         try:
             fields = await self._connection.call(self._attempts(timeout_s), target, raw, reply_fields, headers)
-        except NotFound as failure:
-            if not await find_agent(self, mail_address, failure):  # at most once for an address
+        except (NotFound, Forbidden) as failure:
+            if not await find_agent(self, mail_address, failure, used):
                 raise
             return await self.post(mail_address, payload, options, extra, timeout_s, given_head)
         except RequestError as failure:
@@ -342,8 +365,10 @@ class CommandClient:
         This takes a fifth of the processor time of `send`. Every message needs the header `mq9-msg-id`, so that this method can
         repeat what the broker did not answer.
         """
-        target = subject("MSG.SEND", self._destination(mail_address))
+        used, target = self.own_mailboxes.get(mail_address), subject("MSG.SEND", self._destination(mail_address))
         results = await self._connection.request_all(target, messages, _receipt, self.timeout_s)
+        if results and isinstance(results[0], Mq9Error) and await find_agent(self, mail_address, results[0], used):
+            return await self.send_run(mail_address, messages)
         failed = [index for index, result in enumerate(results) if isinstance(result, UnavailableError)]
         again = [
             self._connection.call(self._attempts(None), target, messages[index][0], _receipt, messages[index][1])
@@ -376,6 +401,7 @@ class CommandClient:
             "max_wait_ms": round(max_wait_s * 1000),
             "ack_wait_ms": _milliseconds(options.pop("ack_wait_s", None)),
             "fence": options.pop("fence", None),
+            "worker": options.pop("worker", None),
             "stream": (self._reply_form.is_stream(mail_address) if stream is None else stream) or None,
         }
         # On the wire, an empty group name means "no group". Every published SDK always sends `force_deliver`.
@@ -415,7 +441,7 @@ class CommandClient:
             events.on_lost()
             return token
         config = {"window": size, "num_msgs": size or 1, "max_wait_ms": 5000, "fence": True, "hold": True,
-                  "ack_wait_ms": _milliseconds(lease_s)}  # fmt: skip
+                  "ack_wait_ms": _milliseconds(lease_s), **({"worker": events.worker} if events.worker else {})}  # fmt: skip
         body = {"group_name": group_name, "deliver": "earliest", "force_deliver": False, "encoding": "base64", "config": config}
 
         on_reply = partial(self._on_window_reply, token, mail_address, events)
@@ -474,7 +500,7 @@ class CommandClient:
         if message.headers:
             self.sealer.open_message(message, self._complete(mail_address), has_group=has_group)
             take_context(message)
-            if message.is_reference:
+            if message.is_reference or message.has_files:
                 message._objects = self.objects  # noqa: SLF001  # for this package
         return message
 
@@ -495,7 +521,8 @@ class CommandClient:
         check_options(options, AckOptions)
         outcome = options.get("outcome", "done")
         fields = {
-            "group_name": group_name, "mail_address": mail_address, "outcome": None if outcome == "done" else outcome,
+            "group_name": group_name, "mail_address": self._destination(mail_address),
+            "outcome": None if outcome == "done" else outcome, "traceback": options.get("traceback"),
             "nack": outcome in ("retry", "release", "dead") or None,  # for brokers that do not know `outcome`
             "reason": _short(options.get("reason")), "delay": options.get("delay_s"),
             "at": None if options.get("at") is None else moment_s("at", options["at"]),

@@ -320,6 +320,10 @@ class Connection:
 
     def _connect_error(self, cause: Exception) -> Mq9Error:
         if _is_auth_error(cause):
+            names = ("token", "user", "credentials", "tls_cert", "tls")
+            if not any(map(self._options.get, names)) and not any("@" in url for url in self.urls):
+                advice = "pass some, or set MQ9_TOKEN and name this server in MQ9_URL"
+                return error("FORBIDDEN", reason=f"the server needs credentials, and the client has sent none: {advice}")
             return error("FORBIDDEN", reason="the server rejected these credentials")
         if f"[Errno {errno.ECONNREFUSED}]" in str(cause):  # asyncio joins the errors of several addresses to one text
             return error("UNAVAILABLE", reason=f"no server at {self._where}: start one with `mq9 server`")

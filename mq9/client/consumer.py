@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import socket
 import time
 import warnings
 from collections.abc import AsyncIterator, Callable, Generator, Iterable
@@ -36,7 +38,7 @@ from mq9.client.times import Moment
 from mq9.client.window import Window
 from mq9.client.wire import FetchOptions, check_options
 from mq9.client.workers import Workers
-from mq9.errors import DeliveryLost, Mq9Error, RequestError, error
+from mq9.errors import DeliveryLost, Forbidden, Mq9Error, RequestError, error
 from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_MAX
 
 if TYPE_CHECKING:
@@ -46,6 +48,7 @@ log = logging.getLogger("mq9.client")
 
 GROUP_DEFAULT: Final = "default"
 WAIT_S: Final = 5.0  # an idle consumer sends one request in this time
+EMPTY_WAIT_S: Final = 0.5  # the same with `until_empty`
 FETCH_AHEAD_MAX: Final = 250  # with 100, a message costs the broker and the client a fifth more time
 CLOSE_DELAY_S: Final = 0.1  # a returned message waits until the connection is closed, so that its FETCH does not get it again
 NEXT_ATTEMPT_DELAY_S: Final = 0.2  # a message waits this long if the function for its previous attempt has not ended
@@ -73,6 +76,7 @@ class ConsumeOptions(TypedDict, total=False):
     num_msgs [250]          maximum number of messages fetched ahead; slow work is fetched one by one
     max_wait_s [5]          how long one FETCH waits for messages
     sealed_only [False]     messages that are not sealed become dead letters, like those that the client cannot open
+    until_empty [False]     end when the group has no new messages, and this consumer has finished its own
     """
 
     group_name: str
@@ -86,6 +90,7 @@ class ConsumeOptions(TypedDict, total=False):
     num_msgs: int
     max_wait_s: float
     sealed_only: bool
+    until_empty: bool
 
 
 class Consumer:
@@ -124,6 +129,7 @@ class Consumer:
         self._function = function
         self._options = options
         self.auto_ack = options.get("auto_ack", True)
+        self._until_empty = options.get("until_empty", False)
         limit = min(options.get("num_msgs", FETCH_AHEAD_MAX), FETCH_MESSAGES_MAX)
         if limit < 1:
             raise error("INVALID_REQUEST", reason="num_msgs must be at least 1")
@@ -168,6 +174,7 @@ class Consumer:
         self.is_running = True
         if self._function is not None:
             self._workers = Workers(self.owner, self._reading, self, self._function)
+            self._window.worker = self._fetch_options["worker"] = f"{socket.gethostname()}:{os.getpid()}"
         self._work_task = asyncio.create_task(self._run_workers())
         self._work_task.add_done_callback(lambda _: self._has_worked.set())
         self._reading.add(self)
@@ -358,7 +365,7 @@ class Consumer:
             if not count:
                 await self._wait_for_room()
                 continue
-            if is_read and self.auto_ack and "tags" not in self._options:
+            if is_read and self.auto_ack and "tags" not in self._options and not self._until_empty:
                 is_read = False
                 self._window.open(self._inflight.window, self._inflight.fetched)
                 continue
@@ -376,15 +383,25 @@ class Consumer:
         """Fetch up to `count` messages. Returns whether there are probably no more."""
         self._inflight.on_fetch_sent()
         self._fetch_options["hold"], self._is_reply_missing = not self._is_reply_missing, True
+        may_end = self._until_empty and not self._inflight.count
         messages = await self._client.fetch(
             self.mail_address, group_name=self.group_name, num_msgs=count,
-            max_wait_s=self._options.get("max_wait_s", WAIT_S), **self._fetch_options,
+            max_wait_s=self._options.get("max_wait_s", EMPTY_WAIT_S if self._until_empty else WAIT_S), **self._fetch_options,
         )  # fmt: skip
         self._is_reply_missing = False
         self._fetch_options["force_deliver"] = False  # restarts the group, so only the first FETCH may have it
         self._drop_unfenced()
         self._take([(await self._without_early(messages) if self._inflight.is_unbuffered else messages, b"")])
+        if may_end and not messages and not await self._has_unread():
+            self.stop_fetching()
         return len(messages) < count or count <= self._concurrency
+
+    async def _has_unread(self) -> bool:
+        """Whether a limit of the mailbox holds messages back. The broker does not count them by tags."""
+        with suppress(Forbidden):
+            groups = () if self._options.get("tags") else (await self._client.mailbox_info(self.mail_address)).groups
+            return any(group.name == self.group_name and group.lag > group.unacked for group in groups)
+        return False
 
     async def _without_early(self, messages: list[Message]) -> list[Message]:
         """Return the messages whose previous attempts still run here. Otherwise the end of those would drop the new ones."""
@@ -508,6 +525,12 @@ class Consumer:
         except Mq9Error as failure:
             log.warning("message %d of %s is delivered again: %s", message.msg_id, self.mail_address, failure)
 
+    def add_workers(self, count: int) -> None:
+        """Fetch for more workers, or for fewer."""
+        self._inflight.add_workers(count)
+        self._has_room.set()
+        self._window.wake()
+
     def lease_of(self, msg_id: int) -> Lease | None:
         """The lease of a message, or None if it is lost or acknowledged."""
         return self._inflight.lease_of(msg_id)
@@ -576,7 +599,7 @@ class Consumer:
 
     async def nack(
         self, message: Message, *, delay_s: float | None = None, reason: str = "", outcome: str = "retry",
-        at: Moment | None = None,
+        at: Moment | None = None, traceback: str | None = None,
     ) -> None:  # fmt: skip
         """Return one message to the group. The broker delivers it again after `delay_s` seconds, `at` a time, or after a
         pause that grows with each delivery. With the outcome `release`, the delivery does not count as an attempt."""
@@ -584,7 +607,7 @@ class Consumer:
         self._on_room()
         returning = partial(
             self._client.ack, self.mail_address, self.group_name, message.msg_id, outcome=outcome, delay_s=delay_s, at=at,
-            reason=reason,
+            reason=reason, traceback=traceback,
         )  # fmt: skip
         if fence is not None:
             await run_on(self._reading.loop, returning(fence=fence or None))

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from mq9.client.inputs import converter, itself
+from mq9.client.inputs import as_file, converter, itself
 from mq9.client.running_task import RunningTask, Suspended, SyncRunningTask
 from mq9.client.threads import FunctionThreads
 from mq9.errors import error
@@ -52,7 +52,7 @@ class Function:
     async def __call__(self, task: RunningTask) -> Any:
         """Run the function for the message of a task, and return its result."""
         message = task.message
-        if message.is_reference and self._convert is not itself:
+        if message.is_reference and self._convert not in (itself, as_file):
             message = await message.loaded()
         arguments: list[Any] = [self._convert(message)]
         if self._has_task:
@@ -74,6 +74,11 @@ class Function:
         if failure is not None:
             raise failure
         return await result if inspect.isawaitable(result) else result
+
+    def add_workers(self, count: int) -> None:
+        """So many more calls can run at the same time, or fewer."""
+        if self._threads is not None:
+            self._threads.count += count
 
     def _leave(self, running: asyncio.Future[Any]) -> None:
         """Continue without a call that may never end."""

@@ -93,6 +93,12 @@ class InflightMessages:
             free = window - len(self._buffer) - len(self._started_s)
             return free if free > 0 and (window == self._workers or 2 * free >= window) else 0
 
+    def add_workers(self, count: int) -> None:
+        """There are more workers, or fewer, because of subtasks. From now on, no buffered message may come before a subtask."""
+        with self.lock:
+            self._workers += count
+            self.is_unbuffered, self._limit = True, self._workers
+
     def on_fetch_sent(self) -> None:
         """The reply to this FETCH cannot contain messages that were acknowledged before."""
         with self.lock:

@@ -1,6 +1,7 @@
 """Converts the payload of a message to the type of the first parameter of a function.
 
     message: mq9.Message            the message itself
+    file: mq9.File                  the payload, without a download
     text: str, data: bytes          the payload
     order: Order, numbers: list     the JSON value; classes are dataclasses, TypedDicts, msgspec or pydantic models
     city: str | None, kind: Literal["a", "b"], unions, enums, aliases, types of pydantic: what the sender sent, if it fits
@@ -19,6 +20,7 @@ from typing import Annotated, Any, Final, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
+from mq9.client.files import File
 from mq9.client.message import Message
 from mq9.client.task import TaskFailed
 from mq9.errors import error
@@ -35,6 +37,8 @@ def converter(kind: Any) -> Convert:
     members = list(_members(kind))
     if Message in members:
         return itself
+    if members == [File]:
+        return as_file
     if any(member in _ANY for member in members):
         return lambda message: message.value
     if members == [bytes]:
@@ -52,6 +56,16 @@ def converter(kind: Any) -> Convert:
 def itself(message: Message) -> Message:
     """The converter for a function that reads the content itself."""
     return message
+
+
+def as_file(message: Message) -> File:
+    """The same for a parameter of the type `File`."""
+    return message.file
+
+
+def value_converter(kind: Any) -> Callable[[Any], Any]:
+    """The function that converts values from JSON to `kind`, or raises ValueError."""
+    return _Typed(kind, []).from_value
 
 
 def _first_that_fits(members: list[Any], converters: list[Convert], message: Message) -> Any:
@@ -102,15 +116,15 @@ class _Typed:
         self._accepts_bytes = bytes in members
         self._accepts_text = str in members
         self._from_json: Callable[[bytes], Any]
-        self._from_value: Callable[[Any], Any]
+        self.from_value: Callable[[Any], Any]
         if _is_pydantic(kind):
             from pydantic import TypeAdapter  # noqa: PLC0415  # an optional library, which the program has imported
 
             adapter = TypeAdapter(kind)
-            self._from_json, self._from_value = adapter.validate_json, adapter.validate_python
+            self._from_json, self.from_value = adapter.validate_json, adapter.validate_python
             return
         self._from_json = msgspec.json.Decoder(kind, dec_hook=_validate).decode
-        self._from_value = lambda value: msgspec.convert(value, kind, dec_hook=_validate)
+        self.from_value = lambda value: msgspec.convert(value, kind, dec_hook=_validate)
 
     def __call__(self, message: Message) -> Any:
         value = message.value
@@ -120,11 +134,11 @@ class _Typed:
         if isinstance(value, bytes):
             raise TaskFailed("invalid input: the payload is neither text nor JSON")
         try:
-            return self._from_value(value) if is_text else self._from_json(message.payload)
+            return self.from_value(value) if is_text or message.has_files else self._from_json(message.payload)
         except ValueError as failure:
             problem = failure
         try:
-            return self._from_json(message.payload) if is_text else self._from_value(message.text)
+            return self._from_json(message.payload) if is_text else self.from_value(message.text)
         except ValueError as failure:
             reason = failure if is_text and _looks_like_json(message.payload) else problem
             raise TaskFailed(f"invalid input: {reason}") from failure
@@ -147,6 +161,8 @@ def _validate(kind: Any, value: Any) -> Any:
 
 def _is_pydantic(kind: Any) -> bool:
     """Whether a type contains one that only pydantic can validate."""
+    if kind is File:
+        return False
     if hasattr(kind, "__get_pydantic_core_schema__") or hasattr(kind, "__pydantic_validator__"):
         return True
     if type(kind).__name__ == "TypeAliasType":

@@ -34,18 +34,36 @@ UNSENT_BYTES_MAX: Final = 1024 * 1024  # with more, the client drops the oldest 
 
 
 class Part(msgspec.Struct, frozen=True):
-    """One item of `Task.stream`.
+    """One item of `Task.stream`. With its `cursor` as `after`, a stream continues behind it.
 
     kind      value
     part      what the function has emitted
     summary   the joined text of older parts; `omitted` counts those that are not in it
     restart   None: a new attempt has begun, and the earlier parts are void
+    question  a `Question`, if the reader has asked for them
     result    the result of the task; this is the last item
     """
 
     kind: str
     value: Any = None
     omitted: int = 0
+    cursor: str = ""
+
+    def __eq__(self, other: object) -> bool:
+        """Without the cursor, which a program cannot predict."""
+        return isinstance(other, Part) and (self.kind, self.value, self.omitted) == (other.kind, other.value, other.omitted)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash((self.kind, self.value, self.omitted))
+
+    @property
+    def sse(self) -> str:
+        """The item as a server-sent event, with `value` in JSON. A browser returns the cursor as `Last-Event-ID`."""
+        data = msgspec.json.encode(self.value, enc_hook=lambda file: {"name": file.name, "size": file.size})
+        return f"id: {self.cursor}\nevent: {self.kind}\ndata: {data.decode()}\n\n"
 
     @property
     def text(self) -> str:

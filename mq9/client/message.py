@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 import msgspec
 
 from mq9.client.content import Content, Download
+from mq9.client.files import File, stored_file, with_files
 from mq9.client.older_forms import RenamedAttribute
-from mq9.client.reference import OBJECT, read_reference, too_large
+from mq9.client.reference import FILES, OBJECT, is_one_reference, read_reference, too_large
 from mq9.client.values import decode_payload
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address
@@ -101,7 +102,20 @@ class Message:
     @property
     def value(self) -> Any:
         """What the sender has sent: text, a number, a dict, None ... Bytes that are valid UTF-8 arrive as text."""
-        return decode_payload(self._content(), self.headers)
+        value = decode_payload(self._content(), self.headers)
+        return value if self._objects is None or not self.has_files else with_files(value, self._objects)
+
+    @property
+    def has_files(self) -> bool:
+        """Whether `value` contains a `File`."""
+        return bool(self.headers) and FILES in map(str.lower, self.headers)
+
+    @property
+    def file(self) -> File:
+        """The whole payload as a file, for example to pass it on to a subtask."""
+        if self._objects is None or not self.is_reference:
+            return File(self._content())
+        return stored_file(self._objects, read_reference(self.payload))
 
     @property
     def text(self) -> str:
@@ -122,7 +136,10 @@ class Message:
     @property
     def is_reference(self) -> bool:
         """Whether the content is in the object store of the mailbox. `value`, `text` and `json` then raise PAYLOAD_TOO_LARGE."""
-        return bool(self.headers) and not self.seal_error and OBJECT in map(str.lower, self.headers)
+        if not self.headers or self.seal_error:
+            return False
+        names = set(map(str.lower, self.headers))
+        return OBJECT in names or (FILES in names and is_one_reference(self.payload))
 
     @property
     def size(self) -> int:
@@ -149,7 +166,8 @@ class Message:
         if not self.is_reference:
             return self
         payload = await self.open().load("use a parameter of the type `mq9.Message`, and its `open()` or `save(path)`")
-        headers = {name: value for name, value in self.headers.items() if name.lower() != OBJECT}
+        cause = OBJECT if OBJECT in map(str.lower, self.headers) else FILES
+        headers = {name: value for name, value in self.headers.items() if name.lower() != cause}
         return replace(self, payload=payload, headers=headers)
 
     async def ack(self) -> bool:

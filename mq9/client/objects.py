@@ -19,11 +19,16 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+import msgspec
+
 from mq9.client.agent_addresses import finds_agent
 from mq9.client.background import running_loop
+from mq9.client.content import Download
+from mq9.client.files import File, is_stored
 from mq9.client.message import Capability
-from mq9.client.reference import KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
-from mq9.client.wire import SendOptions, json_body, reply_fields, send_headers, subject
+from mq9.client.reference import FILES, KEY_BYTES, OBJECT, Reference, encrypt_part, too_large
+from mq9.client.values import encode_with_files, is_file
+from mq9.client.wire import SendOptions, check_mailbox, json_body, reply_fields, send_headers, subject
 from mq9.errors import Mq9Error, error
 from mq9.limits import OBJECT_BYTES_MAX
 from mq9.protocol.address import public_address
@@ -34,6 +39,7 @@ if TYPE_CHECKING:
 PART_BYTES_MAX: Final = 512 * 1024  # in base64, it still fits into a reply of the usual size
 PARTS_IN_FLIGHT: Final = 4  # they share a commit
 PART_TIMEOUT_S: Final = 30.0  # at least: a part needs longer than other requests, and a failure loses the whole upload
+FILES_MAX: Final = 32  # in one value; the limit of the broker
 SLOW_S: Final = 1.0  # on a slower connection, several parts would delay a PING until the client reconnects
 
 Result = TypeVar("Result")
@@ -43,15 +49,15 @@ Put = Callable[[bytes, dict[str, str]], Awaitable[None]]  # stores one part with
 class FileReader:
     """Reads a binary file from its current position, without blocking the event loop."""
 
-    def __init__(self, file: Any) -> None:
-        self._file = file
+    def __init__(self, read: Callable[[int], Any]) -> None:
+        self._read = read
         self._ahead = bytearray()
         self._has_ended = False
 
     async def has_more_than(self, count: int) -> bool:
         """Read ahead. A pipe or a socket returns fewer bytes than requested before its end."""
         while len(self._ahead) <= count and not self._has_ended:
-            chunk = await asyncio.to_thread(self._file.read, max(count + 1 - len(self._ahead), io.DEFAULT_BUFFER_SIZE))
+            chunk = await asyncio.to_thread(self._read, max(count + 1 - len(self._ahead), io.DEFAULT_BUFFER_SIZE))
             if inspect.isawaitable(chunk):
                 chunk = await chunk
             if not isinstance(chunk, bytes | bytearray | memoryview):
@@ -70,15 +76,21 @@ class FileReader:
 
 @asynccontextmanager
 async def read_file(source: Any) -> AsyncIterator[FileReader]:
-    """A reader for a path or a file object. A file object stays open."""
+    """A reader for a path, a `File` or a file object. A file object stays open."""
+    if isinstance(source, File):
+        if source.store is not None:
+            download = Download(source.store, source.source)
+            yield FileReader(lambda _: download.read())
+            return
+        source = io.BytesIO(source.source) if isinstance(source.source, bytes | bytearray) else source.source
     if isinstance(source, os.PathLike):
         with await asyncio.to_thread(Path(source).open, "rb") as file:
             _check_size(os.fstat(file.fileno()).st_size)
-            yield FileReader(file)
+            yield FileReader(file.read)
         return
     if isinstance(source, io.TextIOBase):
         raise error("INVALID_REQUEST", reason='the file must be binary: open it with "rb"')
-    reader = FileReader(source)
+    reader = FileReader(source.read)
     if not await reader.has_more_than(0) and isinstance(source, io.IOBase) and source.seekable() and source.tell():
         raise error("INVALID_REQUEST", reason="the file is at its end: call `seek(0)` first")
     yield reader
@@ -91,6 +103,7 @@ class ObjectStore:
         self.is_sync = False
         self._client = client
         self._connection = client._connection  # noqa: SLF001  # for this package
+        self.urls: list[str] = self._connection.urls
 
     @property
     def payload_max(self) -> int:
@@ -104,10 +117,7 @@ class ObjectStore:
         self, mail_address: str, source: Any, options: SendOptions, timeout_s: float | None
     ) -> tuple[bytes, SendOptions]:
         """The payload and the options of the message for a file: its bytes if they are few, else a reference to its upload."""
-        send_headers(options)  # wrong options must fail before a long upload
-        if (name := options.get("seal_for")) is not None:
-            self._client.sealer.recipient(name)
-        headers = {key: value for key, value in (options.get("headers") or {}).items() if key.lower() != OBJECT}
+        headers = self._checked_headers(options)
         inline_max = self.payload_max // 2
         async with read_file(source) as reader:
             if not await reader.has_more_than(inline_max):
@@ -116,8 +126,49 @@ class ObjectStore:
                 reason = f"a file above {inline_max} bytes needs an address, not a Capability: find one with `agent_discover`"
                 raise error("INVALID_REQUEST", reason=reason)
             put = partial(self.put_part, mail_address, timeout_s=timeout_s)
-            reference = await self.upload(mail_address, reader, put, is_sealed=name is not None)
+            reference = await self.upload(mail_address, reader, put, is_sealed=options.get("seal_for") is not None)
         return reference.encoded(), {**options, "headers": {**headers, OBJECT: reference.header}}
+
+    def _checked_headers(self, options: SendOptions) -> dict[str, str]:
+        """The headers of the program. Wrong options must fail before a long upload."""
+        send_headers(options)
+        if (name := options.get("seal_for")) is not None:
+            self._client.sealer.recipient(name)
+        return {key: value for key, value in (options.get("headers") or {}).items() if key.lower() not in (OBJECT, FILES)}
+
+    async def task_message(
+        self, mail_address: str, value: Any, options: SendOptions, timeout_s: float | None
+    ) -> tuple[bytes, SendOptions]:
+        """As `file_message`, for the input of a task: a file, or a value with files."""
+        if is_file(value) and (not is_stored(value) or "@" in mail_address):
+            return await self.file_message(mail_address, value, options, timeout_s)
+        check_mailbox(mail_address, "File")
+        if "@" in mail_address:
+            raise error("INVALID_REQUEST", reason="for another cluster, a file must be the whole payload")
+        headers, put = self._checked_headers(options), partial(self.put_part, mail_address, timeout_s=timeout_s)
+        encoded, files = encode_with_files(value, "payload")
+        payload, listed = await self.attach(mail_address, encoded, files, put, is_sealed=options.get("seal_for") is not None)
+        return payload, {**options, "headers": {**headers, FILES: listed}}
+
+    async def attach(
+        self, mail_address: str, encoded: bytes, files: dict[str, Any], put: Put, *, is_sealed: bool
+    ) -> tuple[bytes, str]:
+        """Store the files that `encode_with_files` has found. Returns the JSON with their references, and `mq9-files`."""
+        if len(files) > FILES_MAX:
+            raise error("INVALID_REQUEST", reason=f"a value can contain {FILES_MAX} files, and this one has {len(files)}")
+        listed = {}
+        for mark, source in files.items():
+            file = source if isinstance(source, File) else File(source)
+            # The key of a sealed file must not reach the broker, and a sealed task must not have a plain file.
+            if file.store is not None and file.store.urls == self.urls and bool(file.source.key) == is_sealed:
+                reference = file.source
+            else:
+                async with read_file(file) as reader:
+                    reference = await self.upload(mail_address, reader, put, is_sealed=is_sealed)
+            reference = msgspec.structs.replace(reference, name=file.name, media_type=file.media_type)
+            encoded = encoded.replace(f'"{mark}"'.encode(), reference.encoded())
+            listed[reference.id] = f"{reference.header} {reference.mailbox}"
+        return encoded, ",".join(listed.values())
 
     async def upload(self, mail_address: str, reader: FileReader, put: Put, *, is_sealed: bool, kind: str = "") -> Reference:
         """Store the content as a new object. Empty content is one empty part."""

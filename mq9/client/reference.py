@@ -18,6 +18,7 @@ import msgspec
 from mq9.errors import Mq9Error, error, from_reply
 
 OBJECT: Final = "mq9-object"  # the header
+FILES: Final = "mq9-files"  # the header of a value with files: see files.py
 BYTES: Final = "bytes"  # the type of a result that is a file
 KEY_BYTES: Final = 32
 
@@ -34,6 +35,8 @@ class Reference(msgspec.Struct, frozen=True, omit_defaults=True):
     sha256: str
     type: str = ""
     key: bytes = b""
+    name: str = ""
+    media_type: str = ""
 
     def __repr__(self) -> str:
         return f"Reference({self.size} bytes)"  # the id and the key are secrets
@@ -61,6 +64,15 @@ def read_reference(payload: bytes) -> Reference:
     if reference is None or not _match_id(reference.id) or len(reference.key) not in (0, KEY_BYTES):
         raise error("DATA_DAMAGED", reason="the reference to the content is invalid")
     return reference
+
+
+def is_one_reference(payload: bytes) -> bool:
+    """Whether a value with files is only one file. Readers treat it as a payload with `mq9-object`."""
+    try:
+        read_reference(payload)
+    except Mq9Error:
+        return False
+    return len(msgspec.json.decode(payload)) == 1
 
 
 def too_large(reason: str) -> Mq9Error:

@@ -1,4 +1,4 @@
-"""What a function can do while it processes a message: save its state, report progress, emit output, ask, and send messages.
+"""What a function can do while it processes a message: save its state, report progress, emit output, ask, and pass work on.
 
 **Questions free the worker.** `ask` stores the question and ends the run. When the answer arrives, any worker of the group
 runs the function again from the beginning, with the same input and the last snapshot, and `ask` returns the answer. For this
@@ -21,25 +21,41 @@ import math
 import threading
 import time
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeGuard, TypeVar, Unpack
 
 import msgspec
 
 from mq9.client import green
+from mq9.client.agent_addresses import resolve
 from mq9.client.commands import CommandClient
 from mq9.client.content import Content, Download
+from mq9.client.files import File, is_stored
 from mq9.client.leases import Lease
 from mq9.client.live_output import PartSender
 from mq9.client.message import Message
 from mq9.client.objects import read_file
-from mq9.client.reference import BYTES, OBJECT, Reference, read_reference
+from mq9.client.questions import AnswerRules, AskOptions
+from mq9.client.reference import BYTES, FILES, OBJECT, Reference, read_reference
 from mq9.client.retry import Closed, backoff_s
-from mq9.client.sealing import Head, TaskSeal, is_sealed_value, new_head, new_id
-from mq9.client.task import ENDED, GENERATION_MAX, WAIT_S, TaskFailed
-from mq9.client.values import JSON, TEXT, encode_json, is_file
-from mq9.client.wire import Payload, SendOptions, message_from, message_item, send_item, take_context
+from mq9.client.sealing import Head, TaskSeal, header, is_sealed_value, new_head, new_id
+from mq9.client.subtasks import Subtasks
+from mq9.client.sync_task import SyncTask
+from mq9.client.task import ENDED, GENERATION_MAX, WAIT_S, Task, TaskFailed
+from mq9.client.values import JSON, TEXT, FileInValue, encode_json, encode_with_files, is_file
+from mq9.client.wire import (
+    Payload,
+    SendOptions,
+    check_mailbox,
+    encode_message,
+    message_from,
+    message_item,
+    send_item,
+    take_context,
+)
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, RequestError, TaskEnded, UnavailableError, error
 from mq9.limits import PAYLOAD_BYTES_HARD_MAX
+from mq9.protocol.address import public_address
 from mq9.protocol.reason import describe, short_reason
 
 if TYPE_CHECKING:
@@ -49,6 +65,7 @@ log = logging.getLogger("mq9.client")
 
 RECORD: Final = "$mq9"  # the key that distinguishes a record from the snapshot of a function
 BASE64: Final = "base64"  # marks an answer that is bytes in a record
+DEFAULT: Final = "default"  # marks an answer that the broker has given at the deadline
 VALUES: Final = ("event", "result", "snapshot")  # the fields of a TASK.UPDATE that contain values of the program
 REFERENCE_BYTES: Final = 1024  # a smaller snapshot gains nothing as an object
 ROOM_WAIT_S: Final = 3600  # how long a finished function waits for a broker that cannot store its result
@@ -68,9 +85,11 @@ class RunningTask:
     """
 
     def __init__(
-        self, client: CommandClient, message: Message, lease: Callable[[], Lease | None], reading: Reading | None = None
-    ) -> None:
-        """`lease` returns the lease of the message, or None if it has ended. `reading` sends the live output."""
+        self, client: CommandClient, message: Message, lease: Callable[[], Lease | None], reading: Reading | None = None,
+        make_room: Callable[[RunningTask], None] | None = None,
+    ) -> None:  # fmt: skip
+        """`lease` returns the lease of the message, or None if it has ended. `reading` sends the live output.
+        `make_room` provides a worker for a subtask in the same mailbox."""
         self.id = message.task
         self.message = message
         self.snapshot: Any = None
@@ -83,9 +102,11 @@ class RunningTask:
         self._lease = lease
         self._loop = asyncio.get_running_loop()
         self._has_ended = False
-        self._questions: list[list[Any]] = []  # the question, its answer if there is one, and BASE64 if the answer is bytes
+        self._questions: list[list[Any]] = []  # the question, its answer if there is one, and perhaps BASE64 or DEFAULT
         self._answered: set[int] = set()  # the questions that this run has asked again
-        self._sends: list[dict[str, Any]] = []
+        self._sends: list[tuple[dict[str, Any], bytes, SendOptions]] = []  # each item, with what it is made from
+        self._subtasks: Subtasks | None = None  # from the first one on
+        self._make_room = make_room
         self._head = message._head  # noqa: SLF001  # for this package
         self._reading = reading
         self._lock = green.thread_lock()  # any thread can emit the first part
@@ -99,7 +120,7 @@ class RunningTask:
         stored = _json(snapshot, "snapshot")
         self.snapshot = snapshot
         if self.id:
-            await self._update(snapshot=self._record() if self._questions else stored, sends=self._take_sends())
+            await self._update(snapshot=self._record() if self._questions else stored, sends=await self._take_sends())
 
     async def progress(self, value: Any) -> None:
         """Tell everyone who watches the task how far it is. `value` is anything that JSON can represent."""
@@ -131,8 +152,8 @@ class RunningTask:
         if self._output is not None:
             self._output.add(part)
 
-    async def ask(self, question: Any) -> Any:
-        """Ask the caller, and return the answer.
+    async def ask(self, question: Any, **options: Unpack[AskOptions]) -> Any:
+        """Ask the caller, and return the answer: `await task.ask("Refund?", type=bool, timeout_s=3600, default=False)`
 
         The run ends here. When the answer has arrived, the function starts again, and this call returns the answer.
         To continue and not repeat its work, the function calls `save` before it asks. The question must be the same in each run.
@@ -140,17 +161,47 @@ class RunningTask:
         self._check_running("ask")
         if not self.id:
             raise TaskFailed(f"nobody can answer {question!r}, because the message was not sent with `submit`")
-        event = _json(question, "question")
+        event, rules = _json(question, "question"), AnswerRules(options, is_sealed=self._head is not None)
         question = msgspec.json.decode(event)  # as the next run finds it
         for index, (asked, *answer) in enumerate(self._questions):
             if answer and asked == question and index not in self._answered:
                 self._answered.add(index)
-                return base64.b64decode(answer[0]) if answer[1:] == [BASE64] else answer[0]
+                if answer[1:] == [DEFAULT]:
+                    return options.get("default", answer[0])
+                with suppress(ValueError):  # then the caller gets the question again
+                    return rules.accepted(base64.b64decode(answer[0]) if answer[1:] == [BASE64] else answer[0])
         record = self._record([question])
         await self.flush_output()
-        await self._update(state="input-required", event=event, snapshot=record, sends=self._take_sends())
+        sends = await self._take_sends()
+        await self._update(state="input-required", event=event, ask=rules.fields or None, snapshot=record, sends=sends)
         self.is_suspended = True
         raise Suspended
+
+    async def submit(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> Task:
+        """Open a subtask, as `Client.submit` opens a task. The end of this task cancels it, so wait for its result.
+
+        In a later run, the same call returns the same subtask. If the payload can differ then, name the step with `msg_id`.
+        """
+        self._check_running("submit")
+        check_mailbox(mail_address, "submit")
+        if not self.id:
+            raise TaskFailed("there can be no subtask, because the message was not sent with `submit`")
+        is_own = public_address(await self._address_of(mail_address)) == self.id.rpartition("/")[0]
+        if is_own:  # otherwise all waiting parents would start before the first child
+            options.setdefault("priority", "urgent")
+        self._subtasks = self._subtasks or Subtasks(self._client, self.id, self._command)
+        child = await self._subtasks.submit(mail_address, payload, options)
+        if is_own and self._make_room is not None:
+            self._make_room(self)
+        return child
+
+    async def call(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> Any:
+        """Open a subtask as `submit` does, and return its result. Raises TaskFailed if it has none."""
+        child = await self.submit(mail_address, payload, **options)
+        try:
+            return await child.result()
+        except TaskFailed as failure:
+            raise TaskFailed(f"subtask of {public_address(mail_address)} is {failure.state}: {failure.text}") from None
 
     def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
         """Send a message together with the result, or with the next `save`.
@@ -159,7 +210,8 @@ class RunningTask:
         """
         if self._has_ended:
             raise _ended("send")
-        self._sends.append(send_item(mail_address, payload, options, self._client.sealer))
+        raw, options["headers"] = encode_message(payload, dict(options.get("headers") or {}))
+        self._sends.append((send_item(mail_address, raw, options, self._client.sealer), raw, options))
 
     def _check_running(self, call: str) -> None:
         """Raise an error if the call cannot work. Otherwise it would wait for ever, or blame the connection."""
@@ -207,13 +259,15 @@ class RunningTask:
             record = stored[RECORD]
             self.message = message_from(record["message"])
             take_context(self.message)
-            if self.message.is_reference:
+            if self.message.is_reference or self.message.has_files:
                 self.message._objects = self._client.objects  # noqa: SLF001  # for this package
             self.message.sender, self.message.sealed_id = self._current.sender, first_id
             self.snapshot, self._questions = record["snapshot"], record["questions"]
             if len(self._questions[-1]) == 1:
                 answer = self._current.value
                 self._questions[-1] += [base64.b64encode(answer).decode(), BASE64] if isinstance(answer, bytes) else [answer]
+                if self._head is None and header(self._current.headers, "mq9-default"):
+                    self._questions[-1].append(DEFAULT)
 
     async def _stored_snapshot(self) -> Any:
         reply = await self._command("TASK.GET", {"limit": 0, "objects": True})
@@ -240,7 +294,7 @@ class RunningTask:
         The work is done, so this waits while the broker has no room. If the broker can never accept the result, another run
         would not help: raises TaskFailed.
         """
-        sends = self._take_sends()
+        sends = await self._take_sends() if self._sends else None
         try:
             if self.id:
                 await self._store_result(result, sends)
@@ -253,18 +307,21 @@ class RunningTask:
             hint = "; the setting max_payload of the broker is the limit" if "payload too large" in text and sends else ""
             raise TaskFailed(f"the function has ended, but its result cannot be stored: {text}{hint}") from failure
         finally:
-            if is_file(result) and hasattr(result, "close") and inspect.isawaitable(closing := result.close()):
-                await closing
+            if is_file(result):
+                await _close(result)
         return bool(self.id or sends)
 
     async def _store_result(self, result: Any, sends: list[dict[str, Any]] | None) -> None:
         """A value goes by reference only if it must, because clients of earlier releases cannot follow a reference."""
-        source, kind = result, BYTES
-        if not is_file(result):
-            encoded = encode_json(result, "result")
+        source, kind, files = result, BYTES, ""
+        if not is_file(result) or is_stored(result):
+            try:
+                encoded = encode_json(result, "result")
+            except FileInValue:
+                encoded, files = await self._attach_files(result)
             try:
                 if len(encoded) <= PAYLOAD_BYTES_HARD_MAX:  # no broker accepts more
-                    await self._update(state="completed", result=msgspec.Raw(encoded), sends=sends)
+                    await self._update(None, files, state="completed", result=msgspec.Raw(encoded), sends=sends)
                     return
             except RequestError as failure:
                 if failure.code != "PAYLOAD_TOO_LARGE":
@@ -272,21 +329,29 @@ class RunningTask:
             kind = TEXT if encoded[:1] == b'"' else JSON
             source = io.BytesIO(msgspec.json.decode(encoded).encode() if kind == TEXT else encoded)
         reference = await self._upload(source, kind, is_sealed=self._head is not None)
-        await self._update(reference, state="completed", result=msgspec.Raw(reference.encoded()), sends=sends)
+        await self._update(reference, files, state="completed", result=msgspec.Raw(reference.encoded()), sends=sends)
+
+    async def _attach_files(self, result: Any) -> tuple[bytes, str]:
+        encoded, files = encode_with_files(result, "result")
+        address = self.id.rpartition("/")[0]
+        try:
+            return await self._client.objects.attach(address, encoded, files, self._put, is_sealed=self._head is not None)
+        finally:
+            for file in files.values():
+                await _close(file)
 
     async def _upload(self, source: Any, kind: str, *, is_sealed: bool) -> Reference:
-        objects = self._client.objects
-
-        def put(part: bytes, headers: dict[str, str]) -> Coroutine[Any, Any, None]:
-            return self._repeat(lambda lease: objects.put_part(lease.mail_address, part, headers))
-
+        address = self.id.rpartition("/")[0]
         async with read_file(source) as reader:
-            return await objects.upload(self.id.rpartition("/")[0], reader, put, is_sealed=is_sealed, kind=kind)
+            return await self._client.objects.upload(address, reader, self._put, is_sealed=is_sealed, kind=kind)
 
-    async def fail(self, failure: TaskFailed) -> None:
+    def _put(self, part: bytes, headers: dict[str, str]) -> Coroutine[Any, Any, None]:
+        return self._repeat(lambda lease: self._client.objects.put_part(lease.mail_address, part, headers))
+
+    async def fail(self, failure: TaskFailed, traceback: str | None = None) -> None:
         """Report that another attempt would fail too."""
         reason = short_reason(failure.reason)
-        fields: dict[str, Any] = {"reason": reason}
+        fields: dict[str, Any] = {"reason": reason, "traceback": traceback}
         if self._head is not None:  # only the caller gets the text
             fields = {"reason": TaskFailed.__name__, "result": _json(reason, "reason")}
         try:
@@ -336,16 +401,27 @@ class RunningTask:
         questions = [*self._questions, *new]
         return {RECORD: {"message": message_item(self.message), "questions": questions, "snapshot": snapshot}}
 
-    def _take_sends(self) -> list[dict[str, Any]] | None:
+    async def _take_sends(self) -> list[dict[str, Any]] | None:
         sends, self._sends = self._sends, []
-        return sends or None
+        items = []
+        for item, raw, options in sends:
+            address = await self._address_of(item["to"])
+            if address != item["to"] and options.get("seal_for") is not None:  # the envelope contains the address
+                item["payload"] = send_item(address, raw, options, self._client.sealer)["payload"]
+            items.append({**item, "to": address})
+        return items or None
 
-    async def _update(self, reference: Reference | None = None, /, **fields: Any) -> None:
-        """With `reference`, the result is this reference."""
+    async def _address_of(self, text: str) -> str:
+        """The address, if the text is a name. The broker would report a wrong address in a body too late."""
+        await self._repeat(lambda _: resolve(self._client, text))
+        return self._client._destination(text)  # noqa: SLF001  # for this package
+
+    async def _update(self, reference: Reference | None = None, files: str = "", /, **fields: Any) -> None:
+        """With `reference`, the result is this reference. `files` lists the files in the result."""
         if self._head is not None:
-            fields |= self._sealed_values(fields, self._head.to, is_reference=reference is not None)
+            fields |= self._sealed_values(fields, self._head.to, is_reference=reference is not None, has_files=bool(files))
         try:
-            await self._send_update(fields, reference)
+            await self._send_update(fields, reference, files)
         except RequestError as failure:
             snapshot = msgspec.json.encode(fields.get("snapshot")) if failure.code == "PAYLOAD_TOO_LARGE" else b""
             if len(snapshot) <= REFERENCE_BYTES:
@@ -356,20 +432,22 @@ class RunningTask:
             except RequestError as refusal:  # an older broker accepts an object only for a result
                 raise (failure if refusal.code == "INVALID_REQUEST" else refusal) from None
 
-    def _send_update(self, fields: dict[str, Any], reference: Reference | None) -> Coroutine[Any, Any, object]:
+    def _send_update(self, fields: dict[str, Any], reference: Reference | None, files: str = "") -> Coroutine[Any, Any, object]:
         headers = {"mq9-msg-id": self._client.next_id()}
         if reference is not None:
             headers[OBJECT] = reference.header
+        if files:
+            headers[FILES] = files
         return self._command("TASK.UPDATE", fields, headers)
 
-    def _sealed_values(self, fields: dict[str, Any], address: str, *, is_reference: bool) -> dict[str, Any]:
+    def _sealed_values(self, fields: dict[str, Any], address: str, *, is_reference: bool, has_files: bool) -> dict[str, Any]:
         """The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record."""
         sealer, update_id, sealed = self._client.sealer, new_id(), {}
         for name in fields.keys() & VALUES:
             kind = "reason" if name == "result" and fields.get("state") in ENDED[1:] else name
             recipient, caller = (sealer.own_name, self.message.sender) if name == "snapshot" else (self.message.sender, "")
             head = new_head(kind, address, update_id, self.message.sealed_id, caller)
-            head = msgspec.structs.replace(head, object=is_reference and name == "result")
+            head = msgspec.structs.replace(head, object=is_reference and name == "result", files=has_files)
             sealed[name] = sealer.seal_value(recipient, head, msgspec.json.encode(fields[name]))
         return sealed
 
@@ -419,6 +497,13 @@ def _json(value: Any, name: str) -> msgspec.Raw:
     return msgspec.Raw(encode_json(value, name))
 
 
+async def _close(file: Any) -> None:
+    """Close a file object that a function has returned."""
+    source = file.source if isinstance(file, File) else file
+    if hasattr(source, "close") and inspect.isawaitable(closing := source.close()):
+        await closing
+
+
 def _is_record(snapshot: Any) -> TypeGuard[dict[str, Any]]:
     return isinstance(snapshot, dict) and RECORD in snapshot
 
@@ -457,9 +542,18 @@ class SyncRunningTask:
         """Add a part to the live output; see `RunningTask.emit`."""
         self._task.emit(value)
 
-    def ask(self, question: Any) -> Any:
+    def ask(self, question: Any, **options: Unpack[AskOptions]) -> Any:
         """Ask the caller, and return the answer; see `RunningTask.ask`."""
-        return self._wait(self._task.ask(question))
+        return self._wait(self._task.ask(question, **options))
+
+    def submit(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> SyncTask:
+        """Open a subtask; see `RunningTask.submit`."""
+        child = self._wait(self._task.submit(mail_address, payload, **options))
+        return SyncTask(self._wait, child) if isinstance(child, Task) else child  # see `_wait`
+
+    def call(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> Any:
+        """Open a subtask, and return its result; see `RunningTask.call`."""
+        return self._wait(self._task.call(mail_address, payload, **options))
 
     def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
         """Send a message together with the result, or with the next `save`; see `RunningTask.send`."""

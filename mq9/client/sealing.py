@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from mq9.client.message import Capability, Message
-from mq9.client.reference import OBJECT, Reference, read_reference
+from mq9.client.reference import FILES, OBJECT, Reference, read_reference
 from mq9.client.values import TYPE
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address
@@ -33,7 +33,7 @@ VERSION: Final = "1"
 _EXCLUDED: Final = ("mq9-context", "mq9-alternatives", "mq9-capability")
 # The broker has copied a message with one of these headers from the mailbox that it names. The first one counts.
 _ORIGINS: Final = ("mq9-to", "mq9-dead-letter-from")
-_NOT_SIGNED: Final = (SEALED, TYPE, OBJECT, "mq9-context")  # an opened message does not have these headers of the broker
+_NOT_SIGNED: Final = (SEALED, TYPE, OBJECT, FILES, "mq9-context")  # an opened message does not have these headers of the broker
 
 
 class Head(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -47,6 +47,7 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     type: str = ""  # of a message: its `mq9-type`
     caller: str = ""  # of a snapshot: the agent that has submitted the task
     object: bool = False  # the body is a reference, with the key of its parts
+    files: bool = False  # the value contains such references
 
 
 class Opened(NamedTuple):
@@ -170,10 +171,10 @@ class Sealer:
             if header(headers, excluded) is not None:
                 what = Capability.__name__ if excluded == "mq9-capability" else excluded.removeprefix("mq9-")
                 raise error("INVALID_REQUEST", reason=f"`seal_for` and `{what}` exclude each other")
-        stored = header(headers, OBJECT)  # the broker needs it to keep the object
-        head = msgspec.structs.replace(head, type=header(headers, TYPE) or "", object=stored is not None)
+        stored = {each: text for each in (OBJECT, FILES) if (text := header(headers, each))}  # the broker keeps these objects
+        head = msgspec.structs.replace(head, type=header(headers, TYPE) or "", object=OBJECT in stored, files=FILES in stored)
         label, envelope = self._seal(name, head, payload)
-        return envelope, {**_other_headers(headers), **({OBJECT: stored} if stored else {}), SEALED: label}
+        return envelope, {**_other_headers(headers), **stored, SEALED: label}
 
     def open_message(self, message: Message, address: str, *, has_group: bool) -> None:
         """Replace the payload of a sealed message by its content. If that fails, set `seal_error` and change nothing else."""
@@ -190,6 +191,8 @@ class Sealer:
         except Mq9Error as failure:
             message.seal_error = failure.text.partition(": ")[2]
             return
+        if head.files:
+            stored[FILES] = "sealed"
         message.payload, message.sender, message.sealed_id, message._head = body, sender, head.id, head  # noqa: SLF001
         message.headers = {**_other_headers(message.headers), **({TYPE: head.type} if head.type else {}), **stored}
 

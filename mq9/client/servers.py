@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
 
 DEFAULT_PORTS: Final = {"nats": 4222, "tls": 4222, "ws": 80, "wss": 443}
 
@@ -55,6 +55,19 @@ def server_list(servers: str | Iterable[str]) -> list[str]:
     if not urls:
         raise error("INVALID_REQUEST", reason="no server URL")
     return urls
+
+
+def are_among(urls: list[str], servers: str) -> bool:
+    """Whether each URL leads to one of `servers` by the same transport."""
+    try:
+        return set(map(_place, urls)) <= set(map(_place, server_list(servers)))
+    except Mq9Error:
+        return False
+
+
+def _place(url: str) -> tuple[str, str, int]:
+    server = _server(urlsplit(url))
+    return server.scheme, "127.0.0.1" if server.host == "localhost" else server.host, server.port
 
 
 def redacted(url: str) -> str:

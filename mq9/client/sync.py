@@ -12,7 +12,6 @@ Any number of threads can call the client. Methods, arguments, results and error
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -29,16 +28,14 @@ from mq9.client.client import DRAIN_TIMEOUT_S, Client
 from mq9.client.commands import TIMEOUT_S
 from mq9.client.connection import ConnectOptions
 from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
-from mq9.client.content import Content
-from mq9.client.live_output import Part
 from mq9.client.loop_signals import LoopSignals
 from mq9.client.message import Message
 from mq9.client.receive import calling_thread
 from mq9.client.receive_signals import receive_loops
-from mq9.client.task import Task, TaskEvent, TaskStatus
+from mq9.client.sync_task import SyncTask, iterate
+from mq9.client.task import Task
 from mq9.client.task_group import TaskGroup, TaskGroupStatus, payload_list
-from mq9.client.times import Duration, Moment
-from mq9.client.wire import Payload, SendOptions, StartOptions
+from mq9.client.wire import MailboxSettings, Payload, SendOptions, StartOptions
 from mq9.errors import error
 
 Params = ParamSpec("Params")
@@ -201,18 +198,17 @@ class SyncClient:
 
     def iterate(self, items: AsyncIterator[Result]) -> Iterator[Result]:
         """The items of an asynchronous iterator of the client."""
-        while (item := self.run(lambda _: _next_item(items))) is not None:
-            yield item
+        return iterate(self._run, items)
 
     def submit(
         self, mail_address: str, payload: Payload, *, timeout_s: float | None = None, **options: Unpack[SendOptions]
     ) -> SyncTask:
         """Send a message that opens a task; see `Client.submit`."""
-        return SyncTask(self, self.run(lambda client: client.submit(mail_address, payload, timeout_s=timeout_s, **options)))
+        return SyncTask(self._run, self.run(lambda client: client.submit(mail_address, payload, timeout_s=timeout_s, **options)))
 
     def task(self, id: str) -> SyncTask:  # noqa: A002  # the name of the attribute
         """The task with this `id`; see `Client.task`."""
-        return SyncTask(self, self._client.task(id))
+        return SyncTask(self._run, self._client.task(id))
 
     def submit_many(
         self, mail_address: str, payloads: Iterable[Payload], *, timeout_s: float | None = None, **options: Unpack[SendOptions]
@@ -229,10 +225,10 @@ class SyncClient:
     @contextmanager
     def agent(
         self, name: str, description: str = "", *, mailbox: str | None = None, card: Mapping[str, Any] | None = None,
-        key: str | None = None,
+        key: str | None = None, **limits: Unpack[MailboxSettings],
     ) -> Iterator[SyncAgent]:  # fmt: skip
         """Run an agent: `with client.agent("translator", "Translates French") as me: ...`; see `Client.agent`."""
-        agent = self._client.agent(name, description, mailbox=mailbox, card=card, key=key)
+        agent = self._client.agent(name, description, mailbox=mailbox, card=card, key=key, **limits)
         self.run(lambda _: agent.__aenter__())
         try:
             yield SyncAgent(self, agent)
@@ -271,53 +267,6 @@ class SyncAgent:
         self._client.work(self.address, function, concurrency=concurrency, **options)
 
 
-class SyncTask:
-    """A task; see `Task`."""
-
-    def __init__(self, client: SyncClient, task: Task) -> None:
-        self.id = task.id
-        self.index = task.index
-        self.question = task.question
-        self._client = client
-        self._task = task
-
-    def status(self) -> TaskStatus:
-        """The state of the task now; see `Task.status`."""
-        return self._client.run(lambda _: self._task.status())
-
-    def result(self, *, timeout_s: float | None = None) -> Any:
-        """Wait until the task has ended, and return its result; see `Task.result`."""
-        return self._client.run(lambda _: self._task.result(timeout_s=timeout_s))
-
-    def open_result(self, *, timeout_s: float | None = None) -> Content:
-        """The result as a binary file; see `Task.open_result`."""
-        return self._client.run(lambda _: self._task.open_result(timeout_s=timeout_s))
-
-    def save_result(self, path: str | os.PathLike[str], *, timeout_s: float | None = None) -> None:
-        """Write the result to a file; see `Task.save_result`."""
-        self._client.run(lambda _: self._task.save_result(path, timeout_s=timeout_s))
-
-    def events(self, *, after: int = 0, follow: bool = True) -> Iterator[TaskEvent]:
-        """What has happened to the task, and then new events until it has ended; see `Task.events`."""
-        return self._client.iterate(self._task.events(after=after, follow=follow))
-
-    def stream(self) -> Iterator[Part]:
-        """The live output of the function, and at last the result; see `Task.stream`."""
-        return self._client.iterate(self._task.stream())
-
-    def move(self, *, delay_s: Duration | None = None, at: Moment | None = None) -> int:
-        """Change when a delayed task is due; see `Task.move`."""
-        return self._client.run(lambda _: self._task.move(delay_s=delay_s, at=at))
-
-    def answer(self, payload: Payload) -> bool:
-        """Answer the question of the worker; see `Task.answer`."""
-        return self._client.run(lambda _: self._task.answer(payload))
-
-    def cancel(self, reason: str = "") -> None:
-        """Cancel the task; see `Task.cancel`."""
-        self._client.run(lambda _: self._task.cancel(reason))
-
-
 class SyncTaskGroup:
     """A task group; see `TaskGroup`."""
 
@@ -332,11 +281,14 @@ class SyncTaskGroup:
 
     def as_completed(self) -> Iterator[SyncTask]:
         """Each task when it has ended; see `TaskGroup.as_completed`."""
-        return (SyncTask(self._client, task) for task in self._client.iterate(self._group.as_completed()))
+        return self._tasks(self._group.as_completed())
 
     def questions(self, *, follow: bool = True) -> Iterator[SyncTask]:
         """Each task that waits for an answer; see `TaskGroup.questions`."""
-        return (SyncTask(self._client, task) for task in self._client.iterate(self._group.questions(follow=follow)))
+        return self._tasks(self._group.questions(follow=follow))
+
+    def _tasks(self, tasks: AsyncIterator[Task]) -> Iterator[SyncTask]:
+        return (SyncTask(self._client._run, task) for task in self._client.iterate(tasks))  # noqa: SLF001  # for this module
 
     def results(self, *, timeout_s: float | None = None) -> list[Any]:
         """Wait until all tasks have ended, and return their results; see `TaskGroup.results`."""
@@ -386,8 +338,3 @@ class SyncConsumer:
         """Stop; see `Consumer.stop`. Further calls have no effect, also after the client is closed."""
         if not self._client.is_closed:
             self._client.run(lambda _: self._consumer.stop())
-
-
-async def _next_item(items: AsyncIterator[Result]) -> Result | None:
-    """The next item, or None at the end. A future cannot carry StopAsyncIteration to the other thread."""
-    return await anext(items, None)

@@ -9,23 +9,28 @@ import os
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
+from mq9.client.agent_addresses import open_with_key
 from mq9.client.commands import CommandClient
 from mq9.client.content import Content, Download
+from mq9.client.files import File, with_files
 from mq9.client.live_output import Part
 from mq9.client.reference import BYTES, OBJECT, read_reference
 from mq9.client.retry import Closed
 from mq9.client.sealing import SEALED, TaskSeal, header, is_sealed_value, new_head, new_id
+from mq9.client.task_records import Attempt, Question, TaskNode
 from mq9.client.times import Duration, Moment, due_fields, moment_s
-from mq9.client.values import TEXT, decode_payload
-from mq9.client.wire import Payload, SendOptions, message_payload
+from mq9.client.values import TEXT, decode_payload, encode_json
+from mq9.client.wire import Payload, SendOptions, message_from, message_payload
 from mq9.errors import Mq9Error, NotFound, RequestTimeout, TaskChanged, TaskEnded, UnavailableError, error
 from mq9.limits import DELAY_S_MAX
+from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
 
 log = logging.getLogger("mq9.client")
@@ -33,9 +38,11 @@ log = logging.getLogger("mq9.client")
 WAIT_S: Final = 30.0  # one TASK.GET waits this long
 GENERATION_MAX: Final = 1 << 53  # no task has so many events: a TASK.GET for later ones waits for the end of the task
 EVENTS_MAX: Final = 1000
+WHY_TIMEOUT_S: Final = 1.0  # a caller whose time is over waits this long for the reason
 RETRY_LATER_S: Final = 60
 ASKING: Final = ("input-required", "auth-required")
 ENDED: Final = ("completed", "failed", "rejected", "canceled")
+_match_own_question: Final = re.compile(r"\.([1-9][0-9]{0,15})").fullmatch  # its generation
 # The task, the key of its agent, and its first message.
 _match_sealed_id: Final = re.compile(r"([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})").fullmatch
 
@@ -92,7 +99,8 @@ class TaskEvent(msgspec.Struct, frozen=True):
 
 class TaskStatus(msgspec.Struct, frozen=True):
     """The state of a task, and its result if it is completed. Times are in milliseconds since 1970.
-    `due_ms` is when a delayed task becomes due. With `result_object`, `result` is only a reference: see `Task.result`."""
+    `due_ms` is when a delayed task becomes due. With `result_object`, `result` is only a reference: see `Task.result`.
+    `waiting` says why the task waits, and `waiting_code` is the same for programs, for example `no_worker`."""
 
     id: str
     state: str
@@ -106,6 +114,8 @@ class TaskStatus(msgspec.Struct, frozen=True):
     result: Any = None
     due_ms: int = 0
     result_object: bool = False
+    waiting: str = ""
+    waiting_code: str = ""
 
     @property
     def has_ended(self) -> bool:
@@ -142,7 +152,43 @@ class Task:
 
     async def status(self) -> TaskStatus:
         """The state of the task now. Raises NotFound if it does not exist."""
-        return self._status(await self._get(limit=0))
+        return self._status(await self._get(limit=0, why=True))
+
+    async def input(self) -> Any:
+        """What the caller has submitted; a large file as a `File`. None if the broker has it no more, or if it is sealed."""
+        item = (await self._get(limit=0, details=True)).get("input")
+        if item is None or self._seal is not None or header(item.get("headers") or {}, SEALED) is not None:
+            return None
+        message = message_from({"msg_id": 0, **item})
+        message._objects = self._client.objects  # noqa: SLF001  # for this package
+        return message.file if message.is_reference else message.value
+
+    async def attempts(self) -> list[Attempt]:
+        """The latest runs of the function, with their workers and tracebacks."""
+        await open_with_key(self._client, self._address)  # only the owner of a private mailbox gets those
+        return msgspec.convert((await self._get(limit=0, details=True)).get("attempts") or [], list[Attempt])
+
+    async def tree(self) -> list[TaskNode]:
+        """This task, and then all its subtasks and theirs, the oldest first."""
+        await self._get(limit=0)  # finds the current address
+        nodes, after = [], None
+        while True:
+            reply = await self._client.command("TASK.TREE", self._address, self._task, fields={"after": after})
+            for fields in reply["tasks"]:
+                fields["id"] = f"{fields['mail_address']}/{fields['task']}" if fields.get("task") else ""
+                fields["question"] = self._open_question(fields["question"]) if fields.get("question") else None
+                nodes.append(msgspec.convert(fields, TaskNode))
+            if not (after := reply.get("next")):
+                return nodes
+
+    def _open_question(self, fields: dict[str, Any]) -> Question | None:
+        """Of a sealed task, only what its own agent has sealed: the broker could invent the rest. Raises NOT_SEALED."""
+        if self._seal is None:
+            return msgspec.convert({**fields, "value": fields.get("question")}, Question)
+        if not _match_own_question(fields["id"]):
+            return None
+        value, _ = self._client.sealer.open_value(fields.get("question"), "event", self._seal)
+        return Question(fields["id"], value, self._seal.agent, deadline_ms=fields.get("deadline_ms") or 0)
 
     def _status(self, fields: dict[str, Any]) -> TaskStatus:
         """Of a sealed task, `result` contains the result, or the reason for a failure. Raises NOT_SEALED."""
@@ -150,11 +196,15 @@ class Task:
             sealed, fields["result_object"] = fields.pop("result", None), False
             if fields["state"] == "completed":
                 fields["result"], head = self._client.sealer.open_value(sealed, "result", self._seal)
-                fields["result_object"] = head.object
+                fields["result_object"], fields["result_files"] = head.object, head.files
             elif sealed is not None:
                 fields["reason"] = str(self._client.sealer.open_value(sealed, "reason", self._seal)[0])
         elif is_sealed_value(fields.get("result")):  # with the short id, it stays as it is stored
             fields["result_object"] = False
+        if "result_files" in fields and not fields.get("result_object") and fields["result_files"]:
+            whole = with_files(fields.get("result"), self._client.objects)
+            if isinstance(whole, File):  # as a file that the function has uploaded
+                fields["result_object"], fields["result"]["$object"]["type"] = True, BYTES
         return task_status(self.id, fields)
 
     def _event(self, fields: dict[str, Any]) -> TaskEvent:
@@ -175,10 +225,11 @@ class Task:
         Raises TaskFailed if there is none, and RequestTimeout after `timeout_s`. The task continues in this case.
         A file is returned as bytes. Above 256 MiB, this raises PAYLOAD_TOO_LARGE: use `open_result` or `save_result`.
         """
-        status = await self._completed(timeout_s)
-        if not status.result_object:
-            return status.result
-        download = self._download(status)
+        status, has_files = await self._completed(timeout_s)
+        value = await self._load(self._download(status)) if status.result_object else status.result
+        return with_files(value, self._client.objects) if has_files else value
+
+    async def _load(self, download: Download) -> Any:
         content = await Content(download).load("use `open_result()` or `save_result(path)`")
         kind = download.reference.type
         try:
@@ -188,7 +239,7 @@ class Task:
 
     async def open_result(self, *, timeout_s: float | None = None) -> Content:
         """Wait as `result` does, and return the result as a stream: the bytes of a file, text in UTF-8, or else JSON."""
-        status = await self._completed(timeout_s)
+        status, _ = await self._completed(timeout_s)
         if status.result_object:
             return Content(self._download(status))
         return Content(status.result.encode() if isinstance(status.result, str) else msgspec.json.encode(status.result))
@@ -200,7 +251,8 @@ class Task:
     def _download(self, status: TaskStatus) -> Download:
         return Download(self._client.objects, read_reference(msgspec.json.encode(status.result)))
 
-    async def _completed(self, timeout_s: float | None) -> TaskStatus:
+    async def _completed(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
+        """The last status, and whether its result contains files."""
         end_s = math.inf if timeout_s is None else _now_s() + timeout_s
         is_question_logged = False
         while True:
@@ -216,15 +268,23 @@ class Task:
                 continue
             status = self._status(reply)
             if status.state == "completed":
-                return status
+                return status, bool(reply.get("result_files"))
             if status.has_ended:
                 raise TaskFailed(status.reason, state=status.state)
             if _now_s() >= end_s:
-                text = f"no result after {timeout_s:g} s: the task is {status.state}"
-                raise RequestTimeout("TIMEOUT", f"{text}; {status.reason}" if status.reason else text, status=409)
+                text, why = f"no result after {timeout_s:g} s: the task is {status.state}", await self._why() or status.reason
+                raise RequestTimeout("TIMEOUT", f"{text}; {why}" if why else text, status=409)
             if status.state == "input-required" and not is_question_logged:
                 log.warning("task %s waits for an answer: use `events` and `answer`, or `mq9 task answer`", self.id)
                 is_question_logged = True
+
+    async def _why(self) -> str:
+        """Why the task waits; empty if the broker does not say it soon."""
+        with suppress(Mq9Error):
+            fields = {"limit": 0, "why": True}
+            reply = await self._client.command("TASK.GET", self._address, self._task, fields=fields, timeout_s=WHY_TIMEOUT_S)
+            return str(reply["waiting"]["text"])
+        return ""
 
     async def events(self, *, after: int = 0, follow: bool = True) -> AsyncIterator[TaskEvent]:
         """What has happened to the task, and then new events until it has ended; without `follow`, only what has happened.
@@ -248,21 +308,28 @@ class Task:
             elif after >= reply["generation"] and not follow:
                 return
 
-    async def stream(self) -> AsyncIterator[Part]:
-        """The live output of the function from its beginning, and at last the result. Raises TaskFailed as `result` does."""
-        address, after = self._address, None
+    async def stream(self, *, after: str | None = None, questions: bool = False) -> AsyncIterator[Part]:
+        """The live output of the function, and at last the result. Raises TaskFailed as `result` does.
+
+        `after` is the `cursor` of the last item that the reader has. With `questions`, the stream also has each open question
+        of the task and its subtasks.
+        """
+        address = self._address
         while True:
-            fields = {"after": after, "max_wait_ms": round(WAIT_S * 1000)}
+            fields = {"after": after or None, "max_wait_ms": round(WAIT_S * 1000), "questions" if questions else "cursors": True}
             getting = partial(self._client.command, "TASK.STREAM", address, self._task, fields=fields, wait_s=WAIT_S)
             reply = await self._follow(getting, math.inf)
             for item in reply.get("parts") or ():
-                yield self._part(item)
+                if item["kind"] != "question":
+                    yield self._part(item)
+                elif question := self._open_question(item["value"]):
+                    yield Part("question", question, cursor=item["cursor"])
             after = reply["next"]
             if reply.get("moved_to"):  # another agent has the task
                 address = self._address = reply["moved_to"]
             elif reply["ended"]:
                 break
-        yield Part("result", await self.result())
+        yield Part("result", await self.result(), cursor=after or "")
 
     def _part(self, fields: dict[str, Any]) -> Part:
         """Of a sealed task, only values that its agent has sealed: the broker could invent all others. Raises NOT_SEALED."""
@@ -272,7 +339,7 @@ class Task:
                 value = "" if kind == "summary" else None
             else:
                 kind, (value, _) = "part", self._client.sealer.open_value(value, "part", self._seal)
-        return Part(kind, value, fields.get("omitted") or 0)
+        return Part(kind, value, fields.get("omitted") or 0, fields.get("cursor") or "")
 
     async def _read_question(self, generation: int) -> bool:
         """Set `question` to the value of this event. False: the task does not wait for its answer any more."""
@@ -286,23 +353,29 @@ class Task:
         self._last_event, self._question, self.question = generation, fields.get("event"), self._event(fields).value
         return True
 
-    async def answer(self, payload: Payload) -> bool:
+    async def answer(self, payload: Payload, *, question: Question | str | None = None) -> bool:
         """Answer the question of the worker: the latest one, or that of the last event from `events`.
 
+        `question` selects one from `stream` or `tree`, also of a subtask; its `id` is enough.
         Returns False if the task does not wait for this answer any more, for example because somebody else has answered.
         """
         status = await self._get(limit=0)
-        generation = status["generation"]
-        if status["state"] not in ASKING or self._last_event not in (0, generation):
+        generation, expected = status["generation"], self._last_event
+        if question is not None:
+            question_id = question.id if isinstance(question, Question) else question
+            if not (own := _match_own_question(question_id)):
+                return await self._answer_subtask(question_id, payload)
+            expected = int(own[1])
+        if status["state"] not in ASKING or expected not in (0, generation):
             return False
-        question = self._question
-        if not self._last_event:
-            question = next((each.get("event") for each in (await self._get(after=generation - 1, limit=1))["events"]), None)
+        event = self._question
+        if self._last_event != generation:
+            event = next((each.get("event") for each in (await self._get(after=generation - 1, limit=1))["events"]), None)
         options, head = SendOptions(), None
         if self._seal is not None:  # the answer names its question, so the broker cannot use it for another one
-            _, asked = self._client.sealer.open_value(question, "event", self._seal)
+            _, asked = self._client.sealer.open_value(event, "event", self._seal)
             options, head = SendOptions(seal_for=self._seal.agent), new_head("answer", self._seal.address, new_id(), asked.id)
-        elif is_sealed_value(question):
+        elif is_sealed_value(event):
             raise error("NO_KEY", reason="the task is sealed: an answer needs the complete id that `submit` has returned")
         headers = {"mq9-task": self._task, "mq9-if-generation": str(generation)}
         try:
@@ -311,8 +384,23 @@ class Task:
             return False
         return True
 
+    async def _answer_subtask(self, question_id: str, payload: Payload) -> bool:
+        if self._seal is not None or not question_id:  # the answer would be plain, or for any question
+            raise error("INVALID_REQUEST", reason=f"{question_id!r} is not the id of a question that this task can answer")
+        fields = {"id": question_id, "answer": msgspec.Raw(encode_json(payload, "answer"))}
+        try:
+            await self._client.command("TASK.ANSWER", self._address, self._task, fields=fields, msg_id=self._client.next_id())
+        except (TaskChanged, TaskEnded):
+            return False
+        return True
+
+    async def retry(self) -> None:
+        """Run a failed, rejected or canceled task again, under its id. Raises TaskChanged if it is open, or TaskEnded."""
+        await self._get(limit=0)  # finds the current address
+        await self._client.command("TASK.RETRY", self._address, self._task, fields={}, msg_id=self._client.next_id())
+
     async def cancel(self, reason: str = "") -> None:
-        """Cancel the task. Its worker stops within a second. Raises TaskEnded if the task has ended otherwise."""
+        """Cancel the task and its subtasks. Its worker stops within a second. Raises TaskEnded if it has ended otherwise."""
         await self._get(limit=0)  # finds the current address
         await self._client.command("TASK.CANCEL", self._address, self._task, fields={"reason": short_reason(str(reason)) or None})
 
@@ -335,6 +423,12 @@ class Task:
     def _get_at(self, address: str, **fields: int) -> Awaitable[dict[str, Any]]:
         wait_s = fields.get("max_wait_ms", 0) / 1000
         return self._client.command("TASK.GET", address, self._task, fields=fields, wait_s=wait_s)
+
+
+def submitted_task(client: CommandClient, address: str, name: str, agent: str | None = None, sealed_id: str = "") -> Task:
+    """A new task. If it is sealed for an `agent`, its id says what its values must belong to."""
+    seal = "" if agent is None else f".{client.sealer.recipient(agent).id}.{sealed_id}"
+    return Task(client, f"{public_address(address)}/{name}{seal}")
 
 
 def split_id(id: str, form: str) -> tuple[str, str, str, str]:  # noqa: A002
@@ -369,4 +463,6 @@ def _now_s() -> float:
 def task_status(id: str, fields: dict[str, Any]) -> TaskStatus:  # noqa: A002
     """The state of a task in a reply."""
     fields["id"] = id
+    if "waiting" in fields:
+        fields["waiting_code"], fields["waiting"] = fields["waiting"]["code"], fields["waiting"]["text"]
     return msgspec.convert(fields, TaskStatus)

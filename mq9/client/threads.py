@@ -24,7 +24,7 @@ class FunctionThreads(Executor):
     """Runs up to `count` functions at the same time. It does not keep the program alive."""
 
     def __init__(self, count: int, name: str) -> None:
-        self._count: Final = count
+        self.count = count
         self._name: Final = name
         self._calls: Handover[_Call | None] = Handover()
         self._unfinished: set[Future[Any]] = set()
@@ -36,7 +36,7 @@ class FunctionThreads(Executor):
         future.set_running_or_notify_cancel()  # nobody can cancel it
         self._unfinished.add(future)
         self._calls.put((future, lambda: function(*args, **kwargs)))
-        if self._threads < min(self._count, len(self._unfinished)):
+        if self._threads < min(self.count, len(self._unfinished)):
             threading.Thread(target=self._run, name=f"{self._name}_{self._threads}", daemon=True).start()
             self._threads += 1
         return future

@@ -15,7 +15,9 @@ from __future__ import annotations
 
 import base64
 import os
+import secrets
 from collections.abc import Mapping
+from contextvars import ContextVar
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -25,8 +27,9 @@ from uuid import UUID
 
 import msgspec
 
+from mq9.client.files import File
 from mq9.client.older_forms import warn_program
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, RequestError, error
 
 TYPE: Final = "mq9-type"  # the header
 JSON: Final = "json"
@@ -39,6 +42,11 @@ _BYTES: Final = (bytes, bytearray, memoryview)
 _NAMED: Final = (date, time, timedelta, UUID, Decimal)  # msgspec has a text for them; a datetime is a date
 _SPACE: Final = " \t\r\n"
 _encode: Final = msgspec.json.Encoder().encode
+_files: ContextVar[dict[str, Any]] = ContextVar("files")  # not a parameter, because pydantic calls `file_mark` too
+
+
+class FileInValue(RequestError):
+    """A value contains a file. A caller that can upload files continues with `encode_with_files`."""
 
 
 # --- Payloads -----------------------------------------------------------------------------------------------------
@@ -62,7 +70,7 @@ def is_file(value: Any) -> bool:
     if type(value) in _COMMON:
         return False
     is_stream = callable(getattr(value, "read", None)) and (hasattr(value, "readable") or hasattr(value, "seek"))
-    return is_stream or isinstance(value, os.PathLike)
+    return is_stream or isinstance(value, os.PathLike | File)
 
 
 def decode_payload(payload: bytes, headers: Mapping[str, str]) -> Any:
@@ -102,6 +110,27 @@ def encode_json(value: Any, name: str) -> bytes:
         raise _invalid(f"{name} contains itself, or is nested too deeply") from None
     except UnicodeEncodeError as failure:
         raise _invalid(f"{name} contains {failure.object[failure.start]!r}, which is half of a character") from None
+
+
+def encode_with_files(value: Any, name: str) -> tuple[bytes, dict[str, Any]]:
+    """`value` as JSON in which a random text marks each file, and the files by their marks."""
+    token = _files.set({})
+    try:
+        return encode_json(value, name), _files.get()
+    finally:
+        _files.reset(token)
+
+
+def file_mark(file: Any, *, path: str = "a field") -> str:
+    """The text that stands for a file until its upload. Raises FileInValue outside of `encode_with_files`."""
+    files = _files.get(None)
+    if files is None:
+        hint = "a file can be the whole payload of `Client.send`, or anywhere in the payload of `submit` and in a result"
+        failure = _invalid(f"JSON cannot represent a {type(file).__name__} ({path}): {hint}")
+        raise FileInValue(failure.code, failure.text, status=failure.status)
+    mark = next((mark for mark, each in files.items() if each is file), None) or secrets.token_hex(16)
+    files[mark] = file
+    return mark
 
 
 def _is_plain(value: Any) -> bool:
@@ -166,7 +195,7 @@ def _converted(value: Any, path: str) -> Any:
     if isinstance(value, type):
         raise _invalid(f"JSON cannot represent the class {value.__name__} ({path})")
     if hasattr(value, "model_dump"):  # pydantic
-        return _plain(value.model_dump(mode="json", by_alias=True), path)
+        return _plain(_dumped(value), path)
     if hasattr(value, "__array__") and hasattr(value, "tolist"):  # numpy and similar libraries
         return _plain(value.tolist(), path)
     if isinstance(value, msgspec.Struct) or hasattr(value, "__dataclass_fields__") or hasattr(value, "__attrs_attrs__"):
@@ -177,10 +206,18 @@ def _converted(value: Any, path: str) -> Any:
     if isinstance(value, set | frozenset):
         warn_program("JSON with a set, which arrives as a list,", "a list")
         return _plain(list(value), path)
-    hint = ""
     if is_file(value):
-        hint = ": a file can only be the whole payload of `Client.send` or `submit`, or the whole result"
-    raise _invalid(f"JSON cannot represent a {type(value).__name__} ({path}){hint}")
+        return file_mark(value, path=path)
+    raise _invalid(f"JSON cannot represent a {type(value).__name__} ({path})")
+
+
+def _dumped(model: Any) -> Any:
+    try:
+        return model.model_dump(mode="json", by_alias=True)
+    except ValueError as failure:
+        if FileInValue.__name__ in str(failure):  # pydantic keeps only the text of our exception
+            file_mark(File(b""))
+        raise
 
 
 def _plain_record(value: Any, path: str) -> Any:

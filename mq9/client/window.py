@@ -41,6 +41,7 @@ class Window:
     ) -> None:  # fmt: skip
         """`take` gets the messages."""
         self.is_open = False
+        self.worker: str | None = None
         self._client = client
         self._mail_address = mail_address
         self._group_name = group_name

@@ -151,13 +151,14 @@ class StartOptions(TypedDict, total=False):
 class FetchOptions(StartOptions, total=False):
     """The options of a FETCH. With `force_deliver`, the group starts again. `stream` selects the form of the reply;
     with None, the client selects it. With `hold`, the reply omits messages that are already leased to this connection.
-    With `fence`, each message has a fencing token."""
+    With `fence`, each message has a fencing token. `worker` names this program in the attempts of tasks."""
 
     force_deliver: bool
     ack_wait_s: float | None
     hold: bool | None
     fence: bool | None
     stream: bool | None
+    worker: str | None
 
 
 class AckOptions(TypedDict, total=False):
@@ -166,6 +167,7 @@ class AckOptions(TypedDict, total=False):
 
     outcome: str
     reason: str
+    traceback: str | None
     delay_s: float | None
     at: Moment | None
     fence: str | None

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.client")
 
 WATCH_AFTER_S: Final = 0.5  # a cancellation would not stop a shorter run earlier
+TRACEBACK_CHARS_MAX: Final = 8000  # about what the broker keeps
 
 
 class Workers:
@@ -56,24 +57,28 @@ class Workers:
         self._unwatched: dict[RunningTask, float] = {}  # those of tasks, with their start; the oldest first
         self._watchers: dict[RunningTask, asyncio.Task[None]] = {}  # those that have run for WATCH_AFTER_S
         self._loop = asyncio.get_running_loop()
-        self._context = copy_context()  # of the watchers: not that of one function
+        self._context = copy_context()  # of watchers and new workers: not that of one function
         self._has_timer = False  # for the oldest unwatched task
         self._owner: asyncio.Task[Any] | None = None  # the consumer cancels it to stop all workers
+        self._group = asyncio.TaskGroup()
+        self._replaced: set[RunningTask] = set()  # see `_replace`
 
     async def run(self) -> None:
         """Process messages until the consumer has no more."""
-        self._owner = asyncio.current_task()
+        self._owner, self._context = asyncio.current_task(), copy_context()
         # asyncio's task group cancels a function once, so that the function can clean up, for example roll back
         # a transaction. anyio's task group would also cancel every `await` of the clean-up.
-        async with asyncio.TaskGroup() as group:
+        async with self._group:
             for _ in range(self._function.concurrency):
-                group.create_task(self._work())
+                self._group.create_task(self._work())
 
     async def _work(self) -> None:
         worker = asyncio.current_task()
         assert worker is not None
         while (message := await self._consumer.next_message()) is not None:
-            task = RunningTask(self._client, message, partial(self._consumer.lease_of_attempt, message), self._reading)
+            task = RunningTask(
+                self._client, message, partial(self._consumer.lease_of_attempt, message), self._reading, self._replace
+            )
             try:
                 with trace_processing(self._consumer.mail_address, message, self._consumer.group_name):
                     result = await self._run(worker, task, message)
@@ -87,6 +92,21 @@ class Workers:
                 task.close_output()
             if task.stopped_by is not None:
                 self._consumer.on_dropped(message)
+            if task in self._replaced:
+                self._replaced.remove(task)
+                self._add_workers(-1)
+                return
+
+    def _replace(self, task: RunningTask) -> None:
+        """A run has a subtask in this mailbox, which needs a worker. A new one takes its place, and the old one ends with it."""
+        if task in self._running and task not in self._replaced and not self._is_stopping:
+            self._replaced.add(task)
+            self._add_workers(1)
+            self._group.create_task(self._work(), context=self._context.copy())
+
+    def _add_workers(self, count: int) -> None:
+        self._function.add_workers(count)
+        self._consumer.add_workers(count)
 
     async def _run(self, worker: asyncio.Task[Any], task: RunningTask, message: Message) -> Any:
         """Run the function. Its result counts only if the task is not stopped or suspended."""
@@ -207,14 +227,25 @@ class Workers:
                 await self._consumer.nack(message, delay_s=delay_s, at=failure.at, reason=reason, outcome="release")
             else:
                 log_failure(message, address, failure)
+                trace = _traceback(failure, self._client.objects.payload_max) if task.id and not message.sender else None
                 if isinstance(failure, TaskFailed):
-                    await task.fail(failure)
+                    await task.fail(failure, trace)
                     self._consumer.on_reported(message)
                 else:
-                    await self._consumer.nack(message, reason=name if message.sender else describe(failure))
+                    await self._consumer.nack(message, reason=name if message.sender else describe(failure), traceback=trace)
         except Mq9Error as problem:
             log.warning("message %d of %s is delivered again when its lease expires: %s", message.msg_id, address, problem)
             self._consumer.on_dropped(message)
+
+
+def _traceback(failure: Exception, payload_max: int) -> str:
+    """The traceback from the function of the program on; of a long one, the beginning and the end."""
+    frames = failure.__traceback__
+    while frames is not None and frames.tb_frame.f_globals.get("__package__") == __package__:
+        frames = frames.tb_next
+    text = "".join(traceback.format_exception(type(failure), failure, frames)).encode(errors="replace").decode()
+    half = min(TRACEBACK_CHARS_MAX, payload_max // 12) // 2  # in JSON, a character has up to 6 bytes
+    return text if len(text) <= 2 * half else f"{text[:half]}\n...\n{text[-half:]}"
 
 
 def log_failure(message: Message, address: str, failure: Exception) -> None:

@@ -42,6 +42,9 @@ class ScriptedBroker:
         if msg.subject.startswith("$mq9.AI.WAIT.END."):  # it has no reply
             self.ended_waits.put_nowait((msg.subject, msg.data.decode()))
             return
+        if msg.subject == "$mq9.AI.AGENT.RESOLVE":  # each SDK decides when it asks
+            await msg.respond(json.dumps({"error": "unknown command", "code": "UNKNOWN_COMMAND"}).encode())
+            return
         headers = dict(msg.headers or {})
         if "mq9-msg-id" in headers:
             self.ids.append(headers["mq9-msg-id"])
@@ -51,6 +54,8 @@ class ScriptedBroker:
         try:
             body = json.loads(msg.data or b"{}")
             is_stream = body.get("config", {}).pop("stream", True)  # each SDK selects the form of the reply
+            body.get("config", {}).pop("worker", None)  # these two differ between programs
+            body.pop("traceback", None)
         except (ValueError, AttributeError):
             body = msg.data.decode("latin-1")
         self.reply_subjects.append(msg.reply)

@@ -163,7 +163,7 @@ class Driver:
         for call_id in self._answers:
             self._send(cancel=call_id)
 
-    async def connect(self, servers: str | list[str], **options: Any) -> Any:
+    async def connect(self, servers: str | list[str] | None, **options: Any) -> Any:
         """A connected client of the SDK. `close_clients` closes it."""
         client = await self.call("", "connect", servers, **options)
         self._clients.append(client)

@@ -42,6 +42,9 @@ def to_json(value: Any) -> Any:
     """A value that JSON cannot represent."""
     if isinstance(value, bytes):
         return {"$bytes": base64.b64encode(value).decode()}
+    if isinstance(value, mq9.File):
+        objects[handle := f"file{len(objects)}"] = value
+        return {"$stored": {"name": value.name, "size": value.size, "handle": handle}}
     if isinstance(value, msgspec.Struct):
         names = (*value.__struct_fields__, *(name for name in ("has_ended", "text") if hasattr(value, name)))
         record = {name: getattr(value, name) for name in names if name != "result_object" or getattr(value, name)}
@@ -73,6 +76,8 @@ def argument(value: Any) -> Any:
         return base64.b64decode(value["$bytes"])
     if "$file" in value:
         return Path(value["$file"])
+    if "$stored" in value:
+        return objects[value["$stored"]["handle"]]
     if "$time" in value:
         return datetime.fromtimestamp(value["$time"], UTC)
     if "$number" in value:
@@ -93,12 +98,15 @@ def error(failure: BaseException) -> dict[str, Any]:
 class Functions:
     """What a driver can do besides calling the client."""
 
-    async def connect(self, servers: str | list[str], **options: Any) -> mq9.Client:
+    async def connect(self, servers: str | list[str] | None, **options: Any) -> mq9.Client:
         return await mq9.connect(servers, **options)
 
     def value(self, payload: bytes, headers: dict[str, str]) -> Any:
         """What a program gets for a payload with these headers."""
         return mq9.Message(1, payload, mq9.Priority.NORMAL, 0, headers=headers).value
+
+    async def read_file(self, file: mq9.File) -> bytes:
+        return await file.aread()
 
     def agent_address(self, name: str) -> str:
         """The address of the agent with this name."""
@@ -263,6 +271,8 @@ async def answer(request: dict[str, Any], target: Any) -> None:
     elif call == "save" and isinstance(target, mq9.Message):
         value = None
         await target.save(*arguments)
+    elif call == "file":
+        value = target.message.file
     elif call == "work":
         value = target.work(*arguments, Runs(name), **options)
         value.start()

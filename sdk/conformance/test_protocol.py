@@ -42,7 +42,8 @@ WITHOUT_VECTOR = {
 }
 # `stream` selects the form of a reply, which only the Python client needs to know (python_driver.py).
 # With `seal_for`, the request is random: see test_sealed.py.
-WITHOUT_OPTION = {"timeout_s", "wait_s", "msg_id", "stream", "seal_for"}
+# In the other clients, only `work` sends `worker` and `traceback`: see test_first_steps.py.
+WITHOUT_OPTION = {"timeout_s", "wait_s", "msg_id", "stream", "seal_for", "worker", "traceback"}
 
 
 @pytest.fixture

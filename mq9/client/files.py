@@ -1,0 +1,101 @@
+"""A file as a field of an input or a result. objects.py uploads it; docs/files.md is the manual.
+
+In the JSON, a reference stands for each file. A value of a program can look the same, so a reader looks for references only if
+the header `mq9-files`, `result_files` of a task, or the head of an envelope says that there are some.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from mq9.client.content import Content, Download
+from mq9.client.reference import Reference, read_reference
+from mq9.errors import Mq9Error, error
+
+if TYPE_CHECKING:
+    from mq9.client.objects import ObjectStore
+
+
+class File:
+    """`File(source, name="scan.pdf")` sends a path, bytes, a binary file object, or an upload of a web framework.
+
+    The receiver gets a `File` too. It can read it, or pass it on in a subtask or a result without a download.
+    The sender has chosen `name`: do not use it as a path.
+    """
+
+    def __init__(self, source: Any, *, name: str | None = None, media_type: str | None = None) -> None:
+        self.source = Path(source) if isinstance(source, str) else source
+        known = getattr(self.source, "filename", None) or getattr(self.source, "name", None)
+        self.name = name or (Path(known).name if isinstance(known, str) else "")
+        self.media_type: str = media_type or getattr(source, "content_type", None) or ""
+        self.store: ObjectStore | None = None  # of a received file, whose `source` is a reference
+
+    def __repr__(self) -> str:
+        return f"File({self.name!r})"
+
+    @property
+    def size(self) -> int:
+        """The number of bytes."""
+        return self.open().size
+
+    def open(self) -> Content:
+        """The content as a stream, for `async for` or as a binary file."""
+        if self.store is not None:
+            return Content(Download(self.store, self.source))
+        if isinstance(self.source, os.PathLike):
+            return Content(Path(self.source).read_bytes())
+        if not isinstance(self.source, bytes):
+            raise error("INVALID_REQUEST", reason="this File only sends a file object: read the object itself")
+        return Content(self.source)
+
+    def read(self) -> bytes:
+        """All of the content, in a function without `async`."""
+        return self.open().read()
+
+    async def aread(self) -> bytes:
+        """All of the content."""
+        return await self.open().aread()
+
+    def save(self, path: str | os.PathLike[str]) -> Awaitable[None]:
+        """Write the content to a file, which appears only when it is complete. With `async`, await the result."""
+        return self.open().save(path)
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, _source: Any, _handler: Any) -> Any:
+        from pydantic_core import core_schema  # noqa: PLC0415  # an optional library, which calls this method
+
+        from mq9.client.values import file_mark  # noqa: PLC0415  # it imports this module
+
+        writer = core_schema.plain_serializer_function_ser_schema(file_mark, when_used="json")
+        return core_schema.is_instance_schema(cls, serialization=writer)
+
+
+def stored_file(store: ObjectStore, reference: Reference) -> File:
+    """The file that a reference stands for."""
+    file = File(reference, name=reference.name, media_type=reference.media_type)
+    file.store = store
+    return file
+
+
+def is_stored(value: Any) -> bool:
+    """Whether the value is a file that a broker has already."""
+    return isinstance(value, File) and value.store is not None
+
+
+def with_files(value: Any, store: ObjectStore) -> Any:
+    """A value from JSON, with a `File` for each reference."""
+    if isinstance(value, list):
+        return [with_files(item, store) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if value.keys() == {"$object"}:
+        try:
+            return stored_file(store, read_reference(msgspec.json.encode(value)))
+        except Mq9Error:  # a value of the program
+            pass
+    return {name: with_files(item, store) for name, item in value.items()}

@@ -1,0 +1,96 @@
+"""A task for programs and functions without `async`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from typing import Any, Protocol, TypeVar
+
+from mq9.client.content import Content
+from mq9.client.live_output import Part
+from mq9.client.task import Task, TaskEvent, TaskStatus
+from mq9.client.task_records import Attempt, Question, TaskNode
+from mq9.client.times import Duration, Moment
+from mq9.client.wire import Payload
+
+Result = TypeVar("Result")
+
+
+class Wait(Protocol):
+    """Runs a coroutine on an event loop of another thread, and returns its result."""
+
+    def __call__(self, work: Coroutine[Any, Any, Result]) -> Result: ...
+
+
+class SyncTask:
+    """A task; see `Task`."""
+
+    def __init__(self, wait: Wait, task: Task) -> None:
+        self.id = task.id
+        self.index = task.index
+        self.question = task.question
+        self._wait = wait
+        self._task = task
+
+    def status(self) -> TaskStatus:
+        """The state of the task now; see `Task.status`."""
+        return self._wait(self._task.status())
+
+    def result(self, *, timeout_s: float | None = None) -> Any:
+        """Wait until the task has ended, and return its result; see `Task.result`."""
+        return self._wait(self._task.result(timeout_s=timeout_s))
+
+    def open_result(self, *, timeout_s: float | None = None) -> Content:
+        """The result as a binary file; see `Task.open_result`."""
+        return self._wait(self._task.open_result(timeout_s=timeout_s))
+
+    def save_result(self, path: str | os.PathLike[str], *, timeout_s: float | None = None) -> None:
+        """Write the result to a file; see `Task.save_result`."""
+        self._wait(self._task.save_result(path, timeout_s=timeout_s))
+
+    def events(self, *, after: int = 0, follow: bool = True) -> Iterator[TaskEvent]:
+        """What has happened to the task, and then new events until it has ended; see `Task.events`."""
+        return iterate(self._wait, self._task.events(after=after, follow=follow))
+
+    def stream(self, *, after: str | None = None, questions: bool = False) -> Iterator[Part]:
+        """The live output of the function, and at last the result; see `Task.stream`."""
+        return iterate(self._wait, self._task.stream(after=after, questions=questions))
+
+    def move(self, *, delay_s: Duration | None = None, at: Moment | None = None) -> int:
+        """Change when a delayed task is due; see `Task.move`."""
+        return self._wait(self._task.move(delay_s=delay_s, at=at))
+
+    def answer(self, payload: Payload, *, question: Question | str | None = None) -> bool:
+        """Answer the question of the worker; see `Task.answer`."""
+        return self._wait(self._task.answer(payload, question=question))
+
+    def input(self) -> Any:
+        """What the caller has submitted; see `Task.input`."""
+        return self._wait(self._task.input())
+
+    def attempts(self) -> list[Attempt]:
+        """The latest runs of the function; see `Task.attempts`."""
+        return self._wait(self._task.attempts())
+
+    def tree(self) -> list[TaskNode]:
+        """This task and its subtasks; see `Task.tree`."""
+        return self._wait(self._task.tree())
+
+    def retry(self) -> None:
+        """Run a failed task again; see `Task.retry`."""
+        self._wait(self._task.retry())
+
+    def cancel(self, reason: str = "") -> None:
+        """Cancel the task; see `Task.cancel`."""
+        self._wait(self._task.cancel(reason))
+
+
+def iterate(wait: Wait, items: AsyncIterator[Result]) -> Iterator[Result]:
+    """The items of an asynchronous iterator."""
+    while (item := wait(_next_item(items))) is not None:
+        yield item
+
+
+async def _next_item(items: AsyncIterator[Result]) -> Result | None:
+    """The next item, or None at the end. A future cannot carry StopAsyncIteration to the other thread."""
+    return await anext(items, None)
