@@ -10,6 +10,7 @@ from broker_node.commands.handlers import msg_send
 from broker_node.commands.names import OnUses
 from broker_node.commands.request import Agents, Request
 from broker_node.mailbox.mailboxes import Done
+from broker_node.mailbox.reports.flows import OnFlows
 from broker_node.mailbox.reports.listing import Listed, Page
 from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
@@ -79,6 +80,9 @@ class Cluster(Protocol):
 
     def has_unflushed_messages(self, client: Client) -> bool:
         """Whether a socket has not accepted some messages. If it closes, other clients get them."""
+
+    def read_flows(self, done: OnFlows) -> None:
+        """Sum the flows of tasks of all brokers."""
 
     def look_up(self, text: str, done: OnUses) -> None:
         """Ask the leader of its slot what has this address or name."""

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from broker_node.client import Client, ReplyToRun
     from broker_node.commands.request import Command, Request, Route
     from broker_node.mailbox.model import Mailbox
+    from broker_node.mailbox.reports.waiting import Obstacle
     from broker_node.partition import Partition
     from mq9.nats.frames import Publish
 
@@ -49,6 +50,10 @@ class PartitionPart:
 
     def on_removed(self, mailbox: Mailbox) -> None:
         """A mailbox is removed with the open batch."""
+
+    def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None:
+        """Why the part cannot wake a worker for this mailbox, if that is its job."""
+        return None
 
     def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
         """More fields for the reply to MAILBOX.INFO."""

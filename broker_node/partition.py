@@ -32,6 +32,7 @@ from broker_node.mailbox.reading.hand_over import HandOver
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.mailbox.reports.description import describe, describing_rows, summarize
 from broker_node.mailbox.reports.listing import Page
+from broker_node.mailbox.reports.waiting import Obstacle
 from broker_node.mailbox.tasks.answers import Answers
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.dead_letters import DeadLetters
@@ -211,6 +212,10 @@ class Partition:
                 self.check_open()
             after = b""
         return b""
+
+    def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None:
+        """See `PartitionPart.obstacle_of`."""
+        return next(filter(None, (part.obstacle_of(mailbox) for part in self._attached)), None)
 
     def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
         """What the extensions add to the description of a mailbox."""

@@ -16,6 +16,7 @@ from broker_node.mailbox.host import PartitionHost, PartitionOwner
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.description import summarize
+from broker_node.mailbox.reports.flows import OnFlows
 from broker_node.mailbox.reports.listing import Listed, Page
 from broker_node.mailbox.reports.search import find_mailboxes
 from broker_node.mailbox.writing.mixed_sends import MixedSends
@@ -99,6 +100,9 @@ class Standalone:
 
     def has_unflushed_messages(self, client: Client) -> bool:
         return self.only_partition.push_dispatcher.has_unflushed_messages(client)
+
+    def read_flows(self, done: OnFlows) -> None:
+        done(self.only_partition.mailboxes.flows.report(self.only_partition.clock.wall_ms()))
 
     def look_up(self, text: str, done: OnUses) -> None:
         done(uses_of(text, self.only_partition.mailboxes, self.agents))

@@ -50,7 +50,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    COUNTED_USERS: rows count the schedules, uploads and empty task groups of each user. Brokers of level 4 would not update them.
    PURGED_RANGES: the rows of purged messages stay for a while. Brokers of level 4 would read them.
    MQTT_FILTER_COPIES: the queue of a session has retained messages. Brokers of level 4 would send them without their flag.
-6. AGENT_NAMES: a broker asks the leader of a slot what has a name. Brokers of level 5 do not know this request.
+6. AGENT_NAMES, TASK_FLOWS: a broker asks another one what has a name, or for its flows. Brokers of level 5 know neither request.
    SHARDS: neighbouring slots share a log, and rows of idempotency ids. Brokers of level 5 expect both for each slot.
    Also, SENDs to several mailboxes share a row between brokers, and a broker announces that it returns requests.
    OPEN_WINDOWS: the window of a client of another broker stays open at the leader. Brokers of level 5 reply once.
@@ -105,6 +105,7 @@ COUNTED_USERS: Final = 5
 PURGED_RANGES: Final = 5
 MQTT_FILTER_COPIES: Final = 5
 AGENT_NAMES: Final = 6
+TASK_FLOWS: Final = 6
 SHARDS: Final = 6
 MAILBOXES_HAVING: Final = 6
 OPEN_WINDOWS: Final = 6

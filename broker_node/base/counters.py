@@ -62,7 +62,10 @@ class Counters:
     schedule_runs: int = 0
     schedule_skips: int = 0
     sends: int = 0
+    tasks_canceled: int = 0
+    tasks_completed: int = 0
     tasks_failed: int = 0
+    tasks_rejected: int = 0
     transfers_dropped: int = 0
     waits: int = 0
     webhook_calls: int = 0

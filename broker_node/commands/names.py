@@ -24,8 +24,8 @@ class Uses(msgspec.Struct, array_like=True):
     """The mailbox and the agent that have one text as address and as name. Brokers send it: append fields with defaults."""
 
     order: int | None = None  # grows with the time at which the mailbox was created; None: there is no mailbox
-    is_provisional: bool = False  # this field and the next: see Definition
-    agent: str = ""
+    is_implicit: bool = False  # the broker has created it, and no client
+    agent: str = ""  # see Definition
     registered: tuple[int, str] | None = None  # since when the agent has its address, and this address
 
 
@@ -38,7 +38,8 @@ def uses_of(text: str, mailboxes: Mailboxes, registry: Registry) -> Uses:
     if mailbox is None:
         return Uses(registered=registered)
     definition = mailbox.definition
-    return Uses(order_at(definition.created_ms), definition.is_provisional, definition.agent, registered)
+    is_implicit = definition.is_provisional or definition.desc == "dead letters"
+    return Uses(order_at(definition.created_ms), is_implicit, definition.agent, registered)
 
 
 def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callable[[Mq9Error], None]) -> None:
@@ -52,7 +53,7 @@ def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callab
     def on_name(uses: Uses | Mq9Error) -> None:
         if isinstance(uses, Mq9Error):
             fail(uses)
-        elif uses.order is not None and not uses.is_provisional:
+        elif uses.order is not None and not uses.is_implicit:
             done(name)
         else:
             if uses.order is not None:

@@ -16,7 +16,7 @@ from typing import ClassVar, Final, NamedTuple, Protocol
 
 import msgspec
 
-from broker_node.access.control import AccessControl
+from broker_node.access.control import AccessControl, Need
 from broker_node.access.injection_scores import InjectionScores
 from broker_node.base import dialect
 from broker_node.base.counters import Counters, Durations
@@ -29,6 +29,7 @@ from broker_node.commands.names import OnUses
 from broker_node.extension import Parts
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reports.flows import OnFlows
 from broker_node.mailbox.reports.listing import Listed, Page
 from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
@@ -186,6 +187,9 @@ class Broker(Protocol):
     def process(self, request: Request) -> None:
         """Run a request that is permitted, here or at another broker."""
 
+    def read_flows(self, done: OnFlows) -> None:
+        """Sum the flows of tasks of all brokers."""
+
     def look_up(self, text: str, done: OnUses) -> None:
         """Ask the leader of its slot what has this address or name."""
 
@@ -261,6 +265,12 @@ class Request:
         if self.partition.audit is not None:
             self.partition.audit.on_found(queue)
         return queue
+
+    def is_receiver(self, mailbox: Mailbox) -> bool:
+        """Whether the client may receive from the mailbox of the request, whichever right has let it pass the gate."""
+        if self.author is None:
+            return mailbox.is_owner(self.owner_hash or b"")
+        return self.broker.access.refusal(self.author, [Need("receive", mailbox.address, bool(self.owner_hash))]) is None
 
     def request_id(self) -> bytes:
         """The idempotency id of a request that is not a SEND; empty if it has none."""

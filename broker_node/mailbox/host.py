@@ -15,6 +15,7 @@ from broker_node.mailbox.accounts import Accounts
 from broker_node.mailbox.context.histories import Histories
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.waits import Waits
+from broker_node.mailbox.reports.flows import Flows
 from broker_node.mailbox.tasks.live_outputs import LiveOutputs
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.storage.archive import ArchiveReader, ObjectStore
@@ -64,6 +65,7 @@ class PartitionHost(NamedTuple):
     clock: Clock
     hooks: LoopHooks
     counters: Counters
+    flows: Flows
     active: dict[bytes, Mailbox]  # by address: the mailboxes that the open partitions have in memory
     scans: ScanQueue
     timer_turns: TimerTurns

@@ -10,7 +10,8 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-RATES: Final = ("sent", "delivered", "acknowledged")  # counters of a broker; a point has their mean change per second
+# Counters of a broker; a point has their mean change per second. Earlier releases do not report those of tasks.
+RATES: Final = ("sent", "delivered", "acknowledged", "tasks_completed", "tasks_failed")
 LEVELS: Final = ("ready",)  # a point has the largest value
 POINTS: Final = 120  # of each span
 SPANS_S: Final = (600, 3600, 6 * 3600, 24 * 3600)
@@ -38,7 +39,8 @@ class History:
         if not pairs:
             return
         rates = tuple(
-            sum((now[name] - before[name]) / (now["uptime_s"] - before["uptime_s"]) for before, now in pairs) for name in RATES
+            sum((now.get(name, 0) - before.get(name, 0)) / (now["uptime_s"] - before["uptime_s"]) for before, now in pairs)
+            for name in RATES
         )
         peaks = tuple(levels[name] for name in LEVELS)
         for span_s, intervals in self._spans.items():

@@ -351,6 +351,8 @@ def summary(server: Server, query: Query | None = None) -> Page:
         "sent": report.sent,
         "delivered": report.delivered,
         "acknowledged": report.acknowledged,
+        "tasks_completed": server.broker.counters.tasks_completed,
+        "tasks_failed": server.broker.counters.tasks_failed,
         "mem": resident_bytes(),
         **_disk(server),
         "held": _held(server),
@@ -405,12 +407,13 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
     broker, now_ms = server.broker, server.broker.clock.wall_ms()
     backlog = total_backlog([broker.report(), *(server.node.backlogs() if server.node is not None else ())])
     held = {**backlog.held, **held}
+    letters = {key: count for key, count in backlog.dead_letters.items() if key not in held}
 
     def reference(number: int) -> Page:
         return {"id": str(number), "mail_address": backlog.public.get(number) or _active_address(server, number)}
 
-    def listed(counts: Mapping[int, int]) -> Page:
-        rows = [{**reference(number), "count": count} for number, count in largest_counts(counts)]
+    def listed(counts: Mapping[int, int], more: Callable[[int], Page] = lambda _: {}) -> Page:
+        rows = [{**reference(number), "count": count, **more(number)} for number, count in largest_counts(counts)]
         return {"total": sum(counts.values()), "mailboxes": rows}
 
     groups = [
@@ -428,9 +431,10 @@ def backlogz(server: Server, held: Mapping[int, int]) -> Page:
         "leased": backlog.leased,
         "oldest_age_s": max(0, now_ms - backlog.oldest_ms) / 1000 if backlog.oldest_ms else 0.0,
         "groups": groups,
-        "dead_letters": listed({key: count for key, count in backlog.dead_letters.items() if key not in held}),
+        "dead_letters": listed(letters, lambda key: {"tasks": min(letters[key], backlog.task_letters.get(key, 0))}),
         "review": listed(held),
-        "unread": listed(backlog.unread),
+        "unread": listed({key: count for key, count in backlog.unread.items() if key not in backlog.stuck}),
+        "stuck": listed(backlog.stuck, lambda key: {"code": backlog.causes[key]}),
         "failed": listed(backlog.failed),
         "tasks": backlog.tasks,
         "questions": listed(backlog.asking),

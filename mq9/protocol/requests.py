@@ -149,6 +149,8 @@ class TaskGetRequest(msgspec.Struct):
     max_wait_ms: int | None = None
     fence: str | None = None
     objects: bool | None = None  # the worker can read a snapshot that is a reference
+    why: bool | None = None
+    details: bool | None = None
 
 
 class AskRequest(msgspec.Struct):
@@ -189,6 +191,10 @@ class TaskListRequest(msgspec.Struct):
     state: list[str] | str | None = None
     session: str | None = None
     since: float | None = None
+    until: float | None = None
+    id: str | None = None  # its beginning
+    key: str | None = None
+    why: bool | None = None
     limit: int | None = None
     after: str | None = None
 

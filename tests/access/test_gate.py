@@ -53,6 +53,8 @@ GRANTS: Final = {
     "TASK.EMIT": "receive ADDRESS",
     "TASK.STREAM": "send or receive ADDRESS",
     "TASK.LIST": "receive ADDRESS",
+    "TASK.FIND": "receive $mailboxes",
+    "TASK.FLOWS": "receive $mailboxes",
     "TASK.DELETE": "manage ADDRESS",
     "OBJECT.PUT": "send or receive ADDRESS",
     "OBJECT.GET": "no grant",  # the id of the object is the permission
@@ -65,6 +67,7 @@ GRANTS: Final = {
     "AGENT.REPORT": "manage $agents",
     "AGENT.UNREGISTER": "manage $agents",
     "AGENT.DISCOVER": "receive $agents",
+    "AGENT.RESOLVE": "no grant",  # it finds only what the client has a right for
     "AGENT.SEND": "receive $agents",
     "WAIT.END": "no grant",  # it ends only requests of its own connection
     "WEBHOOK.SET": "manage ADDRESS",
@@ -114,6 +117,7 @@ HTTP: Final = {
 # Code that opens a mailbox without `Request.mailbox`, or stores a message there, and why it may do this.
 PLACES: Final = {
     "broker_node/commands/agent_mailboxes.py": "creates the mailbox that the request names, for its owner",
+    "broker_node/commands/names.py": "only to see whether it exists; agent_resolve.py decides who learns this",
     "broker_node/commands/quarantine.py": "creates the quarantine that the access document names",
     "broker_node/commands/handlers/mailbox_create.py": "the gate decides about the name, and then the handler about the owner",
     "broker_node/commands/handlers/mailbox_remove.py": "the id of a mailbox, with a grant for $mailboxes.ID",
@@ -121,6 +125,7 @@ PLACES: Final = {
     "broker_node/commands/handlers/object_get.py": "only for the name in the audit log",
     "broker_node/commands/handlers/wait_end.py": "only to see whether a commit is in progress",
     "broker_node/protocols/mqtt/sessions/session_store.py": "creates the queue of a session, whose address contains the user",
+    "broker_node/mailbox/reports/stuck.py": "only counts and codes, for the monitoring",
     "broker_node/commands/rejections.py": "the request before it has passed the gate, or this one is rejected by it too",
     "broker_node/commands/request.py": "`Request.mailbox`",
     "broker_node/commands/windows.py": "decides like the gate, and the connection has the message",
@@ -216,7 +221,7 @@ def test_commands_need_their_grant(broker: InProcessBroker) -> None:
     body: dict[str, Any] = {"name": "target", "mailbox": "target", "group_name": "g", "msg_id": 1, "document": "", "previous": ""}
     everything = "eve may send, receive, manage"
     others = (f"{everything} other", f"{everything} target.urgent", f"{everything} $agents.other", "eve may publish, subscribe >")
-    commands = [command for command in COMMANDS.values() if command.name not in ("OBJECT.GET", "WAIT.END")]
+    commands = [command for command in COMMANDS.values() if command.name not in ("OBJECT.GET", "WAIT.END", "AGENT.RESOLVE")]
     for grants in ((), others):
         eve = _eve(broker, *grants)
         for command in commands:

@@ -33,13 +33,14 @@ from broker_node.commands.handlers.msg_send import MixedSendRun, SendRun
 from broker_node.commands.names import LOOK_UP, OnUses, Uses, uses_of
 from broker_node.commands.request import Agents, Request
 from broker_node.mailbox.context import context
+from broker_node.mailbox.reports.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
 from broker_node.mailbox.tasks import answers
 from broker_node.mailbox.writing import transfers
 from broker_node.partition import Partition
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import slot_of
 from mq9.errors import Mq9Error, UnavailableError, error
-from mq9.features import AGENT_NAMES
+from mq9.features import AGENT_NAMES, TASK_FLOWS
 from mq9.limits import RECLAIM_TICK_S
 from mq9.nats.frames import Publish
 from mq9.v1 import meta_pb2 as meta
@@ -92,6 +93,7 @@ class MailboxRouter:
             transfers.CHECK: lambda slot, body, done: self.partition(slot).transfers.on_check(body, done),
             transfers.STORE: lambda slot, body, done: self.partition(slot).transfers.on_store(body, done),
             context.SELECT: lambda slot, body, done: self.partition(slot).contexts.on_request(body, done),
+            READ_FLOWS: lambda _, __, done: done(None, msgspec.msgpack.encode(broker.flows.report(broker.clock.wall_ms()))),
             LOOK_UP: self._on_look_up,
             answers.ANSWER: lambda slot, body, done: self.partition(slot).answers.on_request(body, done),
             OLD_DEAD_LETTER: _reject_dead_letter,
@@ -134,6 +136,21 @@ class MailboxRouter:
     def find_partition(self, address: bytes) -> tuple[int, Partition | None]:
         slot = slot_of_mailbox(address, self._view.slots)
         return slot, self.partitions_here.get(slot)
+
+    def read_flows(self, done: OnFlows) -> None:
+        others = {*self._links, *self._view.leaders().values()} - {self._view.node, ""}
+        reports = [self._broker.flows.report(self._broker.clock.wall_ms())]
+
+        def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
+            reports.append(FlowReport(is_partial=True) if failure else msgspec.msgpack.decode(reply, type=FlowReport))
+            if len(reports) > len(others):
+                done(total_flows(reports))
+
+        if not others or self._view.feature_level < TASK_FLOWS:
+            done(total_flows([*reports, FlowReport(is_partial=bool(others))]))
+            return
+        for node in others:
+            self.request_node(node, InternalRequest(READ_FLOWS, b"", on_reply))
 
     def look_up(self, text: str, done: OnUses) -> None:
         def on_reply(failure: Mq9Error | None, reply: bytes) -> None:

@@ -35,7 +35,7 @@ def handle(request: Request) -> None:
 
     def on_page(failure: Mq9Error | None, found: list[dict[str, Any]], following: bytes) -> None:
         if body.all:
-            found = [each for each in found if _may_manage(request, each["id"])]
+            found = [each for each in found if may_manage(request, each["id"])]
         if body.having:
             found = [each for each in found if each.get(body.having) and _may_manage_address(request, each["mail_address"])]
         if failure is not None:
@@ -54,16 +54,22 @@ def _search(request: Request, body: ListRequest) -> Search | None:
         raise error("INVALID_REQUEST", reason=f"having needs all, and is one of {', '.join(TABLES)}")
     if body.task_state and not body.all:
         raise error("INVALID_REQUEST", reason="task_state needs all")
-    if body.all and not _may_manage(request, "0"):
-        reason = "a list of all mailboxes needs the grant `manage $mailboxes.>`, or the key of `mq9 console --key` as the token"
-        raise error("FORBIDDEN", reason=reason)
+    if body.all:
+        check_operator(request)
     if not (body.all or body.contains):
         return None
     states = parse_states(body.task_state) if body.task_state else frozenset()
     return Search((body.contains or "").casefold(), bool(body.all), states, having=body.having or "")
 
 
-def _may_manage(request: Request, mailbox_id: str) -> bool:
+def check_operator(request: Request) -> None:
+    """Raise FORBIDDEN unless the client may search among all mailboxes."""
+    if not may_manage(request, "0"):
+        reason = "a list of all mailboxes needs the grant `manage $mailboxes.>`, or the key of `mq9 console --key` as the token"
+        raise error("FORBIDDEN", reason=reason)
+
+
+def may_manage(request: Request, mailbox_id: str) -> bool:
     """Whether the client may learn the address of a mailbox, as with MAILBOX.INFO."""
     return _may_manage_address(request, f"$mailboxes.{mailbox_id}")
 

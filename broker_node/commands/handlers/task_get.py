@@ -8,10 +8,14 @@ from typing import Any, Final
 
 import msgspec
 
+from broker_node.access.control import Need
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import TaskHead, TaskState, TaskStore, snapshot_key
+from broker_node.mailbox.reports.waiting import Reasons
+from broker_node.mailbox.tasks.attempt_log import attempts_of
+from broker_node.mailbox.tasks.reruns import kept_input
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskState, TaskStore, snapshot_key
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.mailbox.tasks.tasks import event_fields
 from broker_node.partition import Partition
@@ -19,6 +23,7 @@ from broker_node.storage.layout import TaskRow
 from mq9.clock import Clock, shown_ms
 from mq9.errors import Mq9Error, error
 from mq9.limits import FETCH_BYTES_MAX, FETCH_WAIT_MS_MAX, PAYLOAD_BYTES_HARD_MAX, SCAN_ROW_BYTES, TASK_EVENTS_MAX
+from mq9.protocol.message import Fetched
 from mq9.protocol.replies import TEXT, message_reply, success
 from mq9.protocol.requests import TaskGetRequest, bounded, decode, parse_fence, task_get_decoder
 
@@ -53,7 +58,7 @@ def _check_not_undone(partition: Partition, mailbox: Mailbox, task: bytes, after
 
 def _on_news(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest, failure: Mq9Error | None) -> None:
     """The wait is over. A reply with events or with a large value waits for its turn."""
-    if failure is None and body.limit == 0 and not body.fence:
+    if failure is None and body.limit == 0 and not (body.fence or body.why or body.details):
         try:
             head = _head(request, mailbox, task)
             if head.result_size <= SCAN_ROW_BYTES:
@@ -82,6 +87,10 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     store = request.partition.tasks.store
     head = _head(request, mailbox, task)
     fields = describe(task, head, request.partition.clock)
+    if body.why or body.details:
+        fields |= Reasons(request.partition, mailbox, is_receiver=request.is_receiver(mailbox)).fields(Task(task, head))
+    if body.details:
+        fields |= _details(request, mailbox, Task(task, head))
     limit = bounded("limit", body.limit, _EVENTS_DEFAULT, 0, TASK_EVENTS_MAX)
     after = min(body.after or 0, _GENERATION_MAX)
     found = store.read_events(mailbox, task, after, head.generation, limit, FETCH_BYTES_MAX // 2) if limit else []
@@ -90,7 +99,7 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
     for generation, event in found:
         each = event_fields(generation, event, request.partition.clock)
         if event.msg_id:
-            budget -= _add_message(request.partition, mailbox, event.tier, event.msg_id, each)
+            budget -= _add_message(request.partition, mailbox, task, event, each)
             yield 1
         events.append(each)
         if budget <= 0:
@@ -100,6 +109,24 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         request.partition.tasks.check_fence(mailbox, task, parse_fence(body.fence))
         fields |= _snapshot(request.partition, mailbox, task, reads_objects=bool(body.objects))
     _respond(request, mailbox, task, fields)
+
+
+def _details(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
+    head, is_receiver = task.head, request.is_receiver(mailbox)
+    first = request.partition.tasks.first_message(mailbox, task)
+    fields: dict[str, Any] = {
+        "agent": mailbox.definition.agent,
+        "input": first and _message_fields(first),
+        "attempts": attempts_of(mailbox, task.id, head, request.partition.clock, is_receiver=is_receiver),
+        "children": head.family and head.family.descendants,
+    }
+    if is_receiver and head.letter is not None:
+        fields["dead_letter"] = {"mail_address": head.letter.address.decode("utf-8", "replace"), "msg_id": head.letter.msg_id}
+    if head.opening.ancestors and request.author is not None:  # the id of the parent permits reading it
+        address, parent = head.opening.ancestors[-1]
+        if request.broker.access.refusal(request.author, [Need("receive", address)]) is None:
+            fields["parent"] = {"mail_address": address.decode("utf-8", "replace"), "task": parent.decode()}
+    return {name: value for name, value in fields.items() if value}
 
 
 def _respond(request: Request, mailbox: Mailbox, task: bytes, fields: dict[str, Any]) -> None:
@@ -129,14 +156,19 @@ def _snapshot(partition: Partition, mailbox: Mailbox, task: bytes, *, reads_obje
         raise error("INVALID_REQUEST", reason="the object of the snapshot is not JSON") from None
 
 
-def _add_message(partition: Partition, mailbox: Mailbox, tier: int, msg_id: int, fields: dict[str, object]) -> int:
-    """Add the message that caused an event, if it still exists. Returns its size."""
-    message = partition.reader.read(mailbox, tier, msg_id, partition.clock.wall_ms())
-    if message is None:
+def _add_message(partition: Partition, mailbox: Mailbox, task: bytes, event: TaskEvent, fields: dict[str, object]) -> int:
+    """Add the message that caused an event, if it still exists, or the task has kept it as its input. Returns its size."""
+    message = partition.reader.read(mailbox, event.tier, event.msg_id, partition.clock.wall_ms())
+    item = kept_input(mailbox, task) if message is None else Fetched(event.tier, event.msg_id, message, 0)
+    if item is None or item.msg_id != event.msg_id:
         return 0
-    reply = message_reply(tier, msg_id, message, 0, TEXT)
-    fields["message"] = {"payload": reply.payload, "payload_encoding": reply.payload_encoding, "headers": reply.headers}
-    return len(message.payload)
+    fields["message"] = _message_fields(item)
+    return len(item.message.payload)
+
+
+def _message_fields(item: Fetched) -> dict[str, object]:
+    reply = message_reply(item.tier, item.msg_id, item.message, 0, TEXT)
+    return {"payload": reply.payload, "payload_encoding": reply.payload_encoding, "headers": reply.headers}
 
 
 def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
@@ -161,4 +193,6 @@ def describe(task: bytes, head: TaskHead, clock: Clock) -> dict[str, Any]:
         fields["moved_to"] = head.moved_to.decode("utf-8", "replace")
     if head.object_bytes is not None:
         fields["result_object"] = True
+    if head.has_result_files:
+        fields["result_files"] = True
     return fields

@@ -10,9 +10,10 @@ from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_get import describe
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_store import ENDED, TaskState
+from broker_node.mailbox.reports.waiting import Reasons, key_of
+from broker_node.mailbox.tasks.task_store import ENDED, Task, TaskState
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import mailbox_range, pack_u64, unpack_task_order_key
+from broker_node.storage.layout import mailbox_range, pack_u64, task_order_key, unpack_task_order_key
 from mq9.clock import stored_ms
 from mq9.errors import error
 from mq9.limits import QUERY_SCAN_MAX
@@ -22,6 +23,8 @@ from mq9.protocol.requests import TaskListRequest, bounded, decode, milliseconds
 _PAGE_DEFAULT: Final = 100
 _PAGE_MAX: Final = 1000
 _CHUNK: Final = 128
+_CHUNK_WITH_INPUTS: Final = 16  # the fair key of a task is in its first message
+_POSITION_BYTES_MAX: Final = 400  # the client sends it, and the store rejects very long keys
 _OPEN: Final = "open"
 
 
@@ -47,33 +50,42 @@ def parse_states(state: list[str] | str | None) -> frozenset[str]:
     return states
 
 
+def page_limit(body: TaskListRequest) -> int:
+    """The most tasks in one reply."""
+    return bounded("limit", body.limit, _PAGE_DEFAULT, 1, _PAGE_MAX)
+
+
 def _list(request: Request, mailbox: Mailbox, body: TaskListRequest, after: bytes) -> Scan:
-    limit = bounded("limit", body.limit, _PAGE_DEFAULT, 1, _PAGE_MAX)
-    states = parse_states(body.state)
-    session = (body.session or "").encode()
-    clock = request.partition.clock
+    partition, limit, states = request.partition, page_limit(body), parse_states(body.state)
+    session, prefix = (body.session or "").encode(), (body.id or "").encode()
+    clock = partition.clock
     since_ms = stored_ms(clock, milliseconds_since(body.since)) if body.since is not None else 0
-    store = request.partition.tasks.store
     start, stop = mailbox_range(mailbox.id)
-    key = start + after + b"\0" if after else start
+    key = start + after[:_POSITION_BYTES_MAX] + b"\0" if after else start
+    if body.until is not None:
+        key = max(key, task_order_key(mailbox.id, max(0, stored_ms(clock, milliseconds_since(body.until))), b""))
+    chunk = _CHUNK_WITH_INPUTS if body.why or body.key else _CHUNK
     found: list[dict[str, Any]] = []
     rows: list[bytes] = []
     for _ in range(QUERY_SCAN_MAX // _CHUNK):
-        rows = mailbox.backend.store.keys(Table.TASK_ORDER, key, stop, _CHUNK)
+        rows = [] if mailbox.is_removed else mailbox.backend.store.keys(Table.TASK_ORDER, key, stop, chunk)
+        reasons = Reasons(partition, mailbox, is_receiver=True) if body.why and rows else None
         for row_key in rows:
             updated_ms, task = unpack_task_order_key(row_key)
             if updated_ms < since_ms:
                 rows = []
                 break
-            head = store.read_head(mailbox, task)
+            head = partition.tasks.store.read_head(mailbox, task) if task.startswith(prefix) else None
             key = row_key + b"\0"
-            if head is not None and head.state in states and session in (b"", head.opening.session):
-                found.append(describe(task, head, clock))
-                if len(found) >= limit:
-                    break
+            if head is None or head.state not in states or session not in (b"", head.opening.session):
+                continue
+            if not body.key or body.key == key_of(partition, mailbox, Task(task, head)):
+                found.append(describe(task, head, clock) | (reasons.fields(Task(task, head)) if reasons else {}))
+            if len(found) >= limit:
+                break
         yield 2 * _CHUNK
-        if len(rows) < _CHUNK or len(found) >= limit:
+        if len(rows) < chunk or len(found) >= limit:
             break
-    is_complete = len(rows) < _CHUNK and len(found) < limit
+    is_complete = len(rows) < chunk and len(found) < limit
     following = {} if is_complete else {"next": base64.urlsafe_b64encode(key[len(pack_u64(0)) : -1]).decode()}
     request.respond(success(tasks=found, **following))

@@ -32,6 +32,7 @@ from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.reading.fair_taker import FairTaker
 from broker_node.mailbox.reading.group_store import GroupStore
+from broker_node.mailbox.reports.waiting import Obstacle
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, shard_range, unpack_u64
 from broker_node.storage.records import seal, unseal
@@ -199,6 +200,14 @@ class Webhooks(PartitionPart):
         if having != "webhook" or self._watch_of(mailbox.backend, mailbox.id) is None:
             return None
         return {name: value for name, value in self.describe(mailbox).items() if name != "secret"}
+
+    def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None:
+        if refusal := self._mailboxes.stops.reason(CALLS, mailbox.address, ""):
+            return Obstacle("missing_grant", "the webhook that wakes the agent lacks a grant", refusal)
+        watch = self._watch_of(mailbox.backend, mailbox.id)
+        if watch is None or not watch.webhook.problem:
+            return None
+        return Obstacle("webhook_failing", "the webhook that wakes the agent fails", watch.webhook.problem)
 
     def set(self, mailbox: Mailbox, webhook: Webhook) -> None:
         """Stage a webhook. Without a key, it gets the present one or a new one. Raises STORAGE_FULL or LIMIT_EXCEEDED."""

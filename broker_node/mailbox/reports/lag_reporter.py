@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import heapq
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -22,21 +23,25 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from broker_node.mailbox.model import QUEUE_PREFIX, STREAM_PREFIX, Definition, GroupRow
+from broker_node.mailbox.reports.stuck import Submitted, find_stuck
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
-from broker_node.mailbox.tasks.task_store import ASKING, ENDED, TaskState
+from broker_node.mailbox.tasks.task_store import ASKING, ENDED, TaskHead, TaskState
 from broker_node.storage.archive import ArchiveReader
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
     SEQUENCE_BITS,
     TIERS,
+    TaskRow,
     acked_range,
     mailbox_key,
     pack_u64,
     slot_of,
     slot_range,
+    task_key,
     tier_range,
     unpack_acked_key,
     unpack_message_key,
+    unpack_task_order_key,
     unpack_u64,
 )
 from broker_node.storage.purged import read_purged
@@ -45,7 +50,7 @@ from mq9.errors import StorageError
 from mq9.limits import GROUP_LAG_COUNT_MAX, SLOTS
 
 if TYPE_CHECKING:
-    from broker_node.mailbox.mailboxes import Mailboxes
+    from broker_node.mailbox.reports.waiting import Partition
     from broker_node.storage.interface import Store
     from mq9.clock import Clock
 
@@ -62,6 +67,8 @@ _ROWS_PER_TICK: Final = 1000  # less than a millisecond, ten times a second
 _CHUNK: Final = 250
 _SEEK_ROWS: Final = 5  # one lookup in the store takes as long as reading this many rows
 _RANGES_MAX: Final = 1000  # of one group; the messages of further ranges count as not acknowledged
+_FAILED_MAX: Final = 1000  # of one mailbox; the dead letters of further tasks count as other messages
+_head: Final = msgspec.msgpack.Decoder(TaskHead).decode
 _group: Final = msgspec.msgpack.Decoder(GroupRow).decode
 _definition: Final = msgspec.msgpack.Decoder(Definition).decode
 
@@ -95,6 +102,9 @@ class Backlog(msgspec.Struct):
     held: dict[int, int] = {}  # by mailbox id: messages that wait for a review, as far as the walk of unread.py has found them
     unread: dict[int, int] = {}  # by mailbox id: the number of messages in each mailbox that no group has read
     failed: dict[int, int] = {}  # by mailbox id: tasks that have failed, while they are kept
+    task_letters: dict[int, int] = {}  # by the id of a dead-letter mailbox: those of these tasks that have sent it a letter
+    stuck: dict[int, int] = {}  # by mailbox id: tasks that need a person, see stuck.py
+    causes: dict[int, str] = {}  # by mailbox id: the code of their reason
     public: dict[int, str] = {}  # by mailbox id: the addresses of the public mailboxes that /backlogz can list
     sent: int = 0  # messages since the start of the broker, as the next two
     delivered: int = 0
@@ -133,6 +143,9 @@ def total_backlog(reports: Sequence[Backlog]) -> Backlog:
         held={mailbox: count for each in reports for mailbox, count in each.held.items()},
         unread={mailbox: count for each in reports for mailbox, count in each.unread.items()},
         failed={mailbox: count for each in reports for mailbox, count in each.failed.items()},
+        task_letters=dict(sum((Counter(each.task_letters) for each in reports), Counter[int]())),
+        stuck={mailbox: count for each in reports for mailbox, count in each.stuck.items()},
+        causes={mailbox: code for each in reports for mailbox, code in each.causes.items()},
         public={mailbox: address for each in reports for mailbox, address in each.public.items()},
         **{name: sum(getattr(each, name) for each in reports) for name in ACTIVITY},
         groups=heapq.nlargest(REPORTED_GROUPS_MAX, (group for each in reports for group in each.groups), key=attrgetter("lag")),
@@ -161,16 +174,17 @@ class LagReporter:
         self,
         store: Store,
         clock: Clock,
-        partitions: Callable[[], Iterable[Mailboxes]] = tuple,
+        partitions: Callable[[], Iterable[Partition]] = tuple,
         version: Callable[[], object] = object,
     ) -> None:
-        """`partitions`: the mailboxes of each partition, whose leases are counted. `version` changes with each commit."""
+        """`partitions`: for their leases and waiting tasks. `version` changes with each commit."""
         self._version = version
         self._stored: tuple[object, Backlog] = None, Backlog()  # the sums of the rows, and what they depend on
         self._partitions = partitions
         self.backlog = Backlog()  # of the last complete round
         self.is_disk_full = False  # at the last step. Heartbeats contain it, and continue when the store is closed
         self._sums = Backlog()
+        self._submitted: dict[int, Submitted] = {}  # by mailbox id, from the same rows as `_stored`
         self._store = store
         self._messages = ArchiveReader(store)
         self._clock = clock
@@ -231,14 +245,18 @@ class LagReporter:
         source = self._version(), ranges, self._clock.monotonic_s() // REREAD_S
         if source != self._stored[0]:
             self._lags, self._sums, self._stored = [], Backlog(), (None, Backlog())
+            self._submitted = {}
             for start, stop in ranges:
                 yield from self._scan(Table.GROUP, start, stop, self._visit)
                 yield from self._scan(Table.TASK_ORDER, start, stop, self._count_task)
             self._stored = source, self._sums
         stored = self._stored[1]
-        self._sums = msgspec.structs.replace(stored, dead_letters=dict(stored.dead_letters), held={}, public={})
+        self._sums = msgspec.structs.replace(
+            stored, dead_letters=dict(stored.dead_letters), held={}, public={}, stuck={}, causes={}
+        )
         yield from self._count_leased()
         yield from self._count_found_letters()
+        yield from self._find_stuck()
         self._sums.unread = self._unread.found
         yield from self._find_public()
         self.backlog = self._sums
@@ -265,12 +283,33 @@ class LagReporter:
         mailbox = unpack_u64(row[0][:8])
         if counts is not None and (len(counts) < MAILBOXES_MAX or mailbox in counts):
             counts[mailbox] = counts.get(mailbox, 0) + 1
-        return ()
+        if state == TaskState.SUBMITTED and (len(self._submitted) < MAILBOXES_MAX or mailbox in self._submitted):
+            self._submitted.setdefault(mailbox, Submitted()).add(row[0])
+        is_examined = state == TaskState.FAILED and 0 < self._sums.failed.get(mailbox, 0) <= _FAILED_MAX
+        return self._count_letter(mailbox, unpack_task_order_key(row[0])[1]) if is_examined else ()
+
+    def _count_letter(self, mailbox: int, task: bytes) -> Iterator[int]:
+        """A failed task and its dead letter are one problem."""
+        yield 3 * _SEEK_ROWS
+        key, counts = task_key(mailbox, task, TaskRow.HEAD), self._sums.task_letters
+        with suppress(StorageError):  # the next request for the damaged task reports it
+            row = self._store.get(Table.TASK, key)
+            letter = _head(unseal(key, row)).letter if row is not None else None
+            if letter is not None and (dead := self._definition(letter.address)) is not None:
+                counts[dead.mailbox] = counts.get(dead.mailbox, 0) + 1
+
+    def _find_stuck(self) -> Iterator[int]:
+        """Workers come and go without a commit, so each round asks again."""
+        for mailbox, submitted in self._submitted.items():
+            yield 4 * _SEEK_ROWS * (1 + len(submitted.keys))
+            with suppress(StorageError):  # the next request for the damaged mailbox reports it
+                if (stuck := find_stuck(self._partitions(), mailbox, submitted)) is not None:
+                    self._sums.stuck[mailbox], self._sums.causes[mailbox] = stuck
 
     def _count_leased(self) -> Iterator[int]:
         """Count the messages that clients process now. Their leases are only in memory."""
-        for mailboxes in self._partitions():
-            for mailbox in list(mailboxes.active.values()):
+        for partition in self._partitions():
+            for mailbox in list(partition.mailboxes.active.values()):
                 is_counted = not (mailbox.backend.is_memory or mailbox.definition.is_mqtt_queue)
                 for group in mailbox.groups.values() if is_counted else ():
                     held = sum(lease.held for leases in group.leases.values() for lease in leases)
@@ -315,7 +354,7 @@ class LagReporter:
     def _find_public(self) -> Iterator[int]:
         """Read the addresses for the lists. The broker that shows them may not store these mailboxes."""
         sums = self._sums
-        lists = (sums.asking, sums.dead_letters, sums.held, sums.unread, sums.failed)
+        lists = (sums.asking, sums.dead_letters, sums.held, sums.unread, sums.failed, sums.stuck)
         listed = {mailbox for counts in lists for mailbox, _ in largest_counts(counts)}
         for mailbox in sorted(listed.union(each.mailbox for each in self._lags)):
             yield 2 * _SEEK_ROWS
@@ -329,7 +368,7 @@ class LagReporter:
 
     def _definition(self, address: bytes) -> Definition | None:
         """The definition of a mailbox, if this broker stores it."""
-        slots = next((each.slots for each in self._partitions()), SLOTS)
+        slots = next((each.mailboxes.slots for each in self._partitions()), SLOTS)
         key = mailbox_key(address, slot_of(address, slots))
         row = self._store.get(Table.MAILBOX, key)
         return _definition(unseal(key, row)) if row is not None else None

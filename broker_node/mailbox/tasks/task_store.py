@@ -248,7 +248,7 @@ class TaskStore:
         `on_member` gets a task of a task group whose state has changed or that has a new question, and its previous state.
         """
         self._clock = mailboxes.clock
-        self._counters = mailboxes.counters
+        self._flows = mailboxes.flows
         self._outputs = mailboxes.outputs
         self._objects = mailboxes.large_objects
         self._stops = mailboxes.stops
@@ -422,8 +422,8 @@ class TaskStore:
             self._delete_oldest_event(mailbox, task)
         if head.task_group and (state is not previous or state in ASKING):
             self._on_member(mailbox, task, previous)
+        self._flows.add(mailbox, head, begins=previous is None or previous in ENDED)
         if state in ENDED or head.opening.session:
-            self._counters.tasks_failed += state is TaskState.FAILED
             self._on_event(mailbox, task, event, result)
 
     @staticmethod

@@ -1,0 +1,124 @@
+"""TASK.FIND: the tasks of all mailboxes, for operators.
+
+There is no index. One request gets a page of MAILBOX.LS, and runs TASK.LIST for these mailboxes with the rights of its client.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.commands.gate import authorize
+from broker_node.commands.handlers.mailbox_ls import check_operator, may_manage
+from broker_node.commands.handlers.task_list import page_limit, parse_states
+from broker_node.commands.request import Request
+from broker_node.mailbox.reports.listing import Page, Search
+from mq9.errors import Mq9Error, error
+from mq9.limits import TASK_FIND_MAILBOXES
+from mq9.protocol.replies import success
+from mq9.protocol.requests import TaskListRequest, decode
+
+
+class FindRequest(TaskListRequest):
+    """TASK.FIND."""
+
+    agent: str | None = None
+
+
+class _Cursor(msgspec.Struct, array_like=True):
+    """Where a search continues."""
+
+    page: bytes = b""  # `after` for the list of mailboxes
+    begun: dict[str, str] = {}  # by the ids of mailboxes of this page: `after` for their tasks; empty: all are read
+
+
+_decoder: Final = msgspec.json.Decoder(FindRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: that of TASK.LIST, with `mail_address` and `agent` in each task. A page can be empty before the end."""
+    check_operator(request)
+    body = decode(_decoder, request.payload)
+    try:
+        cursor = msgspec.msgpack.decode(base64.urlsafe_b64decode(body.after), type=_Cursor) if body.after else _Cursor()
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        raise error("INVALID_REQUEST", reason="after is not a `next` of this command") from None
+    search = Search(is_of_all=True, task_states=parse_states(body.state))
+    page = Page(cursor.page, b"", TASK_FIND_MAILBOXES, True, request.client.id, request.account.name, search)
+    request.broker.list_public(page, _Finder(request, body, cursor).on_mailboxes)
+
+
+class _Finder:
+    """Reads one mailbox after the other."""
+
+    def __init__(self, request: Request, body: FindRequest, cursor: _Cursor) -> None:
+        self._request, self._body, self._cursor = request, body, cursor
+        self._limit = page_limit(body)
+        self._tasks: list[dict[str, Any]] = []
+        self._mailboxes: list[dict[str, Any]] = []
+        self._next_page = b""
+
+    def on_mailboxes(self, failure: Mq9Error | None, found: list[dict[str, Any]], following: bytes) -> None:
+        if failure is not None:
+            self._request.fail(failure)
+            return
+        self._mailboxes, self._next_page = list(filter(self._is_wanted, found)), following
+        self._list_next()
+
+    def _is_wanted(self, mailbox: dict[str, Any]) -> bool:
+        text = (self._body.agent or "").casefold()
+        has_text = text in mailbox["agent"].casefold() or text in mailbox["mail_address"].casefold()
+        return has_text and self._cursor.begun.get(mailbox["id"]) != "" and may_manage(self._request, mailbox["id"])
+
+    def _list_next(self) -> None:
+        if not self._mailboxes:
+            self._reply(_Cursor(self._next_page) if self._next_page else None)
+            return
+        mailbox = self._mailboxes.pop(0)
+        after, limit = self._cursor.begun.get(mailbox["id"]), self._limit - len(self._tasks)
+        body = msgspec.json.encode(msgspec.structs.replace(self._body, after=after, limit=limit))
+        _ListRequest(self._request, mailbox["mail_address"], body, partial(self._on_listed, mailbox)).run()
+
+    def _on_listed(self, mailbox: dict[str, Any], payload: bytes) -> None:
+        reply = msgspec.json.decode(payload)
+        if reply["error"] and reply["code"] not in ("FORBIDDEN", "MAILBOX_NOT_FOUND"):
+            self._request.respond(payload)
+            return
+        place = {"mail_address": mailbox["mail_address"], "agent": mailbox["agent"]}
+        self._tasks += [task | place for task in reply.get("tasks", ())]
+        self._cursor.begun[mailbox["id"]] = reply.get("next", "")
+        if "next" in reply:  # also after each full page
+            self._reply(self._cursor)
+        else:
+            self._list_next()
+
+    def _reply(self, cursor: _Cursor | None) -> None:
+        following = {} if cursor is None else {"next": base64.urlsafe_b64encode(msgspec.msgpack.encode(cursor)).decode()}
+        self._request.respond(success(tasks=self._tasks, **following))
+
+
+class _ListRequest(Request):
+    """A TASK.LIST of the same client, whose reply goes to `done`."""
+
+    __slots__ = ("_done",)
+
+    def __init__(self, original: Request, address: str, body: bytes, done: Callable[[bytes], None]) -> None:
+        route = original.broker.route(b"$mq9.AI.TASK.LIST." + address.encode())
+        super().__init__(original.broker, original.client, route, original.reply_to, b"", body)
+        self._done = done
+
+    def run(self) -> None:
+        try:
+            authorize(self)
+        except Mq9Error as failure:
+            self._done(self.error_reply(failure))
+            return
+        self.broker.process(self)
+
+    def respond(self, payload: bytes, header: bytes = b"") -> None:
+        self.end()
+        self._done(payload)

@@ -1,0 +1,34 @@
+"""TASK.FLOWS: who has given tasks to which mailbox, and how they have ended. For operators."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from broker_node.commands.handlers.mailbox_ls import check_operator, may_manage
+from broker_node.commands.request import Request
+from broker_node.mailbox.reports.flows import Flow, FlowReport
+from mq9.limits import FLOWS_SPAN_S
+from mq9.protocol.address import HIDDEN
+from mq9.protocol.replies import success
+
+_MINUTE_MS: Final = 60_000
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, span_s, partial, flows: [{from, to, per_minute, submitted, completed, ...}]}`."""
+    check_operator(request)
+    request.broker.read_flows(partial(_reply, request))
+
+
+def _reply(request: Request, report: FlowReport) -> None:
+    flows = [each for each in report.flows if may_manage(request, str(each.mailbox))]
+    ends = {each.address: {"mail_address": each.address.decode("utf-8", "replace"), "agent": each.agent} for each in flows}
+    now_ms = request.broker.clock.wall_ms()
+
+    def row(flow: Flow) -> dict[str, object]:
+        source = ends.get(flow.parent, {"mail_address": HIDDEN}) if flow.parent else {"user": flow.user} if flow.user else {}
+        rate = flow.counts["submitted"] / max(1, (now_ms - flow.since_ms) / _MINUTE_MS)
+        return {"from": source, "to": ends[flow.address], **flow.counts, "per_minute": round(rate, 3)}
+
+    request.respond(success(span_s=FLOWS_SPAN_S, partial=report.is_partial, flows=list(map(row, flows))))

@@ -1,0 +1,115 @@
+"""Counts tasks by their outcome, and by who has given them to which mailbox. Only in memory, for about an hour."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from heapq import nlargest
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from broker_node.base.counters import Counters
+from mq9.limits import FLOWS_MAX, FLOWS_SPAN_S
+from mq9.shares import share_of_one
+
+if TYPE_CHECKING:
+    from broker_node.mailbox.model import Mailbox
+    from broker_node.mailbox.tasks.task_store import TaskHead
+
+READ_FLOWS: Final = b"$mq9.IN.TASK.FLOWS"
+_OUTCOMES: Final = ("completed", "failed", "rejected", "canceled")
+STATES: Final = ("submitted", *_OUTCOMES)
+_INTERVALS: Final = 6
+_INTERVAL_MS: Final = FLOWS_SPAN_S * 1000 // _INTERVALS
+
+_Key = tuple[bytes, str, int]  # the first fields of a Flow
+
+
+class Flow(msgspec.Struct, array_like=True):
+    """The tasks from one source to one mailbox. Brokers send it to each other: append fields with defaults."""
+
+    parent: bytes  # the address of the mailbox of the parents; empty: the tasks have none
+    user: str  # of tasks without a parent, if there is access control
+    mailbox: int
+    address: bytes
+    agent: str
+    since_ms: int
+    counts: dict[str, int]  # by STATES
+
+
+class FlowReport(msgspec.Struct, array_like=True):
+    """The flows of one broker or of several, the busiest first."""
+
+    flows: list[Flow] = []
+    is_partial: bool = False
+
+
+OnFlows = Callable[[FlowReport], None]
+
+
+def total_flows(reports: Iterable[FlowReport]) -> FlowReport:
+    """The sum. The reports stay as they are."""
+    sums: dict[_Key, Flow] = {}
+    is_partial = False
+    for report in reports:
+        is_partial |= report.is_partial
+        for flow in report.flows:
+            key = flow.parent, flow.user, flow.mailbox
+            if (known := sums.setdefault(key, flow)) is not flow:
+                counts = {state: known.counts[state] + flow.counts[state] for state in STATES}
+                sums[key] = msgspec.structs.replace(flow, since_ms=min(known.since_ms, flow.since_ms), counts=counts)
+    busiest = nlargest(FLOWS_MAX, sums.values(), key=lambda flow: sum(flow.counts.values()))
+    return FlowReport(busiest, is_partial or len(sums) > FLOWS_MAX)
+
+
+class Flows:
+    """All partitions of a broker share it, so the numbers stay when a slot moves."""
+
+    def __init__(self, counters: Counters) -> None:
+        self._counters = counters
+        self._intervals: dict[int, FlowReport] = {}  # by their numbers
+        self._number = -1  # of the latest interval, as the next two
+        self._flows: dict[_Key, Flow] = {}
+        self._by_account: Counter[str] = Counter()
+
+    def add(self, mailbox: Mailbox, head: TaskHead, *, begins: bool) -> None:
+        """A task has a new event. It counts if the task begins with it, or ends."""
+        counters, opening, state = self._counters, head.opening, head.state
+        ends = state in _OUTCOMES
+        if not (begins or ends):
+            return
+        if state == "completed":
+            counters.tasks_completed += 1
+        elif ends:
+            counters.tasks_failed += state == "failed"
+            counters.tasks_rejected += state == "rejected"
+            counters.tasks_canceled += state == "canceled"
+        if head.updated_ms // _INTERVAL_MS > self._number:
+            self._begin(head.updated_ms // _INTERVAL_MS)
+        parent = opening.ancestors[-1][0] if opening.ancestors else b""
+        key = parent, "" if parent or opening.author is None else opening.author.name, mailbox.id
+        if key in self._flows or self._open(key, mailbox, head.updated_ms):
+            counts = self._flows[key].counts
+            counts["submitted"] += begins
+            if ends:
+                counts[state] += 1
+
+    def _begin(self, number: int) -> None:
+        self._intervals = {each: report for each, report in self._intervals.items() if each > number - _INTERVALS}
+        self._intervals[number] = FlowReport()
+        self._number, self._flows, self._by_account = number, {}, Counter()
+
+    def _open(self, key: _Key, mailbox: Mailbox, now_ms: int) -> bool:
+        """Add a flow, if the account of the mailbox has room for it."""
+        report, account = self._intervals[self._number], mailbox.definition.account
+        if self._by_account[account] >= share_of_one(FLOWS_MAX, len(self._flows) - self._by_account[account]):
+            report.is_partial = True
+            return False
+        self._by_account[account] += 1
+        self._flows[key] = Flow(*key, mailbox.address, mailbox.definition.agent, now_ms, dict.fromkeys(STATES, 0))
+        report.flows.append(self._flows[key])
+        return True
+
+    def report(self, now_ms: int) -> FlowReport:
+        return total_flows(each for number, each in self._intervals.items() if number > now_ms // _INTERVAL_MS - _INTERVALS)

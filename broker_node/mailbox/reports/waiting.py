@@ -1,0 +1,168 @@
+"""Why a task waits. Nothing of this is stored: it follows from the task, its consumer group and the waiting requests."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from itertools import islice
+from typing import Any, Final, NamedTuple, Protocol
+
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery import DELAYED, NO_CONNECTION, READY
+from broker_node.mailbox.reading.fair_index import digest_of
+from broker_node.mailbox.reading.fetch_batch import responding_polls
+from broker_node.mailbox.reading.fetcher import Fetcher
+from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reports.unread import REDRIVE_GROUP
+from broker_node.mailbox.tasks.task_store import ASKING, Task, TaskHead, TaskState
+from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.mailbox.writing.dead_letters import MOVES
+from mq9.clock import shown_ms
+
+_GROUPS_MAX: Final = 100  # among which the group of a new task is searched
+
+Reason = dict[str, Any]  # `code`, `text`, and the fields of the code
+
+
+class Obstacle(NamedTuple):
+    """Why no worker comes, or a message cannot leave."""
+
+    code: str
+    text: str
+    detail: str  # only for the receivers of the mailbox
+
+
+class Partition(Protocol):
+    """What this module uses of a partition (broker_node/partition.py)."""
+
+    mailboxes: Mailboxes
+    fetcher: Fetcher
+    tasks: Tasks
+
+    def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None: ...
+
+
+class _Workers(NamedTuple):
+    """Those of one group."""
+
+    is_present: bool
+    working: int  # messages that they have
+
+
+def key_of(partition: Partition, mailbox: Mailbox, task: Task) -> str:
+    """The fair key of a task; empty if it has none, or its input is gone."""
+    return partition.tasks.options_of(mailbox, task).get(b"fair-key", b"").decode("utf-8", "replace")
+
+
+def _reason(code: str, text: str, **fields: object) -> Reason:
+    return {"code": code, "text": text, **fields}
+
+
+def _for_children(head: TaskHead) -> Reason | None:
+    if head.family is None or not (count := head.family.open_children):
+        return None
+    if head.family.asked:
+        return _reason("answer", "a subtask waits for an answer")
+    return _reason("children", "waits for a subtask" if count == 1 else f"waits for {count} subtasks", children=count)
+
+
+class Reasons:
+    """For the tasks of one mailbox, within one turn of the event loop."""
+
+    def __init__(self, partition: Partition, mailbox: Mailbox, *, is_receiver: bool) -> None:
+        """`is_receiver`: the reader may list all tasks of the mailbox."""
+        self._partition, self._mailbox, self._is_receiver = partition, mailbox, is_receiver
+        self._clock = partition.mailboxes.clock
+        self._workers: dict[Group, _Workers] = {}
+        self._holders: dict[Group, dict[bytes, int]] = {}  # by the digest of a key: a message that has a place
+        if not mailbox.groups_loaded:
+            partition.fetcher.groups.load(mailbox)
+        self._asking = {poll.params.group for poll in responding_polls(mailbox)}
+        readers = [each for each in islice(mailbox.groups.values(), _GROUPS_MAX) if each.name.encode() != REDRIVE_GROUP]
+        self._likely = max(readers, key=lambda each: (self._workers_of(each), each.used_ms), default=None)
+
+    def fields(self, task: Task) -> dict[str, Any]:
+        """What `why` adds to a task in a reply."""
+        fields = {"waiting": self.of(task), "key": key_of(self._partition, self._mailbox, task)}
+        return {name: value for name, value in fields.items() if value}
+
+    def of(self, task: Task) -> Reason | None:
+        """None if the task has ended, or runs."""
+        head = task.head
+        if head.has_ended:
+            return None
+        if head.state in ASKING:
+            return _reason("answer", "waits for an answer")
+        if head.delayed_ms:
+            return self._until("delayed", "delayed until", head.delayed_ms)
+        if head.is_rejected:
+            return _reason("moving", "the agent has rejected it, and the next agent gets it")
+        if not head.messages:  # a program keeps only its state here
+            return None
+        group = self._mailbox.groups.get(head.group or "", self._likely)
+        if group is None:
+            return self._no_worker()
+        return self._held_back(task, group) or self._in_line(head, group)
+
+    def _held_back(self, task: Task, group: Group) -> Reason | None:
+        """The reasons for which a free worker would not get the task."""
+        delivery, stored = group.by_id.get(task.current), group.stored.get(task.current)
+        if stored is not None and stored.dead:
+            text = "it has failed, and its dead letter"
+            if refusal := self._partition.mailboxes.stops.reason(MOVES, self._mailbox.address, ""):
+                return self._blocked(Obstacle("missing_grant", f"{text} lacks a grant", refusal))
+            return _reason("moving", f"{text} is not stored yet")
+        if task.head.state is TaskState.WORKING:
+            if delivery is not None and delivery.lease is not None and delivery.lease.owner == NO_CONNECTION:
+                return _reason("no_worker", "its worker has disconnected, and may return until its lease ends")
+            return _for_children(task.head)
+        if delivery is not None and delivery.state == DELAYED and delivery.due_ms > self._clock.wall_ms():
+            failed = f"attempt {task.head.attempt} has failed ({task.head.reason}); " if task.head.reason else ""
+            return self._until("retry", f"{failed}next attempt at", delivery.due_ms)
+        return self._key_in_use(task, group) if self._mailbox.definition.key_limit else None
+
+    def _key_in_use(self, task: Task, group: Group) -> Reason | None:
+        places = self._partition.fetcher.taker.fair.fairness_of(self._mailbox, group).places
+        digest = digest_of(self._mailbox, *task.head.messages[0])
+        if places is None or task.current in places.holders or not places.is_full(digest):
+            return None
+        if group not in self._holders:
+            self._holders[group] = dict(zip(places.holders.values(), places.holders, strict=True))
+        holder = self._holders[group][digest]
+        delivery, stored = group.by_id.get(holder), group.stored.get(holder)
+        if delivery is None or delivery.state == READY:  # it waits for a worker too
+            return None
+        key = key_of(self._partition, self._mailbox, task)
+        if self._is_receiver and stored is not None and stored.task:
+            other = stored.task.decode()
+            return _reason("key_in_use", f"its key {key} is in use by task {other}", key=key, task=other)
+        return _reason("key_in_use", f"its key {key} is in use by other work", key=key)
+
+    def _in_line(self, head: TaskHead, group: Group) -> Reason | None:
+        if head.state is TaskState.WORKING:
+            return None
+        workers, rate = self._workers_of(group), self._mailbox.definition.rate_limit
+        if not workers.is_present:
+            return self._no_worker()
+        if self._partition.fetcher.taker.fair.paused_until_s(self._mailbox, group) is not None:
+            return _reason("rate_limit", f"the mailbox has a rate limit of {rate:g} per second", rate_limit=rate)
+        if workers.working:
+            return _reason("workers_busy", f"all workers are busy ({workers.working} in process)", working=workers.working)
+        return _reason("queued", "a worker is connected, and has not asked for it yet")
+
+    def _workers_of(self, group: Group) -> _Workers:
+        if group not in self._workers:
+            working = sum([lease.held for owner, leases in group.leases.items() if owner != NO_CONNECTION for lease in leases])
+            self._workers[group] = _Workers(bool(working) or group.name in self._asking or self._mailbox.has_subscribers, working)
+        return self._workers[group]
+
+    def _no_worker(self) -> Reason:
+        obstacle = self._partition.obstacle_of(self._mailbox)
+        return _reason("no_worker", "no worker asks for work") if obstacle is None else self._blocked(obstacle)
+
+    def _blocked(self, obstacle: Obstacle) -> Reason:
+        return _reason(obstacle.code, f"{obstacle.text}: {obstacle.detail}" if self._is_receiver else obstacle.text)
+
+    def _until(self, code: str, text: str, due_ms: int) -> Reason:
+        at_ms = shown_ms(self._clock, due_ms)
+        return _reason(code, f"{text} {datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC", at_ms=at_ms)

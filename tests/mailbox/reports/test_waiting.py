@@ -1,0 +1,117 @@
+"""Why a task waits, and when it is a problem for the first page of the console."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from broker_node.mailbox.reports.lag_reporter import Backlog, LagReporter, total_backlog
+from mq9.limits import SLOTS
+from mq9.testing.broker import InProcessBroker, InProcessClient
+from tests.mailbox.tasks.test_tasks import fetch, get, send, update
+from tests.support.later import Scene
+
+
+def create(client: InProcessClient, name: str = "box", **options: Any) -> InProcessClient:
+    assert not client.command("MAILBOX.CREATE", {"name": name, **options})["error"]
+    return client
+
+
+def why(client: InProcessClient, task: str, box: str = "box") -> dict[str, Any]:
+    return get(client, task, box, why=True, limit=0)["waiting"]
+
+
+def fail(client: InProcessClient, message: dict[str, Any], **fields: Any) -> None:
+    body = {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], "outcome": "retry", "reason": "boom"}
+    assert not client.command("MSG.ACK.box", body | fields)["error"]
+
+
+def backlog(scene: Scene) -> Backlog:
+    """The result of one round on each broker."""
+    reports = []
+    for broker in (each.broker for each in scene.brokers):
+        reporter = LagReporter(broker.store, broker.clock, broker.cluster.partitions)
+        reporter.step([slot for each in broker.cluster.partitions() for slot in each.shard or range(SLOTS)])
+        reports.append(reporter.report())
+    return total_backlog(reports)
+
+
+def stuck(scene: Scene) -> list[tuple[str, int]]:
+    found = backlog(scene)
+    return [(found.causes[mailbox], count) for mailbox, count in found.stuck.items()]
+
+
+def test_reason_follows_the_life_of_a_task(scene: Scene) -> None:
+    client = create(scene.host.client(), retry_delay=[60])
+    first, second = send(client)["task"], send(client)["task"]
+    assert "waiting" not in get(client, first)
+    assert why(client, first)["code"] == "no_worker"
+    (message,) = fetch(client, num_msgs=1)
+    assert "waiting" not in get(client, first, why=True)
+    assert why(client, second) == {"code": "workers_busy", "text": "all workers are busy (1 in process)", "working": 1}
+    fail(client, message)
+    assert why(client, first)["at_ms"] == scene.host.clock.wall_ms() + 60_000
+    assert why(client, first)["text"].startswith("attempt 1 has failed (boom); next attempt at 20")
+    update(client, fetch(client)[0], state="input-required")
+    third = send(client, delay=60)["task"]
+    listed = {each["task"]: each["waiting"]["code"] for each in client.command("TASK.LIST.box", {"why": True})["tasks"]}
+    assert listed == {first: "retry", second: "answer", third: "delayed"}
+    scene.host.advance(3)
+    assert stuck(scene) == [("retry", 1)]
+
+
+def test_only_receivers_learn_which_task_has_the_key(scene: Scene) -> None:
+    scene.grant("eve may send box")
+    boss, eve = create(scene.client("boss"), key_limit=1), scene.client()
+    holder, task = send(boss, fair_key="acme")["task"], send(eve, fair_key="acme")["task"]
+    fetch(boss)
+    assert why(boss, task)["text"] == f"its key acme is in use by task {holder}"
+    assert why(eve, task) == {"code": "key_in_use", "text": "its key acme is in use by other work", "key": "acme"}
+    scene.host.advance(3)
+    assert stuck(scene) == [("key_in_use", 1)]
+
+
+def test_key_is_in_use_after_a_restart(tmp_path: Path) -> None:
+    broker, owned = InProcessBroker(tmp_path, sync=False), "box~" + "t" * 32
+    client = create(broker.client(), owned, key_limit=1)
+    holder, task = send(client, fair_key="acme")["task"], send(client, fair_key="acme")["task"]
+    fetch(client, box=owned)
+    broker.restart()
+    assert why(broker.client(), task, owned)["task"] == holder
+    assert "task" not in why(broker.client(), task)
+    assert why(broker.client(), holder)["code"] == "no_worker"
+    broker.close()
+
+
+def test_rate_limit_is_a_reason_but_no_problem(scene: Scene) -> None:
+    client = create(scene.host.client(), rate_limit=0.1)
+    send(client)
+    task = send(client)["task"]
+    fetch(client)
+    scene.host.advance(3)
+    assert (why(client, task)["code"], stuck(scene)) == ("rate_limit", [])
+
+
+def test_tasks_without_a_worker_become_one_problem(scene: Scene) -> None:
+    client = create(scene.host.client())
+    for _ in range(20):
+        send(client)
+    assert stuck(scene) == []
+    scene.host.advance(3)
+    assert stuck(scene) == [("no_worker", 20)]
+    fetch(client)
+    assert stuck(scene) == []
+
+
+def test_dead_letter_without_a_grant_is_a_reason(scene: Scene) -> None:
+    scene.grant("eve may send, receive, manage >")
+    task = send(create(scene.client(), max_deliver=1, dead_letter="letters"))["task"]
+    scene.grant("eve may send box")
+    boss = scene.client("boss")
+    update(boss, fetch(boss)[0], state="input-required")  # a task that has not asked would end at once
+    send(boss, task=task)
+    fail(boss, fetch(boss)[0])
+    assert "eve may not" in why(boss, task)["text"]
+    assert why(scene.client(), task) == {"code": "missing_grant", "text": "it has failed, and its dead letter lacks a grant"}
+    scene.host.advance(3)
+    assert stuck(scene) == [("missing_grant", 1)]

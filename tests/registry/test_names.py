@@ -1,0 +1,88 @@
+"""The name of an agent leads to its mailbox, and no later client can divert it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from mq9.protocol.agent_names import hashed_address
+from mq9.testing.broker import InProcessClient
+from tests.cluster.in_process_cluster import InProcessCluster
+from tests.mailbox.reports.test_waiting import create, fail
+from tests.mailbox.tasks.test_tasks import fetch, send
+from tests.registry.test_agent_mailboxes import register
+from tests.support.later import PLACES, Scene, open_scene
+
+NAME = "support-triage"
+ADDRESS = hashed_address(NAME)
+
+
+@pytest.fixture(params=[PLACES[0], *(pytest.param(each, marks=pytest.mark.slow) for each in PLACES[1:])])
+def scene(request: pytest.FixtureRequest) -> Iterator[Scene]:
+    with open_scene(request.param, naming="extended") as scene:
+        yield scene
+
+
+def resolve(client: InProcessClient, name: str = NAME) -> str:
+    reply = client.command("AGENT.RESOLVE", {"name": name})
+    return str(reply.get("mail_address") or reply["code"])
+
+
+def test_name_leads_to_the_mailbox_of_an_offline_agent(scene: Scene) -> None:
+    client = scene.host.client()
+    for name in (NAME, "Support Triage", "翻译", "triage"):
+        assert resolve(client, name) == "MAILBOX_NOT_FOUND"
+        create(client, f"{hashed_address(name)}~{'t' * 32}", agent=name)
+        assert resolve(client, name) == hashed_address(name)
+    assert resolve(client, "") == resolve(client, "x" * 5000) == "INVALID_REQUEST"
+
+
+def test_existing_mailbox_keeps_its_address(scene: Scene) -> None:
+    client = create(create(scene.host.client(), NAME), ADDRESS, agent=NAME)
+    assert resolve(create(client, NAME, exist_ok=True)) == NAME
+
+
+@pytest.mark.parametrize("way", ["registration", "reservation", "dead letter"])
+def test_later_client_cannot_divert_a_name(scene: Scene, way: str) -> None:
+    create(scene.host.client(), ADDRESS, agent=NAME)
+    scene.host.advance(0.01)
+    other = scene.host.client()
+    if way == "registration":
+        register(scene.host, other, name=NAME, mailbox="elsewhere")
+    elif way == "reservation":
+        register(scene.host, other, name="other", mailbox=NAME)
+        other.send(NAME, b"creates the mailbox")
+    else:
+        send(create(other, max_deliver=1, dead_letter=NAME))
+        fail(other, fetch(other)[0])
+    assert other.command("MAILBOX.CREATE", {"name": NAME})["code"] == "MAILBOX_EXISTS"
+    assert resolve(other) == ADDRESS
+
+
+def test_name_leads_to_a_chosen_mailbox(scene: Scene) -> None:
+    register(scene.host, scene.host.client(), name=NAME, mailbox="chosen")
+    scene.host.advance(0.01)
+    assert resolve(create(scene.host.client(), ADDRESS, agent=NAME)) == "chosen"
+
+
+def test_user_without_a_right_learns_nothing(scene: Scene) -> None:
+    scene.grant()
+    create(scene.client("boss"), ADDRESS, agent=NAME)
+    assert resolve(scene.client()) == resolve(scene.client(), ADDRESS) == "MAILBOX_NOT_FOUND"
+    scene.grant(f"eve may send {ADDRESS}")
+    assert resolve(scene.client()) == ADDRESS
+
+
+@pytest.mark.slow
+def test_name_and_flows_stay_when_the_slot_moves() -> None:
+    cluster = InProcessCluster()
+    scene = Scene(cluster["a"], cluster["b"])
+    scene.grant("boss may manage $mailboxes.>")
+    boss = create(scene.client("boss"), ADDRESS, agent=NAME)
+    for leader in "aba":
+        cluster.move(cluster.slot(ADDRESS), leader)
+        send(boss, to=resolve(boss))
+    assert [each["submitted"] for each in boss.command("TASK.FLOWS")["flows"]] == [3]
+    assert [each["waiting"]["code"] for each in boss.command("TASK.FIND", {"why": True})["tasks"]] == ["no_worker"] * 3
+    cluster.close()
