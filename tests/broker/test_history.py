@@ -22,7 +22,8 @@ def test_brokers_that_leave_and_return_cause_no_peak() -> None:
     for number, brokers in enumerate(samples):
         history.add(3000 + 5 * number, brokers, {"ready": number % 4})
     assert [point["sent"] for point in history.points(3025, 600)] == [3, 2, 2, 2, 3]
-    assert history.points(3025, 3600) == [{"time": 3000, "sent": 2.4, "delivered": 0, "acknowledged": 0, "ready": 3}]
+    unchanged = {"delivered": 0, "acknowledged": 0, "tasks_completed": 0, "tasks_failed": 0}
+    assert history.points(3025, 3600) == [{"time": 3000, "sent": 2.4, **unchanged, "ready": 3}]
 
 
 def test_size_is_fixed_and_the_clock_can_go_back() -> None:

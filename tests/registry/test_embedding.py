@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import importlib.util
+import threading
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +12,16 @@ import pytest
 
 from broker_node.registry import hub
 from broker_node.registry.embedder import CACHED_TEXTS, RETRY_S_MIN, Embedder, make_embedder
-from broker_node.registry.embedding import MINILM_DIMENSIONS, Blend, EmbeddingFailed, MiniLm, Vectors, WordLlama, verified
+from broker_node.registry.embedding import (
+    MINILM_DIMENSIONS,
+    Blend,
+    EmbeddingFailed,
+    MiniLm,
+    NotReady,
+    Vectors,
+    WordLlama,
+    verified,
+)
 from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
 from tests.registry.broker import WordModel
@@ -75,6 +86,21 @@ def test_setting_selects_model(choice: str, model: str) -> None:
 
 def test_setting_none_selects_no_model() -> None:
     assert make_embedder(Settings(embedding="none"), ManualClock()) is None
+
+
+def test_slow_service_fills_the_cache_in_the_background() -> None:
+    model = WordModel()
+    model.hold = threading.Event()
+    embedder = Embedder(model, None, ManualClock(), wait_s=0.001)
+    for text in "ab":
+        with pytest.raises(NotReady):
+            embedder.embed([text])
+    model.hold.set()
+    embedded = None
+    while embedded is None:
+        with suppress(NotReady):
+            embedded = embedder.embed(["a"])
+    assert (model.texts, embedder.is_failing) == (["a"], False)
 
 
 def test_repeated_text_comes_from_cache() -> None:

@@ -81,12 +81,16 @@ def mode_of_search(server: ServerProcess) -> str:
 @pytest.mark.anyio
 @pytest.mark.slow
 async def test_first_text_downloads_the_model(model_hub: Hub, make_server: Callable[..., ServerProcess]) -> None:
+    model_hub.answers.clear()
     server = await asyncio.to_thread(make_server().start)
+    assert await asyncio.to_thread(mode_of_search, server) == "keyword"
+    model_hub.answers.set()
 
-    async def is_semantic() -> bool:  # on a busy machine, the broker does not wait for the end of the download
+    async def is_semantic() -> bool:
         return await asyncio.to_thread(mode_of_search, server) == "hybrid"
 
     await until("the model to be used", is_semantic, 60)
+    assert "failed" not in server.log  # after a failure, the next attempt would come much later
 
 
 def test_model_library_keeps_no_telemetry(tmp_path: Path) -> None:
@@ -98,12 +102,17 @@ def test_model_library_keeps_no_telemetry(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.anyio
 @pytest.mark.slow
-def test_refused_download_leaves_keyword_search(model_hub: Hub, start_server: Callable[..., ServerProcess]) -> None:
+async def test_refused_download_leaves_keyword_search(model_hub: Hub, make_server: Callable[..., ServerProcess]) -> None:
     model_hub.refuses = True
-    server = start_server()
-    assert mode_of_search(server) == "keyword"
-    assert "HF_HUB_OFFLINE" in server.log
+    server = await asyncio.to_thread(make_server().start)
+
+    async def has_advice() -> bool:
+        assert await asyncio.to_thread(mode_of_search, server) == "keyword"
+        return "HF_HUB_OFFLINE" in server.log
+
+    await until("the advice in the log", has_advice, 60)
 
 
 @pytest.mark.slow

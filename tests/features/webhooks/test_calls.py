@@ -319,6 +319,21 @@ def test_only_the_owner_and_no_token(site: Site) -> None:
     assert secret.removeprefix("whsec_") not in repr(site.client.command(f"MAILBOX.INFO.{address}"))
 
 
+def test_task_names_the_webhook_as_its_reason(site: Site) -> None:
+    access, boss = site.broker.broker.access, site.broker.client()
+    access.load("eve may manage, send box")
+    site.client.access = access.access_of(Identity(Principal("eve"), "key", ""), "192.0.2.1")
+    site.set()
+    site.sender.outcome = FAILED
+    get = f"TASK.GET.box.{site.client.send('box', b'work', task='new')['task']}"
+    site.calls_in(1)
+    assert boss.command(get, {"why": True})["waiting"]["text"].endswith(f"fails: {FAILED.problem}")
+    assert site.client.command(get, {"why": True})["waiting"]["text"].endswith("fails")
+    access.load("eve may send box")
+    site.calls_in(6)
+    assert boss.command(get, {"why": True})["waiting"]["code"] == "missing_grant"
+
+
 def test_calls_end_with_the_grant(site: Site) -> None:
     access = site.broker.broker.access
     access.load("eve may manage, send box")
