@@ -13,7 +13,7 @@ import click
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.networks import parse_networks
 from mq9.settings import is_local
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from mq9.client.connection import ConnectOptions
     from mq9.integrations.a2a.push_configs import PushConfigs
 
-app = click.Group(help="Give A2A clients an HTTP address for agents.")
+app = Verbs(help="Give A2A clients an HTTP address for agents.")
 
 
 @command(app, "a2a")
@@ -57,7 +57,9 @@ async def a2a(
     def make_client(credentials: ConnectOptions | None) -> Client:
         if credentials is None:
             return session.client()
-        options = dataclasses.replace(session, user="", password="", token="", tls_cert="", tls_key="").connect_options()
+        options = dataclasses.replace(
+            session, user="", password="", token="", creds="", tls_cert="", tls_key=""
+        ).connect_options()
         options.update(credentials)
         options["reconnect_attempts"] = 0
         return Client([redacted(url) for url in server_list(session.server)], **options)

@@ -16,7 +16,7 @@ import click
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Forbidden, Mq9Error, RequestError, error
 from mq9.text_files import decode_text, lines_of
 
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from mq9.peers import ClusterNames
 
 app = click.Group()
-user = click.Group("user", help="Add, remove and list the users that may connect.")
-grant = click.Group("grant", help="Add, remove, list and explain grants: the lines that decide who may do what.")
+user = Verbs("user", help="Add, remove and list the users that may connect.")
+grant = Verbs("grant", help="Add, remove, list and explain grants: the lines that decide who may do what.")
 app.add_command(user)
 app.add_command(grant)
 
@@ -38,6 +38,8 @@ Lines = list[str]
 Users = dict["Principal", list[str]]
 UserName = Annotated[str, argument("Name of the user.")]
 GrantLine = Annotated[tuple[str, ...], argument("WHO may WHAT WHERE, or WHO never WHAT WHERE, in single quotes.")]
+Callers = Annotated[tuple[str, ...], option(metavar="WHO", help="User or group:NAME that gives the agent work; can be repeated.")]
+Calls = Annotated[tuple[str, ...], option(metavar="AGENT", help="Another agent, to which it gives subtasks; can be repeated.")]
 
 
 def _ip_address(text: str) -> str:
@@ -105,10 +107,18 @@ async def add_user(
     key: Annotated[bool, option(help="Create an API key and print it.")] = False,
     nkey: Annotated[str | None, option(metavar="U...", help="Public nkey of the user, or the .creds file with it.")] = None,
     certificate: Annotated[str | None, option(metavar="NAME", help="A name in the client certificate.")] = None,
+    agent: Annotated[str | None, option(metavar="NAME", help="Also add the grants of `mq9 grant agent`.")] = None,
+    caller: Callers = (),
+    calls: Calls = (),
 ) -> None:
     """Add a user, or another credential of a user. A new password replaces the previous one."""
     if sum((new_password, key, nkey is not None, certificate is not None)) != 1:
         raise click.UsageError("select one credential: --new-password, --key, --nkey or --certificate")
+    if agent is None and (caller or calls):
+        raise click.UsageError("--caller and --calls need --agent")
+    from mq9.access.agent_grants import agent_grants  # noqa: PLC0415  # --help does not need it
+
+    grants = [] if agent is None else agent_grants(name, agent, caller, calls)
     api_key, credential = None, f"certificate={certificate}" if nkey is None else f"nkey={_public_key(nkey)}"
     if new_password:
         credential = f"password={_hash_of_new_password()}"
@@ -123,10 +133,12 @@ async def add_user(
         added = " ".join(filter(None, ("user", name, groups and f"groups={groups}", credential)))
         same = (number for number, line in enumerate(lines) if _credential(line, name) == _credential(added, name))
         position = next(same, len(lines))
-        return [*lines[:position], added, *lines[position + 1 :]]
+        return _with_grants([*lines[:position], added, *lines[position + 1 :]], grants)
 
-    await change_document(session, edit)
+    lines = await change_document(session, edit)
     output.result({"added": name, "key": api_key}, api_key, as_json=session.json)
+    for who in caller:
+        _check_name(who, _users(lines))
 
 
 def _public_key(word: str) -> str:
@@ -213,11 +225,35 @@ async def add_grant(session: Session, line: GrantLine) -> None:
     """Add a grant, or several ones, each in quotes or on a line of its own."""
     texts = line if all(" " in word for word in line) else (" ".join(line),)  # several grants, or the words of one
     added = [_parse((each,)) for text in texts for each in text.splitlines() if each.strip()]
-    lines = await change_document(session, lambda lines: [*lines, *[str(each) for each in added if each not in _grants(lines)]])
+    lines = await change_document(session, lambda lines: _with_grants(lines, added))
     output.result({"added": "\n".join(map(str, added))}, None, as_json=session.json)
     for each in added:
         _check_name(each.who, _users(lines))
         _check_subject(each.where.decode())
+
+
+@command(grant, "agent")
+async def grant_agent(
+    session: Session,
+    who: Annotated[str, argument("The user that runs the agent, or group:NAME.")],
+    agent: Annotated[str | None, argument("Name of the agent; default: that of the user.")] = None,
+    caller: Callers = (),
+    calls: Calls = (),
+) -> None:
+    """Add all grants that a user needs to run an agent, and print them."""
+    from mq9.access.agent_grants import agent_grants  # noqa: PLC0415  # --help does not need it
+
+    added = agent_grants(who, who.removeprefix("group:") if agent is None else agent, caller, calls)
+    lines = await change_document(session, lambda lines: _with_grants(lines, added))
+    text = "\n".join(map(str, added))
+    output.result({"added": text}, text, as_json=session.json)
+    for each in (who, *caller):
+        _check_name(each, _users(lines))
+
+
+def _with_grants(lines: Lines, added: list[Grant]) -> Lines:
+    present = _grants(lines)
+    return [*lines, *[str(each) for each in added if each not in present]]
 
 
 @command(grant, "remove")

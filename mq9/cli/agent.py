@@ -11,7 +11,7 @@ import click
 from mq9.cli import output
 from mq9.cli.arguments import duration
 from mq9.cli.command import Session, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Forbidden, error
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from mq9.client.client import Client
     from mq9.client.message import Agents
 
-app = click.Group(help="Register, update, find and list agents.")
+app = Verbs(help="Register, update, find and list agents.")
 
 Name = Annotated[str, argument("Name of the agent.")]
 MailboxOption = Annotated[

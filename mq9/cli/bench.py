@@ -13,7 +13,7 @@ import click
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.parameters import option
+from mq9.cli.parameters import Verbs, option
 from mq9.cli.pipeline import async_iterator, pipelined
 from mq9.errors import error
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from mq9.client.client import Client
 
-app = click.Group(help="Measure a server. The Python client limits the result, so the server may be faster.")
+app = Verbs(help="Measure a server. The Python client limits the result, so the server may be faster.")
 
 FILL_WINDOW = 256  # concurrent sends that fill the mailbox for a FETCH
 GROUP = "mq9-bench"

@@ -14,11 +14,11 @@ from mq9.cli import output
 from mq9.cli.arguments import duration
 from mq9.cli.cluster_session import ClusterSession
 from mq9.cli.command import Session, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error, RequestError, UnavailableError
 
-app = click.Group(help="Probes for monitoring, with the exit codes of Nagios plugins: 0 ok, 1 warning, 2 critical, 3 unknown.")
+app = Verbs(help="Probes for monitoring, with the exit codes of Nagios plugins: 0 ok, 1 warning, 2 critical, 3 unknown.")
 
 OK: Final = 0
 WARNING: Final = 1
@@ -120,7 +120,8 @@ async def connection(
 def server(session: MonitorSession) -> None:
     """Read the monitoring pages: critical if a broker does not reply, cannot serve its clients, or has a full disk."""
     with _probe(session, "server") as result:
-        for url in session.urls:
+        urls = session.brokers
+        for url in urls:
             try:
                 health = session.page(url, "/healthz")
             except UnavailableError as failure:  # the other brokers can have problems too
@@ -129,7 +130,7 @@ def server(session: MonitorSession) -> None:
             problem = health.get("error") or health.get("warning")
             if problem:
                 result.worsen(CRITICAL, f"{url}: {problem}")
-        result.measure("brokers", len(session.urls), "")
+        result.measure("brokers", len(urls), "")
 
 
 @command(app, "mailbox")

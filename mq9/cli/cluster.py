@@ -12,7 +12,7 @@ import click
 from mq9.cli import exits, output
 from mq9.cli.cluster_session import ClusterSession, change_cluster
 from mq9.cli.command import Json, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import error
 from mq9.settings import FIELDS, env
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from mq9.meta.client import MetaClient
     from mq9.v1 import meta_pb2 as meta
 
-app = click.Group(help="Run a cluster of brokers, show its state, and move its slots.")
+app = Verbs(help="Run a cluster of brokers, show its state, and move its slots.")
 
 POLL_S: Final = 0.2
 _PORT: Final = click.IntRange(-1, 65_535)

@@ -9,17 +9,18 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import click
 
 from mq9.cli.arguments import duration
-from mq9.cli.command import Json
+from mq9.cli.command import Json, Server
 from mq9.cli.parameters import connection_option
 from mq9.errors import Mq9Error, error
 from mq9.text_files import without_line_break
 
 if TYPE_CHECKING:
     from mq9.cli.cluster_files import ClusterFiles
+    from mq9.cli.other_ports import Endpoint
     from mq9.meta.client import MetaClient
     from mq9.v1 import meta_pb2 as meta
 
-DEFAULT_ADDRESS: Final = "127.0.0.1:9323"
+META_PORT: Final = 9323
 
 
 async def change_cluster(client: MetaClient, **operation: Any) -> meta.SlotResult:
@@ -38,6 +39,7 @@ async def change_cluster(client: MetaClient, **operation: Any) -> meta.SlotResul
 class ClusterSession:
     """The options of every command that connects to the meta service."""
 
+    server: Server = ""
     meta: Annotated[
         str, connection_option(env="MQ9_META", help="Addresses of the meta nodes: host:port, separated by commas.")
     ] = ""
@@ -57,18 +59,32 @@ class ClusterSession:
 
     @property
     def addresses(self) -> list[str]:
-        """The meta nodes: from --meta, else from --data-dir or the cluster that runs here, else the default port."""
+        """The meta nodes: from --meta, else from --data-dir or the cluster that runs here, else on the hosts of --server."""
         if files := self._local_files():
             return files.meta_addresses
-        return [each.strip() for each in (self.meta or DEFAULT_ADDRESS).split(",") if each.strip()]
+        if self.meta:
+            return [each.strip() for each in self.meta.split(",") if each.strip()]
+        return list(dict.fromkeys(each.at(META_PORT) for each in self._brokers()))
+
+    def _brokers(self) -> list[Endpoint]:
+        from mq9.cli.other_ports import endpoints  # noqa: PLC0415  # --help does not need it
+
+        return endpoints(self.server or "127.0.0.1")
 
     def _local_files(self) -> ClusterFiles | None:
         if self.meta:
             return None
-        from mq9.cli.cluster_files import load, running_here  # noqa: PLC0415  # needs a Unix system
+        from mq9.cli.cluster_files import HOST, load, running_here  # noqa: PLC0415  # needs a Unix system
 
         directory = self.data_dir or running_here()
-        return load(Path(directory)) if directory else None
+        files = load(Path(directory)) if directory else None
+        if files is None or self.data_dir or not self.server:
+            return files
+        own = {(HOST, ports["client"]) for ports in files.brokers.values()}
+        if any((each.host, each.port) in own for each in self._brokers()):
+            return files
+        reason = f"{self._brokers()[0]} is not the cluster in {directory}; select one with --meta or --data-dir"
+        raise error("INVALID_REQUEST", reason=reason)
 
     def client(self) -> MetaClient:
         """A client of the meta service: `async with session.client() as client`."""

@@ -31,15 +31,16 @@ if TYPE_CHECKING:
     from mq9.client.message import MailboxInfo
 
 Json = Annotated[bool, option(help="Print JSON: one object, or one object per line.")]
+Server = Annotated[
+    str, connection_option("--server", "-s", env=["MQ9_URL", "NATS_URL"], help="Server URL, or several separated by commas.")
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Session:
     """The options of every command that connects to a broker."""
 
-    server: Annotated[
-        str, connection_option("--server", "-s", env=["MQ9_URL", "NATS_URL"], help="Server URL, or several separated by commas.")
-    ] = "nats://127.0.0.1:4222"
+    server: Server = "nats://127.0.0.1:4222"
     user: Annotated[str, connection_option(env="MQ9_USER", help="User name.")] = ""
     password: Annotated[str, connection_option(env="MQ9_PASSWORD", help="Password.")] = ""
     token: Annotated[str, connection_option(env="MQ9_TOKEN", help="Token.")] = ""
@@ -56,6 +57,7 @@ class Session:
         """A client with these options: `async with session.client() as client`."""
         from mq9.client.client import Client  # noqa: PLC0415  # a third of the start-up time
 
+        output.clean_logs()
         return Client(self.server, timeout_s=self.timeout, **self.connect_options())
 
     def connect_options(self) -> ConnectOptions:
@@ -91,14 +93,19 @@ class MailboxSession(Session):
     agent: Annotated[bool, option(help="ADDRESS is the name of an agent of yours: open its private mailbox.")] = False
 
     @asynccontextmanager
-    async def open(self, address: str, *, dead_letters: bool = False) -> AsyncIterator[Client]:
-        """A client that can read the mailbox at `address`. `dead_letters`: it is the mailbox for the dead letters of an agent."""
+    async def open(self, address: str | None, *, dead_letters: bool = False) -> AsyncIterator[Client]:
+        """A client that can read the mailbox at `address`, if any. `dead_letters`: it has the dead letters of an agent."""
         from mq9.protocol.agent_names import dead_letter_address  # noqa: PLC0415  # --help does not need it
 
+        if address is None and self.agent:
+            raise click.UsageError("--agent needs the name of the agent")
         async with self.client() as client:
+            if address is None:
+                yield client
+                return
             name = address.removesuffix(".dead") if dead_letters else address
             if self.agent:
-                info = await _own_mailbox(client, name)
+                info = await own_mailbox(client, name)
                 if info is None:
                     reason = f"the agent {name!r} has no mailbox, or it belongs to another agent key than that of this user"
                     raise error("INVALID_REQUEST", reason=reason)
@@ -108,12 +115,12 @@ class MailboxSession(Session):
                 yield client
             except Mq9Error as failure:
                 is_about_address = failure.code in {"FORBIDDEN", "MAILBOX_NOT_FOUND", "INVALID_ADDRESS"}
-                if is_about_address and not self.agent and await _own_mailbox(client, name):
+                if is_about_address and not self.agent and await own_mailbox(client, name):
                     output.note(f"{name} is an agent of yours: its mailbox is private, and --agent opens it")
                 raise
 
 
-async def _own_mailbox(client: Client, name: str) -> MailboxInfo | None:
+async def own_mailbox(client: Client, name: str) -> MailboxInfo | None:
     """The mailbox of an agent with this name or address, if it belongs to the agent key of this user."""
     from mq9.protocol.agent_names import address_of  # noqa: PLC0415  # --help does not need it
 

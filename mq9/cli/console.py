@@ -2,46 +2,72 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import click
 
 from mq9.cli import output
-from mq9.cli.command import Json, command
+from mq9.cli.command import Json, Server, command
 from mq9.cli.parameters import connection_option, option
 from mq9.errors import error
 
 app = click.Group()
 
+TIMEOUT_S: Final = 5.0
 
-@command(app, "console")
-def console(
-    data_dir: Annotated[Path, connection_option(env="MQ9_DATA_DIR", help="Data directory of the broker.")] = Path("mq9-data"),
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsoleSession:
+    """The options that select the broker."""
+
+    server: Server = ""
+    data_dir: Annotated[str, connection_option(env="MQ9_DATA_DIR", help="Data directory of the broker; default: mq9-data.")] = ""
     monitor: Annotated[
         str,
         connection_option(env="MQ9_MONITOR", help="URL of its monitoring pages, if this machine reaches them at another one."),
-    ] = "",
+    ] = ""
+    json: Json = False
+
+
+@command(app, "console")
+def console(
+    session: ConsoleSession,
     key: Annotated[bool, option(help="Print only the key, which is a token for other commands.")] = False,
-    json: Json = False,
 ) -> None:
-    """Print a link to the web console. The link contains a key that permits everything, so keep it secret."""
-    from mq9.access import operator_key  # noqa: PLC0415  # --help does not need it
+    """Print a link to the web console. With the data directory, it contains a key that permits everything: keep it secret."""
+    from mq9.access.operator_key import monitor_of  # noqa: PLC0415  # --help does not need it
     from mq9.cli.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
 
-    if data_dir == Path("mq9-data"):
-        data_dir = Path(running_here() or data_dir)
-    if (data_dir / "cluster.json").exists():
-        data_dir /= "broker1"  # the first worker of `mq9 server --workers` serves the monitoring pages
+    root = Path(session.data_dir or running_here() or "mq9-data")
+    data_dir = root / "broker1" if (root / "cluster.json").exists() else root  # the first worker serves the monitoring pages
+    if key:
+        secret = _operator_key(data_dir)
+        output.result({"key": secret}, secret, as_json=session.json)
+        return
+    other = _monitor_of_server(session) if session.server and not session.data_dir else ""
+    if other and other not in map(monitor_of, (root, *root.glob("broker*"))):  # another broker must not get this key
+        output.note("the link has no key: log in, or name the data directory of this broker with --data-dir")
+        link = f"{other}/console/"
+    else:
+        monitor = session.monitor or monitor_of(data_dir) or "http://127.0.0.1:8222"
+        link = f"{monitor.rstrip('/')}/console/#key={_operator_key(data_dir)}"
+    output.result({"url": link}, link, as_json=session.json)
+
+
+def _monitor_of_server(session: ConsoleSession) -> str:
+    from mq9.cli.other_ports import endpoints  # noqa: PLC0415  # --help does not need it
+
+    return session.monitor.partition(",")[0].rstrip("/") or endpoints(session.server)[0].monitor(TIMEOUT_S)
+
+
+def _operator_key(data_dir: Path) -> str:
+    from mq9.access.operator_key import read_or_create  # noqa: PLC0415  # --help does not need it
+
     if not (data_dir / "data.mdb").exists():
         raise error("INVALID_REQUEST", reason=f"{data_dir} is not the data directory of a broker; see --data-dir")
     try:
-        secret = operator_key.read_or_create(data_dir)
+        return read_or_create(data_dir)
     except OSError as failure:
         raise error("INVALID_REQUEST", reason=f"cannot read the operator key: {failure}") from None
-    if key:
-        output.result({"key": secret}, secret, as_json=json)
-        return
-    monitor = monitor or operator_key.monitor_of(data_dir) or "http://127.0.0.1:8222"
-    link = f"{monitor.rstrip('/')}/console/#key={secret}"
-    output.result({"url": link}, link, as_json=json)

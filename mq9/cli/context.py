@@ -12,11 +12,11 @@ from mq9.cli import nats_contexts, output
 from mq9.cli.cluster_session import ClusterSession
 from mq9.cli.command import Json, Session, command, exit_on_error
 from mq9.cli.connection import read_contexts
-from mq9.cli.parameters import Argument, Command, argument, connection_options
+from mq9.cli.parameters import Argument, Command, Verbs, argument, connection_options
 from mq9.cli.top import MonitorSession
 from mq9.errors import error
 
-app = click.Group(help="Save connection options under a name, for `mq9 --context NAME` or for all commands.")
+app = Verbs(help="Save connection options under a name, for `mq9 --context NAME` or for all commands.")
 
 _USER: Final = re.compile(r"//[^/,]*@")  # in a URL: the name and the password before the host
 

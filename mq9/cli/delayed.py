@@ -11,10 +11,10 @@ import click
 from mq9.cli import output
 from mq9.cli.arguments import duration, time
 from mq9.cli.command import Session, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Mq9Error
 
-app = click.Group(help="Cancel or move a message that `mq9 send --delay` has stored.")
+app = Verbs(help="Cancel or move a message that `mq9 send --delay` has stored.")
 
 Address = Annotated[str, argument("Address of the mailbox.")]
 DelayId = Annotated[str, argument("The id that `mq9 send --delay` has printed after -1.")]

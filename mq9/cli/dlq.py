@@ -9,12 +9,14 @@ import click
 
 from mq9.cli import output
 from mq9.cli.command import MailboxSession, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.mailbox_search import mailboxes_having
+from mq9.cli.parameters import Verbs, argument, option
+from mq9.errors import Forbidden, NotFound
 
 if TYPE_CHECKING:
     from mq9.client.message import Message
 
-app = click.Group(help="Show messages that failed too often, and return them to their mailboxes.")
+app = Verbs(help="Show messages that failed too often, and return them to their mailboxes.")
 
 PREFIX: Final = "mq9-dead-letter-"
 BATCH: Final = 100
@@ -33,29 +35,41 @@ def _is_selected(message: Message, source: str | None, text: str | None) -> bool
 @command(app, "ls")
 async def ls(
     session: MailboxSession,
-    address: Address,
+    address: Annotated[str | None, argument("Address of the dead-letter mailbox; default: all, only for operators.")] = None,
     from_: Source = None,
     error: Error = None,
-    limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1, 1000), help="Number of messages to examine.")] = 1000,
+    limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1, 1000), help="Messages to read per mailbox.")] = 1000,
 ) -> None:
-    """List dead letters, with the mailbox and the reason of each one."""
+    """List the dead letters of a mailbox or of all mailboxes, with the origin and the reason of each one."""
+    rows: list[tuple[object, ...]] = []
     async with session.open(address, dead_letters=True) as client:
-        messages = [each for each in await client.query(address, limit=limit) if _is_selected(each, from_, error)]
-    if session.json:
-        for message in messages:
-            output.message(message, as_json=True, raw=False)
-        return
-    rows = [
-        (
-            message.msg_id,
-            output.time_text(message.create_time),
-            message.headers[PREFIX + "from"],
-            message.headers.get(PREFIX + "deliveries", ""),
-            message.headers.get(PREFIX + "error") or message.headers.get(PREFIX + "reason", ""),
-        )
-        for message in messages
-    ]
-    output.table(("ID", "TIME", "FROM", "DELIVERIES", "ERROR"), rows)
+        for mailbox in [address] if address is not None else await mailboxes_having(client, "dead_letters"):
+            try:
+                messages = await client.query(mailbox, limit=limit)
+            except (Forbidden, NotFound) as failure:
+                if address:
+                    raise
+                output.note(f"{mailbox} is left out: {failure.text}")
+                continue
+            where = {} if address else {"mail_address": mailbox}
+            kept = (each for each in messages if _is_selected(each, from_, error))
+            if session.json:
+                for message in kept:
+                    output.message_json(message, **where)
+            else:
+                rows += [(*where.values(), *_row(message)) for message in kept]
+    if not session.json:
+        output.table((*(() if address else ("MAILBOX",)), "ID", "TIME", "FROM", "DELIVERIES", "ERROR"), rows)
+
+
+def _row(message: Message) -> tuple[object, ...]:
+    return (
+        message.msg_id,
+        output.time_text(message.create_time),
+        message.headers[PREFIX + "from"],
+        message.headers.get(PREFIX + "deliveries", ""),
+        message.headers.get(PREFIX + "error") or message.headers.get(PREFIX + "reason", ""),
+    )
 
 
 @command(app, "show")

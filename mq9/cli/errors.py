@@ -5,14 +5,12 @@ from __future__ import annotations
 import sys
 from typing import Annotated
 
-import click
-
 from mq9.cli import exits, output
 from mq9.cli.command import Json, command
-from mq9.cli.parameters import argument
+from mq9.cli.parameters import Verbs, argument
 from mq9.errors import CODES
 
-app = click.Group(help="Explain the error codes.")
+app = Verbs(help="Explain the error codes.")
 
 
 @command(app, "lookup")

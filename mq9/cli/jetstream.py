@@ -10,15 +10,15 @@ import click
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Mq9Error, error, from_reply
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
 
-stream = click.Group("stream", help="Show and remove the streams of JetStream clients.")
-bucket = click.Group("bucket", help="Show the key-value buckets and object stores of JetStream clients.")
-app = click.Group(commands=[stream, bucket])
+stream = Verbs("stream", help="Show and remove the streams of JetStream clients.")
+bucket = Verbs("bucket", help="Show the key-value buckets and object stores of JetStream clients.")
+app = Verbs(commands=[stream, bucket])
 
 Name = Annotated[str, argument("Name of the stream. That of a bucket begins with KV_ or OBJ_.")]
 

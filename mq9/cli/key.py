@@ -10,14 +10,14 @@ import click
 
 from mq9.cli import output
 from mq9.cli.command import Json, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import error
 from mq9.text_files import read_text
 
 if TYPE_CHECKING:
     from mq9.client.keys import Key
 
-app = click.Group(help="Make keys for encryption between agents.")
+app = Verbs(help="Make keys for encryption between agents.")
 
 File = Annotated[str, argument("The key file, for example planner.key.")]
 

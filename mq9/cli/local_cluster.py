@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import anyio
 
+from broker_node.base import c_functions
 from mq9.certificates import Files, cluster_tls
 from mq9.cli import output
 from mq9.cli.cluster_files import HOST, ClusterFiles
@@ -149,6 +150,7 @@ async def run(
     Raises UNAVAILABLE if a process does not start. `meta_flags` are additional flags of the meta nodes, and `broker_flags`
     those of each broker, by its name. `on_ready` may add and remove brokers; `on_meta_ready` runs before the brokers start.
     """
+    c_functions.warn_if_missing(output.note)
     metas = [SupervisedProcess(plan, restart=restart) for plan in meta_plans(files, meta_flags)]
     brokers = {plan.name: SupervisedProcess(plan, restart=restart) for plan in broker_plans(files, HOST, broker_flags)}
     with anyio.CancelScope() as scope:

@@ -13,17 +13,19 @@ from mq9.cli import output
 from mq9.cli.arguments import duration
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.mailbox_search import find_mailboxes
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 
 if TYPE_CHECKING:
     from mq9.client.message import MailboxInfo
     from mq9.client.purge import MailboxReport
     from mq9.client.wire import MailboxSettings
 
-app = click.Group(help="Create, change, list, describe and remove mailboxes.")
+app = Verbs(help="Create, change, list, describe and remove mailboxes.")
 
 _OPTIONAL: Final = ("session", "storage")  # options of a message that need a grant, or a mailbox on a disk
-_PURGED: Final = ("uploads", "empty_task_groups", "idle_task_groups", "delayed")
+_MESSAGES: Final = ("delayed", "messages")  # in this order, because a delayed message can become due
+_UNUSED: Final = ("uploads", "empty_task_groups")
+_PURGED: Final = (*_MESSAGES, *_UNUSED, "idle_task_groups")
 _PERIODS_S: Final = {"s": 1, "sec": 1, "second": 1, "m": 60, "min": 60, "minute": 60, "h": 3600, "hour": 3600}
 
 
@@ -39,6 +41,7 @@ def rate(text: str) -> float:
     return per_second
 
 
+Yes = Annotated[bool, option("--yes", "-y", help="Do not ask for confirmation.")]
 DeadLetter = Annotated[str | None, option(metavar="ADDRESS", help="Mailbox for messages that reach --max-deliver.")]
 AckWait = Annotated[float | None, option(type=duration, help="Lease of a fetched message.")]
 RetryDelay = Annotated[tuple[float, ...], option(type=duration, help="Pause before the 2nd, 3rd ... delivery.")]
@@ -199,10 +202,20 @@ def _problems(mailbox: MailboxReport) -> dict[str, str]:
 async def purge(
     session: MailboxSession,
     address: Annotated[str, argument("Address of the mailbox.")],
-    what: Annotated[tuple[str, ...], option(type=click.Choice(_PURGED), help="Remove this instead; can be repeated.")] = (),
+    what: Annotated[tuple[str, ...], option(type=click.Choice(_PURGED), help="Remove only this; can be repeated.")] = (),
     of: Annotated[str | None, option(metavar="USER", help="Only those of this user, as `mq9 mailbox info` names it.")] = None,
+    yes: Yes = False,
 ) -> None:
-    """Remove unused uploads and empty task groups, and print their numbers. Readable messages stay."""
+    """Empty a mailbox: remove its messages, unused uploads and empty task groups, and cancel its tasks.
+
+    Its settings, consumer groups and schedules stay. On a terminal, the command asks for confirmation. Elsewhere, it removes
+    messages only with --yes or --what.
+    """
+    if not (what or of):
+        if yes or _confirm(f"Remove all messages of {address}, and cancel its tasks?"):
+            what = (*_MESSAGES, *_UNUSED)
+        else:
+            output.note("the messages stay; --yes removes them too")
     async with session.open(address) as client:
         from mq9.client.purge import mailbox_purge  # noqa: PLC0415  # as for session.client()
 
@@ -211,19 +224,24 @@ async def purge(
     output.result({"removed": removed}, f"removed {text}", as_json=session.json)
 
 
+def _confirm(question: str) -> bool:
+    """Whether a person has agreed; False without a terminal. The answer no ends the command."""
+    return sys.stdin.isatty() and sys.stdout.isatty() and click.confirm(question, abort=True)
+
+
 @command(app, "rm")
 async def rm(
     session: Session,
     address: Annotated[tuple[str, ...], argument("Mailboxes to remove.")] = (),
     number: Annotated[tuple[int, ...], option("--id", help="Id of a private mailbox in /mailz; needs a grant.")] = (),
-    yes: Annotated[bool, option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Remove mailboxes and all their messages. On a terminal, the command asks for confirmation."""
     address += tuple(f"$mailboxes.{each}" for each in number)
     if not address:
         raise click.UsageError("name one or more mailboxes, or their ids with --id")
-    if not yes and sys.stdin.isatty() and sys.stdout.isatty():
-        click.confirm(f"Remove {', '.join(address)} with all messages?", abort=True)
+    if not yes:
+        _confirm(f"Remove {', '.join(address)} with all messages?")
     async with session.client() as client:
         for each in address:
             await client.mailbox_remove(each)

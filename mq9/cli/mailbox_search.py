@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from mq9.cli.parameters import argument
+from mq9.errors import error
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
 
 PAGE: Final = 100
+
+AddressOrAll = Annotated[str | None, argument("Address of the mailbox; default: all mailboxes, only for operators.")]
 
 
 async def find_mailboxes(client: Client, **fields: object) -> AsyncGenerator[dict[str, Any], None]:
@@ -21,3 +26,13 @@ async def find_mailboxes(client: Client, **fields: object) -> AsyncGenerator[dic
         after = page.get("next")
         if not after:
             return
+
+
+async def mailboxes_having(client: Client, what: str) -> dict[str, Any]:
+    """The "schedules", the "webhook" or the number of "dead_letters" of all mailboxes that have any, sorted by address."""
+    found = {}
+    async for mailbox in find_mailboxes(client, all=True, having=what):
+        if what not in mailbox:
+            raise error("INVALID_REQUEST", reason="this list needs a newer broker; name one mailbox")
+        found[mailbox["mail_address"]] = mailbox[what]
+    return dict(sorted(found.items()))

@@ -11,7 +11,7 @@ import click
 from mq9.cli import output
 from mq9.cli.command import Session, command
 from mq9.cli.mailbox_search import find_mailboxes
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import error
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from mq9.client.client import Client
 
-app = click.Group(help="List, describe and remove the persistent sessions of MQTT clients. Only for operators.")
+app = Verbs(help="List, describe and remove the persistent sessions of MQTT clients. Only for operators.")
 
 _PREFIX: Final = "$mqtt."  # of the address of a queue
 

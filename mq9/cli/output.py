@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 # Control characters start escape sequences. The others change the direction of the text or end a line.
-_CONTROLS: Final = (*range(0x20), *range(0x7F, 0xA0), 0x200E, 0x200F, *range(0x2028, 0x202F), *range(0x2066, 0x206A))
+_CONTROLS: Final = (*range(0x20), *range(0x7F, 0xA0), 0x61C, 0x200E, 0x200F, *range(0x2028, 0x202F), *range(0x2066, 0x206A))
 _REPLACED: Final = {code: "\ufffd" for code in _CONTROLS if chr(code) not in "\t\n"}
 _ESCAPED: Final = {code: f"\\u{code:04x}" for code in _CONTROLS}
 _CELL: Final = _REPLACED | {ord(char): " " for char in "\t\n"}
@@ -62,6 +62,20 @@ def piece(text: str) -> None:
 def note(text: str) -> None:
     """Print one line to standard error."""
     sys.stderr.write(text.translate(_REPLACED) + "\n")
+
+
+def clean_logs() -> None:
+    """Print warnings with `note`, unless the program configures logging. Their exceptions often quote a payload."""
+    import logging  # noqa: PLC0415  # --help does not need it
+
+    class Notes(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            try:
+                note(self.format(record))
+            except Exception:  # noqa: BLE001  # as in all handlers: a wrong log call must not stop the program
+                self.handleError(record)
+
+    logging.lastResort = Notes(logging.WARNING)
 
 
 def json_line(value: object) -> None:
@@ -161,7 +175,7 @@ def message(received: Message, *, as_json: bool, raw: bool) -> None:
         sys.stdout.buffer.write(received.payload + b"\n")
         sys.stdout.buffer.flush()
     elif as_json:
-        _message_json(received)
+        message_json(received)
     else:
         _message_text(received)
 
@@ -170,8 +184,8 @@ def _file_text(received: Message) -> str:
     return f"a file of {size_text(received.size)}: `mq9 fetch --save DIRECTORY` stores it"
 
 
-def _message_json(received: Message) -> None:
-    """A payload in UTF-8 is text, any other is base64; `payload_encoding` states which."""
+def message_json(received: Message, **more: object) -> None:
+    """Print a message with `more` fields. A payload in UTF-8 is text, any other is base64; `payload_encoding` states which."""
     try:
         payload, encoding = received.payload.decode(), "text"
     except UnicodeDecodeError:
@@ -181,7 +195,7 @@ def _message_json(received: Message) -> None:
         "msg_id": received.msg_id, "priority": received.priority, "create_time": received.create_time,
         "create_time_ms": received.create_time_ms, "payload": payload, "payload_encoding": encoding, "headers": received.headers,
         "key": received.key, "tags": received.tags, "deliveries": received.deliveries, "expires_at": received.expires_at,
-        **{name: getattr(received, name) for name in rare if getattr(received, name)},
+        **{name: getattr(received, name) for name in rare if getattr(received, name)}, **more,
     })  # fmt: skip
 
 

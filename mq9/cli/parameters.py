@@ -11,10 +11,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Annotated, Any, NamedTuple, get_args, get_origin
+from functools import cache
+from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
 
 import click
 from click.core import ParameterSource
+
+SYNONYMS: Final = (("ls", "list"), ("rm", "remove"), ("info", "show", "status", "lookup"), ("rm-group", "remove-group"))
 
 
 class Argument(click.Argument):
@@ -57,6 +60,14 @@ class Command(click.Command):
                     formatter.write_dl(records)
 
 
+class Verbs(click.Group):
+    """The commands of a noun. Each one also has the names of its synonyms, which `--help` does not list."""
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        names = (cmd_name, *(name for same in SYNONYMS if cmd_name in same for name in same))
+        return next((self.commands[name] for name in names if name in self.commands), None)
+
+
 class _Declaration(NamedTuple):
     kind: type[click.Argument | click.Option]
     names: tuple[str, ...]
@@ -79,6 +90,7 @@ def connection_option(*names: str, env: str | list[str], help: str, **attributes
     return _Declaration(ConnectionOption, names, attributes)
 
 
+@cache  # all commands share the options of their session
 def click_parameters(signature: Callable[..., Any]) -> list[click.Parameter]:
     """The click parameters that the signature of a function or dataclass declares."""
     return [

@@ -11,14 +11,14 @@ import click
 from mq9.cli import exits, output
 from mq9.cli.access import NO_PEERS, Lines, change_document, read_lines, read_names
 from mq9.cli.command import Session, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import error
 from mq9.text_files import lines_of, read_text
 
 if TYPE_CHECKING:
     from mq9.policy.checks import Check, Finding
 
-app = click.Group(help="Add, remove, list and test the lines that decide what messages may contain.")
+app = Verbs(help="Add, remove, list and test the lines that decide what messages may contain.")
 
 _QUOTES = "Write it in single quotes. Otherwise the shell changes `*` and `>`."
 

@@ -18,49 +18,21 @@ from mq9.cli.command import Session
 from mq9.cli.connection import context_option
 from mq9.cli.parameters import connection_options
 
-# Noun -> the module below mq9.cli whose group `app` contains it.
-MODULES: Final = {
-    "server": "server",
-    "broker": "server",
-    "meta": "server",
-    "cluster": "cluster",
-    "peers": "peers",
-    "mailbox": "mailbox",
-    "send": "send",
-    "fetch": "fetch",
-    "watch": "watch",
-    "query": "fetch",
-    "ack": "ack",
-    "delete": "ack",
-    "delayed": "delayed",
-    "agent": "agent",
-    "mcp": "coding_agent",
-    "inbox": "coding_agent",
-    "task": "task",
-    "schedule": "schedule",
-    "dlq": "dlq",
-    "webhook": "webhook",
-    "stream": "jetstream",
-    "bucket": "jetstream",
-    "mqtt": "mqtt",
-    "key": "key",
-    "context": "context",
-    "user": "access",
-    "grant": "access",
-    "policy": "policy",
-    "audit": "audit",
-    "top": "top",
-    "console": "console",
-    "check": "check",
-    "bench": "bench",
-    "verify": "verify",
-    "repair": "verify",
-    "backup": "backup",
-    "restore": "backup",
-    "errors": "errors",
-    "version": "version",
-    "a2a": "a2a",
-}
+# The sections of `--help`, the most used first. Noun -> the module below mq9.cli whose group `app` contains it.
+SECTIONS: Final = {
+    "Start here": {"server": "server", "work": "work", "task": "task", "console": "console"},
+    "Mailboxes and messages": {
+        "mailbox": "mailbox", "send": "send", "fetch": "fetch", "watch": "watch", "query": "fetch", "ack": "ack",
+        "delete": "ack", "dlq": "dlq", "schedule": "schedule", "delayed": "delayed", "webhook": "webhook",
+    },
+    "Agents": {"agent": "agent", "mcp": "coding_agent", "inbox": "coding_agent", "a2a": "a2a"},
+    "Access": {"context": "context", "user": "access", "grant": "access", "policy": "policy", "key": "key", "audit": "audit"},
+    "Diagnosis": {"top": "top", "check": "check", "errors": "errors", "bench": "bench", "version": "version"},
+    "Clusters": {"cluster": "cluster", "broker": "server", "meta": "server", "peers": "peers"},
+    "Data directories": {"backup": "backup", "restore": "backup", "verify": "verify", "repair": "verify"},
+    "JetStream and MQTT": {"stream": "jetstream", "bucket": "jetstream", "mqtt": "mqtt"},
+}  # fmt: skip
+MODULES: Final = {noun: module for section in SECTIONS.values() for noun, module in section.items()}
 STARTUP_FILES: Final = {"bash": ".bashrc", "zsh": ".zshrc", "fish": ".config/fish/config.fish"}
 
 
@@ -71,6 +43,12 @@ def _paths(group: click.Group, context: click.Context) -> Iterator[str]:
         yield from (f"{name} {path}" for path in _paths(command, context)) if isinstance(command, click.Group) else [name]
 
 
+def _noun(name: str) -> click.Command:
+    """A noun with verbs (`mailbox create`) is the whole group of its module."""
+    app: click.Group = import_module(f"mq9.cli.{MODULES[name]}").app
+    return app.commands.get(name, app)
+
+
 class NounGroup(click.Group):
     """A group that knows the names of its commands before it imports their modules."""
 
@@ -78,11 +56,16 @@ class NounGroup(click.Group):
         return list(MODULES)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """The command `cmd_name`. A noun with verbs (`mailbox create`) is the whole group of its module."""
-        if cmd_name not in MODULES:
-            return None
-        app: click.Group = import_module(f"mq9.cli.{MODULES[cmd_name]}").app
-        return app.commands.get(cmd_name, app)
+        return _noun(cmd_name) if cmd_name in MODULES else None
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """The commands by their purpose, and then the options."""
+        width = max(map(len, MODULES))
+        limit = formatter.width - width - 4  # without the indentation and the gap
+        for title, nouns in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(noun.ljust(width), _noun(noun).get_short_help_str(limit)) for noun in nouns])
+        click.Command.format_options(self, ctx, formatter)
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, click.Command | None, list[str]]:
         word = args[0]

@@ -10,13 +10,15 @@ import click
 from mq9.cli import output
 from mq9.cli.arguments import Type, duration, read_payload, time, typed
 from mq9.cli.command import MailboxSession, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.mailbox_search import AddressOrAll, mailboxes_having
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.cli.send import Headers, Priority
 
 if TYPE_CHECKING:
+    from mq9.client.client import Client
     from mq9.client.wire import SendOptions
 
-app = click.Group(help="Send a message at given times: by a cron expression, at an interval, or once.")
+app = Verbs(help="Send a message at given times: by a cron expression, at an interval, or once.")
 
 Address = Annotated[str, argument("Address of the mailbox.")]
 Name = Annotated[str, argument("Name of the schedule.")]
@@ -70,26 +72,48 @@ async def set_(
 
 
 @command(app, "ls")
-async def ls(session: MailboxSession, address: Address) -> None:
-    """List the schedules of a mailbox, with their next and last runs in local time."""
-    schedules: list[dict[str, Any]] = []
+async def ls(session: MailboxSession, address: AddressOrAll = None) -> None:
+    """List the schedules of a mailbox or of all mailboxes, with their next and last runs in local time."""
     async with session.open(address) as client:
-        after = None
-        while after != "":
-            page = await client.command("SCHEDULE.LIST", address, fields={"after": after})
-            schedules += page["schedules"]
-            after = page["next"]
+        if address is not None:
+            schedules = await _schedules_after(client, address, None)
+        else:
+            schedules = [
+                {"mail_address": mailbox, **each}
+                for mailbox, first in (await mailboxes_having(client, "schedules")).items()
+                for each in first["schedules"] + await _schedules_after(client, mailbox, first["next"])
+            ]
     if session.json:
         output.json_line({"schedules": schedules})
         return
     rows = [
         (
+            *(() if address else (each["mail_address"],)),
             each["name"], _when(each), _next(each), output.time_text(each["last_ms"] / 1000), each["runs"],
             output.Problem(each["problem"]),
         )
         for each in schedules
     ]  # fmt: skip
-    output.table(("NAME", "WHEN", "NEXT", "LAST", "RUNS", "PROBLEM"), rows)
+    output.table((*(() if address else ("MAILBOX",)), "NAME", "WHEN", "NEXT", "LAST", "RUNS", "PROBLEM"), rows)
+
+
+async def _schedules_after(client: Client, address: str, after: str | None) -> list[dict[str, Any]]:
+    """`after`: the `next` of a page, or None for all schedules."""
+    schedules: list[dict[str, Any]] = []
+    while after != "":
+        page = await client.command("SCHEDULE.LIST", address, fields={"after": after})
+        schedules += page["schedules"]
+        after = page["next"]
+    return schedules
+
+
+@command(app, "run")
+async def run(session: MailboxSession, address: Address, name: Name = "default") -> None:
+    """Run a schedule once, now, and print the id of its task or message. Its times stay."""
+    async with session.open(address) as client:
+        reply = await client.command("SCHEDULE.RUN", address, fields={"name": name})
+    task = f"{reply['mail_address']}/{reply['task']}" if "task" in reply else None
+    output.result({"msg_id": reply["msg_id"], "task": task}, task or str(reply["msg_id"]), as_json=session.json)
 
 
 @command(app, "pause")

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import json
 import math
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 
-from mq9.cli import output, task_stream
+from mq9.cli import arguments, output, task_show, task_stream
 from mq9.cli.arguments import Type, duration, read_payload, typed
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.delayed import NewDelay, NewTime, new_time, print_due
 from mq9.cli.files import File, file_errors, file_payload
-from mq9.cli.mailbox_search import find_mailboxes
-from mq9.cli.parameters import argument, option
+from mq9.cli.mailbox_search import AddressOrAll, find_mailboxes
+from mq9.cli.parameters import Verbs, argument, option
 from mq9.cli.pipeline import WINDOW, pipelined
 from mq9.cli.send import (
     AttemptTimeout,
@@ -32,23 +31,28 @@ from mq9.cli.send import (
     SessionAddress,
     work_options,
 )
-from mq9.errors import NotFound, TaskChanged, error
+from mq9.cli.task_show import question_text, questions_in, tree_of
+from mq9.cli.task_values import Answer, AnswerType, TaskId, answer_value, as_builtins, as_text, event_text, one_line, printable
+from mq9.errors import Mq9Error, NotFound, TaskChanged, error
 from mq9.text_files import decode_text, lines_of, read_text
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
-    from mq9.client.task import Task, TaskEvent, TaskStatus
+    from mq9.client.task import Task, TaskStatus
 
-app = click.Group(help="Follow the tasks of agents, answer their questions, and cancel them.")
+app = Verbs(help="Submit tasks, see why they wait or fail, and answer them.")
+app.add_command(task_show.app.commands["show"])
 app.add_command(task_stream.app.commands["stream"])
-groups = click.Group("group", help="Follow, answer or cancel the tasks that `mq9 task submit-many` has submitted.")
+groups = Verbs("group", help="Follow, answer or cancel the tasks that `mq9 task submit-many` has submitted.")
 app.add_command(groups)
 
 ASKING = ("input-required", "auth-required")  # states in which a task waits for a person
 ENDED = ("completed", "failed", "rejected", "canceled")
 PAGE = 1000  # tasks in one reply
+EXPLAIN_S = 2.0  # between two looks at a task for which a person waits
 
-TaskId = Annotated[str, argument("Id of the task: ADDRESS/TASK.")]
+Wait = Annotated[bool, option("--wait", "-w", help="Wait for the result, and print it. Fails if the task fails.")]
+Save = Annotated[str | None, option(metavar="PATH", help="Wait for the result, and write it to this file.")]
 GroupId = Annotated[str, argument("The id that `mq9 task submit-many` has printed: ADDRESS/GROUP.")]
 Delay = Annotated[float, option(type=duration, help="Workers get the task after this time.")]
 Deadline = Annotated[float, option(type=duration, help="The task fails if it has not ended this long after it is due.")]
@@ -57,7 +61,7 @@ Deadline = Annotated[float, option(type=duration, help="The task fails if it has
 @command(app, "submit")
 async def submit(
     session: Session,
-    address: Annotated[str, argument("Address of the agent.")],
+    address: Annotated[str, argument("Name or address of the agent.")],
     payload: Annotated[str | None, argument("Input of the task; standard input if it is missing or `-`.")] = None,
     type_: Type = None,
     session_: SessionAddress = None,
@@ -72,8 +76,10 @@ async def submit(
     max_deliver: MaxDeliver = None,
     retry_delay: RetryDelay = (),
     file: File = None,
+    wait: Wait = False,
+    save: Save = None,
 ) -> None:
-    """Submit a task, and print its id."""
+    """Submit a task, and print its id or its result."""
     value = typed(read_payload(payload), type_) if file is None else file_payload(file, payload, type_)
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     options |= {"priority": priority, "delay_s": delay, "ttl_s": ttl, "msg_id": msg_id, "seal_for": seal_for}
@@ -81,13 +87,16 @@ async def submit(
     async with session.client() as client:
         with file_errors():
             task = await client.submit(address, value, **options)
-    output.result({"id": task.id}, task.id, as_json=session.json)
+        if wait or save is not None:
+            await _wait(session, task, save)
+        else:
+            output.result({"id": task.id}, task.id, as_json=session.json)
 
 
 @command(app, "submit-many")
 async def submit_many(
     session: Session,
-    address: Annotated[str, argument("Address of the agent.")],
+    address: Annotated[str, argument("Name or address of the agent.")],
     file: Annotated[str, argument("Text file with one input in each line; standard input if it is missing or `-`.")] = "-",
     type_: Type = None,
     seal_for: SealFor = None,
@@ -134,61 +143,71 @@ def _read_lines(file: str, kind: str | None) -> list[Any]:
 @command(app, "ls")
 async def ls(
     session: MailboxSession,
-    address: Annotated[str | None, argument("Address of the mailbox; default: all mailboxes, only for operators.")] = None,
+    address: AddressOrAll = None,
     state: Annotated[
         tuple[str, ...], option(help="Only tasks in this state, such as failed, or input-required: these wait for an answer.")
     ] = (),
     all_: Annotated[bool, option("--all", "-a", help="Also tasks that have ended.")] = False,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of tasks.")] = 100,
+    id_: Annotated[
+        str | None, option("--id", help="Only tasks whose id begins with this text; also those that have ended.")
+    ] = None,
+    since: Annotated[float | None, option(type=arguments.time, help="Last change after this time, such as 15m (ago).")] = None,
+    until: Annotated[float | None, option(type=arguments.time, help="Last change before this time.")] = None,
+    to: Annotated[str, option(metavar="AGENT", help="Only agents whose name or address contains this text.")] = "",
+    key: Annotated[str | None, option("--fair-key", "--key", help="Only tasks with this fair key.")] = None,
 ) -> None:
     """List the tasks of a mailbox or of all mailboxes, the latest change first."""
-    states = list(state) if state or all_ else ["open"]
+    if address and to:
+        raise click.UsageError("use either ADDRESS or --to")
+    states = list(state) if state or all_ or id_ else ["open"]
+    filters = {"state": states or None, "id": id_ and id_.rpartition("/")[2], "since": since, "until": until, "key": key}
     tasks: list[TaskStatus] = []
-    async with _open(session, address) as client:
-        async for each in _addresses(client, address, states):
-            tasks += await _tasks_of(client, each, states, limit + 1)
+    async with session.open(address) as client:
+        async for each in _addresses(client, address, states, to):
+            tasks += await _tasks_of(client, each, limit + 1, why=True, **filters)
             tasks = sorted(tasks, key=lambda task: -task.updated_ms)[: limit + 1]
         if len(tasks) > limit:
             output.note(f"there are more than {limit} tasks; see --limit")
             del tasks[limit:]
         questions = {task.id: await _question(client, task) for task in tasks if task.state in ASKING}
     if session.json:
-        output.json_line({"tasks": [{**_as_dict(task), "question": questions.get(task.id, "")} for task in tasks]})
+        output.json_line({"tasks": [{**as_builtins(task), "question": questions.get(task.id, "")} for task in tasks]})
         return
     rows = [
         (
             task.id, task.state, task.attempt, _age(task.created_ms), _age(task.updated_ms),
-            questions.get(task.id) or (f"due {output.time_text(task.due_ms / 1000)}" if task.due_ms else task.reason),
+            questions.get(task.id)
+            or (f"due {output.time_text(task.due_ms / 1000)}" if task.due_ms else task.waiting or task.reason),
         )
         for task in tasks
     ]  # fmt: skip
     output.table(("TASK", "STATE", "ATTEMPT", "AGE", "LAST CHANGE", "QUESTION OR REASON"), rows)
 
 
-def _open(session: MailboxSession, address: str | None) -> AbstractAsyncContextManager[Client]:
-    if address is None and session.agent:
-        raise click.UsageError("--agent needs the name of the agent")
-    return session.client() if address is None else session.open(address)
-
-
-async def _addresses(client: Client, address: str | None, states: Sequence[str]) -> AsyncIterator[str]:
+async def _addresses(client: Client, address: str | None, states: Sequence[str], agent: str = "") -> AsyncIterator[str]:
     """The address or, if there is none, all mailboxes that have tasks in these states. No states: in any."""
     if address is not None:
         yield address
         return
     async for mailbox in find_mailboxes(client, all=True, task_state=states or ["open", *ENDED]):
-        yield mailbox["mail_address"]
+        if any(agent.casefold() in mailbox.get(field, "").casefold() for field in ("agent", "mail_address")):
+            yield mailbox["mail_address"]
 
 
-async def _tasks_of(client: Client, address: str, states: Sequence[str], limit: float) -> list[TaskStatus]:
-    """The latest tasks of a mailbox."""
+async def _tasks_of(client: Client, address: str, limit: float, **filters: object) -> list[TaskStatus]:
+    """The latest tasks of a mailbox. `filters` are fields of TASK.LIST."""
+    from mq9.client.task import task_status  # noqa: PLC0415  # --help does not need it
+
     tasks: list[TaskStatus] = []
     after: str | None = None
     while len(tasks) < limit:
-        page = await client.task_list(address, state=list(states) or None, limit=int(min(limit - len(tasks), PAGE)), after=after)
-        tasks += page.tasks
-        after = page.next
-        if after is None:
+        fields = {**filters, "limit": int(min(limit - len(tasks), PAGE)), "after": after}
+        page = await client.command("TASK.LIST", address, fields=fields)
+        public = client._complete(address).partition("~")[0]  # noqa: SLF001  # `address` can be the name of an agent
+        tasks += [task_status(f"{public}/{each['task']}", each) for each in page["tasks"]]
+        after = page.get("next")
+        if not after:
             break
     return tasks
 
@@ -196,32 +215,7 @@ async def _tasks_of(client: Client, address: str, states: Sequence[str], limit: 
 async def _question(client: Client, task: TaskStatus) -> str:
     """What a waiting task asks. This is its latest event."""
     events = client.task(task.id).events(after=task.generation - 1, follow=False)
-    return "".join([_one_line(event.value) async for event in events if event.state in ASKING])
-
-
-def _one_line(question: object) -> str:
-    return " ".join(_text(question).split())
-
-
-@command(app, "show")
-async def show(session: Session, task_id: TaskId) -> None:
-    """Describe a task: its state, its result, and its events."""
-    async with session.client() as client:
-        task = client.task(task_id)
-        status = await task.status()
-        events = [event async for event in task.events(follow=False)]
-    if session.json:
-        output.json_line({**_as_dict(status), "events": [_as_dict(event) for event in events]})
-        return
-    output.fields({
-        "task": status.id, "state": status.state, "reason": status.reason or "-", "result": _result_text(status),
-        "attempt": status.attempt, "created": output.time_text(status.created_ms / 1000),
-        "deadline": output.time_text(status.deadline_ms / 1000), "session": status.session or "-",
-        **({"due": output.time_text(status.due_ms / 1000)} if status.due_ms else {}),
-    })  # fmt: skip
-    output.line("")
-    for event in events:
-        _print_event(event, as_json=False)
+    return "".join([one_line(event.value) async for event in events if event.state in ASKING])
 
 
 @command(app, "watch")
@@ -229,51 +223,110 @@ async def watch(
     session: Session,
     task_id: TaskId,
     after: Annotated[int, option(type=click.IntRange(0), help="Only events with a higher number.")] = 0,
-    save: Annotated[str | None, option(metavar="PATH", help="Write the result to this file, and do not print it.")] = None,
+    save: Save = None,
 ) -> None:
     """Print what has happened to a task, then new events until it has ended, and then its result."""
     async with session.client() as client:
         task = client.task(task_id)
         async for event in task.events(after=after):
-            _print_event(event, as_json=session.json)
-        if save is not None:
-            with file_errors():
-                await task.save_result(save)
-            output.result({"path": save}, None, as_json=session.json)
-            return
-        result = task_stream.printable(await task.result())
-    output.result({"result": result}, _text(result), as_json=session.json)
+            output.result(as_builtins(event), event_text(event), as_json=session.json)
+            sys.stdout.flush()
+        await _print_result(session, task, save)
+
+
+async def _print_result(session: Session, task: Task, save: str | None, **fields: str) -> None:
+    if save is not None:
+        with file_errors():
+            await task.save_result(save)
+        output.result({**fields, "path": save}, None, as_json=session.json)
+        return
+    result = printable(await task.result())
+    output.result({**fields, "result": result}, as_text(result), as_json=session.json)
+
+
+async def _wait(session: Session, task: Task, save: str | None) -> None:
+    """Print only the result to standard output. The id and the reasons of a delay are notes."""
+    import asyncio  # noqa: PLC0415  # --help does not need it
+
+    async def explain() -> None:
+        told: list[str] = []
+        while True:
+            await asyncio.sleep(EXPLAIN_S)  # no event reports a new reason
+            with suppress(Mq9Error):  # the wait for the result reports what lasts
+                asked = [f"`mq9 task answer` for: {question_text(each)}" for each in questions_in(await tree_of(task))]
+                status = await task.status()
+                reasons = asked or [status.waiting_code, status.reason]
+                if reasons != told and (text := "; ".join(asked) or status.waiting):
+                    output.note(f"waiting: {text}")
+                told = reasons
+
+    output.note(f"task {task.id}")
+    explaining = asyncio.create_task(explain())
+    try:
+        await _print_result(session, task, save, id=task.id)
+    finally:
+        explaining.cancel()
+
+
+@command(app, "retry")
+async def retry(session: Session, task_id: Annotated[tuple[str, ...], argument("Ids of the tasks.")], wait: Wait = False) -> None:
+    """Run failed, rejected or canceled tasks again, with the same id and input."""
+    async with session.client() as client:
+        tasks = [client.task(each) for each in task_id]
+        for task in tasks:
+            try:
+                await task.retry()
+            except TaskChanged as failure:
+                failure.add_note("The task has not ended; `mq9 task show` says why.")
+                raise
+        if wait:
+            for task in tasks:
+                await _wait(session, task, None)
+        else:
+            output.result({"retried": task_id}, None, as_json=session.json)
 
 
 @command(app, "answer")
 async def answer(
     session: Session,
     task_id: TaskId,
-    payload: Annotated[str | None, argument("The answer; standard input if it is missing or `-`.")] = None,
-    type_: Type = None,
+    payload: Answer = None,
+    type_: AnswerType = None,
+    question: Annotated[str | None, option(metavar="ID", help="One of several questions, as `mq9 task show` names it.")] = None,
 ) -> None:
-    """Answer the question of a task."""
-    value = typed(read_payload(payload), type_)
+    """Answer the question of a task, or of one of its subtasks."""
+    words = read_payload(payload)
     async with session.client() as client:
-        if not await client.task(task_id).answer(value):
+        task = client.task(task_id)
+        found = [each for each in questions_in(await tree_of(task)) if question in (None, each.id)]
+        if len(found) > 1:
+            raise click.UsageError("several questions are open; select one with --question, see `mq9 task show`")
+        asked = found[0] if found else None
+        if not await task.answer(answer_value(words, type_, asked), question=asked.id if asked else question):
             raise click.ClickException("the task does not wait for an answer")
     output.result({"answered": task_id}, None, as_json=session.json)
+
+
+async def _answer_own(task: Task, words: bytes, kind: str | None) -> bool:
+    """Answer the question that has been read through `task`."""
+    tree = await tree_of(task) if kind is None else ()
+    return await task.answer(answer_value(words, kind, tree[0].question if tree else None))
 
 
 @command(app, "answer-all")
 async def answer_all(
     session: MailboxSession,
     question: Annotated[str, argument("A part of the question, in upper or lower case.")],
-    payload: Annotated[str | None, argument("The answer; standard input if it is missing or `-`.")] = None,
+    payload: Answer = None,
     mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: all mailboxes, only for operators.")] = None,
-    type_: Type = None,
+    type_: AnswerType = None,
 ) -> None:
     """Give the same answer to all waiting tasks whose question contains a text, and print their ids."""
-    value = typed(read_payload(payload), type_)
+    words = read_payload(payload)
     answered: list[str] = []
-    async with _open(session, mailbox) as client:
+    async with session.open(mailbox) as client:
         async for address in _addresses(client, mailbox, ASKING):
-            async for task_id in _answer_in(client, address, question, value):
+            async for task_id in _answer_in(client, address, question, words, type_):
                 answered.append(task_id)
                 if not session.json:
                     output.line(task_id)
@@ -282,12 +335,12 @@ async def answer_all(
     output.result({"answered": answered}, None, as_json=session.json)
 
 
-async def _answer_in(client: Client, address: str, question: str, value: Any) -> AsyncIterator[str]:
+async def _answer_in(client: Client, address: str, question: str, words: bytes, type_: str | None) -> AsyncIterator[str]:
     """Answer the tasks of one mailbox whose question contains a text. Yields their ids."""
-    for status in await _tasks_of(client, address, ASKING, math.inf):
+    for status in await _tasks_of(client, address, math.inf, state=ASKING):
         task = client.task(status.id)  # it answers only the question that it has read
         events = [event async for event in task.events(after=status.generation - 1, follow=False)]
-        if events and question.casefold() in _one_line(events[-1].value).casefold() and await task.answer(value):
+        if events and question.casefold() in one_line(events[-1].value).casefold() and await _answer_own(task, words, type_):
             yield status.id
 
 
@@ -323,7 +376,7 @@ async def group_status(session: Session, group_id: GroupId) -> None:
     async with session.client() as client:
         status = await client.task_group(group_id).status()
     if session.json:
-        output.json_line(_as_dict(status))
+        output.json_line(as_builtins(status))
         return
     answers = {"ended": status.ended, "group canceled": status.canceled}
     words = {name: "yes" if answer else "no" for name, answer in answers.items()}
@@ -347,11 +400,11 @@ async def _print_end(task: Task, *, as_json: bool) -> None:
         status = await task.status()
         state, result, reason = status.state, status.result, status.reason
         if status.result_object:
-            result = task_stream.printable(await task.result())
+            result = printable(await task.result())
     except NotFound:
         state, result, reason = "deleted", None, ""
-    text = " ".join((_text(result) if state == "completed" else reason).replace("\t", " ").splitlines())
-    fields = {"index": task.index, "id": task.id, "state": state, "result": _as_dict(result), "reason": reason}
+    text = " ".join((as_text(result) if state == "completed" else reason).replace("\t", " ").splitlines())
+    fields = {"index": task.index, "id": task.id, "state": state, "result": as_builtins(result), "reason": reason}
     output.result(fields, f"{task.index}\t{state}\t{text}", as_json=as_json)
     sys.stdout.flush()
 
@@ -365,8 +418,8 @@ async def group_questions(
     """Print the tasks of a group that wait for an answer: the index, the id for `mq9 task answer`, and the question."""
     async with session.client() as client:
         async for task in client.task_group(group_id).questions(follow=follow):
-            fields = {"index": task.index, "id": task.id, "question": _as_dict(task.question)}
-            output.result(fields, f"{task.index}\t{task.id}\t{_one_line(task.question)}", as_json=session.json)
+            fields = {"index": task.index, "id": task.id, "question": as_builtins(task.question)}
+            output.result(fields, f"{task.index}\t{task.id}\t{one_line(task.question)}", as_json=session.json)
             sys.stdout.flush()
 
 
@@ -375,15 +428,15 @@ async def group_answer(
     session: Session,
     group_id: GroupId,
     question: Annotated[str, argument("A part of the question, in upper or lower case.")],
-    payload: Annotated[str | None, argument("The answer; standard input if it is missing or `-`.")] = None,
-    type_: Type = None,
+    payload: Answer = None,
+    type_: AnswerType = None,
 ) -> None:
     """Give the same answer to all waiting tasks of a group whose question contains a text, and print their ids."""
-    value = typed(read_payload(payload), type_)
+    words = read_payload(payload)
     answered: list[str] = []
 
     async def answer_one(task: Task) -> None:
-        if await task.answer(value):
+        if await _answer_own(task, words, type_):
             answered.append(task.id)
             if not session.json:
                 output.line(task.id)
@@ -391,7 +444,7 @@ async def group_answer(
     async def matching(tasks: AsyncIterator[Task]) -> AsyncIterator[Task]:
         seen: set[int | None] = set()  # a task can ask the same again
         async for task in tasks:
-            if task.index not in seen and question.casefold() in _one_line(task.question).casefold():
+            if task.index not in seen and question.casefold() in one_line(task.question).casefold():
                 seen.add(task.index)
                 yield task
 
@@ -410,30 +463,6 @@ async def group_cancel(
     async with session.client() as client:
         await client.task_group(group_id).cancel(reason)
     output.result({"canceled": group_id}, None, as_json=session.json)
-
-
-def _as_dict(record: object) -> Any:
-    import msgspec  # noqa: PLC0415  # --help does not need it
-
-    return msgspec.to_builtins(record)
-
-
-def _print_event(event: TaskEvent, *, as_json: bool) -> None:
-    if as_json:
-        output.json_line(_as_dict(event))
-        return
-    texts = (output.time_text(event.time_ms / 1000), event.state, "" if event.value is None else _text(event.value), event.reason)
-    output.line("  ".join(filter(None, texts)))
-
-
-def _result_text(status: TaskStatus) -> str:
-    return "(large: `mq9 task watch --save PATH` stores it)" if status.result_object else _text(status.result)
-
-
-def _text(value: object) -> str:
-    if isinstance(value, dict) and value.keys() == {"$sealed"}:  # only the id that `submit` has printed opens it
-        return "(sealed)"
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
 def _age(time_ms: int) -> str:

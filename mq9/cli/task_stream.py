@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 import click
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.parameters import argument
+from mq9.cli.task_values import TaskId, printable
 
 if TYPE_CHECKING:
     from mq9.client.live_output import Part
@@ -18,7 +18,7 @@ app = click.Group()
 
 
 @command(app, "stream")
-async def stream(session: Session, task_id: Annotated[str, argument("Id of the task: ADDRESS/TASK.")]) -> None:
+async def stream(session: Session, task_id: TaskId) -> None:
     """Print the live output of a task, and then its result, unless that is the same text."""
     printer = _Printer()
     async with session.client() as client:
@@ -31,13 +31,6 @@ async def stream(session: Session, task_id: Annotated[str, argument("Id of the t
                     printer.add(part)
         finally:
             printer.end_line()
-
-
-def printable(result: object) -> object:
-    """The result of a task, or a remark instead of the bytes of a file."""
-    if isinstance(result, bytes):
-        return f"(a file of {output.size_text(len(result))}: `mq9 task watch --save PATH` stores it)"
-    return result
 
 
 class _Printer:

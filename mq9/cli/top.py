@@ -18,7 +18,7 @@ import click
 
 from mq9.cli import output
 from mq9.cli.arguments import duration
-from mq9.cli.command import Json, Session, command
+from mq9.cli.command import Json, Server, Session, command
 from mq9.cli.parameters import connection_option, option
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import HIDDEN
@@ -38,9 +38,10 @@ CLEAR: Final = "\033[H\033[2J"
 class MonitorSession:
     """The options of a command that reads monitoring pages."""
 
-    monitor: Annotated[str, connection_option(env="MQ9_MONITOR", help="URLs of the monitoring pages, separated by commas.")] = (
-        DEFAULT_URL
-    )
+    server: Server = ""
+    monitor: Annotated[
+        str, connection_option(env="MQ9_MONITOR", help="URLs of the monitoring pages, separated by commas; default: of --server.")
+    ] = ""
     data_dir: Annotated[
         str, connection_option(env="MQ9_CLUSTER_DIR", help="Directory of `mq9 cluster up` or `mq9 server` on this machine.")
     ] = ""
@@ -50,26 +51,36 @@ class MonitorSession:
     @property
     def brokers(self) -> dict[str, Path | None]:
         """The URL of each broker, and its data directory if it is known."""
+        known = self._without_server()
+        if not self.server or self.monitor or self.data_dir:
+            return known
+        from mq9.cli.other_ports import endpoints  # noqa: PLC0415  # --help does not need it
+
+        found: dict[str, Path | None] = {}
+        for broker in endpoints(self.server):
+            try:
+                url = broker.monitor(self.timeout)
+            except Mq9Error:
+                url = str(broker)  # `page` asks again, and reports the failure
+            found |= known if url in known else {url: None}
+        return found
+
+    def _without_server(self) -> dict[str, Path | None]:
         from mq9.access.operator_key import monitor_of  # noqa: PLC0415  # --help does not need it
 
         directory = self.data_dir
-        if not directory and self.monitor == DEFAULT_URL and os.name == "posix":
+        if not directory and self.monitor in ("", DEFAULT_URL) and os.name == "posix":
             from mq9.cli.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
 
             directory = running_here() or (SERVER_DIRECTORY if monitor_of(Path(SERVER_DIRECTORY)) == DEFAULT_URL else "")
         if not directory:
-            return dict.fromkeys(url.strip().rstrip("/") for url in self.monitor.split(",") if url.strip())
+            return dict.fromkeys(url.strip().rstrip("/") for url in (self.monitor or DEFAULT_URL).split(",") if url.strip())
         from mq9.cli.cluster_files import HOST, load  # noqa: PLC0415  # as above
 
         root = Path(directory)
         if url := monitor_of(root):
             return {url: root}
         return {f"http://{HOST}:{ports['monitor']}": root / name for name, ports in load(root).brokers.items()}
-
-    @property
-    def urls(self) -> list[str]:
-        """One URL for each broker."""
-        return list(self.brokers)
 
     def page(self, url: str, path: str) -> dict[str, Any]:
         """One page. Raises UNAVAILABLE if the broker does not answer."""
@@ -78,7 +89,11 @@ class MonitorSession:
         import urllib.request  # noqa: PLC0415
 
         if not url.startswith(("http://", "https://")):
-            raise error("INVALID_REQUEST", reason=f"{url} is not a URL like http://127.0.0.1:8222")
+            if self.monitor:
+                raise error("INVALID_REQUEST", reason=f"{url} is not a URL like http://127.0.0.1:8222")
+            from mq9.cli.other_ports import endpoints  # noqa: PLC0415
+
+            url = endpoints(url)[0].monitor(self.timeout)
         try:
             try:
                 reply = urllib.request.urlopen(url + path, timeout=self.timeout)  # noqa: S310  # checked above
@@ -97,10 +112,10 @@ class MonitorSession:
 class _Broker:
     """The newest pages of one broker, and the rates since the pages before."""
 
-    def __init__(self, session: MonitorSession, url: str, sort: str, limit: int) -> None:
+    def __init__(self, session: MonitorSession, url: str, data_dir: Path | None, sort: str, limit: int) -> None:
         self._session = session
         self._url = url
-        self._data_dir = session.brokers[url]
+        self._data_dir = data_dir
         self._names: dict[str, str] = {}  # of the listed mailboxes, by id
         self._path = f"/mailz?sort={sort}&limit={limit}"
         self._name = url if self._data_dir is None else self._data_dir.name
@@ -171,7 +186,7 @@ def top(
     """Show the load of brokers and their largest mailboxes until Ctrl-C."""
     from time import sleep  # noqa: PLC0415  # a command without an event loop
 
-    brokers = [_Broker(session, url, sort, limit) for url in session.urls]
+    brokers = [_Broker(session, url, data_dir, sort, limit) for url, data_dir in session.brokers.items()]
     is_live = sys.stdout.isatty() and not session.json
     left = count or (0 if is_live else 1)
     while True:

@@ -8,10 +8,11 @@ from typing import Annotated, Any
 import click
 
 from mq9.cli import output
-from mq9.cli.command import MailboxSession, command
-from mq9.cli.parameters import argument, option
+from mq9.cli.command import MailboxSession, Session, command
+from mq9.cli.mailbox_search import mailboxes_having
+from mq9.cli.parameters import Verbs, argument, option
 
-app = click.Group(help="Let a mailbox call a URL when it has work for which no worker asks.")
+app = Verbs(help="Let a mailbox call a URL when it has work for which no worker asks.")
 
 Address = Annotated[str, argument("Address of the mailbox.")]
 
@@ -43,6 +44,21 @@ def _read_secret(path: str) -> str:
     if not secret:
         raise click.UsageError("--secret-file is empty")
     return secret
+
+
+@command(app, "ls")
+async def ls(session: Session) -> None:
+    """List the webhooks of all mailboxes. Only for operators."""
+    async with session.client() as client:
+        webhooks = await mailboxes_having(client, "webhook")
+    if session.json:
+        output.json_line({"webhooks": [{"mail_address": address, **each} for address, each in webhooks.items()]})
+        return
+    rows = [
+        (address, each["url"], each["calls"], each["failures"], output.Problem(each["problem"]))
+        for address, each in webhooks.items()
+    ]
+    output.table(("MAILBOX", "URL", "CALLS", "FAILURES", "PROBLEM"), rows)
 
 
 @command(app, "show")

@@ -182,6 +182,16 @@ def test_archived_messages_are_pushed(s3_broker: ArchivingBroker) -> None:
     assert len(client.received) == 5
 
 
+def test_purge_reaches_uploaded_messages(s3_broker: ArchivingBroker) -> None:
+    client = _box(s3_broker)
+    for number in range(9):
+        client.send("box", bytes(300), priority="urgent" if number % 2 else "normal")
+    s3_broker.upload()
+    assert s3_broker.call(client, "MAILBOX.PURGE.box", {"what": "messages"})["removed"] == 9
+    assert not _ids(s3_broker.call(client, "MSG.QUERY.box"))
+    assert client.command("MAILBOX.INFO.box")["messages"] == 0
+
+
 def test_objects_of_a_removed_mailbox_are_deleted_later(s3_broker: ArchivingBroker, s3_url: str) -> None:
     """A backup may still need them."""
     client = _box(s3_broker)

@@ -1,0 +1,117 @@
+"""`mq9 task show`: why a task has failed or waits."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Annotated, Any
+
+import click
+
+from mq9.cli import output
+from mq9.cli.command import Session, command, own_mailbox
+from mq9.cli.parameters import option
+from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, one_line
+from mq9.errors import Mq9Error
+
+if TYPE_CHECKING:
+    from mq9 import Question, Task, TaskNode, TaskStatus
+
+app = click.Group()
+
+
+@command(app, "show")
+async def show(
+    session: Session,
+    task_id: TaskId,
+    agent: Annotated[bool, option(help="With access control: use your agent key, and not a grant, for the tracebacks.")] = False,
+) -> None:
+    """Describe a task: its input and result, why it waits, its attempts with their tracebacks, its subtasks and its events."""
+    async with session.client() as client:
+        task, address = client.task(task_id), task_id.rpartition("/")[0]
+        status = await task.status()
+        if (agent or not client.needs_credentials) and (own := await own_mailbox(client, address)):
+            client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
+        reply = await task._get(limit=0, details=True)  # noqa: SLF001  # the client has no methods for most details
+        details = {name: reply[name] for name in ("agent", "key", "parent", "dead_letter", "attempts") if name in reply}
+        details["input"], tree = await task.input(), await tree_of(task)
+        events = [event async for event in task.events(follow=False)]
+    if session.json:
+        output.json_line(as_builtins({**as_builtins(status), **details, "tree": tree, "events": events}))
+        return
+    output.fields(_summary(status, details) | {f"question {each.id}": question_text(each) for each in questions_in(tree)})
+    _print_attempts(details.get("attempts", ()))
+    if len(tree) > 1:
+        output.line("")
+        output.table(("AGENT", "STATE", "TIME", "TASK", "REASON"), _tree_rows(tree, tree[0], 0))
+    output.line("")
+    for event in events:
+        output.line(event_text(event))
+
+
+async def tree_of(task: Task) -> Sequence[TaskNode]:
+    """The task and its descendants; empty while a broker has an earlier release."""
+    try:
+        return await task.tree()
+    except Mq9Error as failure:
+        if failure.code == "UNKNOWN_COMMAND" or "newest release" in failure.text:
+            return ()
+        raise
+
+
+def questions_in(tree: Sequence[TaskNode]) -> list[Question]:
+    """The open questions. That of the task itself is the first one."""
+    return [node.question for node in tree if node.question is not None]
+
+
+def question_text(question: Question) -> str:
+    """With the possible answers."""
+    wanted = " | ".join(map(one_line, question.choices)) or question.type
+    until = f" until {output.time_text(question.deadline_ms / 1000)}" if question.deadline_ms else ""
+    return one_line(question.value) + (f" [{wanted}]" if wanted else "") + until
+
+
+def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
+    parent = details.get("parent")
+    optional = {
+        "due": status.due_ms and output.time_text(status.due_ms / 1000), "waiting": status.waiting,
+        "input": details["input"] is not None and as_text(details["input"]), "agent": details.get("agent"),
+        "fair key": details.get("key"), "parent": parent and f"{parent['mail_address']}/{parent['task']}",
+        "dead letter": details.get("dead_letter", {}).get("mail_address"),
+    }  # fmt: skip
+    return {
+        "task": status.id, "state": status.state, "reason": status.reason or "-",
+        "result": "(large: `mq9 task watch --save PATH` stores it)" if status.result_object else as_text(status.result),
+        "attempt": status.attempt, "created": output.time_text(status.created_ms / 1000),
+        "deadline": output.time_text(status.deadline_ms / 1000), "session": status.session or "-",
+        **{name: value for name, value in optional.items() if value},
+    }  # fmt: skip
+
+
+def _print_attempts(attempts: Sequence[dict[str, Any]]) -> None:
+    if attempts:
+        output.line("")
+    printed = ""  # most attempts fail in the same way
+    for each in attempts:
+        worked = _span(each["started_ms"], each.get("ended_ms"))
+        texts = (f"attempt {each['attempt']}", each.get("worker"), worked, each.get("outcome"), each.get("reason"))
+        output.line("  ".join(one_line(text) for text in texts if text), is_bold=True)
+        if each.get("traceback", printed) != printed:
+            printed = each["traceback"]
+            for line in printed.splitlines():
+                output.line(f"    {line}")
+
+
+def _tree_rows(tree: Sequence[TaskNode], node: TaskNode, depth: int) -> Iterator[tuple[str, ...]]:
+    from mq9.client.task import ENDED  # noqa: PLC0415  # --help does not need it
+
+    span = _span(node.created_ms, node.updated_ms if node.state in ENDED else None)
+    yield "  " * depth + (node.agent or node.mail_address), node.state, span, node.id or "-", output.Problem(node.reason)
+    for child in tree:
+        if child.parent == node.node:
+            yield from _tree_rows(tree, child, depth + 1)
+
+
+def _span(start_ms: int, end_ms: int | None) -> str:
+    seconds = max(0, (end_ms or time.time() * 1000) - start_ms) / 1000
+    return f"{seconds:.2f}s" if seconds < 60 else output.duration_text(seconds)

@@ -1,0 +1,86 @@
+"""The values of tasks in the command line: inputs and results as text or JSON, and typed answers from words."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import click
+
+from mq9.cli import output
+from mq9.cli.arguments import typed
+from mq9.cli.parameters import argument, option
+
+if TYPE_CHECKING:
+    from mq9 import Question, TaskEvent
+
+_BOOLEANS: Final = {"true": True, "false": False}
+_YES_OR_NO: Final = {**_BOOLEANS, "yes": True, "y": True, "no": False, "n": False}
+
+TaskId = Annotated[str, argument("Id of the task: ADDRESS/TASK.")]
+Answer = Annotated[str | None, argument("The answer; standard input if it is missing or `-`.")]
+AnswerType = Annotated[
+    str | None,
+    option(
+        "--type",
+        type=click.Choice(("json", "text")),
+        help="Default: what the question asks for. If it does not say, true, false, objects and lists are JSON.",
+    ),
+]
+
+
+def as_builtins(value: object) -> Any:
+    """A record or a value for `json.dumps`. Bytes become base64, and a file becomes its description."""
+    import msgspec  # noqa: PLC0415  # --help does not need it
+
+    return msgspec.to_builtins(value, enc_hook=lambda file: {"file": file.name, "size": file.size})
+
+
+def as_text(value: object) -> str:
+    """A value for people."""
+    if isinstance(value, dict) and value.keys() == {"$sealed"}:  # only the id that `submit` has printed opens it
+        return "(sealed)"
+    if isinstance(value, bytes):
+        return f"({output.size_text(len(value))} of binary data)"
+    return value if isinstance(value, str) else json.dumps(as_builtins(value), ensure_ascii=False)
+
+
+def one_line(value: object) -> str:
+    """`as_text` without line breaks."""
+    return " ".join(as_text(value).split())
+
+
+def printable(result: object) -> object:
+    """The result of a task, or a remark instead of the bytes of a file."""
+    if isinstance(result, bytes):
+        return f"(a file of {output.size_text(len(result))}: `mq9 task watch --save PATH` stores it)"
+    return as_builtins(result)
+
+
+def event_text(event: TaskEvent) -> str:
+    """Its further lines are indented, so that a value cannot look like another event."""
+    value = "" if event.value is None else as_text(event.value)
+    return "  ".join(filter(None, (output.time_text(event.time_ms / 1000), event.state, value, event.reason))).replace(
+        "\n", "\n  "
+    )
+
+
+def answer_value(payload: bytes, kind: str | None, question: Question | None) -> Any:
+    """The value that a person means with these words. The broker refuses one that does not fit the question."""
+    if kind is not None:
+        return typed(payload, kind)
+    text = payload.decode(errors="replace").strip()
+    choices, wanted = (question.choices, question.type) if question else ((), "")
+    if text in choices or wanted == "string":
+        return text
+    words = _YES_OR_NO if wanted == "boolean" or any(isinstance(each, bool) for each in choices) else _BOOLEANS
+    if text.lower() in words:
+        return words[text.lower()]
+    is_of_subtask = question is not None and not question.id.startswith(".")  # its answer cannot be bytes
+    if not (choices or wanted or is_of_subtask):
+        return payload
+    with suppress(ValueError, RecursionError):
+        if choices or wanted or text.startswith(("{", "[")):
+            return json.loads(text)
+    return text

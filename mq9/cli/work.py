@@ -1,0 +1,91 @@
+"""`mq9 work`: runs a Python function as an agent.
+
+To load changed code, the command finishes its tasks, and replaces its process. Python cannot reload modules reliably.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import click
+
+from mq9.cli import output
+from mq9.cli.command import Session, command
+from mq9.cli.mailbox import AttemptTimeout, KeyLimit, RateLimit, RetryDelay
+from mq9.cli.parameters import argument, option
+
+if TYPE_CHECKING:
+    from mq9.cli.function_source import FunctionSource
+    from mq9.client.consumer import Consumer
+
+app = click.Group()
+
+
+@command(app, "work")
+def work(
+    session: Session,
+    function: Annotated[
+        str, argument("MODULE:FUNCTION or FILE.py:FUNCTION. It gets the input of a task, and returns the result.")
+    ],
+    name: Annotated[str | None, option(help="Name of the agent; default: that of the function.")] = None,
+    description: Annotated[str | None, option("--description", "-d", help="For searches; default: the docstring.")] = None,
+    mailbox: Annotated[str | None, option(metavar="ADDRESS", help="Default: like its name.")] = None,
+    concurrency: Annotated[int, option("--concurrency", "-c", type=click.IntRange(1), help="Tasks at the same time.")] = 1,
+    reload: Annotated[bool, option(help="After a change of its files, finish the running tasks and load the new code.")] = False,
+    until_empty: Annotated[bool, option(help="End when the mailbox is empty.")] = False,
+    max_deliver: Annotated[int | None, option(type=click.IntRange(1), help="Maximum attempts of a task.")] = None,
+    retry_delay: RetryDelay = (),
+    attempt_timeout: AttemptTimeout = None,
+    key_limit: KeyLimit = None,
+    rate_limit: RateLimit = None,
+) -> None:
+    """Run a Python function as an agent. After Ctrl-C or SIGTERM, running tasks have 20 seconds to finish."""
+    import asyncio  # noqa: PLC0415  # --help needs neither
+
+    from mq9.cli.function_source import FunctionSource  # noqa: PLC0415
+
+    async def run(loaded: Callable[..., Any]) -> bool:
+        text = (inspect.getdoc(loaded) or "") if description is None else description
+        async with session.client() as client, client.agent(
+            name or source.short_name, text, mailbox=mailbox, max_deliver=max_deliver, retry_delay_s=list(retry_delay) or None,
+            attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit,
+        ) as me:  # fmt: skip
+            worker = me.work(loaded, concurrency=concurrency, until_empty=until_empty)
+            ready = f"agent {me.name} ready at {me.address}"
+            output.result({"agent": me.name, "mail_address": me.address}, ready, as_json=session.json)
+            sys.stdout.flush()
+            return await _work_until_change(worker, source if reload else None)
+
+    source, folder, environment = FunctionSource(function), Path.cwd(), dict(os.environ)  # the function can change the last two
+    sys.dont_write_bytecode |= reload  # a .pyc file hides a second change in the same second
+    try:
+        loaded = source.load()
+    except click.ClickException as failure:
+        if not (reload and source.files()):
+            raise
+        output.note(f"error: {failure.message}; waiting for a change")
+        asyncio.run(source.wait_for_change())
+    else:
+        if not asyncio.run(run(loaded)):
+            return
+    sys.stdout.flush()
+    os.chdir(folder)
+    os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606  # this program, same arguments
+
+
+async def _work_until_change(worker: Consumer, source: FunctionSource | None) -> bool:
+    """Returns whether the work has ended because a file has changed."""
+    import asyncio  # noqa: PLC0415  # --help does not need it
+
+    async def watch(source: FunctionSource) -> None:
+        output.note(f"{await source.wait_for_change()} has changed; it is loaded when the running tasks have finished")
+        worker.stop_fetching()
+
+    watching = source and asyncio.create_task(watch(source))  # `asyncio.run` cancels it at the end
+    await worker
+    return watching is not None and watching.done()
