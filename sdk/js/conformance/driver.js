@@ -2,7 +2,7 @@
 
 import { createInterface } from "node:readline";
 import { buffer } from "node:stream/consumers";
-import { Capability, connect, FileResult, Mailbox, Mq9Error, RetryLater, TaskFailed } from "mq9";
+import { Attachment, Capability, connect, FileResult, Mailbox, Mq9Error, RetryLater, TaskFailed } from "mq9";
 import { ownKey } from "../dist/esm/agent-key.js";
 import { addressOf, ownerToken } from "../dist/esm/agent-names.js";
 import { InflightMessages } from "../dist/esm/inflight.js";
@@ -13,18 +13,23 @@ import { decodePayload } from "../dist/esm/values.js";
 const logger = process.env.MQ9_DRIVER_LOG ? console : { warn() {}, error() {} };
 const objects = new Map(); // the results of earlier calls, by their ids
 const loops = new Map(); // the loops over these objects
+const files = []; // the received ones, by their handles
 const calls = new Map(); // the AbortControllers of the running calls
 
 function emit(answer) {
   process.stdout.write(`${JSON.stringify(answer)}\n`);
 }
 
-const MOMENTS = ["create_time", "created", "updated", "deadline", "time", "due", "next", "last"]; // Python has these fields in milliseconds too
-const OPAQUE = ["headers", "value", "result", "agents", "snapshot", "states", "question"]; // they contain what the programs have stored
+// Python has these fields in milliseconds too.
+const MOMENTS = ["create_time", "created", "updated", "deadline", "time", "due", "next", "last", "started", "ended"];
+// These contain what the programs have stored.
+const OPAQUE = ["headers", "value", "result", "agents", "snapshot", "states", "question", "choices", "default"];
 
 /** A value of the client, with the names and the units of the Python client. */
 function toJson(value) {
   if (value instanceof Uint8Array) return { $bytes: Buffer.from(value).toString("base64") };
+  if (value instanceof Attachment)
+    return { $stored: { name: value.name, size: value.size, handle: String(files.push(value) - 1) } };
   if (Array.isArray(value)) return value.map(toJson);
   if (typeof value !== "object" || value === null) return value ?? null;
   const record = {};
@@ -34,6 +39,7 @@ function toJson(value) {
     const snake = name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
     const base = snake.replace(/_ms$/, "");
     if (name === "context") record.context = item.map((earlier) => toJson(earlier).$record);
+    else if ((name === "value" && value.kind === "question") || (name === "question" && isRecord)) record[name] = toJson(item);
     else if (base === snake || MOMENTS.includes(base)) record[snake] = OPAQUE.includes(name) ? plain(item) : toJson(item);
     else record[/(^|_)at$/.test(base) ? base : `${base}_s`] = Array.isArray(item) ? item.map((ms) => ms / 1000) : item / 1000;
   }
@@ -43,7 +49,9 @@ function toJson(value) {
 
 function plain(value) {
   if (Array.isArray(value)) return value.map(plain);
-  return value instanceof Uint8Array ? toJson(value) : (value ?? null);
+  if (value instanceof Uint8Array || value instanceof Attachment) return toJson(value);
+  if (typeof value !== "object" || value === null) return value ?? null;
+  return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, plain(item)]));
 }
 
 /** The options of a call, from those of the Python client. */
@@ -51,7 +59,7 @@ function toOptions(given) {
   const options = {};
   for (const [name, value] of Object.entries(given)) {
     const camel = name.replace(/_s$/, "_ms").replace(/_([a-z])/g, (_, letter) => letter.toUpperCase());
-    if (value === null) continue;
+    if (value === null && name !== "default") continue;
     const toMs = (seconds) => (Array.isArray(seconds) ? seconds.map(toMs) : seconds * 1000);
     options[camel] = name.endsWith("_s") || (name === "at" && typeof value === "number") ? toMs(value) : value;
   }
@@ -61,6 +69,7 @@ function toOptions(given) {
 function reviveArgument(_, value) {
   if (value?.$bytes !== undefined) return new Uint8Array(Buffer.from(value.$bytes, "base64"));
   if (value?.$file !== undefined) return new FileResult(value.$file);
+  if (value?.$stored !== undefined) return files[value.$stored.handle];
   if (value?.$time !== undefined) return new Date(value.$time * 1000);
   if (value?.$number !== undefined) return { nan: Number.NaN, "-inf": Number.NEGATIVE_INFINITY }[value.$number];
   return value?.$capability !== undefined ? new Capability(value.$capability) : value;
@@ -73,7 +82,9 @@ function errorOf(failure) {
 }
 
 const functions = {
-  connect: (servers, options = {}) => connect(servers, { logger, ...options }),
+  connect: (servers, options = {}) => connect(servers ?? undefined, { logger, ...options }),
+
+  readFile: (file) => file.read(),
 
   value: (payload, headers) => decodePayload(payload, headers),
 
@@ -177,7 +188,7 @@ function scriptedFunction(worker) {
       if (call === "rethrow") throw lastFailure;
       if (call === "fail") throw failureOf(args[0], options);
       try {
-        await answer(request, task);
+        await answer(request, call === "file" ? message : task);
       } catch (failure) {
         if (failure.name === "Suspended") {
           emit({ id, ok: null });
@@ -205,7 +216,7 @@ async function answer({ id, on, call, args, options: given }, target) {
       await loops.get(on).return();
     } else if (call === "work") {
       value = target.work(...args, scriptedFunction(id), options);
-    } else if (args[1] instanceof FileResult && ["send", "submit"].includes(call)) {
+    } else if (args[1] instanceof FileResult && `${call}File` in target) {
       value = await target[`${call}File`](args[0], args[1].source, options);
     } else if (call === "read" || call === "read_result") {
       const stream = call === "read" ? target.open(options) : await target.openResult(options);
@@ -226,7 +237,7 @@ async function answer({ id, on, call, args, options: given }, target) {
     calls.delete(id);
   }
   objects.set(id, value);
-  const isData = ["json", "result", "results", "command", "inflight", "ask", "value"].includes(call);
+  const isData = ["json", "result", "results", "command", "inflight", "ask", "value", "call", "input"].includes(call);
   emit({ id, ok: isData ? plain(value) : toJson(value) });
 }
 

@@ -5,6 +5,7 @@ import { addressOf, cleanName } from "./agent-names.js";
 import type { Client } from "./client.js";
 import type { ConsumeOptions, Consumer, WorkOptions } from "./consumer.js";
 import { invalidRequest, NotFound } from "./errors.js";
+import { type MailboxSettings, settingsFields } from "./mailbox-options.js";
 import { type Message, publicAddress } from "./message.js";
 import type { ReceiveOptions } from "./receive.js";
 import { randomHex } from "./wire.js";
@@ -19,7 +20,8 @@ const CHECK_MS = 1000; // the agent registers again this long after a reconnect
 const OTHERS_CHECK_MS = 60_000;
 const OTHERS_KEPT_MS = 180_000;
 
-export interface AgentOptions {
+/** The settings among them change the mailbox at each start. */
+export interface AgentOptions extends Omit<MailboxSettings, "timeoutMs" | "signal"> {
   /** The address of its mailbox; by default, it is made from the name. */
   mailbox?: string;
   /**
@@ -39,6 +41,7 @@ export class Agent {
   /** The address of its mailbox. Other programs can only send to it. The program that runs the agent can also read it. */
   address: string;
   readonly #mailbox: AgentMailbox;
+  readonly #settings: object;
   #complete = ""; // the address with its owner token
   readonly #card: Record<string, unknown>;
   readonly #report: Record<string, unknown> = { instance: randomHex(8), program: programName() };
@@ -52,11 +55,12 @@ export class Agent {
     private readonly client: Client,
     readonly name: string,
     description: string,
-    { mailbox, card, key }: AgentOptions,
+    { mailbox, card, key, ...settings }: AgentOptions,
   ) {
     if (!cleanName(name)) throw invalidRequest("an agent needs a name");
     this.address = publicAddress(mailbox || addressOf(name));
     this.#mailbox = new AgentMailbox(client, name, mailbox, key);
+    this.#settings = settingsFields(settings);
     this.#card = { ...card, name, heartbeat: SILENCE_S, ttl: TTL_S };
     if (description) this.#card.description = description;
   }
@@ -101,6 +105,9 @@ export class Agent {
     this.#complete = await this.#mailbox.open();
     this.address = publicAddress(this.#complete);
     this.client.ownAgents.add(this.name, this.#complete);
+    if (Object.values(this.#settings).some((value) => value !== undefined)) {
+      await this.client.command("MAILBOX.UPDATE", [this.#complete], this.#settings);
+    }
     await this.client.agentRegister({ ...this.#report, ...this.#card, mailbox: this.#complete });
   }
 

@@ -1,11 +1,13 @@
 /** The client: connects, closes, reads mailboxes, and adds the calls for tasks, schedules and webhooks to commands.ts. */
 
 import { Agent, type AgentOptions } from "./agent.js";
+import { Parcel } from "./attachments.js";
 import { CommandClient, recommend } from "./commands.js";
 import { type ConnectOptions, DEFAULT_URL } from "./connection.js";
 import { type ConsumeOptions, Consumer, type WorkOptions } from "./consumer.js";
-import type { FileSource } from "./content.js";
+import { Attachment, type FileSource } from "./content.js";
 import { isInFunction, runOutside } from "./context.js";
+import { withEnvironment } from "./environment.js";
 import { variable } from "./files.js";
 import { LeaseKeeper } from "./leases.js";
 import { type Address, type Capability, type Message, type Payload, publicAddress } from "./message.js";
@@ -13,10 +15,10 @@ import { Inboxes, type ReceiveOptions } from "./receive.js";
 import type { CallOptions } from "./retry.js";
 import { NAME_DEFAULT, type Schedule, type ScheduleOptions, scheduleFields, scheduleFrom } from "./schedules.js";
 import { type WatchOptions, watch } from "./tail.js";
-import { Task, type TaskPage, type TaskState, taskStatus } from "./task.js";
+import { submitted, Task, type TaskPage, type TaskState, taskStatus } from "./task.js";
 import { submitGroup, TaskGroup } from "./task-group.js";
 import { type Webhook, webhookFrom } from "./webhooks.js";
-import { checkMailbox, type Fields, type SendOptions } from "./wire.js";
+import { checkMailbox, type SendOptions } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
 const DRAIN_TIMEOUT_MS = 30_000;
@@ -57,7 +59,8 @@ export class Client extends CommandClient {
 
   /** See `connect`. @internal */
   static async connect(servers: string | Iterable<string>, options: ConnectOptions): Promise<Client> {
-    const client = new Client(servers, options);
+    const urls = typeof servers === "string" ? servers : [...servers];
+    const client = new Client(urls, await withEnvironment(urls, options));
     await client.sealer.load(options, client.logger);
     await client.connection.open();
     return client;
@@ -84,23 +87,19 @@ export class Client extends CommandClient {
    * Send a message that opens a task: `const task = await client.submit("translator", "bonjour"); await task.result()`
    *
    * `ttlMs` is the deadline of the task. With the same `msgId`, a caller that was restarted gets its task again, for one day.
+   * The fields of the payload can contain files: an Attachment, a File or a Blob.
    */
   async submit(mailAddress: Address | Capability, payload: Payload, options: SendOptions = {}): Promise<Task> {
-    const reply = await this.post(mailAddress, payload, options, NEW_TASK).catch(recommend("submitFile"));
-    return this.#submitted(mailAddress, reply, options);
+    const parcel = new Parcel(payload, "payload");
+    const reply = parcel.hasFiles
+      ? await this.postFiles(mailAddress, parcel, options, NEW_TASK)
+      : await this.post(mailAddress, parcel.value, options, NEW_TASK).catch(recommend("submitFile"));
+    return submitted(this, this.names.known(String(mailAddress)), reply, options.sealFor);
   }
 
   /** Open a task whose input is a file; see `sendFile` and `submit`. */
   async submitFile(mailAddress: Address | Capability, file: FileSource, options: SendOptions = {}): Promise<Task> {
-    return this.#submitted(mailAddress, await this.postFile(mailAddress, file, options, NEW_TASK), options);
-  }
-
-  #submitted(mailAddress: Address | Capability, reply: Fields, options: SendOptions): Task {
-    if (typeof options.sealFor === "string") {
-      const seal = `${this.sealer.recipient(options.sealFor).id}.${reply.sealed_id}`; // what the values of the task must belong to
-      return new Task(this, `${publicAddress(String(mailAddress))}/${reply.task}.${seal}`);
-    }
-    return new Task(this, `${publicAddress(reply.mail_address || String(mailAddress))}/${reply.task}`);
+    return this.submit(mailAddress, new Attachment(file), options);
   }
 
   /** The task with this id, for example one that another process has submitted. */
@@ -130,9 +129,15 @@ export class Client extends CommandClient {
   /** The tasks of a mailbox, the latest change first, without their results. */
   async taskList(mailAddress: Address, options: TaskListOptions = {}): Promise<TaskPage> {
     const { state, session, since, limit, after } = options;
-    const fields = { state, session: session && String(session), since, limit, after };
-    const reply = await this.command("TASK.LIST", [String(mailAddress)], fields, options);
-    const address = publicAddress(String(mailAddress));
+    const reply = await this.names.use(String(session ?? ""), options, (session) =>
+      this.command(
+        "TASK.LIST",
+        [String(mailAddress)],
+        { state, session: session || undefined, since, limit, after, why: true },
+        options,
+      ),
+    );
+    const address = publicAddress(this.names.known(String(mailAddress)));
     return {
       tasks: reply.tasks.map((task: { task: string }) => taskStatus(`${address}/${task.task}`, task)),
       next: reply.next ?? undefined,
@@ -282,7 +287,7 @@ export class Client extends CommandClient {
     await Promise.all([...this.#consumers].map((consumer) => consumer.drain()));
     await this.#inboxes.close(true);
     await this.#closeReaders();
-    await Promise.allSettled(this.fileCalls);
+    await Promise.allSettled([...this.fileCalls, ...this.names.lookups.values()]);
     this.isClosing = true;
     await Promise.allSettled(this.sealedCalls);
     await this.connection.waitIdle();

@@ -9,8 +9,9 @@ import { AckIds } from "./ack-ids.js";
 import { knownKey } from "./agent-key.js";
 import { OwnAgents } from "./agent-mailbox.js";
 import { ownerToken } from "./agent-names.js";
+import { Parcel, type Stored } from "./attachments.js";
 import { Connection, type ConnectOptions, type Logger, type OpenRequest, type Reply } from "./connection.js";
-import type { FileSource } from "./content.js";
+import { Attachment, type FileSource, isLocalFile } from "./content.js";
 import {
   AlreadyExists,
   DeliveryLost,
@@ -35,6 +36,7 @@ import {
   publicAddress,
   type Receipt,
 } from "./message.js";
+import { Names } from "./names.js";
 import { Objects, referenceFields } from "./objects.js";
 import { shortReason } from "./reason.js";
 import { Attempts, type CallOptions } from "./retry.js";
@@ -42,6 +44,7 @@ import { checkSealOptions, type Head, newHead, newId, Sealer } from "./sealing.j
 import { type DueOptions, dueFields, type Moment, momentS, toSeconds, wholeMs } from "./times.js";
 import {
   checkMailbox,
+  type Encoded,
   encodeMessage,
   type Fields,
   fetchBody,
@@ -76,6 +79,8 @@ export interface FetchOptions extends StartOptions, CallOptions {
   hold?: boolean;
   /** Each message gets a fencing token. */
   fence?: boolean;
+  /** @internal */
+  worker?: string;
 }
 
 /** What happened to the messages of an ACK, as in docs/protocol.md. */
@@ -90,6 +95,8 @@ export interface AckOptions extends CallOptions {
   ackWaitMs?: number;
   /** Messages that the broker stores in the same commit. */
   sends?: SendItem[];
+  /** @internal */
+  traceback?: string;
 }
 
 export interface QueryOptions extends CallOptions {
@@ -141,9 +148,15 @@ export class CommandClient {
   /** @internal */
   readonly sealer = new Sealer();
   /** @internal */
+  readonly names = new Names(
+    async (name, options) => (await this.#command("AGENT.RESOLVE", [], { name }, options)).mail_address,
+  );
+  /** @internal */
   readonly objects = new Objects(
     (target, payload, options, headers) => this.#request(this.#attempts(options), target, payload, replyFields, headers),
     () => this.connection.payloadMax,
+    this.names,
+    (address) => this.ownAgents.complete(address),
   );
   /** @internal */
   protected readonly connection: Connection;
@@ -200,7 +213,9 @@ export class CommandClient {
    * the reply.
    */
   async command(name: string, tokens: string[] = [], fields: object = {}, options: CommandOptions = {}): Promise<Fields> {
-    return await this.#withAgentKey(tokens[0] ?? "", () => this.#command(name, tokens, fields, options));
+    const [first, ...others] = tokens;
+    if (first === undefined) return await this.#command(name, tokens, fields, options);
+    return await this.#atMailbox(first, options, (address) => this.#command(name, [address, ...others], fields, options));
   }
 
   #command(name: string, tokens: string[], fields: object, options: CommandOptions): Promise<Fields> {
@@ -212,20 +227,20 @@ export class CommandClient {
   }
 
   /**
-   * Run a command for the owner of a mailbox. If the mailbox does not seem to exist, try the agent key: it may belong to an agent
-   * that another program of this user runs.
+   * Run a command for the owner of a mailbox, which an address or a name selects. If the mailbox does not seem to exist, try the
+   * agent key: it may belong to an agent that another program of this user runs.
    */
-  async #withAgentKey<T>(mailAddress: Address, run: () => Promise<T>): Promise<T> {
-    try {
-      return await run();
-    } catch (failure) {
-      const isMissing = failure instanceof NotFound && failure.code === "MAILBOX_NOT_FOUND";
-      if (!isMissing || !(await this.#openWithKey(String(mailAddress)))) throw failure;
-      return run();
-    }
+  #atMailbox<T>(mailAddress: Address, options: CallOptions, run: (address: string) => Promise<T>): Promise<T> {
+    return this.names.use(String(mailAddress), options, (address) =>
+      run(address).catch(async (failure) => {
+        if (!isError(failure, "MAILBOX_NOT_FOUND") || !(await this.openWithKey(address))) throw failure;
+        return run(address);
+      }),
+    );
   }
 
-  async #openWithKey(address: string): Promise<boolean> {
+  /** Whether the agent key opens this mailbox, and the client did not know it. @internal */
+  async openWithKey(address: string): Promise<boolean> {
     const key = await knownKey();
     if (!key || !address || address.includes("~") || this.ownAgents.complete(address) !== address) return false;
     const complete = `${address}~${ownerToken(key, address)}`;
@@ -259,7 +274,7 @@ export class CommandClient {
 
   /** The same for a command of the owner of a mailbox. @internal */
   protected async removeFrom(mailAddress: Address, command: string, fields: object, options: CallOptions): Promise<void> {
-    await this.#withAgentKey(mailAddress, () => this.#remove(this.#target(command, mailAddress), fields, options));
+    await this.#atMailbox(mailAddress, options, (address) => this.#remove(this.#target(command, address), fields, options));
   }
 
   /** An idempotency id for one request and its retries. @internal */
@@ -326,12 +341,16 @@ export class CommandClient {
 
   /** Remove a mailbox and all its messages. Throws NotFound. */
   async mailboxRemove(mailAddress: Address, options: CallOptions = {}): Promise<void> {
+    await this.names.use(String(mailAddress), options, (address) => this.#removeMailbox(address, options));
+  }
+
+  async #removeMailbox(mailAddress: string, options: CallOptions): Promise<void> {
     const attempts = this.#attempts(options);
     try {
       await this.#request(attempts, this.#target("MAILBOX.REMOVE", mailAddress), jsonBody({}), replyFields);
     } catch (failure) {
       if (!(failure instanceof NotFound)) throw failure;
-      if (await this.#openWithKey(String(mailAddress))) await this.mailboxRemove(mailAddress, options);
+      if (await this.openWithKey(mailAddress)) await this.#removeMailbox(mailAddress, options);
       else if (!attempts.responsesLost) throw failure; // otherwise that attempt has removed it
     }
   }
@@ -359,16 +378,30 @@ export class CommandClient {
    * A file with at most half of max_payload becomes an ordinary message. `timeoutMs` is the deadline of each request.
    */
   async sendFile(mailAddress: Address | Capability, file: FileSource, options: SendOptions = {}): Promise<Receipt> {
-    return receiptFrom(await this.postFile(mailAddress, file, options));
+    return receiptFrom(await this.postFiles(mailAddress, new Parcel(new Attachment(file), ""), options));
   }
 
-  /** The same as `post`, for a file. @internal */
-  protected async postFile(
+  /** The same as `post`, for a file or a value with files. @internal */
+  protected async postFiles(
     mailAddress: Address | Capability,
-    file: FileSource,
+    parcel: Parcel,
     options: SendOptions,
     extra: Record<string, string> = {},
   ): Promise<Fields> {
+    const call = this.storeFiles(mailAddress, parcel, options).then(({ value, headers }) =>
+      this.post(mailAddress, value, options, { ...extra, ...headers }),
+    );
+    this.fileCalls.add(call);
+    return call.finally(() => this.fileCalls.delete(call));
+  }
+
+  /** Upload the files of a payload. `repeat` is that of `Objects.store`. @internal */
+  async storeFiles(
+    mailAddress: Address | Capability,
+    parcel: Parcel,
+    options: SendOptions,
+    repeat?: (request: () => Promise<unknown>) => Promise<unknown>,
+  ): Promise<Stored> {
     // Wrong options must not cost an upload.
     checkSealOptions(options, "sealFor");
     sendHeaders(options);
@@ -377,15 +410,15 @@ export class CommandClient {
     if (isSealed) this.sealer.recipient(sealFor);
     const store = (content: FileSource) => {
       if (mailAddress instanceof Capability)
-        throw invalidRequest("a large file needs an address, not a Capability: find one with `agentDiscover`");
-      return this.objects.store(this.ownAgents.complete(String(mailAddress)), content, { isSealed, timeoutMs, signal });
+        throw invalidRequest("an attachment or a large file needs an address, not a Capability: find one with `agentDiscover`");
+      return this.objects.store(String(mailAddress), content, { isSealed, timeoutMs, signal }, repeat);
     };
-    const call = this.objects.inlineOr(file, signal, store).then((stored) => {
-      const [payload, headers] = stored instanceof Uint8Array ? [stored, {}] : referenceFields(stored);
-      return this.post(mailAddress, payload, options, { ...extra, ...headers });
-    });
-    this.fileCalls.add(call);
-    return call.finally(() => this.fileCalls.delete(call));
+    if (!parcel.hasFiles) return { value: parcel.value, headers: {} };
+    if (!isLocalFile(parcel.value)) return parcel.store(isSealed, store);
+    const stored = await this.objects.inlineOr(parcel.value.source, signal, store);
+    if (stored instanceof Uint8Array) return { value: stored, headers: {} };
+    const [value, headers] = referenceFields(stored);
+    return { value, headers, identity: stored.sha256 };
   }
 
   /**
@@ -403,17 +436,27 @@ export class CommandClient {
     checkSealOptions(options, "sealFor");
     const bytes = payload instanceof Blob ? await payload.arrayBuffer() : payload;
     const [raw, headers] = encodeMessage(bytes, Object.assign(sendHeaders(options, this.nextId()), extra));
-    let target: string;
-    if (mailAddress instanceof Capability) {
-      headers["mq9-capability"] = mailAddress.description.trim().replace(/\s+/g, " ");
-      target = subject("AGENT.SEND");
-    } else {
-      target = subject("MSG.SEND", String(mailAddress));
-    }
+    const send = (address: string, target = subject("MSG.SEND", address)) =>
+      this.withSession(headers, options, () => this.#post(address, target, [raw, headers], options, head));
+    if (!(mailAddress instanceof Capability)) return await this.names.use(String(mailAddress), options, send);
+    headers["mq9-capability"] = mailAddress.description.trim().replace(/\s+/g, " ");
+    return await send("", subject("AGENT.SEND"));
+  }
+
+  /** Make a request after the header of its session has got an address. @internal */
+  withSession<T>(headers: Record<string, string>, options: SendOptions, request: () => Promise<T>): Promise<T> {
+    if (!options.session) return request();
+    return this.names.use(String(options.session), options, (address) => {
+      headers["mq9-session"] = address;
+      return request();
+    });
+  }
+
+  async #post(address: string, target: string, [raw, headers]: Encoded, options: SendOptions, head?: Head): Promise<Fields> {
     const attempts = this.#attempts(options);
     if (options.sealFor === undefined || options.sealFor === null)
       return await this.#request(attempts, target, raw, replyFields, headers);
-    head ??= newHead("message", String(mailAddress), newId(options.msgId));
+    head ??= newHead("message", address, newId(options.msgId));
     const call = this.sealer
       .inOrder(this.sealer.sealMessage(options.sealFor, head, [raw, headers])) // once for all attempts
       .then(([envelope, sealedHeaders]) => this.#request(attempts, target, envelope, replyFields, sealedHeaders));
@@ -434,12 +477,11 @@ export class CommandClient {
 
   /** The same, with more facts about the reply. @internal */
   async fetchLeased(mailAddress: Address, options: FetchOptions): Promise<Fetched> {
-    return this.#withAgentKey(mailAddress, () => this.#fetch(mailAddress, options));
+    return this.#atMailbox(mailAddress, options, (address) => this.#fetch(address, options));
   }
 
-  async #fetch(mailAddress: Address, options: FetchOptions): Promise<Fetched> {
+  async #fetch(address: string, options: FetchOptions): Promise<Fetched> {
     const { maxWaitMs = 500 } = options;
-    const address = String(mailAddress);
     const target = this.#target("MSG.FETCH", address);
     const attempts = this.#attempts(options, maxWaitMs);
     // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
@@ -487,7 +529,6 @@ export class CommandClient {
     const { timeoutMs, signal, outcome = "done", ...rest } = options;
     const fields = {
       group_name: groupName,
-      mail_address: String(mailAddress),
       outcome: outcome === "done" ? undefined : outcome,
       nack: ["retry", "release", "dead"].includes(outcome) || undefined, // for brokers that do not know `outcome`
       reason: shortReason(options.reason ?? "") || undefined,
@@ -496,6 +537,7 @@ export class CommandClient {
       fence: options.fence,
       ack_wait_ms: wholeMs(options.ackWaitMs),
       sends: options.sends,
+      traceback: options.traceback,
     };
     const needsId = options.fence && outcome !== "working";
     const isSingle = options.outcome !== undefined || Object.values(rest).some((value) => value !== undefined);
@@ -505,13 +547,13 @@ export class CommandClient {
       throw invalidRequest(`an ACK with sends needs 1 to ${ACK_IDS_MAX} ids`);
     for (const selection of selections) {
       const attempts = this.#attempts({ timeoutMs, signal });
-      const body = jsonBody({ ...fields, ...selection });
-      const send = (headers?: Record<string, string>) =>
-        this.#withAgentKey(mailAddress, () =>
-          this.#request(attempts, this.#target("MSG.ACK", mailAddress), body, replyFields, headers),
-        );
       try {
-        await (needsId ? this.#ackIds.withId(body, send) : send());
+        await this.#atMailbox<unknown>(mailAddress, options, (address) => {
+          const body = jsonBody({ ...fields, mail_address: address, ...selection });
+          const send = (headers?: Record<string, string>) =>
+            this.#request(attempts, this.#target("MSG.ACK", address), body, replyFields, headers);
+          return needsId ? this.#ackIds.withId(body, send) : send();
+        });
       } catch (failure) {
         if (!(failure instanceof DeliveryLost)) throw failure;
         lost = failure; // the remaining requests may contain ids that the broker can acknowledge
@@ -535,18 +577,18 @@ export class CommandClient {
     checkSealOptions(options);
     const { key, limit, since, tags } = options;
     const body = jsonBody({ key, limit, since, tags: tags && [...tags], encoding: "base64" });
-    const messages = await this.#withAgentKey(mailAddress, () =>
-      this.#request(this.#attempts(options), this.#target("MSG.QUERY", mailAddress), body, jsonMessages),
-    );
-    await this.sealer.openMessages(messages, String(mailAddress), false);
-    for (const message of messages) this.objects.attach(message);
-    return messages;
+    return await this.#atMailbox(mailAddress, options, async (address) => {
+      const messages = await this.#request(this.#attempts(options), this.#target("MSG.QUERY", address), body, jsonMessages);
+      await this.sealer.openMessages(messages, address, false);
+      for (const message of messages) this.objects.attach(message);
+      return messages;
+    });
   }
 
   /** Delete one message. Throws NotFound. */
   async delete(mailAddress: Address, msgId: number, options: CallOptions = {}): Promise<void> {
-    await this.#withAgentKey(mailAddress, () =>
-      this.#remove(this.#target("MSG.DELETE", mailAddress, String(msgId)), {}, options),
+    await this.#atMailbox(mailAddress, options, (address) =>
+      this.#remove(this.#target("MSG.DELETE", address, String(msgId)), {}, options),
     );
   }
 

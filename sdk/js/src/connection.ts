@@ -91,7 +91,7 @@ interface Server {
 }
 
 /** The URLs in `servers`: a list, or one string with commas. Throws INVALID_REQUEST if one is not a server URL. */
-function serverList(servers: string | Iterable<string>): Server[] {
+export function serverList(servers: string | Iterable<string>): Server[] {
   const parts = (typeof servers === "string" ? servers.split(",") : [...servers]).map((part) => part.trim()).filter(Boolean);
   if (!parts.length) throw invalidRequest("no server URL");
   return parts.map((part) => {

@@ -7,7 +7,8 @@
 import { AckSender } from "./acks.js";
 import type { AckOptions, CommandClient } from "./commands.js";
 import { isInFunction } from "./context.js";
-import { DeliveryLost, invalidRequest, Mq9Error, RequestError } from "./errors.js";
+import { DeliveryLost, Forbidden, invalidRequest, Mq9Error, RequestError } from "./errors.js";
+import { workerName } from "./files.js";
 import { InflightMessages, type Returned, STALLED_S } from "./inflight.js";
 import { Lease, type LeaseKeeper, nowS } from "./leases.js";
 import type { Address, Message, NackOptions } from "./message.js";
@@ -19,6 +20,7 @@ import { Workers, type WorkFunction } from "./workers.js";
 
 export const GROUP_DEFAULT = "default";
 const WAIT_MS = 5000; // an idle consumer sends one request in this time
+const EMPTY_WAIT_MS = 500; // the same with `untilEmpty`
 const FETCH_AHEAD_MAX = 250; // with 100, a message costs the broker and the client a fifth more time
 const UNNOTICED_MS = 3000; // a program that calls `wait` later than this has not noticed the error
 const NEXT_ATTEMPT_DELAY_MS = 200; // a message waits this long if the function for its previous attempt has not ended
@@ -40,6 +42,8 @@ export interface ConsumeOptions extends StartOptions {
   maxWaitMs?: number;
   /** Messages that are not sealed become dead letters, like those that the client cannot open: false. */
   sealedOnly?: boolean;
+  /** End when the group has no more messages, for example in a program that a webhook wakes: false. */
+  untilEmpty?: boolean;
 }
 
 export interface WorkOptions extends ConsumeOptions {
@@ -66,7 +70,7 @@ export class Consumer implements AsyncIterable<Message> {
   readonly mailAddress: string;
   /** @internal */
   readonly autoAck: boolean;
-  readonly #options: ConsumeOptions;
+  readonly #options: ConsumeOptions & { worker?: string };
   readonly #groupName: string;
   readonly #inflight: InflightMessages;
   readonly #acks: AckSender;
@@ -103,7 +107,7 @@ export class Consumer implements AsyncIterable<Message> {
     if (options.sealedOnly) client.sealer.requireKeys();
     this.mailAddress = String(mailAddress);
     this.autoAck = options.autoAck ?? true;
-    this.#options = options;
+    this.#options = { ...options, worker: work && workerName() };
     this.#groupName = options.groupName || GROUP_DEFAULT;
     this.#inflight = new InflightMessages(Math.min(numMsgs, FETCH_MESSAGES_MAX), concurrency);
     this.#acks = new AckSender(client, this.#inflight, () => this.#hasRoom.set());
@@ -246,6 +250,7 @@ export class Consumer implements AsyncIterable<Message> {
   /** Fetch up to `count` messages. If they were probably the last ones, returns the length of their lease. */
   async #fetch(count: number): Promise<number | undefined> {
     this.#inflight.onFetchSent();
+    const wasIdle = this.#inflight.isEmpty;
     const hold = !this.#isReplyMissing;
     this.#isReplyMissing = true;
     const { messages, leaseMs } = await this.client.fetchLeased(this.mailAddress, {
@@ -253,13 +258,14 @@ export class Consumer implements AsyncIterable<Message> {
       forceDeliver: this.#options.forceDeliver && !this.#hasFetched, // restarts the group, so only the first FETCH has it
       groupName: this.#groupName,
       numMsgs: count,
-      maxWaitMs: this.#options.maxWaitMs ?? WAIT_MS,
+      maxWaitMs: this.#options.maxWaitMs ?? (this.#options.untilEmpty ? EMPTY_WAIT_MS : WAIT_MS),
       hold,
       fence: true,
       signal: this.#fetching.signal,
     });
     this.#isReplyMissing = false;
     this.#hasFetched = true;
+    if (this.#options.untilEmpty && wasIdle && !messages.length && !(await this.#hasBacklog())) this.#stopFetching();
     // The previous attempts of these messages still run here. The end of those would drop the new ones.
     const early = messages.filter((message) => this.#inflight.isNextAttempt(message, nowS()));
     this.#take(early.length ? messages.filter((message) => !early.includes(message)) : messages, leaseMs);
@@ -270,7 +276,20 @@ export class Consumer implements AsyncIterable<Message> {
     return messages.length && (messages.length < count || count <= this.#inflight.workers) ? leaseMs : undefined;
   }
 
+  /** Whether messages wait although a FETCH has got none, for example because of a rate limit. */
+  async #hasBacklog(): Promise<boolean> {
+    if (this.#options.tags) return false; // the broker also counts messages with other tags
+    try {
+      const { groups } = await this.client.mailboxInfo(this.mailAddress, { signal: this.#fetching.signal });
+      return groups.some(({ name, lag, unacked }) => name === this.#groupName && lag > unacked);
+    } catch (failure) {
+      if (failure instanceof Forbidden) return false;
+      throw failure;
+    }
+  }
+
   get #mayUseWindow(): boolean {
+    if (this.#options.untilEmpty) return false;
     return (
       this.autoAck && !this.#options.tags && !this.#inflight.needsFetch(nowS()) && this.#refusedBy !== this.client.generation
     );
@@ -290,7 +309,7 @@ export class Consumer implements AsyncIterable<Message> {
     const options = { groupName: this.#groupName, forceDeliver: false, maxWaitMs, ackWaitMs: leaseMs, hold: true, fence: true };
     const window = new Window(
       client,
-      this.mailAddress,
+      client.names.known(this.mailAddress),
       { ...this.#options, ...options },
       this.#inflight,
       (messages, outcome) => {
@@ -319,7 +338,15 @@ export class Consumer implements AsyncIterable<Message> {
     }
     const onLost = (msgId: number, reason: Mq9Error) => this.#onLost(msgId, reason);
     const { mailAddress, client } = this;
-    const lease = new Lease(mailAddress, this.#groupName, leaseMs, onLost, first.fence, client.generation, nowS());
+    const lease = new Lease(
+      client.names.known(mailAddress),
+      this.#groupName,
+      leaseMs,
+      onLost,
+      first.fence,
+      client.generation,
+      nowS(),
+    );
     lease.window = window;
     lease.outcome = outcome;
     for (const message of this.#inflight.add(messages, lease, nowS())) message.setSource(this);
@@ -384,6 +411,12 @@ export class Consumer implements AsyncIterable<Message> {
     }
     if (this.#failure && !this.#workers) throw this.#failure;
     return undefined;
+  }
+
+  /** See `InflightMessages.parents`. @internal */
+  addParents(count: number): void {
+    this.#inflight.parents += count;
+    this.#onRoom();
   }
 
   /** Make a message a dead letter, because another delivery would not change it. @internal */
@@ -469,7 +502,7 @@ export class Consumer implements AsyncIterable<Message> {
   }
 
   /** Return a message to the group with this outcome. @internal */
-  async return(message: Message, options: NackOptions & Pick<AckOptions, "outcome">): Promise<void> {
+  async return(message: Message, options: NackOptions & Pick<AckOptions, "outcome" | "traceback">): Promise<void> {
     const fence = this.#onReturned(message);
     this.#onRoom();
     if (fence === undefined && (!message.fence || this.#ended.isSet)) return;

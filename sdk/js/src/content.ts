@@ -2,6 +2,7 @@
 
 import { invalidRequest, payloadTooLarge } from "./errors.js";
 import { loadNode } from "./files.js";
+import type { Reference } from "./objects.js";
 import type { CallOptions } from "./retry.js";
 import { bytesOf, decodePayload, encodeJson, kindOf, TYPE } from "./values.js";
 import { randomHex } from "./wire.js";
@@ -17,21 +18,81 @@ interface NodeStream {
   destroy(): void;
 }
 
-/** What the function of a worker returns if its result is a file: `return new FileResult("report.pdf")`. */
-export class FileResult {
-  constructor(readonly source: FileSource) {
+/** A file anywhere in the input or the result of a task. A received one goes to another task without a download. */
+export class Attachment {
+  /** The sender has chosen it, so do not use it as a path. */
+  readonly name: string;
+  readonly mediaType: string;
+  #reference?: Reference;
+  #content?: Content;
+
+  constructor(
+    readonly source: FileSource,
+    options: { name?: string; mediaType?: string } = {},
+  ) {
+    const { name = "", type = "" }: Partial<File> = source instanceof Blob ? source : {};
+    const path = source instanceof URL ? decodeURIComponent(source.pathname) : source;
+    this.name = options.name ?? (typeof path === "string" ? path.replace(/^.*[\\/]/s, "") : name);
+    this.mediaType = options.mediaType ?? type;
     // Otherwise the error of a stream of Node.js ends the process if it comes before the first read, which reports it too.
     (source as Partial<NodeStream>)?.on?.("error", () => {});
   }
 
+  /** @internal */
+  static received(content: Content, reference?: Reference): Attachment {
+    const source = { [Symbol.asyncIterator]: () => content.chunks({}) };
+    const file = new Attachment(source, { name: reference?.name, mediaType: reference?.media_type });
+    file.#reference = reference;
+    file.#content = content;
+    return file;
+  }
+
+  /** Where the broker has the file. @internal */
+  get reference(): Reference | undefined {
+    return this.#reference;
+  }
+
+  /** The number of bytes of a received file; 0 for others. */
+  get size(): number {
+    return this.#content?.size ?? 0;
+  }
+
+  /** The content as a stream; see `Message.open`. */
+  open(options: CallOptions = {}): ReadableStream<Uint8Array> {
+    return openContent(this.#readable(), options);
+  }
+
+  /** All bytes. A received file can have up to 256 MiB. */
+  async read(options: CallOptions = {}): Promise<Uint8Array> {
+    if (this.#content) return loadContent(this.#content, "read it with `open` or `save`", options);
+    return new Uint8Array(await new Response(this.open(options)).arrayBuffer());
+  }
+
+  /** Write the content to a file. The path gets the complete content, or stays unchanged. */
+  async save(path: string, options: CallOptions = {}): Promise<void> {
+    await saveContent(this.#readable(), path, options);
+  }
+
+  #readable(): Content {
+    return this.#content ?? { size: 0, chunks: ({ signal }) => partsOf(this.source, READ_BYTES, signal) };
+  }
+
   /** Also recognizes the class of another copy of this package. */
   get [Symbol.toStringTag](): string {
+    return "Attachment";
+  }
+}
+
+/** What the function of a worker returns if its result is a file: `return new FileResult("report.pdf")`. */
+export class FileResult extends Attachment {
+  override get [Symbol.toStringTag](): string {
     return "FileResult";
   }
 }
 
-export function isFileResult(value: unknown): value is FileResult {
-  return kindOf(value) === "FileResult";
+/** Whether the value is a file that the broker does not have. */
+export function isLocalFile(value: unknown): value is Attachment {
+  return ["Attachment", "FileResult"].includes(kindOf(value)) && !(value as Attachment).reference;
 }
 
 /** End a stream that the client does not read to its end. */

@@ -11,7 +11,7 @@ const CONTENT = /[\r\n]|---\s*BEGIN|^\s*SU[A-Z2-7]{40,}\s*$/;
 export async function authenticatorOf(credentials: string): Promise<Authenticator> {
   const isContent = CONTENT.test(credentials);
   // Keys have only ASCII characters, so this also reads UTF-16 and files with a byte-order mark.
-  const text = (isContent ? credentials : await read(credentials)).replace(/[^\r\n\t -~]/g, "");
+  const text = (isContent ? credentials : await readAscii(credentials)).replace(/[^\r\n\t -~]/g, "");
   const [, seed = ""] = /^[\t ]*(SU[A-Z2-7]{56})[\t ]*$/m.exec(text) ?? [];
   const [, jwt] = /^[\t ]*(eyJ[\w.=-]+)[\t ]*$/m.exec(text) ?? []; // `{"` in base64
   const key = new TextEncoder().encode(seed);
@@ -24,7 +24,8 @@ export async function authenticatorOf(credentials: string): Promise<Authenticato
   return jwt ? jwtAuthenticator(jwt, key) : nkeyAuthenticator(key);
 }
 
-async function read(path: string): Promise<string> {
+/** The text of a file with keys or certificates. Throws INVALID_REQUEST. */
+export async function readAscii(path: string): Promise<string> {
   try {
     const { readFile } = await import(/* webpackIgnore: true */ "node:fs/promises" as string); // browsers do not have it
     return await readFile(path, "latin1");

@@ -46,7 +46,7 @@ export class DeliveryLost extends RequestError {
   override name = "DeliveryLost";
 }
 
-/** The task has ended, for example because its caller has canceled it. It never changes again. */
+/** The task has ended, for example because its caller has canceled it. */
 export class TaskEnded extends RequestError {
   override name = "TaskEnded";
 }

@@ -37,9 +37,17 @@ export async function loadNode(): Promise<Node> {
   return { env: process.env, platform: process.platform, fs, path, homedir };
 }
 
-/** An environment variable. Browsers have none. */
+/** An environment variable, unless it is empty. Browsers have none. */
 export function variable(name: string): string | undefined {
-  return (globalThis as { process?: Partial<Node> }).process?.env?.[name];
+  return (globalThis as { process?: Partial<Node> }).process?.env?.[name] || undefined;
+}
+
+/** What the attempts of a task call this program. */
+export function workerName(): string {
+  const { process } = globalThis as { process?: { pid?: number; getBuiltinModule?(name: string): { hostname(): string } } };
+  if (!process?.pid) return "browser";
+  const os = "Deno" in globalThis ? undefined : process.getBuiltinModule?.("node:os"); // Deno would ask for a permission
+  return `${os?.hostname() ?? variable("HOSTNAME") ?? "unknown"}:${process.pid}`;
 }
 
 /** The text of a file without its byte-order mark. Editors also write UTF-16. */

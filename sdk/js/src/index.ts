@@ -12,7 +12,7 @@ export type {
 } from "./commands.js";
 export type { ConnectOptions, Logger, TlsOptions } from "./connection.js";
 export type { ConsumeOptions, Consumer, WorkOptions } from "./consumer.js";
-export { FileResult, type FileSource } from "./content.js";
+export { Attachment, FileResult, type FileSource } from "./content.js";
 export * from "./errors.js";
 export type { MailboxOptions, MailboxSettings } from "./mailbox-options.js";
 export {
@@ -30,12 +30,13 @@ export {
   type Priority,
   type Receipt,
 } from "./message.js";
+export type { AskOptions, Question } from "./questions.js";
 export type { ReceiveOptions } from "./receive.js";
 export type { CallOptions } from "./retry.js";
 export type { RunningTask } from "./running-task.js";
 export type { Schedule, ScheduleOptions } from "./schedules.js";
 export type { WatchOptions } from "./tail.js";
-export type { Part, Task, TaskEvent, TaskPage, TaskState, TaskStatus } from "./task.js";
+export type { Attempt, Part, Task, TaskEvent, TaskNode, TaskPage, TaskState, TaskStatus } from "./task.js";
 export type { GroupTask, TaskGroup, TaskGroupStatus } from "./task-group.js";
 export type { DueOptions, Moment } from "./times.js";
 export type { Webhook } from "./webhooks.js";

@@ -29,6 +29,8 @@ export type Returned = { fence: string; msgId: number };
 /** The messages in flight of one consumer. All times are in seconds of one monotonic clock. */
 export class InflightMessages {
   readonly reported = new Map<number, Message>(); // acknowledged, but the broker has not confirmed it
+  /** The messages in progress that wait for subtasks in this mailbox. They occupy no worker. */
+  parents = 0;
   #limit: number;
   #isUnbuffered = false; // since a message that must not wait
   readonly #leases = new Map<number, Lease>(); // of every message in flight
@@ -56,6 +58,7 @@ export class InflightMessages {
 
   /** How many messages may be buffered or in progress. */
   get window(): number {
+    if (this.parents) return this.workers + this.parents;
     const soon = this.#slowestS > 0 ? Math.trunc((this.workers * SOON_S) / this.#slowestS) : this.#limit;
     return Math.min(this.#limit, Math.max(this.workers, soon));
   }
@@ -63,6 +66,10 @@ export class InflightMessages {
   /** How many messages are buffered or in progress. */
   get unfinishedCount(): number {
     return this.#buffer.length + this.#startedS.size;
+  }
+
+  get isEmpty(): boolean {
+    return !this.#leases.size;
   }
 
   /** How many of them have not arrived in this window. */
@@ -73,7 +80,7 @@ export class InflightMessages {
 
   /** Whether messages must not wait, or have recently arrived in a burst. Then the consumer has no window. */
   needsFetch(nowS: number): boolean {
-    return this.#isUnbuffered || nowS < this.#batchesUntilS;
+    return this.#isUnbuffered || this.parents > 0 || nowS < this.#batchesUntilS;
   }
 
   /** How many messages to fetch: if the consumer fetches ahead, none until half of the window is free. */
@@ -81,7 +88,7 @@ export class InflightMessages {
     if (this.#handled.size + this.#kept.size >= PENDING_ACKS_MAX) return 0;
     const window = this.window;
     const free = window - this.unfinishedCount;
-    return free > 0 && (window === this.workers || 2 * free >= window) ? free : 0;
+    return free > 0 && (window === this.workers + this.parents || 2 * free >= window) ? free : 0;
   }
 
   /** The reply to this FETCH cannot contain messages that were acknowledged before. */
@@ -284,7 +291,9 @@ export class InflightMessages {
   /** If messages must not wait, forget the buffered ones for which no worker is free. */
   clearSurplus(): Returned[] {
     if (!this.#isUnbuffered) return [];
-    return this.#forget(this.#buffer.splice(Math.max(0, this.workers - this.#startedS.size)).map((message) => message.msgId));
+    return this.#forget(
+      this.#buffer.splice(Math.max(0, this.workers + this.parents - this.#startedS.size)).map((message) => message.msgId),
+    );
   }
 
   /** Forget the messages that were handed out, and are neither handled nor returned. */

@@ -1,7 +1,8 @@
 /** The records that the client returns. All times are in milliseconds, as everywhere in JavaScript. */
 
-import { type Content, inlineContent, loadContent, openContent, saveContent } from "./content.js";
+import { Attachment, type Content, inlineContent, loadContent, openContent, saveContent } from "./content.js";
 import { invalidRequest, notSealed, payloadTooLarge } from "./errors.js";
+import type { Reference } from "./objects.js";
 import type { CallOptions } from "./retry.js";
 import type { Head } from "./sealing.js";
 import type { Moment } from "./times.js";
@@ -97,6 +98,8 @@ export class Message {
   #source?: MessageSource;
   #head?: Head;
   #object?: Content;
+  #reference?: Reference;
+  #withFiles?: (value: unknown) => unknown;
 
   constructor(fields: MessageFields) {
     Object.assign(this, fields);
@@ -116,7 +119,17 @@ export class Message {
   /** What the sender has sent: text, a value from JSON, or bytes. */
   // biome-ignore lint/suspicious/noExplicitAny: the program knows the type of its messages
   get value(): any {
-    return decodePayload(this.#content(), this.headers);
+    return this.#decode(this.#content());
+  }
+
+  /** The whole content as a file, for example for a subtask. */
+  get file(): Attachment {
+    return Attachment.received(this.#object ?? inlineContent(this.#content()), this.#reference);
+  }
+
+  #decode(data: Uint8Array): unknown {
+    const value = decodePayload(data, this.headers);
+    return this.#withFiles ? this.#withFiles(value) : value;
   }
 
   #content(): Uint8Array {
@@ -156,12 +169,18 @@ export class Message {
   async loadValue(options: CallOptions): Promise<unknown> {
     if (!this.#object) return this.value;
     const advice = "give `work` the option `loadInput: false`, and read it with `task.message.open()`";
-    return decodePayload(await loadContent(this.#object, advice, options), this.headers);
+    return this.#decode(await loadContent(this.#object, advice, options));
   }
 
   /** @internal */
-  setObject(content: Content): void {
+  setObject(content: Content, reference?: Reference): void {
     this.#object = content;
+    this.#reference = reference;
+  }
+
+  /** @internal */
+  setFiles(withFiles: (value: unknown) => unknown): void {
+    this.#withFiles = withFiles;
   }
 
   /** The signed head, if the message was sealed and is opened. @internal */

@@ -7,12 +7,13 @@
 
 import { sha256 } from "@noble/hashes/sha2.js";
 import { bytesToHex } from "@noble/hashes/utils.js";
-import { type Content, type FileSource, partsOf } from "./content.js";
+import { Attachment, type Content, type FileSource, partsOf } from "./content.js";
 import { isError, payloadTooLarge, StorageError } from "./errors.js";
 import { publicAddress } from "./mailbox.js";
 import type { Message } from "./message.js";
+import type { Names } from "./names.js";
 import type { CallOptions } from "./retry.js";
-import { base64, type Fields, fromBase64, header, jsonBody, OBJECT, randomHex, subject } from "./wire.js";
+import { base64, FILES, type Fields, fromBase64, header, jsonBody, OBJECT, randomHex, subject } from "./wire.js";
 
 const PART_BYTES_MAX = 512 * 1024; // as base64, it fits into a reply with the default max_payload
 const OBJECT_BYTES_MAX = 4 * 1024 ** 3; // the limit of the broker
@@ -21,6 +22,7 @@ const CLIENT_PARTS_IN_FLIGHT = 8; // so that no request waits behind many parts,
 const KEY_BYTES = 32;
 const FIELD = "$object"; // the only key of a reference
 const ID = /^[0-9a-f]{32}$/;
+const MAILBOX = /^[^\s,]+$/; // the header of files must be able to contain it
 const KEY = /^[A-Za-z0-9+/]{43}=$/;
 
 /** Where an object is, and what it contains. */
@@ -35,6 +37,9 @@ export interface Reference {
   type?: string;
   /** Of sealed content: the key of its parts, as base64. */
   key?: string;
+  /** Of a file in a value. */
+  name?: string;
+  media_type?: string;
 }
 
 /** Stores one part, with these headers. */
@@ -62,11 +67,22 @@ export function parseReference(payload: Uint8Array): Reference | undefined {
 
 /** The reference in a value. Throws DATA_DAMAGED if it has another form. */
 export function referenceIn(value: unknown): Reference {
-  const { id, mailbox, size, parts, sha256, type = "", key = "" } = Object(Object(value)[FIELD]);
-  const hasTexts = [id, mailbox, sha256, type, key].every((field) => typeof field === "string");
+  const { id, mailbox, size, parts, sha256, type = "", key = "", name = "", media_type = "" } = Object(Object(value)[FIELD]);
+  const hasTexts = [id, mailbox, sha256, type, key, name, media_type].every((field) => typeof field === "string");
   const hasNumbers = Number.isSafeInteger(size) && size >= 0 && Number.isSafeInteger(parts) && parts >= 1;
   if (!hasTexts || !hasNumbers || !ID.test(id) || (key && !KEY.test(key))) throw damaged("its reference is invalid");
-  return { id, mailbox, size, parts, sha256, type, key };
+  return { id, mailbox, size, parts, sha256, type, key, name, media_type };
+}
+
+/** The reference, if the value is a valid one and nothing else. */
+export function fileIn(value: unknown): Reference | undefined {
+  if (!Object(value)[FIELD] || Object.keys(value as object).length > 1) return undefined;
+  try {
+    const reference = referenceIn(value);
+    return MAILBOX.test(reference.mailbox) ? reference : undefined;
+  } catch {
+    return undefined;
+  }
 }
 
 /** The objects that one client stores and reads. @internal */
@@ -77,6 +93,8 @@ export class Objects {
   constructor(
     private readonly request: Request,
     readonly payloadMax: () => number,
+    private readonly names: Names,
+    private readonly withToken: (address: string) => string,
   ) {}
 
   /** A file up to this size is an ordinary message. The other half is for headers and encodings. */
@@ -107,14 +125,20 @@ export class Objects {
 
   /** Store a new object in the mailbox. `repeat` can make the request for a part more than once. */
   async store(
-    address: string,
+    mailAddress: string,
     source: FileSource,
     { isSealed, ...options }: CallOptions & { isSealed: boolean },
     repeat = (request: () => Promise<unknown>) => request(),
   ): Promise<Reference> {
-    const target = subject("OBJECT.PUT", address);
+    let mailbox = mailAddress;
+    const put: PutPart = (data, headers) =>
+      this.names.use(mailAddress, options, async (address) => {
+        await this.#inTurn(subject("OBJECT.PUT", this.withToken(address)), data, options, headers);
+        mailbox = publicAddress(address);
+      });
     const parts = partsOf(source, Math.min(PART_BYTES_MAX, this.#inlineBytesMax), options.signal);
-    return upload(address, parts, isSealed, (data, headers) => repeat(() => this.#inTurn(target, data, options, headers)));
+    const { id, ...fields } = await upload(parts, isSealed, (data, headers) => repeat(() => put(data, headers)));
+    return { id, mailbox, ...fields };
   }
 
   /** The content of an object. Reading it throws DATA_DAMAGED if it differs from the reference, at the latest at its end. */
@@ -126,14 +150,28 @@ export class Objects {
     return { size: reference.size, chunks: (options) => download(reference, (part) => get(part, options)) };
   }
 
-  /** Give a message by reference its content. A sealed message must be opened before. */
+  /** The value with an Attachment for each reference in it. */
+  withFiles(value: unknown): unknown {
+    if (Array.isArray(value)) return value.map((item) => this.withFiles(item));
+    if (typeof value !== "object" || value === null || value instanceof Uint8Array) return value;
+    const reference = fileIn(value);
+    if (reference) return Attachment.received(this.content(reference), reference);
+    return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, this.withFiles(item)]));
+  }
+
+  /** Give a message its content by reference, and its files. A sealed message must be opened before. */
   attach(message: Message): void {
-    if (message.sealError || header(message.headers, OBJECT) === undefined) return;
+    if (message.sealError) return;
+    const isObject = header(message.headers, OBJECT) !== undefined;
+    const hasFiles = header(message.headers, FILES) !== undefined;
+    const isFile = hasFiles && !isObject && fileIn(message.value);
+    if (hasFiles && !isFile) message.setFiles((value) => this.withFiles(value));
+    if (!isObject && !isFile) return;
     const reference = parseReference(message.payload);
     const chunks = () => {
       throw damaged("its reference is invalid");
     };
-    message.setObject(reference ? this.content(reference) : { size: message.payload.length, chunks });
+    message.setObject(reference ? this.content(reference) : { size: message.payload.length, chunks }, reference);
   }
 
   /** Send a request for a part when few others are in flight. Its deadline begins then. */
@@ -154,11 +192,10 @@ export class Objects {
 
 /** Store the parts as a new object of the mailbox. It disappears after an hour if no message or result refers to it. */
 async function upload(
-  address: string,
   parts: AsyncIterable<Uint8Array<ArrayBuffer>>,
   isSealed: boolean,
   put: PutPart,
-): Promise<Reference> {
+): Promise<Omit<Reference, "mailbox">> {
   const secret = isSealed ? crypto.getRandomValues(new Uint8Array(KEY_BYTES)) : undefined;
   const key = secret && (await crypto.subtle.importKey("raw", secret, "AES-GCM", false, ["encrypt"]));
   const id = randomHex(16);
@@ -182,7 +219,7 @@ async function upload(
     throw payloadTooLarge("the content exceeds max_payload, and this broker cannot store it in parts: upgrade the broker");
   }
   const digest = bytesToHex(hash.digest());
-  return { id, mailbox: publicAddress(address), size, parts: count, sha256: digest, key: secret && base64(secret) };
+  return { id, size, parts: count, sha256: digest, key: secret && base64(secret) };
 }
 
 // --- Downloading --------------------------------------------------------------------------------------------------

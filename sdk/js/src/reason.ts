@@ -1,6 +1,8 @@
 /** Texts for people that the broker stores with a task or a failed attempt. */
 
 const REASON_BYTES_MAX = 1024;
+const TRACEBACK_CHARS_MAX = 8000;
+const CAUSES_MAX = 8; // they can form a circle
 
 /** The beginning of a text, up to the size that the broker stores. It ends with a complete character. */
 export function shortReason(text: string): string {
@@ -16,6 +18,17 @@ export function describe(failure: unknown): string {
   } catch {
     return "something that has no text";
   }
+}
+
+/** The stacks of an error and its causes. Of a long text, the beginning and the end. */
+export function traceback(failure: unknown): string {
+  const stacks: string[] = [];
+  for (let error = failure; error !== undefined && stacks.length < CAUSES_MAX; error = Object(error).cause) {
+    stacks.push(describe(Object(error).stack ?? error));
+  }
+  const text = stacks.join("\nCaused by: ");
+  const half = TRACEBACK_CHARS_MAX / 2 - 3;
+  return text.length > TRACEBACK_CHARS_MAX ? `${text.slice(0, half)}\n...\n${text.slice(-half)}` : text;
 }
 
 /** The class of whatever a function has thrown. Unlike its `name`, this cannot come from a message. */

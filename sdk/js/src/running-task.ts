@@ -1,5 +1,5 @@
 /**
- * What a function can do while it processes a message: save its state, report progress, emit output, ask, and send messages.
+ * What a function can do while it processes a message: save its state, report progress, emit output, ask, and pass work on.
  *
  * **Questions free the worker.** `ask` stores the question and ends the run. When the answer arrives, any worker of the group,
  * also one in another language, runs the function again from the beginning, with the same input and the last snapshot, and `ask`
@@ -9,8 +9,9 @@
  * **A sealed task** has a sealed first message. Its events, parts and result are sealed for the caller, its snapshot for this agent.
  */
 
+import { Parcel } from "./attachments.js";
 import type { AckOptions, CommandClient, CommandOptions } from "./commands.js";
-import { type FileSource, isFileResult, loadContent, resultContent, resultValue } from "./content.js";
+import { type FileSource, isLocalFile, loadContent, resultContent, resultValue } from "./content.js";
 import {
   DeliveryLost,
   invalidRequest,
@@ -25,19 +26,25 @@ import {
 import { type Lease, nowS } from "./leases.js";
 import { PartSender } from "./live-output.js";
 import { type Address, Capability, type Message, type Payload } from "./message.js";
-import { referenceFields, referenceIn } from "./objects.js";
+import { type Reference, referenceFields, referenceIn } from "./objects.js";
+import { type AskOptions, askFields, fits } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
 import { Backoff, Closed, Event } from "./retry.js";
 import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
-import { GENERATION_MAX, WAIT_MS } from "./task.js";
+import { Subtasks } from "./subtasks.js";
+import { GENERATION_MAX, type Task, WAIT_MS } from "./task.js";
 import { encodeJson, isEqual, jsonCopy } from "./values.js";
 import {
   base64,
+  checkMailbox,
   encodeMessage,
+  FILES,
   type Fields,
   fromBase64,
+  header,
   messageFrom,
   messageItem,
+  OBJECT,
   type SendItem,
   type SendOptions,
   sendHeaders,
@@ -46,14 +53,15 @@ import {
 
 const RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
 const BASE64 = "base64"; // marks an answer that is bytes in a record
+const DEFAULT = "default"; // marks an answer that the broker has given at the deadline
 const VALUES = ["event", "result", "snapshot"]; // the fields of a TASK.UPDATE that a sealed task encrypts
 const REFERENCE_BYTES = 1024; // a smaller snapshot gains nothing as an object
 const ROOM_WAIT_MS = 3_600_000; // how long a finished function waits for a broker that cannot store its result
 
-/** A question, its answer if there is one, and BASE64 if the answer is bytes. */
-type Question = [question: unknown, answer?: unknown, encoding?: typeof BASE64];
+/** A question, its answer if there is one, and the mark of this answer. */
+type Question = [question: unknown, answer?: unknown, mark?: typeof BASE64 | typeof DEFAULT];
 
-/** Messages for the next request. Sealed ones are promises. */
+/** Messages for the next request. Those that need a seal or an address are promises. */
 type Sends = (SendItem | Promise<SendItem>)[];
 
 /** Ends the run of a function that has asked a question. */
@@ -90,7 +98,8 @@ export class RunningTask {
   #sends: Sends = [];
   #seal?: TaskSeal;
   #output?: PartSender;
-  #hasSealedSends = false;
+  #subtasks?: Subtasks;
+  #hasLateSends = false;
   #hasEnded = false;
 
   /** `lease` returns the lease of the message, or undefined if it has ended. @internal */
@@ -98,6 +107,7 @@ export class RunningTask {
     private readonly client: CommandClient,
     message: Message,
     private readonly lease: () => Lease | undefined,
+    private readonly freeWorker: () => void,
   ) {
     this.id = message.task;
     this.message = this.#current = message;
@@ -153,28 +163,30 @@ export class RunningTask {
    * must be the same in each run.
    */
   // biome-ignore lint/suspicious/noExplicitAny: the program knows what it has asked for
-  ask(question: unknown): Promise<any> {
+  ask(question: unknown, options: AskOptions = {}): Promise<any> {
     return this.#call("ask", async () => {
       if (!this.id) throw new TaskFailed("nobody can answer, because the message was not sent with `submit`");
       const copy = jsonCopy(question, "question"); // as the next run finds it
-      for (const [index, [asked, ...answer]] of this.#questions.entries()) {
-        if (answer.length && isEqual(asked, copy) && !this.#answered.has(index)) {
-          this.#answered.add(index);
-          return answer[1] === BASE64 ? fromBase64(String(answer[0])) : answer[0];
-        }
+      const ask = askFields(options, Boolean(this.#seal));
+      for (const [index, [asked, stored, mark]] of this.#questions.entries()) {
+        if (stored === undefined || !isEqual(asked, copy) || this.#answered.has(index)) continue;
+        this.#answered.add(index);
+        const answer = mark === BASE64 ? fromBase64(String(stored)) : stored;
+        if (mark === DEFAULT || fits(answer, options)) return answer;
       }
       // If the function asks several questions at the same time, each run asks one of them.
-      this.#asking ??= this.#suspend(copy);
+      this.#asking ??= this.#suspend(copy, ask);
       await this.#asking;
       throw new Suspended("the function runs again when the answer arrives");
     });
   }
 
-  async #suspend(question: unknown): Promise<void> {
+  async #suspend(question: unknown, ask?: Fields): Promise<void> {
     if (this.#output) await this.flushOutput();
     await this.#update({
       state: "input-required",
       event: question,
+      ask,
       snapshot: this.#record([question]),
       sends: this.#takeSends(),
     });
@@ -188,17 +200,53 @@ export class RunningTask {
   send(mailAddress: Address, payload: Payload, options: SendOptions = {}): void {
     this.#checkRunning("send");
     checkSealOptions(options, "sealFor");
-    const encoded = encodeMessage(payload, sendHeaders(options));
-    if (options.sealFor === undefined || options.sealFor === null) {
-      this.#sends.push(sendItem(mailAddress, encoded));
-      return;
-    }
-    if (mailAddress instanceof Capability) throw invalidRequest("`sealFor` and `Capability` exclude each other");
-    const head = newHead("message", String(mailAddress), newId(options.msgId));
-    const item = this.client.sealer.sealMessage(options.sealFor, head, encoded).then((sealed) => sendItem(mailAddress, sealed));
-    item.catch(() => {}); // the request that contains the message reports the error
+    const { names, sealer } = this.client;
+    const { sealFor, session = "", msgId } = options;
+    const [raw, headers] = encodeMessage(payload, sendHeaders(options));
+    const isSealed = sealFor !== undefined && sealFor !== null;
+    if (isSealed && mailAddress instanceof Capability) throw invalidRequest("`sealFor` and `Capability` exclude each other");
+    const build = (data: Uint8Array) => {
+      const address = names.known(String(mailAddress));
+      if (session) headers["mq9-session"] = names.known(String(session));
+      if (!isSealed) return sendItem(address, [data, headers]);
+      return sealer
+        .sealMessage(sealFor, newHead("message", address, newId(msgId)), [data, headers])
+        .then((sealed) => sendItem(address, sealed));
+    };
+    const unknown = [mailAddress, session].map(String).filter((text) => names.isUnknown(text));
+    const lookups = unknown.map((text) => this.#repeat(() => names.use(text, {}, async () => {})));
+    const item = lookups.length ? Promise.all([new Uint8Array(raw), ...lookups]).then(([copy]) => build(copy)) : build(raw);
     this.#sends.push(item);
-    this.#hasSealedSends = true;
+    if (!(item instanceof Promise)) return;
+    item.catch(() => {}); // the request that contains the message reports the error
+    this.#hasLateSends = true;
+  }
+
+  /**
+   * Start a subtask. The end of this task cancels it.
+   *
+   * In a later run, the same call returns the same subtask. If the payload can differ between runs, name the call with `msgId`.
+   */
+  submit(mailAddress: Address, payload: Payload, options: SendOptions = {}): Promise<Task> {
+    return this.#call("submit", () => {
+      this.#subtasks ??= new Subtasks(this.client, {
+        id: this.id,
+        submit: (fields, call) => this.#command("TASK.SUBMIT", fields, call),
+        repeat: (request) => this.#repeat(request),
+        freeWorker: this.freeWorker,
+      });
+      return this.#subtasks.submit(checkMailbox(mailAddress, "task.submit"), payload, options);
+    });
+  }
+
+  /** Start a subtask as `submit` does, and wait for its result. Throws TaskFailed if it has none. */
+  // biome-ignore lint/suspicious/noExplicitAny: the programs define it
+  call(mailAddress: Address, payload: Payload, options: SendOptions = {}): Promise<any> {
+    const result = this.submit(mailAddress, payload, options).then((task) =>
+      this.#subtasks?.result(task, String(mailAddress), options.signal),
+    );
+    result.catch(() => {}); // the function can end without it
+    return result;
   }
 
   /** Run a call of the function. If the function does not wait for it, its error must not end the process. */
@@ -223,6 +271,7 @@ export class RunningTask {
   /** The function has ended. Waits for its calls, because the broker accepts nothing after the result. @internal */
   async end(): Promise<void> {
     this.#hasEnded = true;
+    this.#subtasks?.end(invalidRequest("the function has ended before its subtask"));
     if (this.#calls.size) await Promise.allSettled(this.#calls);
   }
 
@@ -247,6 +296,7 @@ export class RunningTask {
   /** @internal */
   stop(reason: Mq9Error): void {
     this.stoppedBy = reason;
+    this.#subtasks?.end(reason);
     this.closeOutput();
     this.#stopping ??= new AbortController();
     this.#stopping.abort(reason);
@@ -271,6 +321,7 @@ export class RunningTask {
     if (latest?.length === 1) {
       const answer = await this.#current.loadValue({ signal: this.signal });
       if (answer instanceof Uint8Array) latest.push(base64(answer), BASE64);
+      else if (!head && header(this.#current.headers, "mq9-default")) latest.push(answer, DEFAULT);
       else latest.push(answer);
     }
   }
@@ -322,38 +373,40 @@ export class RunningTask {
   }
 
   /** The result is in the request if it fits, so that also older clients can read it. */
-  async #storeResult(result: unknown, sends?: Sends): Promise<void> {
-    if (isFileResult(result)) return this.#storeObject(result.source, "bytes", sends);
+  async #storeResult(value: unknown, sends?: Sends): Promise<void> {
+    if (isLocalFile(value)) return this.#storeObject(value.source, "bytes", sends);
+    const parcel = new Parcel(value, "result");
+    const stored = parcel.hasFiles ? await parcel.store(Boolean(this.#seal), (source) => this.#upload(source)) : undefined;
+    const result = (stored ?? parcel).value;
     const content = this.#seal && resultContent(result); // sealing a very large value for nothing would block the program
-    if (content && content[0].length > this.client.objects.payloadMax()) return this.#storeObject(...content, sends);
+    if (content && content[0].length > this.client.objects.payloadMax())
+      return this.#storeObject(...content, sends, stored?.headers);
     try {
-      await this.#update({ state: "completed", result, sends });
+      await this.#update({ state: "completed", result, sends }, stored?.headers);
     } catch (failure) {
       if (!isError(failure, "PAYLOAD_TOO_LARGE")) throw failure;
-      await this.#storeObject(...resultContent(result), sends);
+      await this.#storeObject(...resultContent(result), sends, stored?.headers);
     }
   }
 
-  async #storeObject(source: FileSource, type: string, sends?: Sends): Promise<void> {
-    const [result, headers] = await this.#upload(source, type, Boolean(this.#seal));
-    await this.#update({ state: "completed", result, sends }, headers);
+  async #storeObject(source: FileSource, type: string, sends?: Sends, files?: Record<string, string>): Promise<void> {
+    const [result, headers] = referenceFields({ ...(await this.#upload(source)), type });
+    await this.#update({ state: "completed", result, sends }, { ...headers, ...files });
   }
 
-  async #upload(source: FileSource, type: string, isSealed: boolean): Promise<ReturnType<typeof referenceFields>> {
-    const address = await this.#repeat(async (lease) => this.client.ownAgents.complete(lease.mailAddress));
-    const options = { isSealed, signal: this.signal };
-    const reference = await this.client.objects.store(address, source, options, (put) => this.#repeat(put));
-    return referenceFields({ ...reference, type });
+  async #upload(source: FileSource, isSealed = Boolean(this.#seal)): Promise<Reference> {
+    const address = await this.#repeat(async (lease) => lease.mailAddress);
+    return this.client.objects.store(address, source, { isSealed, signal: this.signal }, (put) => this.#repeat(put));
   }
 
   /** Report that another attempt would fail too. @internal */
-  async fail({ state, reason }: TaskFailed): Promise<void> {
+  async fail({ state, reason }: TaskFailed, traceback?: string): Promise<void> {
     const known = ["failed", "rejected", "canceled"].includes(state) ? state : "failed";
     const end = (fields: Fields) =>
       this.id ? this.#update({ state: known, ...fields }) : this.#acknowledge({ outcome: "dead", reason: fields.reason });
     const text = shortReason(reason);
     try {
-      await end(this.#seal ? { reason: "TaskFailed", result: text } : { reason: text }); // only the caller can open a result
+      await end(this.#seal ? { reason: "TaskFailed", result: text } : { reason: text, traceback }); // only the caller can open a result
     } catch (failure) {
       if (!(failure instanceof Mq9Error && failure.code === "POLICY_VIOLATION")) throw failure;
       await end({ reason: shortReason(failure.text) });
@@ -389,17 +442,18 @@ export class RunningTask {
     return sends.length ? sends : undefined;
   }
 
-  /** `headers` are those of a result by reference. */
+  /** `headers` are those of a result by reference or with files. */
   async #update(fields: Fields, headers?: Record<string, string>): Promise<void> {
-    const needsSeal = this.#seal || this.#hasSealedSends;
-    const body = needsSeal ? await this.client.sealer.inOrder(this.#sealed(fields, Boolean(headers))) : fields;
+    const needsSeal = this.#seal || this.#hasLateSends;
+    const body = needsSeal ? await this.client.sealer.inOrder(this.#sealed(fields, headers)) : fields;
     try {
       await this.#command("TASK.UPDATE", body, { msgId: this.client.nextId(), headers });
     } catch (failure) {
       if (!isError(failure, "PAYLOAD_TOO_LARGE")) throw failure;
       const json = new TextEncoder().encode(encodeJson(body.snapshot ?? null, "snapshot"));
       if (json.length <= REFERENCE_BYTES) throw failure;
-      const [snapshot, headers] = await this.#upload(json, "json", false); // its value is sealed already
+      const reference = await this.#upload(json, false); // its value is sealed already
+      const [snapshot, headers] = referenceFields({ ...reference, type: "json" });
       await this.#command("TASK.UPDATE", { ...body, snapshot }, { msgId: this.client.nextId(), headers }).catch((refusal) => {
         throw isError(refusal, "INVALID_REQUEST") ? failure : refusal; // an older broker accepts an object only for a result
       });
@@ -407,7 +461,7 @@ export class RunningTask {
   }
 
   /** The fields for the broker. All values have the same id: so an answer that names its question also names the record. */
-  async #sealed(fields: Fields, isObject: boolean): Promise<Fields> {
+  async #sealed(fields: Fields, headers: Record<string, string> = {}): Promise<Fields> {
     const { sealer } = this.client;
     const updateId = newId();
     const values = VALUES.filter((name) => fields[name] !== undefined).map(async (name) => {
@@ -415,7 +469,8 @@ export class RunningTask {
       const { address, id, agent } = this.#seal;
       const head = newHead(name === "result" && fields.state !== "completed" ? "reason" : name, address, updateId, id);
       if (name === "snapshot") head.caller = agent;
-      if (name === "result" && isObject) head.object = true;
+      if (name === "result" && headers[OBJECT]) head.object = true;
+      if (name === "result" && headers[FILES]) head.files = true;
       return [name, await sealer.sealValue(name === "snapshot" ? sealer.ownName : agent, head, encodeJson(fields[name], name))];
     });
     const sealed = Object.fromEntries(await Promise.all(values));

@@ -15,7 +15,7 @@ import type { Keyring } from "./keys.js";
 import type { Message } from "./message.js";
 import { parseReference, referenceFields } from "./objects.js";
 import { parseJson, TYPE } from "./values.js";
-import { base64, CONTEXT, type Encoded, fromBase64, header, OBJECT, randomHex, SEALED, withoutHeaders } from "./wire.js";
+import { base64, CONTEXT, type Encoded, FILES, fromBase64, header, OBJECT, randomHex, SEALED, withoutHeaders } from "./wire.js";
 
 const VALUE = "$sealed"; // the only key of a sealed value
 const VERSION = "1";
@@ -43,6 +43,8 @@ export interface Head {
   caller?: string;
   /** Whether the body is the reference to an object. */
   object?: boolean;
+  /** Whether the references in the value are files. */
+  files?: boolean;
 }
 
 /** What the values of a sealed task belong to: its first message, and the agent at the other end. */
@@ -163,7 +165,8 @@ export class Sealer {
       if (header(headers, excluded) !== undefined) throw invalidRequest(`\`sealFor\` and \`${what}\` exclude each other`);
     }
     const object = header(headers, OBJECT) !== undefined || undefined;
-    const sealing = this.#seal(name, { ...head, type: header(headers, TYPE) || undefined, object }, payload);
+    const files = header(headers, FILES) !== undefined || undefined;
+    const sealing = this.#seal(name, { ...head, type: header(headers, TYPE) || undefined, object, files }, payload);
     return sealing.then(([label, envelope]) => [envelope, { ...withoutHeaders(headers, NOT_SIGNED), [SEALED]: label }]);
   }
 
@@ -181,7 +184,7 @@ export class Sealer {
       const { sender, head, body } = await this.#open(header(headers, SEALED) ?? "", message.payload);
       check(head.kind === "message" || head.kind === "answer", "it is not a message");
       check(head.to === signedAddress(origin ?? address), "it was sent to another address");
-      message.headers = { ...withoutHeaders(headers, [...NOT_SIGNED, OBJECT]), ...signedHeaders(head, body) };
+      message.headers = { ...withoutHeaders(headers, [...NOT_SIGNED, OBJECT, FILES]), ...signedHeaders(head, body) };
       message.setOpened(sender, head, body);
     } catch (failure) {
       message.sealError = failure instanceof Mq9Error ? failure.text.replace(/^.*?: /, "") : "it is altered";
@@ -216,6 +219,7 @@ export class Sealer {
 /** The headers that describe the payload, from what the sender has signed. */
 function signedHeaders(head: Head, body: Uint8Array): Record<string, string> {
   const headers: Record<string, string> = head.type ? { [TYPE]: head.type } : {};
+  if (head.files) headers[FILES] = "sealed";
   if (!head.object) return headers;
   const reference = parseReference(body);
   check(reference?.key, "its reference is invalid");
@@ -224,10 +228,20 @@ function signedHeaders(head: Head, body: Uint8Array): Record<string, string> {
 
 function parseHead(data: Uint8Array): Head {
   try {
-    const { id, time, to, kind, re = "", type = "", caller = "", object = false } = JSON.parse(decoder.decode(data));
+    const {
+      id,
+      time,
+      to,
+      kind,
+      re = "",
+      type = "",
+      caller = "",
+      object = false,
+      files = false,
+    } = JSON.parse(decoder.decode(data));
     const hasTexts = [id, to, kind, re, type, caller].every((field) => typeof field === "string");
-    if (hasTexts && Number.isInteger(time) && typeof object === "boolean")
-      return { id, time, to, kind, re, type, caller, object };
+    if (hasTexts && Number.isInteger(time) && typeof object === "boolean" && typeof files === "boolean")
+      return { id, time, to, kind, re, type, caller, object, files };
   } catch {
     // The error could quote the head.
   }

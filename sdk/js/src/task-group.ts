@@ -172,6 +172,7 @@ export async function submitGroup(
 
   const creation = { msgId: msgId || client.nextId(), timeoutMs, signal };
   const reply = await client.command("TASKGROUP.CREATE", [address], { count: items.length }, creation);
+  address = client.names.known(address);
   const group = new TaskGroup(client, `${publicAddress(address)}/${reply.group}${seal}`);
   if (reply.duplicate) {
     const { canceled, sent, count } = await group.status({ timeoutMs, signal });
@@ -179,7 +180,13 @@ export async function submitGroup(
   }
   const send = async ({ index, message: [raw, headers] }: Item, signal?: AbortSignal) => {
     const extra = { ...headers, "mq9-msg-id": client.nextId(), "mq9-task": "new", "mq9-task-group": `${reply.group}.${index}` };
-    await client.post(address, raw, { sealFor, timeoutMs, signal }, extra, isSealed ? headOf(index) : undefined);
+    await client.post(
+      address,
+      raw,
+      { sealFor, session: options.session, timeoutMs, signal },
+      extra,
+      isSealed ? headOf(index) : undefined,
+    );
   };
   try {
     for (const batch of batches(items)) await forAll(batch, signal, send);

@@ -13,21 +13,24 @@ import {
   TaskFailed,
   UnavailableError,
 } from "./errors.js";
-import type { Payload } from "./message.js";
-import { type Reference, referenceIn } from "./objects.js";
+import { type Payload, publicAddress } from "./message.js";
+import { fileIn, type Reference, referenceIn } from "./objects.js";
+import { type Question, questionFrom } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { checkSealOptions, type Head, isSealedValue, newHead, newId, type TaskSeal } from "./sealing.js";
 import { type DueOptions, dueFields } from "./times.js";
 import { decodePayload } from "./values.js";
-import { type Fields, header, messagePayload, OBJECT, SEALED } from "./wire.js";
+import { type Fields, header, messageFrom, messagePayload, OBJECT, SEALED } from "./wire.js";
 
 export const WAIT_MS = 30_000; // one TASK.GET waits this long
 export const GENERATION_MAX = 2 ** 53; // no task has so many events: a TASK.GET for later ones waits for the end of the task
 const EVENTS_MAX = 1000;
+const WHY_MS = 1000; // after its deadline, `result` waits this long for the reason
+const OWN_QUESTION = /^\.(\d+)$/; // with its generation
 const SEALED_ID = /^([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})$/; // the task, the key of its agent, its first message
 
-/** The last four states never change again. */
+/** In the last four states, the task has ended. */
 export type TaskState =
   "submitted" | "working" | "input-required" | "auth-required" | "completed" | "failed" | "rejected" | "canceled";
 
@@ -60,10 +63,37 @@ export interface TaskStatus {
   dueMs: number;
   reason: string;
   session: string;
+  /** Why the task waits: a sentence, and a code such as `no_worker`. Both are empty if it runs or has ended. */
+  waiting: string;
+  waitingCode: string;
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   result: any;
   /** Present if the result is large or a file. Then `result` only says where it is: use `Task.result` or `Task.openResult`. */
   resultObject?: true;
+}
+
+/** One item of `Task.tree`. */
+export interface TaskNode extends Pick<TaskStatus, "state" | "reason" | "attempt" | "createdMs" | "updatedMs"> {
+  /** Its name in the tree, and that of its parent. */
+  node: string;
+  parent: string | null;
+  mailAddress: string;
+  agent: string;
+  /** For `Client.task`; empty if this client may not read the subtask. */
+  id: string;
+  question: Question | null;
+}
+
+/** One run of a function. Only clients that may receive from the mailbox get `worker` and `traceback`. */
+export interface Attempt {
+  attempt: number;
+  worker: string;
+  startedMs: number;
+  /** 0 while it runs. */
+  endedMs: number;
+  outcome: string;
+  reason: string;
+  traceback: string;
 }
 
 /** One item of `Task.stream`. */
@@ -71,8 +101,11 @@ export interface Part {
   /**
    * `part`: the function has emitted `value`. `summary`: `value` is the joined text of older parts. `restart`: a new attempt has
    * begun, and the earlier parts are void. `result`: `value` is the result of the task, and this is the last item.
+   * `question`: `value` is a Question.
    */
-  kind: "part" | "summary" | "restart" | "result";
+  kind: "part" | "summary" | "restart" | "result" | "question";
+  /** Pass it as `after` to continue behind this item. */
+  cursor: string;
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   value: any;
   /** Of a summary: the number of parts that are not in it. */
@@ -122,23 +155,72 @@ export class Task {
 
   /** The state of the task now. Throws NotFound if it does not exist. */
   async status(options: CallOptions = {}): Promise<TaskStatus> {
-    return this.#status(await this.#get({ limit: 0 }, options));
+    return (await this.#status(await this.#get({ limit: 0, why: true }, options))).status;
+  }
+
+  /** What the caller has sent; a large file as an Attachment. Null if it is sealed, or the broker has it no more. */
+  // biome-ignore lint/suspicious/noExplicitAny: the programs define it
+  async input(options: CallOptions = {}): Promise<any> {
+    const { input } = await this.#get({ limit: 0, details: true }, options);
+    if (!input || this.#seal || header(input.headers ?? {}, SEALED) !== undefined) return null;
+    const message = messageFrom({ msg_id: 0, ...input });
+    this.client.objects.attach(message);
+    return message.isReference ? message.file : message.value;
+  }
+
+  /** The latest attempts, the oldest first. */
+  async attempts(options: CallOptions = {}): Promise<Attempt[]> {
+    await this.client.openWithKey(this.#address); // only the owner gets tracebacks
+    const { attempts = [] } = await this.#get({ limit: 0, details: true }, options);
+    return attempts.map((item: Fields) => {
+      const { attempt, worker = "", outcome = "", reason = "", traceback = "" } = item;
+      return { attempt, worker, startedMs: item.started_ms ?? 0, endedMs: item.ended_ms ?? 0, outcome, reason, traceback };
+    });
+  }
+
+  /** This task, and then all of its subtasks at any depth, the oldest first. */
+  async tree(options: CallOptions = {}): Promise<TaskNode[]> {
+    await this.#get({ limit: 0 }, options); // finds the current address
+    const nodes: TaskNode[] = [];
+    let after: string | undefined;
+    do {
+      const reply = await this.client.command("TASK.TREE", [this.#address, this.#task], { after }, options);
+      for (const item of reply.tasks) {
+        const { node, parent = null, mail_address: mailAddress, agent = "", task } = item;
+        const { id, state, reason, attempt, createdMs, updatedMs } = taskStatus(task ? `${mailAddress}/${task}` : "", item);
+        const question = item.question ? await this.#openQuestion(item.question) : null;
+        nodes.push({ node, parent, mailAddress, agent, id, state, reason, attempt, createdMs, updatedMs, question });
+      }
+      after = reply.next;
+    } while (after);
+    return nodes;
+  }
+
+  /** Of a sealed task, only its own questions have a signature that the caller can check. */
+  async #openQuestion(fields: Fields): Promise<Question | null> {
+    if (!this.#seal) return questionFrom(fields);
+    if (!OWN_QUESTION.test(fields.id)) return null;
+    const { value } = await this.client.sealer.openValue(fields.question, "event", this.#seal);
+    return questionFrom({ id: fields.id, agent: fields.agent, deadline_ms: fields.deadline_ms, question: value });
   }
 
   /** In a sealed task, the field `result` contains the result, or the reason for a failure. */
-  async #status(fields: Fields): Promise<TaskStatus> {
+  async #status(fields: Fields): Promise<{ status: TaskStatus; hasFiles?: boolean }> {
+    let hasFiles: boolean | undefined = fields.result_files;
     const status = taskStatus(this.id, fields);
     // Of a sealed result, only its signed head says that it is a reference.
     if (this.#seal || isSealedValue(status.result)) delete status.resultObject;
     if (this.#seal && status.state === "completed") {
       const { value, head } = await this.client.sealer.openValue(status.result, "result", this.#seal);
       status.result = value;
+      hasFiles = head.files;
       if (head.object) status.resultObject = true;
     } else if (this.#seal && status.result !== null) {
       status.reason = describe((await this.client.sealer.openValue(status.result, "reason", this.#seal)).value);
       status.result = null;
     }
-    return status;
+    const isFile = hasFiles && !status.resultObject && fileIn(status.result);
+    return isFile ? { status: { ...status, resultObject: true } } : { status, hasFiles };
   }
 
   async #event(fields: Fields): Promise<TaskEvent> {
@@ -162,14 +244,14 @@ export class Task {
    */
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   async result(options: CallOptions = {}): Promise<any> {
-    const { result, resultObject } = await this.#completed(options);
-    if (!resultObject) return result;
-    const reference = this.#referenceIn(result);
-    const advice = "read it with `openResult` or `saveResult`";
-    return resultValue(
-      await loadContent(this.client.objects.content(reference), advice, { signal: options.signal }),
-      reference.type,
-    );
+    let { result, resultObject, hasFiles } = await this.#completed(options);
+    if (resultObject) {
+      const reference = this.#referenceIn(result);
+      const advice = "read it with `openResult` or `saveResult`";
+      const data = await loadContent(this.client.objects.content(reference), advice, { signal: options.signal });
+      result = resultValue(data, reference.type);
+    }
+    return hasFiles ? this.client.objects.withFiles(result) : result;
   }
 
   /** Wait as `result` does, and return the result as a stream: a file, the UTF-8 of a text, or the JSON of another value. */
@@ -193,16 +275,20 @@ export class Task {
     return reference;
   }
 
-  async #completed({ timeoutMs = Number.POSITIVE_INFINITY, signal }: CallOptions): Promise<TaskStatus> {
+  async #completed({
+    timeoutMs = Number.POSITIVE_INFINITY,
+    signal,
+  }: CallOptions): Promise<TaskStatus & { hasFiles?: boolean }> {
     const endMs = performance.now() + timeoutMs;
     for (let isQuestionLogged = false; ; ) {
       const fields = { after: GENERATION_MAX, limit: 0, max_wait_ms: waitMsUntil(endMs) };
-      const status = await this.#status(await this.#follow(endMs, () => this.#get(fields, { signal })));
-      if (status.state === "completed") return status;
+      const { status, hasFiles } = await this.#status(await this.#follow(endMs, () => this.#get(fields, { signal })));
+      if (status.state === "completed") return { ...status, hasFiles };
       if (status.hasEnded) throw new TaskFailed(status.reason, status.state as TaskFailed["state"]);
       if (performance.now() >= endMs) {
         const text = `no result after ${timeoutMs / 1000} s: the task is ${status.state}`;
-        throw new RequestTimeout("TIMEOUT", status.reason ? `${text}; ${status.reason}` : text);
+        const reason = (await this.status({ timeoutMs: WHY_MS, signal }).catch(() => status)).waiting || status.reason;
+        throw new RequestTimeout("TIMEOUT", reason ? `${text}; ${reason}` : text);
       }
       if (status.state === "input-required" && !isQuestionLogged) {
         this.client.logger.warn(`task ${this.id} waits for an answer: use \`events\` and \`answer\`, or \`mq9 task answer\``);
@@ -239,26 +325,38 @@ export class Task {
     }
   }
 
-  /** The live output of the function from its beginning, and at last the result. Throws TaskFailed as `result` does. */
-  async *stream({ signal }: { signal?: AbortSignal } = {}): AsyncGenerator<Part, void, void> {
-    for (let address = this.#address, after: string | undefined; ; ) {
-      const fields = { after, max_wait_ms: WAIT_MS };
+  /**
+   * The live output of the function, and at last the result. Throws TaskFailed as `result` does.
+   *
+   * With `questions`, also the open questions of the task and its subtasks. `after` is the `cursor` of an earlier item.
+   */
+  async *stream(
+    options: { after?: string | null; questions?: boolean; signal?: AbortSignal } = {},
+  ): AsyncGenerator<Part, void, void> {
+    const { questions, signal } = options;
+    let after = options.after || undefined;
+    for (let address = this.#address; ; ) {
+      const fields = { after, max_wait_ms: WAIT_MS, [questions ? "questions" : "cursors"]: true };
       const reply = await this.#follow(Number.POSITIVE_INFINITY, () =>
         this.client.command("TASK.STREAM", [address, this.#task], fields, { signal, waitMs: WAIT_MS }),
       );
-      for (const item of reply.parts ?? []) yield await this.#part(item);
+      for (const item of reply.parts ?? []) {
+        const part = await this.#part(item);
+        if (part.kind !== "question" || part.value) yield part;
+      }
       after = reply.next;
       if (reply.moved_to) address = this.#address = reply.moved_to;
       else if (reply.ended) break;
     }
-    yield newPart("result", await this.result({ signal }));
+    yield newPart("result", await this.result({ signal }), { cursor: after });
   }
 
   /** Of a sealed task, only values that its agent has sealed: the broker could invent all others. Throws NOT_SEALED. */
-  async #part({ kind, value = null, omitted }: Fields): Promise<Part> {
-    if (!this.#seal) return newPart(kind, value, omitted);
-    if (kind === "summary" || kind === "restart") return newPart(kind, kind === "summary" ? "" : null, omitted);
-    return newPart("part", (await this.client.sealer.openValue(value, "part", this.#seal)).value, omitted);
+  async #part({ kind, value = null, ...rest }: Fields): Promise<Part> {
+    if (kind === "question") return newPart(kind, await this.#openQuestion(value), rest);
+    if (!this.#seal) return newPart(kind, value, rest);
+    if (kind === "summary" || kind === "restart") return newPart(kind, kind === "summary" ? "" : null, rest);
+    return newPart("part", (await this.client.sealer.openValue(value, "part", this.#seal)).value, rest);
   }
 
   /** Set `question` to the value of this event. False: the task does not wait for its answer any more. @internal */
@@ -275,26 +373,37 @@ export class Task {
   }
 
   /**
-   * Answer the question of the worker: the latest one, or that of the last event from `events`.
+   * Answer the question of the worker: the latest one, or that of the last event from `events`. With the `id` of a Question
+   * as `question`, answer that one, which can belong to a subtask.
    *
    * Returns false if the task does not wait for this answer any more, for example because somebody else has answered.
    */
-  async answer(payload: Payload, options: CallOptions = {}): Promise<boolean> {
+  async answer(payload: Payload, { question: id, ...options }: CallOptions & { question?: string } = {}): Promise<boolean> {
     if (!this.#seal) checkSealOptions(options);
     const { state, generation } = await this.#get({ limit: 0 }, options);
+    if (id && !OWN_QUESTION.test(id)) {
+      if (this.#seal) throw invalidRequest("the caller of a sealed task can answer only the questions of this task");
+      return isAccepted(this.#change("TASK.ANSWER", { id, answer: payload ?? null }, options));
+    }
     const isAsking = state === "input-required" || state === "auth-required";
-    if (!isAsking || (this.#lastEvent && this.#lastEvent !== generation)) return false;
+    if (!isAsking || (id ? Number(id.slice(1)) : this.#lastEvent || generation) !== generation) return false;
     let question = this.#question;
-    if (!this.#lastEvent) question = (await this.#get({ after: generation - 1, limit: 1 }, options)).events?.[0]?.event;
+    if (this.#lastEvent !== generation)
+      question = (await this.#get({ after: generation - 1, limit: 1 }, options)).events?.[0]?.event;
     const head = await this.#answerHead(question);
     const headers = { "mq9-task": this.#task, "mq9-if-generation": String(generation) };
-    try {
-      await this.client.post(this.#address, payload, { ...options, sealFor: this.#seal?.agent }, headers, head);
-    } catch (failure) {
-      if (failure instanceof TaskChanged || failure instanceof TaskEnded) return false;
-      throw failure;
-    }
-    return true;
+    return isAccepted(this.client.post(this.#address, payload, { ...options, sealFor: this.#seal?.agent }, headers, head));
+  }
+
+  /** Run a task again under its id, if it has ended without a result. Throws TaskChanged if it is open, and TaskEnded. */
+  async retry(options: CallOptions = {}): Promise<void> {
+    await this.#get({ limit: 0 }, options); // finds the current address
+    await this.#change("TASK.RETRY", {}, options);
+    this.#lastEvent = 0;
+  }
+
+  #change(name: string, fields: Fields, options: CallOptions): Promise<Fields> {
+    return this.client.command(name, [this.#address, this.#task], fields, { ...options, msgId: this.client.nextId() });
   }
 
   /** A sealed answer names its question, so that the broker cannot use it for another one. */
@@ -343,6 +452,22 @@ export class Task {
   }
 }
 
+/** The task in the reply to a message for `address`. The id of a sealed one says what its values must belong to. */
+export function submitted(client: CommandClient, address: string, reply: Fields, sealFor?: string): Task {
+  if (typeof sealFor !== "string") return new Task(client, `${publicAddress(reply.mail_address || address)}/${reply.task}`);
+  return new Task(client, `${publicAddress(address)}/${reply.task}.${client.sealer.recipient(sealFor).id}.${reply.sealed_id}`);
+}
+
+async function isAccepted(answer: Promise<unknown>): Promise<boolean> {
+  try {
+    await answer;
+    return true;
+  } catch (failure) {
+    if (failure instanceof TaskChanged || failure instanceof TaskEnded) return false;
+    throw failure;
+  }
+}
+
 /** The parts of the id of a task or a task group. `keyId` and `sealedId` are empty if it is not sealed. */
 export function splitId(id: string, form: string): { address: string; name: string; keyId: string; sealedId: string } {
   const end = id.lastIndexOf("/");
@@ -376,8 +501,14 @@ export async function followRequest(
   }
 }
 
-function newPart(kind: Part["kind"], value: unknown, omitted = 0): Part {
-  return { kind, value, omitted, text: typeof value === "string" && (kind === "part" || kind === "summary") ? value : "" };
+function newPart(kind: Part["kind"], value: unknown, { omitted = 0, cursor = "" }: Fields): Part {
+  return {
+    kind,
+    value,
+    omitted,
+    cursor,
+    text: typeof value === "string" && (kind === "part" || kind === "summary") ? value : "",
+  };
 }
 
 function hasEnded(state: TaskState): boolean {
@@ -398,6 +529,8 @@ export function taskStatus(id: string, fields: Fields): TaskStatus {
     dueMs: fields.due_ms ?? 0,
     reason: fields.reason ?? "",
     session: fields.session ?? "",
+    waiting: fields.waiting?.text ?? "",
+    waitingCode: fields.waiting?.code ?? "",
     result: fields.result ?? null,
     ...(fields.result_object ? { resultObject: true } : {}),
   };

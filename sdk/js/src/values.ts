@@ -111,10 +111,15 @@ function isExact(token: string): boolean {
   return Number.isFinite(number) && BigInt(number) === BigInt(token);
 }
 
-/** `value` as JSON. `name` is what an error calls it, for example `result`. */
-export function encodeJson(value: unknown, name: string): string {
+/** A value that is encoded already. */
+export class Json {
+  constructor(readonly text: string) {}
+}
+
+/** `value` as JSON. `name` is what an error calls it, for example `result`. With `writeFile`, it can contain files. */
+export function encodeJson(value: unknown, name: string, writeFile?: (file: object) => string): string {
   try {
-    return new JsonWriter(name).write(value) ?? "null";
+    return new JsonWriter(name, writeFile).write(value) ?? "null";
   } catch (failure) {
     if (!(failure instanceof RangeError)) throw failure;
     throw invalidRequest(`${name || "the value"} contains itself, or is nested too deeply`, failure);
@@ -129,7 +134,10 @@ export function jsonCopy(value: unknown, name: string): unknown {
 class JsonWriter {
   readonly #path: (string | number)[] = [];
 
-  constructor(private readonly name: string) {}
+  constructor(
+    private readonly name: string,
+    private readonly writeFile?: (file: object) => string,
+  ) {}
 
   /** The JSON text of a value; undefined for `undefined`, which JSON omits. */
   write(value: unknown): string | undefined {
@@ -155,7 +163,10 @@ class JsonWriter {
   #object(value: object): string | undefined {
     if (Array.isArray(value)) return this.#array(value);
     if (value instanceof Mailbox) return text(value.address);
+    if (value instanceof Json) return value.text;
     const kind = kindOf(value);
+    if (this.writeFile && ["Attachment", "FileResult", "Blob", "File"].includes(kind)) return this.writeFile(value);
+    if (kind === "Attachment") throw this.#invalid("a file", "only the input and the result of a task can contain one");
     if (kind === "Uint8Array" || kind === "Uint8ClampedArray") return olderBytes(value);
     if (["DataView", "ArrayBuffer", "SharedArrayBuffer", "Blob", "File"].includes(kind)) {
       throw this.#invalid("bytes", "send them as a message, or convert them to text");

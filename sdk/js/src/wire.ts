@@ -11,6 +11,7 @@ const PREFIX = "$mq9.AI.";
 export const CONTEXT = "mq9-context";
 export const SEALED = "mq9-sealed";
 export const OBJECT = "mq9-object";
+export const FILES = "mq9-files";
 export const ATTEMPT_TIMEOUT = "mq9-attempt-timeout";
 const PRIORITIES: readonly string[] = ["critical", "urgent", "normal", "low"];
 
@@ -130,6 +131,7 @@ export function fetchBody(options: FetchOptions, window?: number): Uint8Array {
       stream: false,
       hold: options.hold,
       window,
+      worker: options.worker,
     },
   });
 }

@@ -15,12 +15,12 @@
 
 import type { CommandClient } from "./commands.js";
 import type { Consumer } from "./consumer.js";
-import { discard, isFileResult } from "./content.js";
-import { runFunction } from "./context.js";
+import { discard, isLocalFile } from "./content.js";
+import { runFunction, runOutside } from "./context.js";
 import { DeliveryLost, type Mq9Error, type RetryLater, TaskFailed, unavailable } from "./errors.js";
 import { nowS } from "./leases.js";
 import type { Message } from "./message.js";
-import { className, describe, stackFrames } from "./reason.js";
+import { className, describe, stackFrames, traceback } from "./reason.js";
 import { Event, TIMER_MAX_MS } from "./retry.js";
 import { RunningTask } from "./running-task.js";
 import { timeLimitS } from "./time-limits.js";
@@ -31,7 +31,7 @@ const LEFT_FUNCTIONS_MAX = 16; // functions that still run after this time; with
 
 /**
  * `input` is what the sender sent: text, a value from JSON, or bytes. The function returns the result, which JSON can
- * represent, or a FileResult.
+ * represent, or a FileResult. Both can contain Attachments.
  */
 // biome-ignore lint/suspicious/noExplicitAny: the program knows the type of its messages
 export type WorkFunction<Input = any> = (input: Input, task: RunningTask) => unknown;
@@ -39,6 +39,7 @@ export type WorkFunction<Input = any> = (input: Input, task: RunningTask) => unk
 /** The workers of one consumer. */
 export class Workers {
   readonly #running = new Map<RunningTask, number>(); // with the id of the message, which two attempts can share
+  readonly #loops = new Set<Promise<unknown>>();
   #leftCount = 0; // the functions for which no worker waits any more
 
   constructor(
@@ -51,7 +52,13 @@ export class Workers {
 
   /** Process messages until the consumer has no more. */
   async run(): Promise<void> {
-    await Promise.all(Array.from({ length: this.concurrency }, () => this.#processMessages()));
+    for (let count = 0; count < Math.trunc(this.concurrency); count++) this.#addLoop();
+    while (this.#loops.size) await Promise.all(this.#loops);
+  }
+
+  #addLoop(): void {
+    const loop: Promise<unknown> = this.#processMessages().then(() => this.#loops.delete(loop));
+    this.#loops.add(loop);
   }
 
   /** Abort all running functions. */
@@ -72,9 +79,17 @@ export class Workers {
     task.stop(reason);
   }
 
+  /** A run with a subtask for its own mailbox could wait for itself. So a new loop replaces this one. */
   async #processMessages(): Promise<void> {
+    let isReplaced = false;
+    const freeWorker = () => {
+      if (isReplaced) return;
+      isReplaced = true;
+      this.consumer.addParents(1);
+      runOutside(() => this.#addLoop());
+    };
     for (let message = await this.consumer.nextMessage(); message; message = await this.consumer.nextMessage()) {
-      const task = new RunningTask(this.client, message, this.consumer.leaseOf.bind(this.consumer, message));
+      const task = new RunningTask(this.client, message, this.consumer.leaseOf.bind(this.consumer, message), freeWorker);
       let result: unknown;
       try {
         result = await this.#run(task, message);
@@ -85,8 +100,9 @@ export class Workers {
         if (!task.stoppedBy) await this.#onFailed(task, message, failure);
       }
       task.closeOutput();
-      if (isFileResult(result)) discard(result.source);
+      if (isLocalFile(result)) discard(result.source);
       if (task.stoppedBy) this.consumer.onDropped(message);
+      if (isReplaced) return this.consumer.addParents(-1);
     }
   }
 
@@ -168,12 +184,13 @@ export class Workers {
     const failure = hasCode(thrown, "POLICY_VIOLATION") ? new TaskFailed(thrown.message) : thrown;
     const hidden = message.sealedHead && className(failure);
     const logged = hidden && `${hidden} (no text, because the message is sealed)${stackFrames(thrown)}`;
+    const trace = task.id && !hidden ? traceback(thrown) : undefined;
     try {
       if (hasCode(failure, "NOT_SEALED") && !task.isLoaded) {
         await this.consumer.refuse(message, `NOT_SEALED: ${failure.message}`);
       } else if (hasCode<TaskFailed>(failure, "TASK_FAILED")) {
         logger.error(`the function failed for ${where}: ${logged ?? failure.reason}`);
-        await task.fail(failure);
+        await task.fail(failure, trace);
         this.consumer.onReported(message);
       } else if (hasCode<RetryLater>(failure, "RETRY_LATER")) {
         const { delayMs, at } = failure;
@@ -183,7 +200,7 @@ export class Workers {
       } else {
         if (logged) logger.error(`the function failed for ${where}: ${logged}`);
         else logger.error(`the function failed for ${where}`, failure);
-        await this.consumer.nack(message, { reason: hidden ?? describe(failure) });
+        await this.consumer.return(message, { outcome: "retry", reason: hidden ?? describe(failure), traceback: trace });
       }
     } catch (problem) {
       logger.warn(`${where} is delivered again when its lease expires: ${problem}`);

@@ -1,0 +1,73 @@
+/** The name of an agent instead of an address. The broker decides what a text means, and the client remembers its reply. */
+
+import { isError, Mq9Error, RequestError } from "./errors.js";
+import type { CallOptions } from "./retry.js";
+
+const NAMES_MAX = 1024;
+const NO_NAME = /^$|^\$|[~@]/;
+const USUAL_ADDRESS = /^[a-z0-9.]+$/; // it costs no request, unless the broker rejects it
+
+/** The names that one client has used. @internal */
+export class Names {
+  /** The running requests. Calls share them, and so keep their order. */
+  readonly lookups = new Map<string, Promise<string>>();
+  readonly #addresses = new Map<string, string>();
+
+  constructor(private readonly ask: (name: string, options: CallOptions) => Promise<string>) {}
+
+  /** The address, as far as the client knows it. */
+  known(text: string): string {
+    return this.#addresses.get(text) ?? text;
+  }
+
+  /** Whether the client must ask the broker before it uses the text. */
+  isUnknown(text: string): boolean {
+    return !USUAL_ADDRESS.test(text) && !NO_NAME.test(text) && (this.lookups.has(text) || !this.#addresses.has(text));
+  }
+
+  /** Make a request with the address. If it finds no mailbox and the text leads to another one, repeat it once. */
+  async use<T>(text: string, options: CallOptions, request: (address: string) => Promise<T>): Promise<T> {
+    const isNew = this.isUnknown(text);
+    const address = isNew ? await this.#lookUp(text, options) : this.known(text);
+    try {
+      return await request(address);
+    } catch (failure) {
+      if (NO_NAME.test(text) || !(isError(failure, "MAILBOX_NOT_FOUND") || isError(failure, "FORBIDDEN"))) throw failure;
+      this.#addresses.delete(text);
+      if (isNew) throw failure;
+      const other = await this.#lookUp(text, options).catch((problem) => {
+        throw problem instanceof Mq9Error ? failure : problem;
+      });
+      if (other === address || !this.#addresses.has(text)) throw failure;
+      return request(other);
+    }
+  }
+
+  #lookUp(text: string, { timeoutMs, signal }: CallOptions): Promise<string> {
+    return new Promise((resolve, reject) => {
+      signal?.throwIfAborted();
+      const lookup = this.lookups.get(text) ?? this.#resolve(text, timeoutMs);
+      this.lookups.set(text, lookup);
+      const onAbort = () => reject(signal?.reason);
+      signal?.addEventListener("abort", onAbort);
+      void lookup.then(resolve, reject).then(() => {
+        this.lookups.delete(text); // only now, so that no later call overtakes those that have waited
+        signal?.removeEventListener("abort", onAbort);
+      });
+    });
+  }
+
+  /** A text that is no name stays as it is: the request that uses it has the better error. */
+  async #resolve(text: string, timeoutMs?: number): Promise<string> {
+    let address = text;
+    try {
+      address = (await this.ask(text, { timeoutMs })) || text;
+    } catch (failure) {
+      if (!(failure instanceof RequestError)) throw failure;
+      if (failure.code !== "UNKNOWN_COMMAND") return text;
+    }
+    if (this.#addresses.size >= NAMES_MAX) this.#addresses.delete(this.#addresses.keys().next().value as string);
+    this.#addresses.set(text, address);
+    return address;
+  }
+}

@@ -1,0 +1,63 @@
+/** What a question permits as its answer, and how a caller sees it. No IO. */
+
+import { invalidRequest } from "./errors.js";
+import { wholeMs } from "./times.js";
+import { isEqual, jsonCopy, kindOf } from "./values.js";
+import type { Fields } from "./wire.js";
+
+const TYPES = {
+  boolean: (value: unknown) => typeof value === "boolean",
+  integer: (value: unknown) => Number.isInteger(value) || typeof value === "bigint",
+  number: (value: unknown) => typeof value === "number" || typeof value === "bigint",
+  string: (value: unknown) => typeof value === "string",
+  object: (value: unknown) => kindOf(value) === "Object",
+  array: (value: unknown) => Array.isArray(value),
+};
+
+/** The options of `RunningTask.ask`. */
+export interface AskOptions {
+  /** The answer must be one of these values. */
+  choices?: readonly unknown[];
+  type?: keyof typeof TYPES;
+  /** After this time, the answer is `default`. Without a default, the task fails. */
+  timeoutMs?: number;
+  default?: unknown;
+}
+
+/** An open question of a task or one of its subtasks. */
+export interface Question {
+  /** For the option `question` of `Task.answer`. */
+  id: string;
+  // biome-ignore lint/suspicious/noExplicitAny: the programs define it
+  value: any;
+  agent: string;
+  choices: unknown[];
+  type: string;
+  default: unknown;
+  /** 0: none. */
+  deadlineMs: number;
+}
+
+/** The field `ask` of a TASK.UPDATE. Of a sealed task, the broker gets only the deadline. Throws INVALID_REQUEST. */
+export function askFields({ choices, type, timeoutMs, default: preset }: AskOptions, isSealed: boolean): Fields | undefined {
+  if (type !== undefined && !Object.hasOwn(TYPES, type))
+    throw invalidRequest(`\`type\` must be one of ${Object.keys(TYPES).join(", ")}`);
+  if (choices !== undefined && !(Array.isArray(choices) && choices.length))
+    throw invalidRequest("`choices` must be an array with values");
+  if (preset !== undefined && timeoutMs === undefined) throw invalidRequest("`default` needs `timeoutMs`");
+  if (preset !== undefined && isSealed)
+    throw invalidRequest("a sealed task has no `default`: the broker cannot sign an answer");
+  const fields = { ...(!isSealed && { choices, type }), timeout_ms: wholeMs(timeoutMs), default: preset };
+  return Object.values(fields).some((value) => value !== undefined) ? fields : undefined;
+}
+
+/** The broker checks this too, unless the task is sealed or the broker is older. */
+export function fits(answer: unknown, { choices, type }: AskOptions): boolean {
+  return (!type || TYPES[type](answer)) && (!choices || choices.some((choice) => isEqual(jsonCopy(choice, "choices"), answer)));
+}
+
+/** A question in a reply. */
+export function questionFrom(fields: Fields): Question {
+  const { id, question: value = null, agent = "", choices = [], type = "", deadline_ms: deadlineMs = 0 } = fields;
+  return { id, value, agent, choices, type, default: fields.default ?? null, deadlineMs };
+}
