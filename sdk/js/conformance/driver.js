@@ -221,6 +221,8 @@ async function answer({ id, on, call, args, options: given }, target) {
     } else if (call === "read" || call === "read_result") {
       const stream = call === "read" ? target.open(options) : await target.openResult(options);
       value = await buffer(stream);
+    } else if (call === "agent") {
+      value = await target.agent(args[0], args[1], options);
     } else if (call === "schedule") {
       const [address, when, payload] = args;
       value = await target.schedule(address, typeof when === "number" ? when * 1000 : when, payload, options);

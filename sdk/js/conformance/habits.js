@@ -120,6 +120,22 @@ for await (const { state, generation, value } of asked.events()) {
 }
 assert.equal(await asked.result(DEADLINE), 1_200_001);
 
+// Calls with a name that nobody awaits keep their order, and `drain` waits for them.
+await client.agent("Night Shift");
+const hasty = await connect(undefined, DEADLINE);
+await Promise.all([...[1, 2, 3].map((number) => hasty.send("Night Shift", number)), hasty.drain()]);
+assert.equal((await client.query("Night Shift")).map(({ value }) => value).join(), "1,2,3");
+
+// A function waits for many subtasks without a warning about listeners, and can end before another one.
+const family = await client.mailboxCreate();
+client.work(family, (input, task) => {
+  if (input !== "parent") return input;
+  task.call("Night Shift", "nobody works there");
+  return Promise.all(Array.from({ length: 12 }, () => task.call(family, "x")));
+});
+const parent = await client.submit(family, "parent");
+assert.deepEqual([(await parent.result(DEADLINE)).length, (await parent.tree()).length], [12, 14]);
+
 // WebCrypto is asynchronous. Calls that nobody awaits keep their order and their bytes, and `drain` waits for them.
 const logged = [];
 const logger = { warn() {}, error: (...parts) => logged.push(parts.map((part) => part?.stack ?? part).join(" ")) };

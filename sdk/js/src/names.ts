@@ -20,22 +20,22 @@ export class Names {
     return this.#addresses.get(text) ?? text;
   }
 
-  /** Whether the client must ask the broker before it uses the text. */
+  /** Whether the text can be a name, and the broker has not said what it means. */
   isUnknown(text: string): boolean {
-    return !USUAL_ADDRESS.test(text) && !NO_NAME.test(text) && (this.lookups.has(text) || !this.#addresses.has(text));
+    return !NO_NAME.test(text) && (this.lookups.has(text) || !this.#addresses.has(text));
   }
 
   /** Make a request with the address. If it finds no mailbox and the text leads to another one, repeat it once. */
   async use<T>(text: string, options: CallOptions, request: (address: string) => Promise<T>): Promise<T> {
-    const isNew = this.isUnknown(text);
-    const address = isNew ? await this.#lookUp(text, options) : this.known(text);
+    const isNew = !USUAL_ADDRESS.test(text) && this.isUnknown(text);
+    const address = isNew ? await this.lookUp(text, options) : this.known(text);
     try {
       return await request(address);
     } catch (failure) {
       if (NO_NAME.test(text) || !(isError(failure, "MAILBOX_NOT_FOUND") || isError(failure, "FORBIDDEN"))) throw failure;
       this.#addresses.delete(text);
       if (isNew) throw failure;
-      const other = await this.#lookUp(text, options).catch((problem) => {
+      const other = await this.lookUp(text, options).catch((problem) => {
         throw problem instanceof Mq9Error ? failure : problem;
       });
       if (other === address || !this.#addresses.has(text)) throw failure;
@@ -43,7 +43,8 @@ export class Names {
     }
   }
 
-  #lookUp(text: string, { timeoutMs, signal }: CallOptions): Promise<string> {
+  /** Ask the broker. */
+  lookUp(text: string, { timeoutMs, signal }: CallOptions): Promise<string> {
     return new Promise((resolve, reject) => {
       signal?.throwIfAborted();
       const lookup = this.lookups.get(text) ?? this.#resolve(text, timeoutMs);

@@ -213,9 +213,12 @@ export class RunningTask {
         .sealMessage(sealFor, newHead("message", address, newId(msgId)), [data, headers])
         .then((sealed) => sendItem(address, sealed));
     };
+    let item = build(raw); // mistakes of the program throw at once
     const unknown = [mailAddress, session].map(String).filter((text) => names.isUnknown(text));
-    const lookups = unknown.map((text) => this.#repeat(() => names.use(text, {}, async () => {})));
-    const item = lookups.length ? Promise.all([new Uint8Array(raw), ...lookups]).then(([copy]) => build(copy)) : build(raw);
+    if (unknown.length) {
+      const lookups = unknown.map((text) => this.#repeat(() => names.lookUp(text, {})));
+      item = Promise.all([new Uint8Array(raw), item, ...lookups]).then(([copy]) => build(copy));
+    }
     this.#sends.push(item);
     if (!(item instanceof Promise)) return;
     item.catch(() => {}); // the request that contains the message reports the error
