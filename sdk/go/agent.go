@@ -6,6 +6,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"reflect"
 	"strings"
 	"sync"
 	"time"
@@ -28,6 +29,8 @@ type AgentOptions struct {
 	Key string
 	// Card contains more fields for the registry, for example `tags`.
 	Card map[string]any
+	// MailboxSettings change the mailbox at each start.
+	MailboxSettings
 }
 
 // Agent is a registered agent. Several programs can run the same agent, and share its messages. Each of them has an
@@ -40,6 +43,7 @@ type Agent struct {
 
 	client        *Client
 	mailbox       *agentMailbox
+	settings      MailboxSettings
 	complete      string // the address with its owner token
 	card          map[string]any
 	mu            sync.Mutex
@@ -71,7 +75,7 @@ func startAgent(ctx context.Context, client *Client, name, description string, o
 	}
 	instance := randomHex(8)
 	agent := &Agent{
-		Name: name, client: client, card: card, instance: instance,
+		Name: name, client: client, card: card, instance: instance, settings: options.MailboxSettings,
 		mailbox:    &agentMailbox{client: &client.commands, name: cleanName(name), chosen: options.Mailbox, key: key},
 		lastReport: map[string]any{"instance": instance, "program": filepath.Base(os.Args[0])},
 		closing:    newEvent(), ended: newEvent(),
@@ -93,6 +97,11 @@ func (a *Agent) register(ctx context.Context) error {
 		return err
 	}
 	a.client.own.add(a.Name, address)
+	if !reflect.ValueOf(a.settings).IsZero() {
+		if _, err := a.client.MailboxUpdate(ctx, address, a.settings); err != nil {
+			return err
+		}
+	}
 	a.mu.Lock()
 	if a.complete != address {
 		a.complete, a.Address = address, publicAddress(address)

@@ -36,6 +36,9 @@ type Client struct {
 // credentials. After that, the client reconnects automatically.
 func Connect(servers string, options ConnectOptions) (*Client, error) {
 	servers = orDefault(servers, orDefault(os.Getenv("MQ9_URL"), defaultURL))
+	if err := options.addEnvironment(servers); err != nil {
+		return nil, err
+	}
 	logger := orDefault(options.Logger, slog.Default())
 	keys, err := readKeyring(options, logger)
 	if err != nil {
@@ -96,17 +99,21 @@ func (c *Client) inboxOf(ctx context.Context, mailAddress, groupName string) *in
 }
 
 // Submit sends a message that opens a task. TTL is the deadline of the task. With the same MsgID, a caller that was
-// restarted gets its task again, for one day.
+// restarted gets its task again, for one day. The payload can contain a File in any field.
 func (c *Client) Submit(ctx context.Context, mailAddress string, payload any, options SendOptions) (*Task, error) {
 	reply, err := c.postAny(ctx, mailAddress, payload, options, postOptions{headers: map[string]string{"mq9-task": "new"}})
 	if err != nil {
 		return nil, err
 	}
-	if options.SealFor != "" { // the id says what the values of the task must belong to
-		seal := c.keys.byName[options.SealFor].id + "." + reply.sealedID
-		return newTask(&c.commands, publicAddress(mailAddress)+"/"+reply.Task+"."+seal)
+	return c.submitted(reply, options.SealFor)
+}
+
+// submitted returns the task in a reply. The id of a sealed one says what its values must belong to.
+func (c *commands) submitted(reply *sentReply, sealFor string) (*Task, error) {
+	if sealFor != "" {
+		return newTask(c, publicAddress(reply.sentTo)+"/"+reply.Task+"."+c.keys.byName[sealFor].id+"."+reply.sealedID)
 	}
-	return newTask(&c.commands, publicAddress(orDefault(reply.MailAddress, mailAddress))+"/"+reply.Task)
+	return newTask(c, publicAddress(orDefault(reply.MailAddress, reply.sentTo))+"/"+reply.Task)
 }
 
 // Task returns the task with this id, for example one that another process has submitted.
@@ -125,19 +132,23 @@ type TaskListOptions struct {
 // TaskList returns the tasks of a mailbox, the latest change first, without their results.
 func (c *Client) TaskList(ctx context.Context, mailAddress string, options TaskListOptions) (*TaskPage, error) {
 	body := fields{
-		"state": optionalList(options.State), "session": optional(options.Session), "since": unixMs(options.Since),
+		"state": optionalList(options.State), "why": true, "since": unixMs(options.Since),
 		"limit": optional(options.Limit), "after": optional(options.After),
 	}
 	var reply struct {
 		Tasks []wireTask `json:"tasks"`
 		Next  string     `json:"next"`
 	}
-	if err := c.call(ctx, 0, "", body, &reply, "TASK.LIST", mailAddress); err != nil {
+	err := c.atAddress(ctx, options.Session, func(session string) error {
+		body["session"] = optional(session)
+		return c.call(ctx, 0, "", body, &reply, "TASK.LIST", mailAddress)
+	})
+	if err != nil {
 		return nil, err
 	}
 	page := &TaskPage{Next: reply.Next}
 	for _, task := range reply.Tasks {
-		page.Tasks = append(page.Tasks, task.status(publicAddress(mailAddress)+"/"+task.Task))
+		page.Tasks = append(page.Tasks, task.status(publicAddress(c.names.known(mailAddress))+"/"+task.Task))
 	}
 	return page, nil
 }

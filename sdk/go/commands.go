@@ -29,6 +29,7 @@ type commands struct {
 	logger     *slog.Logger
 	own        *ownAgents
 	keys       *keyring
+	names      names
 	// sendingFiles has a reader for each call that sends a file, so that Drain can wait for all requests of these calls.
 	sendingFiles sync.RWMutex
 	partTurns    chan struct{} // has an item for each request for a part of an object
@@ -53,15 +54,11 @@ func (c *commands) send(a *attempts, subject string, payload []byte, headers map
 	return err
 }
 
-// openWithKey tries the agent key for a mailbox that does not seem to exist: it may belong to an agent that another program of
-// this user runs. It reports whether the same command can succeed now.
-func (c *commands) openWithKey(ctx context.Context, failure error, address string) bool {
-	missing := (*Error)(nil)
-	if !errors.As(failure, &missing) || missing.Code != "MAILBOX_NOT_FOUND" || strings.Contains(address, "~") {
-		return false
-	}
+// openWithKey tries the agent key for a mailbox: it may belong to an agent that another program of this user runs. It reports
+// whether the client has learned the complete address.
+func (c *commands) openWithKey(ctx context.Context, address string) bool {
 	key := knownKey()
-	if key == "" || c.own.complete(address) != address {
+	if key == "" || strings.Contains(address, "~") || c.own.complete(address) != address {
 		return false
 	}
 	complete := address + "~" + ownerToken(key, address)
@@ -76,22 +73,26 @@ func (c *commands) openWithKey(ctx context.Context, failure error, address strin
 func (c *commands) call(
 	ctx context.Context, wait time.Duration, msgID string, body fields, into any, command string, tokens ...string,
 ) error {
-	var headers map[string]string
-	if msgID != "" {
-		headers = map[string]string{"mq9-msg-id": msgID}
+	return c.callWith(ctx, wait, idHeader(msgID), body, into, command, tokens...)
+}
+
+func idHeader(msgID string) map[string]string {
+	if msgID == "" {
+		return nil
 	}
-	return c.callWith(ctx, wait, headers, body, into, command, tokens...)
+	return map[string]string{"mq9-msg-id": msgID}
 }
 
 // callWith sends a command with any headers.
 func (c *commands) callWith(
 	ctx context.Context, wait time.Duration, headers map[string]string, body fields, into any, command string, tokens ...string,
 ) error {
-	err := c.callOnce(ctx, wait, headers, body, into, command, tokens...)
-	if err != nil && len(tokens) > 0 && c.openWithKey(ctx, err, tokens[0]) {
-		return c.callOnce(ctx, wait, headers, body, into, command, tokens...)
+	if len(tokens) == 0 {
+		return c.callOnce(ctx, wait, headers, body, into, command)
 	}
-	return err
+	return c.atMailbox(ctx, tokens[0], func(address string) error {
+		return c.callOnce(ctx, wait, headers, body, into, command, append([]string{address}, tokens[1:]...)...)
+	})
 }
 
 func (c *commands) callOnce(
@@ -114,7 +115,7 @@ func (c *commands) callOnce(
 	}
 	err = c.send(a, target, payload, headers, into)
 	if a.responsesLost > 0 && isRemoved(command, err) {
-		if len(tokens) > 0 && c.openWithKey(ctx, err, tokens[0]) { // no attempt had the complete address
+		if len(tokens) > 0 && withCode(err, "MAILBOX_NOT_FOUND") != nil && c.openWithKey(ctx, tokens[0]) { // no attempt had the token
 			return c.callOnce(ctx, wait, headers, body, into, command, tokens...)
 		}
 		return nil
@@ -286,11 +287,11 @@ func (c *commands) MailboxList(ctx context.Context, options MailboxListOptions) 
 }
 
 // MailboxInfo returns the settings, sizes and consumer groups of one mailbox.
-func (c *commands) MailboxInfo(ctx context.Context, mailAddress string) (*MailboxInfo, error) {
-	info, err := c.exactMailboxInfo(ctx, mailAddress)
-	if err != nil && c.openWithKey(ctx, err, mailAddress) {
-		return c.exactMailboxInfo(ctx, mailAddress)
-	}
+func (c *commands) MailboxInfo(ctx context.Context, mailAddress string) (info *MailboxInfo, err error) {
+	err = c.atMailbox(ctx, mailAddress, func(address string) (err error) {
+		info, err = c.exactMailboxInfo(ctx, address)
+		return err
+	})
 	return info, err
 }
 
@@ -337,6 +338,7 @@ type sentReply struct {
 	Quarantined bool   `json:"quarantined"`
 	DelayID     string `json:"delay_id"`
 	sealedID    string // the id in the head
+	sentTo      string // the address, also if the program has used a name
 }
 
 // postOptions are what tasks add to a SEND.
@@ -348,6 +350,17 @@ type postOptions struct {
 
 // post sends a message, and returns the reply.
 func (c *commands) post(
+	ctx context.Context, mailAddress string, payload any, options SendOptions, extra postOptions,
+) (reply *sentReply, err error) {
+	err = c.atAddresses(ctx, mailAddress, options.Session, func(address, session string) (err error) {
+		options.Session = session
+		reply, err = c.postOnce(ctx, address, payload, options, extra)
+		return err
+	})
+	return reply, err
+}
+
+func (c *commands) postOnce(
 	ctx context.Context, mailAddress string, payload any, options SendOptions, extra postOptions,
 ) (*sentReply, error) {
 	headers, err := sendHeaders(options, c.ids.next())
@@ -371,7 +384,7 @@ func (c *commands) post(
 	if err != nil {
 		return nil, err
 	}
-	reply := &sentReply{}
+	reply := &sentReply{sentTo: mailAddress}
 	if options.SealFor != "" { // once for all attempts
 		head := newHead("message", mailAddress, envelopeID(options.MsgID), "")
 		head = *orDefault(extra.head, &head)
@@ -405,6 +418,8 @@ type FetchOptions struct {
 	Hold bool
 	// Fence: each message gets a fencing token.
 	Fence bool
+
+	worker string
 }
 
 // Fetch returns messages, the most urgent first. It waits up to MaxWait for the first message; this time is added to the
@@ -424,11 +439,11 @@ type fetched struct {
 	size     int // of the reply in bytes, with all headers and envelopes
 }
 
-func (c *commands) fetchLeased(ctx context.Context, mailAddress string, options FetchOptions) (fetched, error) {
-	result, err := c.fetchOnce(ctx, mailAddress, options)
-	if err != nil && c.openWithKey(ctx, err, mailAddress) {
-		return c.fetchOnce(ctx, mailAddress, options)
-	}
+func (c *commands) fetchLeased(ctx context.Context, mailAddress string, options FetchOptions) (result fetched, err error) {
+	err = c.atMailbox(ctx, mailAddress, func(address string) (err error) {
+		result, err = c.fetchOnce(ctx, address, options)
+		return err
+	})
 	return result, err
 }
 
@@ -477,6 +492,9 @@ func fetchBody(options FetchOptions, config map[string]any) ([]byte, error) {
 	config["num_msgs"], config["max_wait_ms"] = orDefault(options.NumMsgs, 100), wholeMs(options.wait()).Milliseconds()
 	if options.AckWait > 0 {
 		config["ack_wait_ms"] = wholeMs(options.AckWait).Milliseconds()
+	}
+	if options.worker != "" {
+		config["worker"] = options.worker
 	}
 	if options.Fence {
 		config["fence"] = true
@@ -530,6 +548,8 @@ type AckOptions struct {
 	Sends []SendItem
 	// At replaces Delay by the time of the next delivery.
 	At time.Time
+
+	traceback string
 }
 
 // Ack acknowledges messages of a group, or reports another outcome. It returns once this is durable.
@@ -539,7 +559,7 @@ type AckOptions struct {
 // messages again. Without Fence, it has acknowledged the others.
 func (c *commands) Ack(ctx context.Context, mailAddress, groupName string, msgIDs []int64, options AckOptions) error {
 	body := fields{
-		"group_name": groupName, "mail_address": mailAddress, "reason": optional(shortReason(options.Reason)),
+		"group_name": groupName, "traceback": optional(options.traceback), "reason": optional(shortReason(options.Reason)),
 		"delay": inSeconds(options.Delay), "at": unixSeconds(options.At),
 		"fence": optional(options.Fence), "ack_wait_ms": inMs(options.AckWait), "sends": optionalList(options.Sends),
 	}
@@ -550,11 +570,17 @@ func (c *commands) Ack(ctx context.Context, mailAddress, groupName string, msgID
 	if len(options.Sends) > 0 && (len(msgIDs) == 0 || len(msgIDs) > ackIDsMax) { // they belong to exactly one request
 		return invalidRequest("an ACK with sends needs 1 to %d ids", ackIDsMax)
 	}
-	send := func(msgID string) error { return c.call(ctx, 0, msgID, body, &struct{}{}, "MSG.ACK", mailAddress) }
+	send := func(msgID string) error {
+		return c.atMailbox(ctx, mailAddress, func(address string) error {
+			body["mail_address"] = address
+			return c.callOnce(ctx, 0, idHeader(msgID), body, &struct{}{}, "MSG.ACK", address)
+		})
+	}
 	isCumulative := len(msgIDs) == 1 && options.isZero()
 	var lost error
 	for first := 0; first < len(msgIDs); first += ackIDsMax {
 		batch := msgIDs[first:min(first+ackIDsMax, len(msgIDs))]
+		body["mail_address"] = mailAddress   // the idempotency id depends on it
 		body["msg_id"] = batch[len(batch)-1] // older brokers know no other field
 		if !isCumulative {
 			body["msg_ids"], body["mode"] = batch, "single"
@@ -604,7 +630,7 @@ func (c *commands) Query(ctx context.Context, mailAddress string, options QueryO
 	messages, err := jsonMessages(reply)
 	for _, message := range messages {
 		message.client = c
-		c.keys.openMessage(message, mailAddress, false)
+		c.keys.openMessage(message, c.names.known(mailAddress), false)
 	}
 	return messages, err
 }

@@ -12,6 +12,7 @@ import (
 const (
 	defaultGroup     = "default"
 	defaultWait      = 5 * time.Second // an idle consumer sends one request in this time
+	emptyWait        = time.Second / 2 // the same with UntilEmpty
 	fetchAheadMax    = 250             // with 100, a message costs the broker and the client a fifth more time
 	fetchMessagesMax = 1000
 	closeDelay       = 100 * time.Millisecond // a returned message waits until the connection is closed
@@ -38,6 +39,8 @@ type ConsumeOptions struct {
 	// SealedOnly: messages that are not sealed become dead letters, like those that the client cannot open. If the client has no
 	// key, the consumer ends with an error that has the code NO_KEY.
 	SealedOnly bool
+	// UntilEmpty: the consumer ends when the group has no more messages, for example in a program that a webhook wakes.
+	UntilEmpty bool
 }
 
 // Consumer reads one mailbox as a member of a consumer group: it fetches ahead, hands out messages, keeps their leases,
@@ -50,6 +53,7 @@ type Consumer struct {
 	mailAddress string
 	options     ConsumeOptions
 	workers     *workers
+	worker      string            // their name
 	inflight    *inflightMessages // the lock of the keeper protects it and the next three fields
 	unhandled   map[string][]returned
 	failure     error
@@ -71,6 +75,9 @@ type Consumer struct {
 
 func newConsumer(client *Client, mailAddress string, options ConsumeOptions, function WorkFunc) *Consumer {
 	options.GroupName = orDefault(options.GroupName, defaultGroup)
+	if options.UntilEmpty {
+		options.MaxWait = orDefault(options.MaxWait, emptyWait)
+	}
 	options.MaxWait = orDefault(options.MaxWait, defaultWait)
 	concurrency := orDefault(options.Concurrency, 1)
 	limit := min(orDefault(options.NumMsgs, fetchAheadMax), fetchMessagesMax)
@@ -83,7 +90,7 @@ func newConsumer(client *Client, mailAddress string, options ConsumeOptions, fun
 	c.fetching, c.stopFetch = context.WithCancel(context.Background())
 	c.acks = newAckSender(c)
 	if function != nil {
-		c.workers = newWorkers(c, function, concurrency)
+		c.workers, c.worker = newWorkers(c, function, concurrency), workerName()
 	}
 	return c
 }
@@ -251,7 +258,7 @@ func (c *Consumer) fetchUntilStopped() {
 			<-c.hasRoom.done()
 			continue
 		}
-		if windowLease > 0 {
+		if windowLease > 0 && !c.options.UntilEmpty {
 			c.useWindow(windowLease)
 			windowLease = 0
 			continue
@@ -275,13 +282,17 @@ func (c *Consumer) fetchUntilStopped() {
 func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	c.lock().Lock()
 	c.inflight.onFetchSent()
+	wasIdle := len(c.inflight.leases) == 0
 	c.lock().Unlock()
 	result, err := c.client.fetchLeased(c.fetching, c.mailAddress, FetchOptions{
 		StartOptions: c.options.StartOptions, GroupName: c.options.GroupName, NumMsgs: count, MaxWait: c.options.MaxWait,
-		ForceDeliver: c.options.ForceDeliver && isFirst, AckWait: c.options.AckWait, Hold: !c.hasFailed, Fence: true,
+		ForceDeliver: c.options.ForceDeliver && isFirst, AckWait: c.options.AckWait, Hold: !c.hasFailed, Fence: true, worker: c.worker,
 	})
 	c.hasFailed = err != nil
 	messages := result.messages
+	if err == nil && len(messages) == 0 && wasIdle && c.options.UntilEmpty {
+		err = c.stopIfEmpty()
+	}
 	if err != nil || len(messages) == 0 {
 		return 0, err
 	}
@@ -298,6 +309,19 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 		return 0, nil
 	}
 	return result.lease, nil
+}
+
+// stopIfEmpty ends the consumer, unless messages wait although a FETCH has got none, for example because of a rate limit.
+func (c *Consumer) stopIfEmpty() error {
+	if len(c.options.Tags) == 0 { // the broker also counts messages with other tags
+		info, err := c.client.MailboxInfo(c.fetching, c.mailAddress)
+		hasBacklog := func(group GroupInfo) bool { return group.Name == c.options.GroupName && group.Lag > group.Unacked }
+		if !errors.Is(err, ErrForbidden) && (err != nil || slices.ContainsFunc(info.Groups, hasBacklog)) {
+			return err
+		}
+	}
+	c.stopFetching()
+	return nil
 }
 
 // useWindow gets messages through a window, as long as this is better than FETCH.
@@ -443,6 +467,14 @@ func (c *Consumer) next(ctx context.Context) (*Message, error) {
 	c.lock().Lock()
 	defer c.lock().Unlock()
 	return nil, c.failure
+}
+
+// addParents changes inflightMessages.parents.
+func (c *Consumer) addParents(count int) {
+	c.lock().Lock()
+	c.inflight.parents += count
+	c.lock().Unlock()
+	c.onRoom()
 }
 
 // refuse makes a message a dead letter, because another delivery would not change it.

@@ -44,6 +44,7 @@ var (
 	objects = map[string]any{}                // the results of earlier calls, by their ids
 	loops   = map[string]*loop{}              // the loops over these objects
 	calls   = map[string]context.CancelFunc{} // the running calls
+	files   sync.Map                          // the received ones, by their handles
 	output  = json.NewEncoder(os.Stdout)
 )
 
@@ -115,7 +116,7 @@ func answer(ctx context.Context, each request, target any) error {
 	mu.Lock()
 	objects[each.ID] = value
 	mu.Unlock()
-	isData := slices.Contains([]string{"Result", "Results", "Command", "Ask", "Value"}, goName(each.Call)) || target == nil && each.Call != "connect"
+	isData := slices.Contains([]string{"Result", "Results", "Command", "Ask", "Value", "Call", "Input"}, goName(each.Call)) || target == nil && each.Call != "connect"
 	if !isData {
 		value = toJSON(reflect.ValueOf(value))
 	}
@@ -128,7 +129,7 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 	if each.Call == "connect" {
 		return connect(each)
 	}
-	if hasTimeout {
+	if hasTimeout && each.Call != "ask" {
 		wait, _ := each.Options["max_wait_s"].(float64) // a deadline of Go includes the time for which the call waits
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Duration((timeout+wait)*1e9))
@@ -203,7 +204,24 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		}
 		return results, err
 	case "stream":
-		return target.(*Task).Stream(context.Background()), nil
+		return target.(*Task).StreamWith(context.Background(), optionsOf[StreamOptions](each)), nil
+	case "answer":
+		if id, hasID := each.Options["question"].(string); hasID {
+			return target.(*Task).AnswerQuestion(ctx, id, revived(each.Args[0]))
+		}
+	case "input":
+		var input any
+		err := target.(*Task).Input(ctx, &input)
+		return plain(input), err
+	case "call":
+		var result any
+		err := target.(*RunningTask).Call(ctx, each.Args[0].(string), revived(each.Args[1]), &result, optionsOf[SendOptions](each))
+		return plain(result), err
+	case "file":
+		return target.(*RunningTask).Message.File(), nil
+	case "read_file":
+		data, err := revived(each.Args[0]).(File).Bytes(ctx)
+		return plain(data), err
 	case "as_completed":
 		return target.(*TaskGroup).AsCompleted(context.Background()), nil
 	case "questions":
@@ -217,7 +235,10 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		}
 	case "ask":
 		var result any
-		err := target.(*RunningTask).Ask(ctx, each.Args[0], &result)
+		if preset, isSet := each.Options["default"]; isSet && preset == nil {
+			each.Options["default"] = json.RawMessage("null")
+		}
+		err := target.(*RunningTask).AskWith(ctx, each.Args[0], &result, optionsOf[AskOptions](each))
 		return plain(result), err
 	case "command":
 		var tokens []string
@@ -227,6 +248,11 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		return target.(*Client).Command(ctx, each.Args[0].(string), each.Options["fields"].(map[string]any), tokens...)
 	}
 	return invoke(ctx, each, target)
+}
+
+func optionsOf[T any](each request) (options T) {
+	setOptions(reflect.ValueOf(&options).Elem(), each.Options)
+	return options
 }
 
 func readAll(content io.ReadCloser, err error) ([]byte, error) {
@@ -244,6 +270,9 @@ func connect(each request) (any, error) {
 	}
 	options := ConnectOptions{Logger: slog.New(slog.NewTextHandler(log, nil))}
 	setOptions(reflect.ValueOf(&options).Elem(), each.Options)
+	if each.Args[0] == nil {
+		return Connect("", options)
+	}
 	servers, isText := each.Args[0].(string)
 	if list, isList := each.Args[0].([]any); isList {
 		for _, server := range list {
@@ -349,6 +378,10 @@ func revived(value any) any {
 		if name, isNumber := value["$number"].(string); isNumber {
 			number, _ := strconv.ParseFloat(name, 64)
 			return number
+		}
+		if stored, isStored := value["$stored"].(map[string]any); isStored {
+			file, _ := files.Load(stored["handle"])
+			return file
 		}
 		if path, isFile := value["$file"].(string); isFile {
 			return File{Path: path}
@@ -468,12 +501,15 @@ func toJSON(value reflect.Value) any {
 		return map[string]any{"$record": map[string]any{}}
 	}
 	switch item := value.Interface().(type) {
-	case []byte:
-		return map[string]any{"$bytes": item}
+	case []byte, File:
+		return plain(item)
 	case time.Time:
 		return item.UnixMilli()
 	case Part:
 		record := map[string]any{"kind": item.Kind, "value": plain(item.Value), "omitted": item.Omitted, "text": item.Text()}
+		if record["cursor"] = item.Cursor; item.Question != nil {
+			record["value"] = toJSON(reflect.ValueOf(item.Question))
+		}
 		return map[string]any{"$record": record}
 	case ContextMessage:
 		return wireEarlier{item.ID, item.Time.UnixMilli(), item.To, item.Text, item.Cut, item.Summary}
@@ -499,7 +535,7 @@ func toJSON(value reflect.Value) any {
 		if !field.IsExported() || (name == "key" || name == "next") && value.Field(index).Interface() == "" {
 			continue
 		}
-		if name == "question" && value.Field(index).IsNil() {
+		if name == "question" && field.Type.Kind() == reflect.Interface && value.Field(index).IsNil() {
 			continue
 		}
 		switch item := value.Field(index).Interface().(type) {
@@ -528,13 +564,29 @@ func toJSON(value reflect.Value) any {
 			record[name] = toJSON(value.Field(index))
 		}
 	}
+	if record["node"] == "" {
+		record["parent"] = nil
+	}
 	return map[string]any{"$record": record}
 }
 
 // plain is a value of a program as the suite expects it.
 func plain(value any) any {
-	if data, isBytes := value.([]byte); isBytes {
-		return map[string]any{"$bytes": data}
+	switch value := value.(type) {
+	case []byte:
+		return map[string]any{"$bytes": value}
+	case File:
+		handle := randomHex(8)
+		files.Store(handle, value)
+		return map[string]any{"$stored": map[string]any{"name": value.Name, "size": value.Size(), "handle": handle}}
+	case map[string]any:
+		for key, item := range value {
+			value[key] = plain(item)
+		}
+	case []any:
+		for index, item := range value {
+			value[index] = plain(item)
+		}
 	}
 	return value
 }

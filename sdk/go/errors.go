@@ -32,7 +32,7 @@ var (
 	ErrForbidden = &Kind{name: "Forbidden", parent: ErrRequest}
 	// ErrDeliveryLost: the lease of the message has ended. Another worker has the message, or will get it.
 	ErrDeliveryLost = &Kind{name: "DeliveryLost", parent: ErrRequest}
-	// ErrTaskEnded: the task has ended, for example because its caller has canceled it. It never changes again.
+	// ErrTaskEnded: the task has ended, for example because its caller has canceled it.
 	ErrTaskEnded = &Kind{name: "TaskEnded", parent: ErrRequest}
 	// ErrTaskChanged: the task has newer events than the request expects.
 	ErrTaskChanged = &Kind{name: "TaskChanged", parent: ErrRequest}

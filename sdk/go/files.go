@@ -16,7 +16,10 @@ import (
 
 const loadBytesMax = 256 << 20 // a sender must not exhaust the memory of a reader
 
-// File is a payload for Send and Submit, or the result of a WorkFunc, with up to 4 GiB. Set one of its fields.
+// File is a payload for Send and Submit, or the result of a WorkFunc, with up to 4 GiB. Set Path or Reader.
+//
+// It can also be anywhere in the input or the result of a task. The receiver then gets a File, which goes to another task without
+// a download.
 //
 // The client reads it piece by piece, and stores it in the mailbox. If the context has no deadline, each request has the Timeout
 // of the client. A payload with at most half of max_payload becomes an ordinary message.
@@ -24,11 +27,14 @@ type File struct {
 	Path string
 	// Reader is read until io.EOF. The client closes it only if it is a result, because then the function has ended.
 	Reader io.Reader
-}
+	// Name is the last part of Path by default. The sender chooses it, so do not use a received one as a path.
+	Name      string
+	MediaType string
 
-// MarshalJSON returns an error: a file cannot be a part of a value.
-func (File) MarshalJSON() ([]byte, error) {
-	return nil, errors.New("a File can only be the payload of Send or Submit, or the result of a function")
+	object *reference // of a received file
+	client *commands  // can read the object
+	inline *Message   // see Message.File
+	parcel *parcel
 }
 
 func asFile(value any) (File, bool) {
@@ -39,7 +45,41 @@ func asFile(value any) (File, bool) {
 	return file, isFile
 }
 
-func (f File) open() (io.ReadCloser, error) {
+// Size returns the number of bytes of a received file, and 0 for others.
+func (f File) Size() int64 {
+	switch {
+	case f.object != nil:
+		return f.object.Size
+	case f.inline != nil:
+		return f.inline.Size()
+	}
+	return 0
+}
+
+// Bytes returns the content. A received file can have up to 256 MiB.
+func (f File) Bytes(ctx context.Context) ([]byte, error) {
+	return load(f.Size(), "Open or Save", func() (io.ReadCloser, error) { return f.Open(ctx) })
+}
+
+// Save writes the content to a file. The path gets the complete content, or stays unchanged.
+func (f File) Save(ctx context.Context, path string) error {
+	content, err := f.Open(ctx)
+	if err != nil {
+		return err
+	}
+	return save(content, path)
+}
+
+// Open returns the content as a stream, which the caller must close. See Message.Open.
+func (f File) Open(ctx context.Context) (io.ReadCloser, error) {
+	switch {
+	case f.client != nil:
+		return f.client.openObject(ctx, f.object)
+	case f.object != nil:
+		return nil, invalidRequest("the value only looks like a file: it has not arrived as one")
+	case f.inline != nil:
+		return f.inline.Open(ctx)
+	}
 	if (f.Path == "") == (f.Reader == nil) {
 		return nil, invalidRequest("a File needs either a Path or a Reader")
 	}
@@ -59,17 +99,19 @@ func closeResult(result any) {
 
 // --- Sending --------------------------------------------------------------------------------------------------------
 
-// postAny is like post, but also accepts a File.
+// postAny is like post, but also accepts a File, and for a task a value with files.
 func (c *commands) postAny(
 	ctx context.Context, mailAddress string, payload any, options SendOptions, extra postOptions,
 ) (*sentReply, error) {
-	file, isFile := asFile(payload)
-	if !isFile {
+	isTask := extra.headers["mq9-task"] != ""
+	if _, isFile := asFile(payload); !isFile {
 		reply, err := c.post(ctx, mailAddress, payload, options, extra)
 		if failure := withCode(err, "PAYLOAD_TOO_LARGE"); failure != nil {
 			failure.Text += "; send large content as a file: mq9.File"
 		}
-		return reply, err
+		if !isTask || !errors.Is(err, errFileInValue) {
+			return reply, err
+		}
 	}
 	if _, err := sendItem(mailAddress, "", options, c.keys); err != nil { // wrong options must not cost an upload
 		return nil, err
@@ -79,72 +121,114 @@ func (c *commands) postAny(
 	}
 	c.sendingFiles.RLock()
 	defer c.sendingFiles.RUnlock()
-	content, err := file.open()
+	put := func(ctx context.Context, data []byte, headers map[string]string) error {
+		return c.putPart(ctx, mailAddress, data, headers)
+	}
+	isSealed := options.SealFor != ""
+	stored, err := c.storePayload(ctx, payload, isTask, isSealed, func(content io.Reader) (*reference, error) {
+		if err := checkMailbox(mailAddress, "a large file, or a file in a value,"); err != nil {
+			return nil, err
+		}
+		return c.upload(ctx, mailAddress, content, isSealed, put)
+	})
 	if err != nil {
 		return nil, err
+	}
+	maps.Copy(stored.headers, extra.headers)
+	return c.post(ctx, mailAddress, stored.value, options, postOptions{headers: stored.headers})
+}
+
+// storePayload uploads a File that does not fit into a message, or the files in a value. Only a task can keep a received file.
+func (c *commands) storePayload(ctx context.Context, payload any, isTask, isSealed bool, upload uploadFunc) (storedValue, error) {
+	file, isFile := asFile(payload)
+	if !isFile || isTask && file.object != nil {
+		parcel, err := newParcel(payload, "payload")
+		if err != nil {
+			return storedValue{}, err
+		}
+		return parcel.store(ctx, isSealed, upload)
+	}
+	content, err := file.Open(ctx)
+	if err != nil {
+		return storedValue{}, err
 	}
 	defer content.Close()
 	inlineMax := c.inlineBytesMax()
 	start, err := readUpTo(content, inlineMax+1)
+	if err != nil || len(start) <= inlineMax {
+		return storedValue{value: start, headers: map[string]string{}}, err
+	}
+	object, err := upload(io.MultiReader(bytes.NewReader(start), content))
 	if err != nil {
-		return nil, err
+		return storedValue{}, err
 	}
-	if len(start) <= inlineMax {
-		return c.post(ctx, mailAddress, start, options, extra)
-	}
-	if err := checkMailbox(mailAddress, "a large file"); err != nil {
-		return nil, err
-	}
-	put := func(ctx context.Context, data []byte, headers map[string]string) error {
-		return c.putPart(ctx, mailAddress, data, headers)
-	}
-	object, err := c.upload(ctx, mailAddress, io.MultiReader(bytes.NewReader(start), content), options.SealFor != "", put)
-	if err != nil {
-		return nil, err
-	}
-	headers := object.headers()
-	maps.Copy(headers, extra.headers)
-	return c.post(ctx, mailAddress, object.value(), options, postOptions{headers: headers})
+	return storedValue{object.value(), object.headers(), object.SHA256}, nil
 }
 
 // storeResult reports the result of a task: in the request if it fits, otherwise by reference.
 func (t *RunningTask) storeResult(ctx context.Context, result, sends any) error {
-	if file, isFile := asFile(result); isFile {
-		content, err := file.open()
+	if file, isFile := asFile(result); isFile && file.object == nil {
+		content, err := file.Open(ctx)
 		if err != nil {
 			return err
 		}
 		defer content.Close()
-		return t.storeObject(ctx, content, "bytes", sends)
+		return t.storeObject(ctx, content, "bytes", sends, map[string]string{})
 	}
-	data, err := encodeJSON(result, "result")
+	data, headers, err := t.encodeResult(ctx, result)
 	if err != nil {
 		return err
 	}
 	if client := t.consumer.client; len(data) <= client.connection.payloadMax() {
-		err := t.update(ctx, fields{"state": "completed", "result": data, "sends": sends})
+		err := t.updateWith(ctx, fields{"state": "completed", "result": data, "sends": sends}, headers)
 		if withCode(err, "PAYLOAD_TOO_LARGE") == nil {
 			return err
 		}
 	}
 	content, kind := resultContent(data)
-	return t.storeObject(ctx, bytes.NewReader(content), kind, sends)
+	return t.storeObject(ctx, bytes.NewReader(content), kind, sends, headers)
 }
 
-func (t *RunningTask) storeObject(ctx context.Context, content io.Reader, kind string, sends any) error {
+// encodeResult also uploads the files in the result, and returns their header.
+func (t *RunningTask) encodeResult(ctx context.Context, result any) (json.RawMessage, map[string]string, error) {
+	data, err := encodeJSON(result, "result")
+	if !errors.Is(err, errFileInValue) {
+		return data, map[string]string{}, err
+	}
+	parcel, err := newParcel(result, "result")
+	for _, file := range parcel.files {
+		defer closeResult(file)
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	stored, err := parcel.store(ctx, t.seal != nil, t.uploader(ctx, t.consumer.mailAddress, t.seal != nil))
+	data, _ = stored.value.(json.RawMessage)
+	return data, stored.headers, err
+}
+
+func (t *RunningTask) storeObject(ctx context.Context, content io.Reader, kind string, sends any, headers map[string]string) error {
 	object, err := t.upload(ctx, content, kind, t.seal != nil)
 	if err != nil {
 		return err
 	}
-	return t.updateWith(ctx, fields{"state": "completed", "result": object.value(), "sends": sends}, object.headers())
+	maps.Copy(headers, object.headers())
+	return t.updateWith(ctx, fields{"state": "completed", "result": object.value(), "sends": sends}, headers)
+}
+
+// uploader stores objects in a mailbox, and repeats its requests as long as the run has its lease.
+func (t *RunningTask) uploader(ctx context.Context, address string, isSealed bool) uploadFunc {
+	client := t.consumer.client
+	put := func(ctx context.Context, data []byte, headers map[string]string) error {
+		return t.repeat(ctx, func(*lease) error { return client.putPart(ctx, address, data, headers) })
+	}
+	return func(content io.Reader) (*reference, error) {
+		return client.upload(ctx, address, content, isSealed, put)
+	}
 }
 
 func (t *RunningTask) upload(ctx context.Context, content io.Reader, kind string, isSealed bool) (*reference, error) {
-	client := t.consumer.client
-	put := func(ctx context.Context, data []byte, headers map[string]string) error {
-		return t.repeat(ctx, func(lease *lease) error { return client.putPart(ctx, lease.mailAddress, data, headers) })
-	}
-	object, err := client.upload(ctx, t.consumer.mailAddress, content, isSealed, put)
+	object, err := t.uploader(ctx, t.consumer.mailAddress, isSealed)(content)
 	if err == nil {
 		object.Type = kind
 	}
@@ -168,7 +252,29 @@ func resultContent(data json.RawMessage) ([]byte, string) {
 // IsReference reports whether the content is too large for the message. Then Payload only says where it is: use Open or Save.
 func (m *Message) IsReference() bool {
 	_, hasHeader := header(m.Headers, objectHeader)
-	return hasHeader && m.SealError == ""
+	return m.SealError == "" && (hasHeader || m.isFile())
+}
+
+// isFile reports whether the payload is one file that another task has passed on.
+func (m *Message) isFile() bool {
+	_, hasHeader := header(m.Headers, filesHeader)
+	return hasHeader && fileIn(m.Payload) != nil
+}
+
+// attachFiles makes the files in the decoded payload readable.
+func (m *Message) attachFiles(into any) {
+	_, isObject := header(m.Headers, objectHeader)
+	if _, hasFiles := header(m.Headers, filesHeader); hasFiles && (isObject || !m.isFile()) {
+		m.client.attachFiles(into)
+	}
+}
+
+// File returns the whole content as a file, for example for a subtask.
+func (m *Message) File() File {
+	if object := fileIn(m.Payload); object != nil && m.IsReference() {
+		return storedFile(m.client, object)
+	}
+	return File{inline: m}
 }
 
 // Size returns the number of bytes of the content, also if it is not in Payload.
@@ -204,11 +310,7 @@ func (m *Message) Open(ctx context.Context) (io.ReadCloser, error) {
 
 // Save writes the content to a file. The path gets the complete content, or stays unchanged.
 func (m *Message) Save(ctx context.Context, path string) error {
-	content, err := m.Open(ctx)
-	if err != nil {
-		return err
-	}
-	return save(content, path)
+	return m.File().Save(ctx, path)
 }
 
 // content returns the bytes that Text, Value and Decode use.
@@ -253,14 +355,14 @@ func (t *RunningTask) loadError() error {
 // OpenResult waits as Result does, and returns the result as a stream: a file, the UTF-8 of a text, or the JSON of another value.
 // The caller must close it. See Message.Open.
 func (t *Task) OpenResult(ctx context.Context) (io.ReadCloser, error) {
-	result, object, err := t.storedResult(ctx)
+	status, object, err := t.storedResult(ctx)
 	if err != nil {
 		return nil, err
 	}
 	if object != nil {
 		return t.client.openObject(ctx, object)
 	}
-	content, _ := resultContent(result)
+	content, _ := resultContent(status.Result)
 	return io.NopCloser(bytes.NewReader(content)), nil
 }
 
@@ -273,33 +375,45 @@ func (t *Task) SaveResult(ctx context.Context, path string) error {
 	return save(content, path)
 }
 
-// storedResult waits for the result, and returns its JSON or its object.
-func (t *Task) storedResult(ctx context.Context) (json.RawMessage, *reference, error) {
+// storedResult waits for the result, and also returns its object if it has one.
+func (t *Task) storedResult(ctx context.Context) (*TaskStatus, *reference, error) {
 	status, err := t.waitForResult(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
 	if !status.ResultObject {
-		return status.Result, nil, nil
+		return status, nil, nil
 	}
 	object, err := parseReference(status.Result)
 	if err == nil && t.seal != nil && object.Key == nil {
 		err = notSealed("its reference is invalid")
 	}
-	return nil, object, err
+	return status, object, err
 }
 
 // loadResult waits for the result, and returns a function that stores it in a variable of the program.
 func (t *Task) loadResult(ctx context.Context) (func(into any) error, error) {
-	result, object, err := t.storedResult(ctx)
+	status, object, err := t.storedResult(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if object == nil {
-		return func(into any) error { return decodeInto(result, into) }, nil
-	}
-	data, err := load(object.Size, "OpenResult or SaveResult", func() (io.ReadCloser, error) { return t.client.openObject(ctx, object) })
-	return func(into any) error { return decodeContent(data, object.Type, into) }, err
+	content := sync.OnceValues(func() ([]byte, error) {
+		return load(object.Size, "OpenResult or SaveResult", func() (io.ReadCloser, error) { return t.client.openObject(ctx, object) })
+	})
+	return func(into any) (err error) {
+		var data []byte
+		if object == nil {
+			err = decodeInto(status.Result, into)
+		} else if file, isFile := into.(*File); isFile {
+			*file = storedFile(t.client, object)
+		} else if data, err = content(); err == nil {
+			err = decodeContent(data, object.Type, into)
+		}
+		if err == nil && status.hasFiles {
+			t.client.attachFiles(into)
+		}
+		return err
+	}, nil
 }
 
 // decodeContent stores the content of a result in the variable of the program. A file can be JSON too.

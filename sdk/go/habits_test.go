@@ -55,6 +55,43 @@ func TestGoexitInAFunction(t *testing.T) {
 	checkResult(ctx, t, task, err)
 }
 
+// Files in the structs of a program go through a subtask and back. The client does not change the value of the program.
+func TestFilesInStructs(t *testing.T) {
+	type page struct{ Scan *File }
+	type ticket struct {
+		page
+		More   map[string][]File
+		Absent File
+		Depth  int
+	}
+	ctx, client, box := open(t)
+	client.Work(box, func(ctx context.Context, task *RunningTask) (any, error) {
+		var value ticket
+		err := task.Message.Decode(&value)
+		if value.Depth++; err == nil && value.Depth < 3 {
+			err = task.Call(ctx, box, value, &value, SendOptions{})
+		}
+		return value, err
+	}, ConsumeOptions{})
+	file := File{Reader: strings.NewReader("scan"), Name: "a.txt"}
+	task, err := client.Submit(ctx, box, &ticket{page: page{&file}, More: map[string][]File{"same": {file}}}, SendOptions{})
+	var input, result ticket
+	if err == nil {
+		err = errors.Join(task.Result(ctx, &result), task.Input(ctx, &input))
+	}
+	if err != nil || result.Depth != 3 || result.Absent != (File{}) || file.parcel != nil {
+		t.Fatalf("result %v, error %v", result, err)
+	}
+	for _, each := range []File{*result.Scan, result.More["same"][0]} {
+		if data, err := each.Bytes(ctx); string(data) != "scan" || each.Name != "a.txt" || each.object.ID != input.Scan.object.ID {
+			t.Errorf("file %v with %q, error %v", each, data, err)
+		}
+	}
+	if decodeInto([]byte(`{"Absent": {"Path": "notes.txt"}}`), &result) == nil {
+		t.Error("a sender has chosen a path")
+	}
+}
+
 // After SIGTERM, the context of signal.NotifyContext is canceled. The function finishes its message in spite of this.
 func TestDrainWithACanceledContext(t *testing.T) {
 	ctx, caller, box := open(t)

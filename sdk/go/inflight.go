@@ -37,6 +37,7 @@ type returned struct {
 type inflightMessages struct {
 	limit         int
 	workers       int
+	parents       int              // the messages in progress that wait for subtasks in this mailbox; they occupy no worker
 	leases        map[int64]*lease // of every message in flight
 	firstFences   map[int64]string // of the messages that continue under a new lease
 	buffer        []*Message
@@ -65,6 +66,9 @@ func newInflightMessages(limit, workers int) *inflightMessages {
 
 // window returns how many messages may be buffered or in progress.
 func (f *inflightMessages) window() int {
+	if f.parents > 0 {
+		return f.workers + f.parents
+	}
 	window := float64(f.limit)
 	if f.slowest > 0 {
 		window = min(window, float64(f.workers)*soon.Seconds()/f.slowest)
@@ -94,7 +98,7 @@ func (f *inflightMessages) outside(w *window) int {
 
 // needsFetch reports whether messages must not wait, or have recently arrived in a burst. Then the consumer has no window.
 func (f *inflightMessages) needsFetch(now time.Time) bool {
-	return f.isUnbuffered || now.Before(f.batchesUntil)
+	return f.isUnbuffered || f.parents > 0 || now.Before(f.batchesUntil)
 }
 
 // fetchSize returns how many messages to fetch: if the consumer fetches ahead, none until half of the window is free.
@@ -104,7 +108,7 @@ func (f *inflightMessages) fetchSize() int {
 	}
 	window := f.window()
 	free := window - f.unfinishedCount()
-	if free > 0 && (window == f.workers || 2*free >= window) {
+	if free > 0 && (window == f.workers+f.parents || 2*free >= window) {
 		return free
 	}
 	return 0
@@ -344,7 +348,7 @@ func (f *inflightMessages) clearSurplus() []returned {
 	if !f.isUnbuffered {
 		return nil
 	}
-	return f.shortenBuffer(min(len(f.buffer), max(0, f.workers-len(f.started))))
+	return f.shortenBuffer(min(len(f.buffer), max(0, f.workers+f.parents-len(f.started))))
 }
 
 func (f *inflightMessages) shortenBuffer(length int) []returned {

@@ -26,11 +26,15 @@ const (
 //	part       what the function has emitted
 //	summary    the joined text of older parts; Omitted counts those that are not in it
 //	restart    nil: a new attempt has begun, and the earlier parts are void
+//	question   nil: see the field Question
 //	result     the result of the task; this is the last item
 type Part struct {
 	Kind    string
 	Value   any
 	Omitted int
+	// Cursor is for StreamOptions.After.
+	Cursor   string
+	Question *Question
 
 	decode func(into any) error
 }
@@ -62,14 +66,15 @@ type wirePart struct {
 	Kind    string          `json:"kind"`
 	Value   json.RawMessage `json:"value"`
 	Omitted int             `json:"omitted"`
+	Cursor  string          `json:"cursor"`
 }
 
 func (w wirePart) part() (*Part, error) {
-	return newPart(w.Kind, w.Omitted, func(into any) error { return decodeInto(w.Value, into) })
+	return newPart(w, func(into any) error { return decodeInto(w.Value, into) })
 }
 
-func newPart(kind string, omitted int, decode func(into any) error) (*Part, error) {
-	part := &Part{Kind: kind, Omitted: omitted, decode: decode}
+func newPart(w wirePart, decode func(into any) error) (*Part, error) {
+	part := &Part{Kind: w.Kind, Omitted: w.Omitted, Cursor: w.Cursor, decode: decode}
 	if err := part.Decode(&part.Value); err != nil {
 		return nil, err
 	}
@@ -79,10 +84,25 @@ func newPart(kind string, omitted int, decode func(into any) error) (*Part, erro
 // Stream returns the live output of the function from its beginning, and at last the result. The loop ends after an error, which
 // is a *TaskFailed if the task has no result.
 func (t *Task) Stream(ctx context.Context) iter.Seq2[*Part, error] {
+	return t.StreamWith(ctx, StreamOptions{})
+}
+
+// StreamOptions are the options of Task.StreamWith.
+type StreamOptions struct {
+	// After is the Cursor of an earlier item. The stream continues behind it.
+	After string
+	// Questions: the stream also has the open questions of the task and its subtasks.
+	Questions bool
+}
+
+// StreamWith is like Stream, with options.
+func (t *Task) StreamWith(ctx context.Context, options StreamOptions) iter.Seq2[*Part, error] {
 	return func(yield func(*Part, error) bool) {
-		for address, after, isLast := t.address, "", false; !isLast; {
+		after := options.After
+		for address, isLast := t.address, false; !isLast; {
 			reply, err := follow(ctx, t.client, address, func() (*wireStream, error) {
 				reply, body := &wireStream{}, fields{"after": optional(after), "max_wait_ms": taskWait.Milliseconds()}
+				body["questions"], body["cursors"] = optional(options.Questions), optional(!options.Questions)
 				return reply, t.client.call(ctx, taskWait, "", body, reply, "TASK.STREAM", address, t.task)
 			})
 			if err != nil {
@@ -90,7 +110,7 @@ func (t *Task) Stream(ctx context.Context) iter.Seq2[*Part, error] {
 				return
 			}
 			for _, item := range reply.Parts {
-				if part, err := t.openPart(item); !yield(part, err) || err != nil {
+				if part, err := t.openPart(item); (part != nil || err != nil) && !yield(part, err) || err != nil {
 					return
 				}
 			}
@@ -104,13 +124,20 @@ func (t *Task) Stream(ctx context.Context) iter.Seq2[*Part, error] {
 			yield(nil, err)
 			return
 		}
-		yield(newPart("result", 0, decode))
+		yield(newPart(wirePart{Kind: "result", Cursor: after}, decode))
 	}
 }
 
-// openPart accepts of a sealed task only values that its agent has sealed: the broker could invent all others.
+// openPart accepts of a sealed task only values that its agent has sealed: the broker could invent all others. It returns nil for
+// an item that the stream omits.
 func (t *Task) openPart(item wirePart) (*Part, error) {
 	switch {
+	case item.Kind == "question":
+		question, err := t.openQuestion(item.Value)
+		if question == nil {
+			return nil, err
+		}
+		return &Part{Kind: item.Kind, Cursor: item.Cursor, Question: question}, nil
 	case t.seal == nil:
 	case item.Kind == "summary":
 		item.Value = json.RawMessage(`""`)

@@ -97,7 +97,9 @@ func (m *Message) Value() any {
 	if err != nil {
 		return nil
 	}
-	return decodePayload(data, m.Headers)
+	value := decodePayload(data, m.Headers)
+	m.attachFiles(&value)
+	return value
 }
 
 // Decode decodes the payload as JSON. Into a string, it also decodes text.
@@ -112,7 +114,10 @@ func (m *Message) Decode(into any) error {
 			return nil
 		}
 	}
-	return json.Unmarshal(data, into)
+	if err = json.Unmarshal(data, into); err == nil {
+		m.attachFiles(into)
+	}
+	return err
 }
 
 // Ack acknowledges this message now. It returns once the acknowledgement is durable.

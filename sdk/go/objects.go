@@ -43,6 +43,9 @@ type reference struct {
 	SHA256  string `json:"sha256"`
 	Type    string `json:"type,omitempty"` // of a result: what its bytes mean
 	Key     []byte `json:"key,omitempty"`  // of sealed content: the key of its parts
+	// Of a file in a value.
+	Name      string `json:"name,omitempty"`
+	MediaType string `json:"media_type,omitempty"`
 }
 
 // value returns what the message or the result contains.
@@ -109,16 +112,18 @@ func (c *commands) inlineBytesMax() int { return max(1, c.connection.payloadMax(
 
 // putPart sends an OBJECT.PUT.
 func (c *commands) putPart(ctx context.Context, address string, data []byte, headers map[string]string) error {
-	target, err := subject("OBJECT.PUT", c.own.complete(address))
-	if err != nil {
-		return err
-	}
-	err = c.inTurn(ctx, func() error {
-		a, err := c.attempts(ctx, 0)
+	err := c.atAddress(ctx, address, func(address string) error {
+		target, err := subject("OBJECT.PUT", c.own.complete(address))
 		if err != nil {
 			return err
 		}
-		return c.send(a, target, data, headers, &struct{}{})
+		return c.inTurn(ctx, func() error {
+			a, err := c.attempts(ctx, 0)
+			if err != nil {
+				return err
+			}
+			return c.send(a, target, data, headers, &struct{}{})
+		})
 	})
 	if withCode(err, "UNKNOWN_COMMAND") != nil {
 		return tooLarge("the content exceeds max_payload, and this broker cannot store it in parts: upgrade the broker")
@@ -130,7 +135,7 @@ func (c *commands) putPart(ctx context.Context, address string, data []byte, hea
 func (c *commands) upload(ctx context.Context, address string, content io.Reader, isSealed bool, put putFunc) (*reference, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // after an error, this ends the other requests
-	object := &reference{ID: randomHex(16), Mailbox: publicAddress(address)}
+	object := &reference{ID: randomHex(16)}
 	if isSealed {
 		object.Key = make([]byte, objectKeyBytes)
 		_, _ = rand.Read(object.Key) // it never fails
@@ -170,7 +175,7 @@ func (c *commands) upload(ctx context.Context, address string, content io.Reader
 			return nil, err
 		}
 	}
-	object.SHA256 = hex.EncodeToString(digest.Sum(nil))
+	object.Mailbox, object.SHA256 = publicAddress(c.names.known(address)), hex.EncodeToString(digest.Sum(nil))
 	return object, nil
 }
 

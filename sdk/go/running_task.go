@@ -16,9 +16,10 @@ import (
 )
 
 const (
-	record    = "$mq9"     // the key that distinguishes a record from the snapshot of a function
-	isBase64  = `"base64"` // marks an answer that is bytes in a record
-	roomLimit = time.Hour  // how long a finished function waits for a broker that cannot store its result
+	record    = "$mq9"      // the key that distinguishes a record from the snapshot of a function
+	isBase64  = `"base64"`  // marks an answer that is bytes in a record
+	isDefault = `"default"` // marks an answer that the broker has given at the deadline
+	roomLimit = time.Hour   // how long a finished function waits for a broker that cannot store its result
 
 	referenceBytes = 1024 // a smaller snapshot gains nothing as an object
 )
@@ -27,7 +28,7 @@ const (
 var errSuspended = errors.New("mq9: the function runs again when the answer arrives")
 
 // RunningTask is what a function can do while it processes a message: save its state, report progress, emit output, ask, and
-// send messages.
+// pass work on.
 //
 // If the message belongs to no task, no caller can see Progress and Emit or answer Ask, and Save has no effect.
 //
@@ -49,9 +50,11 @@ type RunningTask struct {
 	output      partSender
 	isLoaded    bool
 	isSuspended bool
+	isReplaced  bool                  // see replaceLoop
+	subtaskKeys sync.Map              // see freeKey
 	loadFailure atomic.Pointer[error] // see loadOnUse
 	hasEnded    atomic.Bool           // the function
-	questions   [][]json.RawMessage   // the question, its answer if there is one, and isBase64 if the answer is bytes
+	questions   [][]json.RawMessage   // the question, its answer if there is one, and isBase64 or isDefault
 	answered    map[int]bool          // the questions that this run has asked again
 	mu          sync.Mutex
 	sends       []SendItem
@@ -104,6 +107,11 @@ func (t *RunningTask) Progress(ctx context.Context, value any) error {
 // function starts again, and this call succeeds. To continue and not repeat its work, the function calls Save before it
 // asks. The question must be the same in each run. An answer of another type than the variable ends the task.
 func (t *RunningTask) Ask(ctx context.Context, question, answer any) error {
+	return t.AskWith(ctx, question, answer, AskOptions{})
+}
+
+// AskWith is like Ask, with choices or a type, and a deadline.
+func (t *RunningTask) AskWith(ctx context.Context, question, answer any, options AskOptions) error {
 	if t.ID == "" {
 		return &TaskFailed{Reason: "nobody can answer, because the message was not sent with Submit", State: "failed"}
 	}
@@ -111,15 +119,20 @@ func (t *RunningTask) Ask(ctx context.Context, question, answer any) error {
 	if err != nil {
 		return err
 	}
+	ask, err := options.field(t.seal != nil)
+	if err != nil {
+		return err
+	}
 	for index, entry := range t.questions {
 		if len(entry) > 1 && sameJSON(entry[0], text) && !t.answered[index] {
-			t.answered[index] = true
-			return storeAnswer(entry, answer)
+			if t.answered[index] = true; options.accepts(entry) {
+				return storeAnswer(entry, answer)
+			}
 		}
 	}
 	questions := append(slices.Clone(t.questions), []json.RawMessage{text})
 	t.output.flush(ctx)
-	body := fields{"state": "input-required", "event": text, "snapshot": t.record(questions), "sends": t.takeSends()}
+	body := fields{"state": "input-required", "event": text, "ask": ask, "snapshot": t.record(questions), "sends": t.takeSends()}
 	if err := t.update(ctx, body); err != nil {
 		return err
 	}
@@ -132,7 +145,7 @@ func (t *RunningTask) Ask(ctx context.Context, question, answer any) error {
 func storeAnswer(entry []json.RawMessage, into any) error {
 	var data []byte
 	var text string
-	if len(entry) > 2 && json.Unmarshal(entry[1], &data) == nil {
+	if len(entry) > 2 && string(entry[2]) == isBase64 && json.Unmarshal(entry[1], &data) == nil {
 		switch into := into.(type) {
 		case *any:
 			*into = data
@@ -158,7 +171,16 @@ func storeAnswer(entry []json.RawMessage, into any) error {
 // Send sends a message together with the result, or with the next Save. The broker stores both or nothing. So the
 // message arrives exactly once, even if this program crashes.
 func (t *RunningTask) Send(mailAddress string, payload any, options SendOptions) error {
-	item, err := sendItem(mailAddress, payload, options, t.consumer.client.keys)
+	client := t.consumer.client
+	for _, text := range []string{mailAddress, options.Session} {
+		if client.names.isUnknown(text) {
+			if err := t.repeat(t.ctx, func(*lease) error { _, err := client.lookUp(t.ctx, text); return err }); err != nil {
+				return err
+			}
+		}
+	}
+	options.Session = client.names.known(options.Session)
+	item, err := sendItem(client.names.known(mailAddress), payload, options, client.keys)
 	if err == nil {
 		t.mu.Lock()
 		defer t.mu.Unlock()
@@ -279,6 +301,8 @@ func (t *RunningTask) restore(saved *taskRecord) error {
 		t.questions[latest] = append(t.questions[latest], answer)
 		if _, isBytes := value.([]byte); isBytes {
 			t.questions[latest] = append(t.questions[latest], json.RawMessage(isBase64))
+		} else if _, isLate := header(t.current.Headers, "mq9-default"); isLate && t.seal == nil {
+			t.questions[latest] = append(t.questions[latest], json.RawMessage(isDefault))
 		}
 	}
 	return nil
@@ -314,7 +338,7 @@ func (t *RunningTask) complete(ctx context.Context, result any) (bool, error) {
 }
 
 // fail reports that another attempt would fail too.
-func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed) error {
+func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed, traceback string) error {
 	state := failure.State
 	if !slices.Contains([]string{"failed", "rejected", "canceled"}, state) {
 		state = "failed"
@@ -323,7 +347,8 @@ func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed) error {
 		if t.ID == "" {
 			return t.acknowledge(ctx, AckOptions{Outcome: "dead", Reason: reason})
 		}
-		return t.update(ctx, fields{"state": state, "reason": optional(shortReason(reason)), "result": result})
+		body := fields{"state": state, "reason": optional(shortReason(reason)), "result": result, "traceback": optional(traceback)}
+		return t.update(ctx, body)
 	}
 	reason, result := failure.Reason, any(nil)
 	if t.seal != nil { // only the caller can open a result
@@ -331,6 +356,7 @@ func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed) error {
 	}
 	err := end(reason, result)
 	if violation := withCode(err, "POLICY_VIOLATION"); violation != nil {
+		traceback = "" // it contains the reason
 		return end(violation.Text, nil)
 	}
 	return err
@@ -367,7 +393,7 @@ func (t *RunningTask) updateWith(ctx context.Context, body fields, headers map[s
 		return err
 	}
 	if t.seal != nil {
-		if err := t.sealValues(body, headers[objectHeader] != ""); err != nil {
+		if err := t.sealValues(body, headers); err != nil {
 			return err
 		}
 	}
@@ -402,7 +428,7 @@ func (t *RunningTask) sendUpdate(ctx context.Context, body fields, headers map[s
 
 // sealValues replaces the values of one TASK.UPDATE. They have the same id: so an answer that names its question also names the
 // record.
-func (t *RunningTask) sealValues(body fields, isObject bool) error {
+func (t *RunningTask) sealValues(body fields, headers map[string]string) error {
 	keys, id := t.consumer.client.keys, envelopeID("")
 	for _, name := range []string{"event", "result", "snapshot"} {
 		if body[name] == nil {
@@ -414,7 +440,9 @@ func (t *RunningTask) sealValues(body fields, isObject bool) error {
 		} else if name == "result" && body["state"] != "completed" {
 			head.Kind = "reason"
 		}
-		head.Object = isObject && name == "result"
+		if name == "result" {
+			head.Object, head.Files = headers[objectHeader] != "", headers[filesHeader] != ""
+		}
 		value, err := encodeJSON(body[name], name)
 		if err != nil {
 			return err

@@ -42,6 +42,7 @@ type sealedHead struct {
 	Type   string `json:"type,omitempty"`   // of a message: its mq9-type
 	Caller string `json:"caller,omitempty"` // of a snapshot: the agent that has submitted the task
 	Object bool   `json:"object,omitempty"` // the body is the reference to an object
+	Files  bool   `json:"files,omitempty"`  // the references in the value are files
 }
 
 // opened is the content of an envelope, and the agent that has signed it.
@@ -85,10 +86,10 @@ func parseHead(data []byte) (head sealedHead, isValid bool) {
 	}
 	for name, into := range map[string]any{
 		"id": &head.ID, "time": &head.Time, "to": &head.To, "kind": &head.Kind, "re": &head.Re, "type": &head.Type, "caller": &head.Caller,
-		"object": &head.Object,
+		"object": &head.Object, "files": &head.Files,
 	} {
 		value, isPresent := object[name]
-		if !isPresent && slices.Contains([]string{"re", "type", "caller", "object"}, name) {
+		if !isPresent && slices.Contains([]string{"re", "type", "caller", "object", "files"}, name) {
 			continue
 		}
 		if nullable(value) == nil || json.Unmarshal(value, into) != nil {
@@ -166,6 +167,7 @@ func (k *keyring) sealMessage(name string, head sealedHead, payload []byte, head
 	}
 	head.Type, _ = header(headers, typeHeader)
 	_, head.Object = header(headers, objectHeader)
+	_, head.Files = header(headers, filesHeader)
 	label, envelope, err := k.seal(name, head, payload)
 	deleteHeaders(headers, notSigned...)
 	headers[sealedHeader] = label
@@ -212,12 +214,15 @@ func (m *Message) setOpened(content opened) {
 		}
 		signed = object.headers()
 	}
+	if content.head.Files {
+		signed[filesHeader] = "sealed"
+	}
 	if content.head.Type != "" {
 		signed[typeHeader] = content.head.Type
 	}
 	m.Payload, m.Sender, m.SealedID, m.head = content.body, content.sender, content.head.ID, &content.head
 	deleteHeaders(m.Headers, notSigned...)
-	deleteHeaders(m.Headers, objectHeader)
+	deleteHeaders(m.Headers, objectHeader, filesHeader)
 	maps.Copy(m.Headers, signed)
 }
 

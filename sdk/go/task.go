@@ -15,6 +15,7 @@ const (
 	taskWait      = 30 * time.Second // one TASK.GET waits this long
 	generationMax = 1 << 53          // no task has so many events: a TASK.GET for later ones waits for the end of the task
 	eventsMax     = 1000
+	whyWait       = time.Second // at its deadline, Result waits this long for the reason
 )
 
 // sealedTaskID matches the end of the id of a sealed task: the task, the key of its agent, and its first message.
@@ -39,7 +40,7 @@ type TaskStatus struct {
 	// State is "submitted", "working", "input-required" or "auth-required", or for a task that has ended "completed",
 	// "failed", "rejected" or "canceled".
 	State string
-	// HasEnded: the task never changes again.
+	// HasEnded: only Task.Retry can change the task.
 	HasEnded bool
 	// Generation is the number of the latest event.
 	Generation int64
@@ -54,6 +55,10 @@ type TaskStatus struct {
 	Due time.Time
 	// ResultObject: the result is large or a file, and Result only says where it is. Use Task.Result or Task.OpenResult.
 	ResultObject bool
+	// Waiting says why the task waits, and WaitingCode is for example "no_worker". Both are empty if it runs or has ended.
+	Waiting, WaitingCode string
+
+	hasFiles bool // the references in the result are files
 }
 
 // TaskPage contains tasks, the latest change first. Pass Next as After to get the next page.
@@ -78,6 +83,11 @@ type wireTask struct {
 	ResultObject bool            `json:"result_object"`
 	MovedTo      string          `json:"moved_to"`
 	Events       []wireEvent     `json:"events"`
+	ResultFiles  bool            `json:"result_files"`
+	Input        *wireMessage    `json:"input"`
+	Attempts     []wireAttempt   `json:"attempts"`
+
+	Waiting struct{ Code, Text string } `json:"waiting"`
 }
 
 type wireEvent struct {
@@ -99,6 +109,7 @@ func (w *wireTask) status(id string) TaskStatus {
 		Created: time.UnixMilli(w.CreatedMs),
 		Updated: time.UnixMilli(w.UpdatedMs), Reason: w.Reason, Session: w.Session, Result: nullable(w.Result),
 		Deadline: momentMs(w.DeadlineMs), Due: momentMs(w.DueMs), ResultObject: w.ResultObject,
+		Waiting: w.Waiting.Text, WaitingCode: w.Waiting.Code, hasFiles: w.ResultFiles,
 	}
 }
 
@@ -173,7 +184,7 @@ func (p idParts) task(client *commands) *Task {
 
 // Status returns the state of the task now.
 func (t *Task) Status(ctx context.Context) (*TaskStatus, error) {
-	reply, err := t.get(ctx, 0, fields{"limit": 0})
+	reply, err := t.get(ctx, 0, fields{"limit": 0, "why": true})
 	if err != nil {
 		return nil, err
 	}
@@ -195,7 +206,7 @@ func (t *Task) status(reply *wireTask) (*TaskStatus, error) {
 		if err != nil {
 			return nil, err
 		}
-		status.Result, status.ResultObject = nullable(result.body), result.head.Object
+		status.Result, status.ResultObject, status.hasFiles = nullable(result.body), result.head.Object, result.head.Files
 	case status.Result != nil:
 		reason, err := t.client.keys.openValue(status.Result, "reason", *t.seal)
 		if err != nil {
@@ -204,6 +215,9 @@ func (t *Task) status(reply *wireTask) (*TaskStatus, error) {
 		if status.Result = nil; json.Unmarshal(reason.body, &status.Reason) != nil {
 			status.Reason = string(reason.body)
 		}
+	}
+	if status.hasFiles && !status.ResultObject && fileIn(status.Result) != nil {
+		status.ResultObject, status.hasFiles = true, false
 	}
 	return &status, nil
 }
@@ -234,7 +248,7 @@ func (t *Task) eventValue(event wireEvent) (any, error) {
 // Result waits until the task has ended, and stores its result in `into`, a pointer, or nil to ignore it.
 //
 // The error is a *TaskFailed if there is no result, and ErrTimeout at the deadline of the context. The task continues
-// in this case. A large result is loaded, up to 256 MiB; OpenResult has no such limit.
+// in this case. A large result is loaded, up to 256 MiB; OpenResult has no such limit. Into a *File, it is not loaded.
 func (t *Task) Result(ctx context.Context, into any) error {
 	if into == nil {
 		_, err := t.waitForResult(ctx)
@@ -257,6 +271,9 @@ func (t *Task) waitForResult(ctx context.Context) (*TaskStatus, error) {
 		reply, err := follow(ctx, t.client, t.address, func() (*wireTask, error) {
 			return t.get(ctx, wait, fields{"after": generationMax, "limit": 0, "max_wait_ms": wait.Milliseconds()})
 		})
+		if errors.Is(err, ErrTimeout) {
+			return nil, t.timeout(ctx)
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -270,13 +287,23 @@ func (t *Task) waitForResult(ctx context.Context) (*TaskStatus, error) {
 		case status.HasEnded:
 			return nil, &TaskFailed{status.Reason, status.State}
 		case isLast:
-			text := "the task has not ended before the deadline"
-			return nil, &Error{Kind: ErrTimeout, Code: "TIMEOUT", Text: text, Cause: context.DeadlineExceeded}
+			return nil, t.timeout(ctx)
 		case status.State == "input-required" && !isQuestionLogged:
 			t.client.logger.Warn("mq9: a task waits for an answer: use Events and Answer, or `mq9 task answer`", "mailbox", t.address)
 			isQuestionLogged = true
 		}
 	}
+}
+
+// timeout returns the error of Result at its deadline, with the reason why the task waits.
+func (t *Task) timeout(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), whyWait)
+	defer cancel()
+	text := "the task has not ended before the deadline"
+	if status, err := t.Status(ctx); err == nil && status.Waiting != "" {
+		text += "; " + status.Waiting
+	}
+	return &Error{Kind: ErrTimeout, Code: "TIMEOUT", Text: text, Cause: context.DeadlineExceeded}
 }
 
 // Events returns what has happened to the task, and then new events until it has ended. To continue later, pass the
@@ -354,12 +381,32 @@ func (t *Task) readQuestion(ctx context.Context, generation int64) (bool, error)
 //
 // It returns false if the task does not wait for this answer any more, for example because somebody else has answered.
 func (t *Task) Answer(ctx context.Context, payload any) (bool, error) {
+	return t.answer(ctx, t.lastEvent, payload)
+}
+
+// AnswerQuestion is like Answer, for the Question with this ID, which can belong to a subtask.
+func (t *Task) AnswerQuestion(ctx context.Context, questionID string, payload any) (bool, error) {
+	if generation := ownGeneration(questionID); generation != 0 || questionID == "" {
+		return t.answer(ctx, orDefault(generation, t.lastEvent), payload)
+	}
+	if t.seal != nil {
+		return false, invalidRequest("the caller of a sealed task can answer only the questions of this task")
+	}
+	answer, err := encodeJSON(payload, "answer")
+	if err != nil {
+		return false, err
+	}
+	return isAccepted(t.command(ctx, t.client.ids.next(), fields{"id": questionID, "answer": answer}, &struct{}{}, "TASK.ANSWER"))
+}
+
+// answer answers the question in the event with this generation; with 0, the latest one.
+func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool, error) {
 	status, err := t.get(ctx, 0, fields{"limit": 0})
 	if err != nil {
 		return false, err
 	}
 	isAsking := status.State == "input-required" || status.State == "auth-required"
-	if !isAsking || (t.lastEvent != 0 && t.lastEvent != status.Generation) {
+	if !isAsking || (generation != 0 && generation != status.Generation) {
 		return false, nil
 	}
 	question, err := t.currentQuestion(ctx, status.Generation)
@@ -379,15 +426,19 @@ func (t *Task) Answer(ctx context.Context, payload any) (bool, error) {
 		return false, noKey("the task is sealed: an answer needs the complete ID that Submit has returned")
 	}
 	_, err = t.client.post(ctx, t.address, payload, options, extra)
+	return isAccepted(err)
+}
+
+func isAccepted(err error) (bool, error) {
 	if errors.Is(err, ErrTaskChanged) || errors.Is(err, ErrTaskEnded) {
 		return false, nil
 	}
 	return err == nil, err
 }
 
-// currentQuestion returns the value of the last event from Events, or else that of the event with this generation.
+// currentQuestion returns the value of the event with this generation.
 func (t *Task) currentQuestion(ctx context.Context, generation int64) (json.RawMessage, error) {
-	if t.lastEvent != 0 {
+	if t.lastEvent == generation {
 		return json.RawMessage(t.question), nil
 	}
 	reply, err := t.get(ctx, 0, fields{"after": generation - 1, "limit": 1})
@@ -399,10 +450,25 @@ func (t *Task) currentQuestion(ctx context.Context, generation int64) (json.RawM
 
 // Cancel cancels the task. Its worker stops within a second. The error is ErrTaskEnded if the task has ended otherwise.
 func (t *Task) Cancel(ctx context.Context, reason string) error {
-	if _, err := t.get(ctx, 0, fields{"limit": 0}); err != nil { // finds the current address
+	return t.command(ctx, "", fields{"reason": optional(shortReason(reason))}, &struct{}{}, "TASK.CANCEL")
+}
+
+// Retry runs a task again under its ID, if it has ended without a result. The error is ErrTaskChanged if it is open, and
+// ErrTaskEnded if it is completed.
+func (t *Task) Retry(ctx context.Context) error {
+	err := t.command(ctx, t.client.ids.next(), nil, &struct{}{}, "TASK.RETRY")
+	if err == nil {
+		t.lastEvent = 0
+	}
+	return err
+}
+
+// command finds the current address of the task, and sends a command there.
+func (t *Task) command(ctx context.Context, msgID string, body fields, into any, name string) error {
+	if _, err := t.get(ctx, 0, fields{"limit": 0}); err != nil {
 		return err
 	}
-	return t.client.call(ctx, 0, "", fields{"reason": optional(shortReason(reason))}, &struct{}{}, "TASK.CANCEL", t.address, t.task)
+	return t.client.call(ctx, 0, msgID, body, into, name, t.address, t.task)
 }
 
 // follow repeats a request while no broker is available, for example because it restarts, until the deadline of the context.

@@ -252,6 +252,7 @@ func (c *Client) SubmitMany(ctx context.Context, mailAddress string, payloads an
 	if err := c.call(ctx, 0, msgID, fields{"count": len(messages)}, &reply, "TASKGROUP.CREATE", mailAddress); err != nil {
 		return nil, err
 	}
+	mailAddress = c.names.known(mailAddress)
 	parts := idParts{address: publicAddress(mailAddress), name: reply.Group}
 	if options.SealFor != "" {
 		parts.keyID, parts.sealedID = c.keys.byName[options.SealFor].id, envelopeID(options.MsgID)

@@ -76,7 +76,11 @@ func encodeJSON(value any, name string) (json.RawMessage, error) {
 	encoder := json.NewEncoder(&buffer)
 	encoder.SetEscapeHTML(false)
 	if err := encoder.Encode(value); err != nil {
-		return nil, invalidRequest("JSON cannot represent %s: %v", failingPart(reflect.ValueOf(value), name, 0), err)
+		failure := invalidRequest("JSON cannot represent %s: %v", failingPart(reflect.ValueOf(value), name, 0), err)
+		if errors.Is(err, errFileInValue) {
+			failure.Cause = errFileInValue
+		}
+		return nil, failure
 	}
 	if _, isReader := value.(io.Reader); isReader && buffer.String() == "{}\n" {
 		return nil, invalidRequest("JSON cannot represent a %T (%s): use mq9.File{Reader: ...}", value, name)

@@ -26,6 +26,7 @@ const (
 // A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an error.
 type window struct {
 	consumer *Consumer
+	address  string
 	options  FetchOptions
 	request  *openRequest
 	sizeMax  int
@@ -48,10 +49,11 @@ func newWindow(c *Consumer, length time.Duration) *window {
 		consumer: c, sizeMax: min(c.inflight.workers+beyondWorkers, fetchMessagesMax), changed: newEvent(), ended: newEvent(),
 		options: FetchOptions{
 			StartOptions: c.options.StartOptions, GroupName: c.options.GroupName, MaxWait: c.options.MaxWait, AckWait: length,
-			Hold: true, Fence: true,
+			Hold: true, Fence: true, worker: c.worker,
 		},
+		address: c.client.names.known(c.mailAddress),
 	}
-	target, _ := subject("MSG.FETCH", c.client.own.complete(c.mailAddress)) // a FETCH has checked the address
+	target, _ := subject("MSG.FETCH", c.client.own.complete(w.address)) // a FETCH has checked the address
 	w.request = c.client.connection.open(target, w.onReply, w.end)
 	return w
 }
@@ -170,7 +172,7 @@ func (w *window) take(messages []*Message, outcome string) {
 		return
 	}
 	c := w.consumer
-	c.client.received(messages, c.mailAddress, true)
+	c.client.received(messages, w.address, true)
 	lease := newLease(c.mailAddress, c.options.GroupName, messages[0].Fence, w.options.AckWait, w.request.generation, c.onLost)
 	lease.window, lease.outcome = w, outcome
 	c.lock().Lock()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"runtime"
 	"runtime/debug"
 	"strings"
@@ -39,6 +40,7 @@ type workers struct {
 	consumer    *Consumer
 	function    WorkFunc
 	concurrency int
+	loops       sync.WaitGroup
 	mu          sync.Mutex
 	running     map[*RunningTask]struct{} // a function that was stopped can still run when the next attempt begins
 	left        chan struct{}             // has an item for each running function that no worker waits for
@@ -53,21 +55,44 @@ func newWorkers(consumer *Consumer, function WorkFunc, concurrency int) *workers
 
 // run processes messages until the consumer has no more.
 func (w *workers) run() {
-	var group sync.WaitGroup
 	for range w.concurrency {
-		group.Add(1)
-		go func() {
-			defer group.Done()
-			for {
-				message, _ := w.consumer.next(context.Background()) // Wait returns the error
-				if message == nil {
-					return
-				}
-				w.process(message)
-			}
-		}()
+		w.addLoop()
 	}
-	group.Wait()
+	w.loops.Wait()
+}
+
+func (w *workers) addLoop() {
+	w.loops.Add(1)
+	go func() {
+		defer w.loops.Done()
+		for {
+			message, _ := w.consumer.next(context.Background()) // Wait returns the error
+			if message == nil {
+				return
+			}
+			if isReplaced := w.process(message); isReplaced {
+				w.consumer.addParents(-1)
+				return
+			}
+		}
+	}()
+}
+
+// replaceLoop starts a loop instead of that of a run. With a subtask for its own mailbox, the run could wait for itself.
+func (w *workers) replaceLoop(task *RunningTask) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if _, isRunning := w.running[task]; isRunning && !task.isReplaced {
+		task.isReplaced = true
+		w.consumer.addParents(1)
+		w.addLoop()
+	}
+}
+
+// workerName returns what the attempts of a task call this program.
+func workerName() string {
+	host, _ := os.Hostname() // the process id alone is useful too
+	return fmt.Sprintf("%s:%d", host, os.Getpid())
 }
 
 // stop cancels all running functions.
@@ -90,7 +115,7 @@ func (w *workers) stopFunction(msgID int64, reason error) {
 	}
 }
 
-func (w *workers) process(message *Message) {
+func (w *workers) process(message *Message) (isReplaced bool) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	defer cancel(nil)
 	task := newRunningTask(w.consumer, message, ctx, cancel)
@@ -116,6 +141,7 @@ func (w *workers) process(message *Message) {
 	if task.isStopped() {
 		w.consumer.onReported(message, true)
 	}
+	return task.isReplaced
 }
 
 func (w *workers) call(ctx context.Context, task *RunningTask) (any, error) {
@@ -164,7 +190,7 @@ func (w *workers) runFunction(ctx context.Context, task *RunningTask) (any, erro
 				err = errPanic
 				w.consumer.client.logger.Error("mq9: the function has panicked", "reason", publicText(task, reason), "stack", places())
 			} else if reason != nil {
-				err = fmt.Errorf("panic: %v", reason)
+				err = &panicked{fmt.Sprintf("panic: %v", reason), places()}
 				w.consumer.client.logger.Error("mq9: the function has panicked", "reason", reason, "stack", string(debug.Stack()))
 			}
 		}()
@@ -264,7 +290,7 @@ func (w *workers) report(ctx context.Context, task *RunningTask, message *Messag
 		return
 	case errors.As(err, &failed):
 		logger.Error("mq9: the function has failed", "msg_id", message.MsgID, "reason", publicText(task, failed))
-		err = task.fail(ctx, failed)
+		err = task.fail(ctx, failed, task.traceback(err))
 	case isLater:
 		delay := max(0, release.Delay, time.Until(release.At))
 		logger.Info("mq9: a message waits", "msg_id", message.MsgID, "delay", delay, "reason", release.Reason)
@@ -276,7 +302,8 @@ func (w *workers) report(ctx context.Context, task *RunningTask, message *Messag
 			err = errors.New(publicText(task, err))
 		}
 		logger.Error("mq9: the function has failed", "msg_id", message.MsgID, "error", err)
-		if err = w.consumer.nack(ctx, message, NackOptions{Reason: err.Error()}); err == nil {
+		retry := AckOptions{Outcome: "retry", Reason: err.Error(), traceback: task.traceback(err)}
+		if err = w.consumer.giveBack(ctx, message, retry); err == nil {
 			return
 		}
 	}

@@ -1,0 +1,121 @@
+package mq9
+
+// What a question permits as its answer, and how a caller sees it.
+
+import (
+	"encoding/json"
+	"math"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+var answerTypes = []string{"boolean", "integer", "number", "string", "object", "array"}
+
+// AskOptions are the options of RunningTask.AskWith.
+type AskOptions struct {
+	// Choices: the answer must be one of these values.
+	Choices []any
+	// Type is "boolean", "integer", "number", "string", "object" or "array".
+	Type string
+	// Timeout: after this time, the answer is Default. If that is nil, the task fails; json.RawMessage("null") is the value null.
+	Timeout time.Duration
+	Default any
+}
+
+// field returns `ask` of a TASK.UPDATE, or nil. Of a sealed task, the broker gets only the deadline.
+func (o AskOptions) field(isSealed bool) (any, error) {
+	switch {
+	case o.Type != "" && !slices.Contains(answerTypes, o.Type):
+		return nil, invalidRequest("Type must be one of %s", strings.Join(answerTypes, ", "))
+	case o.Default != nil && o.Timeout == 0:
+		return nil, invalidRequest("a default needs a Timeout")
+	case o.Default != nil && isSealed:
+		return nil, invalidRequest("a sealed task has no default: the broker cannot sign an answer")
+	case isSealed:
+		o.Choices, o.Type = nil, ""
+	}
+	data, err := fields{"choices": optionalList(o.Choices), "type": optional(o.Type), "timeout_ms": inMs(o.Timeout), "default": o.Default}.body()
+	if err != nil || string(data) == "{}" {
+		return nil, err
+	}
+	return json.RawMessage(data), nil
+}
+
+// accepts checks an answer in a record. The broker checks it too, unless the task is sealed or the broker is older.
+func (o AskOptions) accepts(entry []json.RawMessage) bool {
+	if len(entry) > 2 {
+		return string(entry[2]) == isDefault || o.Type == "" && len(o.Choices) == 0
+	}
+	answer, _ := decodeJSON(entry[1]) // it is a part of valid JSON
+	isChosen := slices.ContainsFunc(o.Choices, func(choice any) bool {
+		data, _ := json.Marshal(choice) // after an error, the next line has one too
+		value, err := decodeJSON(data)
+		return err == nil && reflect.DeepEqual(value, answer)
+	})
+	return (isChosen || len(o.Choices) == 0) && (o.Type == "" || hasType(answer, o.Type))
+}
+
+func hasType(value any, name string) bool {
+	switch value := value.(type) {
+	case bool:
+		return name == "boolean"
+	case float64:
+		return name == "number" || name == "integer" && value == math.Trunc(value)
+	case json.Number:
+		return name == "number" || name == "integer"
+	case string:
+		return name == "string"
+	case []any:
+		return name == "array"
+	}
+	return value != nil && name == "object"
+}
+
+// Question is an open question of a task or one of its subtasks.
+type Question struct {
+	// ID is for Task.AnswerQuestion.
+	ID       string
+	Value    any
+	Agent    string
+	Choices  []any
+	Type     string
+	Default  any
+	Deadline time.Time
+}
+
+// ownGeneration returns the event of a question of the task itself, and 0 for other ids.
+func ownGeneration(questionID string) int64 {
+	digits, isOwn := strings.CutPrefix(questionID, ".")
+	if generation, err := strconv.ParseInt(digits, 10, 64); isOwn && err == nil {
+		return generation
+	}
+	return 0
+}
+
+// openQuestion decodes a question in a reply. Of a sealed task, it returns nil for those of subtasks: they have no signature that
+// the caller can check.
+func (t *Task) openQuestion(data json.RawMessage) (*Question, error) {
+	var item struct {
+		ID, Agent, Type            string
+		Question, Choices, Default json.RawMessage
+		DeadlineMs                 int64 `json:"deadline_ms"`
+	}
+	if err := decodeInto(data, &item); err != nil || item.ID == "" || t.seal != nil && ownGeneration(item.ID) == 0 {
+		return nil, err
+	}
+	value, err := t.eventValue(wireEvent{Event: item.Question})
+	if err != nil {
+		return nil, err
+	}
+	question := &Question{ID: item.ID, Value: value, Agent: item.Agent, Deadline: momentMs(item.DeadlineMs)}
+	if t.seal == nil { // an absent field cannot be decoded, and stays nil
+		choices, _ := decodeJSON(item.Choices)
+		question.Choices, _ = choices.([]any)
+		question.Default, _ = decodeJSON(item.Default)
+		question.Type = item.Type
+	}
+	return question, nil
+}
