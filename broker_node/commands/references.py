@@ -5,14 +5,18 @@ Readers follow the reference, and the broker keeps and checks the object in the 
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable
-from typing import Final, Literal, NamedTuple
+from contextlib import suppress
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
+from broker_node.commands.content import screen_result
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.tasks import TaskUpdate
 from broker_node.mailbox.writing.admission import Offer, attach, attach_files
 from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.storage.object_rows import Link, object_digest
@@ -191,6 +195,8 @@ def find_input_files(request: Request, offer: Offer, then: Callable[[], None]) -
 
     def on_found(links: tuple[Link, ...], beginnings: tuple[bytes, ...]) -> None:
         offer.is_owner = bool(request.owner_hash) and offer.address == request.argument
+        if request.broker.access.checks is not None:
+            _check_listed(offer.beginning or offer.payload, links)
         attach_files(request.partition.mailboxes, offer, links, beginnings)
         then()
 
@@ -208,6 +214,32 @@ def find_result_files(request: Request, mailbox: Mailbox, task: bytes, result: b
     request.partition.check_level(SUBTASKS, "results with mq9-files")
     _check_caller(request, mailbox, task)
     _find_files(request, mailbox, _parse_files(request, value), [], then)
+
+
+def screen_with_files(
+    request: Request, mailbox: Mailbox, update: TaskUpdate, beginning: bytes, beginnings: tuple[bytes, ...]
+) -> None:
+    """`screen_result` for a result, its object and its files."""
+    if update.files:
+        _check_listed(beginning or update.result, update.files)
+    for each in (beginning, *beginnings):
+        screen_result(request, mailbox, update.result, each)
+
+
+def _check_listed(value: bytes, links: tuple[Link, ...]) -> None:
+    """The content policy reads only the files in mq9-files: raise INVALID_REQUEST if this JSON refers to another one."""
+    digests = {link.digest for link in links}
+
+    def on_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        for name, reference in pairs:
+            if name == "$object" and isinstance(reference, dict):
+                address, object_id = (str(reference.get(each)).encode(errors="replace") for each in ("mailbox", "id"))
+                if digests.isdisjoint(object_digest(each, object_id) for each in (address, address.partition(b"@")[0])):
+                    raise error("INVALID_REQUEST", reason="mq9-files must name each file to which the value refers")
+        return dict(pairs)
+
+    with suppress(ValueError, RecursionError):  # it is sealed, or longer than the policy reads; the lines can reject both
+        json.loads(value, object_pairs_hook=on_object)
 
 
 def _parse_files(request: Request, value: bytes) -> list[ObjectInquiry]:

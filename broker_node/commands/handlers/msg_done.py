@@ -12,9 +12,9 @@ from typing import Final
 
 import msgspec
 
-from broker_node.commands.content import screen_reason, screen_result
+from broker_node.commands.content import screen_reason
 from broker_node.commands.handlers.msg_ack import describe, lease_ms
-from broker_node.commands.references import find_result_files, link_of_result, may_name_files
+from broker_node.commands.references import find_result_files, link_of_result, may_name_files, screen_with_files
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
@@ -114,14 +114,13 @@ def _complete(
     request: Request, mailbox: Mailbox, task: bytes, fence: int, files: tuple[Link, ...], beginnings: tuple[bytes, ...]
 ) -> None:
     """The payload is the result of a task. If the content policy rejects it, the task fails."""
-    update = TaskUpdate(fence, state=TaskState.COMPLETED, result=_result(request), owner=request.client.id)
+    update = TaskUpdate(fence, state=TaskState.COMPLETED, result=_result(request), owner=request.client.id, files=files)
     link, beginning = link_of_result(request, mailbox, task, update.result)
     refusal: Mq9Error | None = None
     try:
         if request.broker.access.checks is not None:
-            for each in (beginning, *beginnings):
-                screen_result(request, mailbox, update.result, each)
-        update.link, update.files = link, files
+            screen_with_files(request, mailbox, update, beginning, beginnings)
+        update.link = link
     except Forbidden as failure:  # most clients wait for no reply here, so the worker would repeat its work
         update.state, update.reason, update.result, refusal = TaskState.FAILED, failure.text, b"", failure
         if request.event is not None:

@@ -43,7 +43,13 @@ def handle(request: Request) -> None:
         offer.options = options = replace(options, idempotency_id=b"")  # its index is its idempotency id
     elif options.is_imported and not options.context_bytes:
         offer.options = options = replace(options, session=b"")
-    if options.files and not (options.idempotency_id and partition.writer.ids.find(mailbox, options.idempotency_id)):
+    if options.reference:
+        offer.is_exempt = not attach_upload(request, offer)
+    if (
+        options.files
+        and not offer.is_exempt
+        and not (options.idempotency_id and partition.writer.ids.find(mailbox, options.idempotency_id))
+    ):
         find_input_files(request, offer, partial(_send, request, offer))
     else:
         _send(request, offer)
@@ -51,8 +57,6 @@ def handle(request: Request) -> None:
 
 def _send(request: Request, offer: Offer) -> None:
     partition, mailbox, options, mailboxes = request.partition, offer.source, offer.options, request.partition.mailboxes
-    if options.reference:
-        offer.is_exempt = not attach_upload(request, offer)
     message = admit(mailboxes, offer) if mailboxes.access.checks is None else _admit_or_hold(request, offer)
     if message is None:
         return

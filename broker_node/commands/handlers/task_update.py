@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from broker_node.commands.content import screen_reason, screen_result, screen_snapshot, screen_values
+from broker_node.commands.content import screen_reason, screen_snapshot, screen_values
 from broker_node.commands.handlers.msg_ack import lease_ms
-from broker_node.commands.references import find_result_files, link_of_result, link_of_snapshot, may_name_files
+from broker_node.commands.references import find_result_files, link_of_result, link_of_snapshot, may_name_files, screen_with_files
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.model import Mailbox
@@ -64,8 +64,7 @@ def _commit(
     else:
         update.link, beginning = link_of_result(request, mailbox, task, update.result)
     if request.broker.access.checks is not None:
-        for each in (beginning, *beginnings):
-            screen_result(request, mailbox, update.result, each)
+        screen_with_files(request, mailbox, update, beginning, beginnings)
         screen_values(request, mailbox, question=update.ask.content if update.ask is not None else b"")
         if update.link is not None and not update.result:
             screen_values(request, mailbox, event=update.event)

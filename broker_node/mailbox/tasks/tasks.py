@@ -16,7 +16,6 @@ messages: at once those that it has reached, also if a worker has one, and the o
 
 from __future__ import annotations
 
-from broker_node.mailbox.writing.admission import NewMessage
 from collections.abc import Iterable
 from typing import Final
 
@@ -38,7 +37,7 @@ from broker_node.mailbox.tasks.task_options import TaskOptions, inherit, options
 from broker_node.mailbox.tasks.task_rights import COPIES, may_pass_on
 from broker_node.mailbox.tasks.task_store import ENDED, Attempt, Task, TaskEvent, TaskHead, TaskState, TaskStore, result_key
 from broker_node.mailbox.tasks.task_watches import TaskWatches
-from broker_node.mailbox.writing.admission import BROKER, TASK_SESSION, Offer, admit
+from broker_node.mailbox.writing.admission import BROKER, TASK_SESSION, NewMessage, Offer, admit
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import Link, ObjectRow
@@ -444,7 +443,7 @@ class Tasks:
             task, state = self._update_delivery(mailbox, task, update)
         elif update.if_generation != task.head.generation:
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
-        held = [self._objects.hold(mailbox, link) for link in update.files] if update.files else []
+        held = [self._objects.hold(mailbox, link) for link in update.files] if update.files and update.result else []
         if update.snapshot and (task.head.has_snapshot_object or (update.link is not None and not update.result)):
             self.store.set_snapshot_object(mailbox, task, None if update.result else update.link)
         if update.result and update.link is not None:

@@ -50,6 +50,7 @@ from mq9.protocol.headers import (
     is_for_archive,
     parse_send_headers,
     with_lines,
+    without_files,
     without_lines,
     without_object,
     without_task,
@@ -318,7 +319,7 @@ def prepare(mailboxes: Mailboxes, offer: Offer) -> SendOptions:
 
 def foreign_header(header: bytes) -> bytes:
     """The clean header block of a message that cannot have a file here."""
-    return without_object(cleaned(header))
+    return without_files(without_object(cleaned(header)))
 
 
 def attach(mailboxes: Mailboxes, offer: Offer, link: Link | None, beginning: bytes) -> None:
@@ -341,7 +342,8 @@ def attach_files(mailboxes: Mailboxes, offer: Offer, links: tuple[Link, ...], be
 
 def copy_for_session(origin: Origin, source: Mailbox, message: NewMessage, session: bytes, lines: bytes = b"") -> Offer:
     """The copy of a message for a session. `lines` contains additional header lines."""
-    header = with_lines(without_task(message.header), b"mq9-to: %b\r\n" % message.address + lines)
+    header = without_files(message.header) if message.options.files else message.header
+    header = with_lines(without_task(header), b"mq9-to: %b\r\n" % message.address + lines)
     options = SendOptions(message.options.tier, tags=message.options.tags)
     return Offer(
         origin, source, session, header, message.reply, message.payload, message.author, None, options, link=message.link

@@ -1,0 +1,15 @@
+"""The fixture for the tests of subtasks, questions, files and reruns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.mailbox.tasks.desk import Desk
+
+
+@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["server", "cluster"])
+def desk(request: pytest.FixtureRequest) -> Iterator[Desk]:
+    with Desk(request.param) as desk:
+        yield desk

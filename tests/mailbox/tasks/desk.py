@@ -1,0 +1,79 @@
+"""A caller (eve), who may only send to `box`, and workers (boss) for `box`, `talk` and `other`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from broker_node.storage.interface import Table
+from mq9.limits import SUBTASK_CHECK_S
+from mq9.testing.broker import header_block
+from tests.mailbox.leaps import leap
+from tests.mailbox.scenes import Office, good
+from tests.mailbox.tasks.test_tasks import fetch, get, send
+
+Reply = dict[str, Any]
+BOXES = ("box", "talk", "other")  # in a cluster, they are in different shards
+
+
+class Desk(Office):
+    """A task is a dict with `mail_address` and `task`. A run is the message that a worker has, with these fields."""
+
+    def __init__(self, is_cluster: bool = False, **settings: Any) -> None:
+        super().__init__(is_cluster, **settings)
+        self.grant("eve may send box")
+        good(self.boss.command("MAILBOX.UPDATE.box", {"max_deliver": 2, "dead_letter": "letters"}))
+        for name in BOXES[1:]:
+            good(self.boss.command("MAILBOX.CREATE", {"name": name, "task_keep": 5}))
+
+    def start(self, payload: bytes = b"work", **headers: Any) -> Reply:
+        good(send(self.eve, payload, **headers))
+        return self.take()
+
+    def take(self, box: str = "box", **config: Any) -> Reply:
+        (message,) = fetch(self.boss, box=box, num_msgs=1, ack_wait_ms=600_000, **config)
+        return message | {"mail_address": box}
+
+    def call(self, verb: str, task: Reply, user: str = "eve", header: bytes = b"", **body: Any) -> Reply:
+        return self.client(user).command(f"TASK.{verb}.{task['mail_address']}.{task['task']}", body, header)
+
+    def update(self, run: Reply, state: str, header: bytes = b"", **body: Any) -> Reply:
+        return self.call("UPDATE", run, "boss", header, fence=run["fence"], state=state, **body)
+
+    def ask(self, run: Reply, question: str = "why?", **form: Any) -> Reply:
+        return self.update(run, "input-required", event=question, ask=form)
+
+    def ack(self, run: Reply, outcome: str, **body: Any) -> Reply:
+        body |= {"group_name": "g", "msg_id": run["msg_id"], "fence": run["fence"], "outcome": outcome, "delay": 0}
+        return self.boss.command(f"MSG.ACK.{run['mail_address']}", body)
+
+    def submit(self, run: Reply, to: str = "talk", key: str = "k", user: str = "boss", **item: Any) -> Reply:
+        return self.call("SUBMIT", run, user, fence=run["fence"], key=key, sends=[{"to": to, "payload": "part", **item}])
+
+    def child(self, run: Reply, to: str = "talk", key: str = "k", **item: Any) -> Reply:
+        good(self.submit(run, to, key, **item))
+        return self.take(to)
+
+    def answer(self, task: Reply, answer: object, msg_id: str = "", **body: Any) -> Reply:
+        return self.call("ANSWER", task, header=header_block(msg_id=msg_id), answer=answer, **body)
+
+    def status(self, task: Reply, **body: Any) -> Reply:
+        return get(self.boss, task["task"], task["mail_address"], **body)
+
+    def tree(self, task: Reply, user: str = "eve") -> list[Reply]:
+        return list(good(self.call("TREE", task, user))["tasks"])
+
+    def wait(self, seconds: float) -> None:
+        leap(self.host.loop, seconds, 4)
+        leap(self.host.loop, 6, 4)
+
+    def check_nothing_stays(self) -> None:
+        """When all tasks have expired and all messages are deleted, no row and no counted byte is left."""
+        self.wait(8 * 86_400)
+        self.wait(8 * SUBTASK_CHECK_S)
+        for box in (*BOXES, "letters"):
+            for message in self.boss.command(f"MSG.QUERY.{box}", {"limit": 1000}).get("messages", ()):
+                good(self.boss.command(f"MSG.DELETE.{box}.{message['msg_id']}"))
+            assert self.info(box).get("code") or self.info(box)["bytes"] == 0
+        self.wait(4)
+        for table in (Table.TASK, Table.TASK_ORDER, Table.OBJECT):
+            assert not self.host.broker.store.keys(table, b"", b"\xff" * 64, 1), table
