@@ -25,7 +25,7 @@ from mq9.features import OBJECTS, SNAPSHOT_OBJECTS, SUBTASKS
 from mq9.json_depth import shallow
 from mq9.limits import OBJECT_PARTS_MAX, TASK_FILES_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.policy.checks import is_sealed_message, is_sealed_value
-from mq9.protocol.headers import object_in, parse_send_headers
+from mq9.protocol.headers import files_in, object_in
 
 is_object_id: Final = re.compile(rb"[0-9a-f]{32}").fullmatch
 _ID_AND_COUNT: Final = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,9})")
@@ -205,7 +205,7 @@ def find_input_files(request: Request, offer: Offer, then: Callable[[], None]) -
 
 def find_result_files(request: Request, mailbox: Mailbox, task: bytes, result: bytes, then: OnFiles) -> None:
     """Call `then` with the files of a result; or reject the request."""
-    value = parse_send_headers(request.header).files
+    value = files_in(request.header)
     if not value or _is_over(request, mailbox, task):
         then((), ())
         return

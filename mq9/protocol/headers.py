@@ -59,7 +59,7 @@ _names_object: Final = re.compile(rb"(?i)9-object").search  # fast, because it b
 # Some clients ignore any kind of space around the name of a header, or end a line at a single CR or LF.
 _CONTEXT_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-context[^!-~\r\n]*:[ \t]*([^\r\n]*)")
 _OBJECT_LINES: Final = re.compile(rb"(?i)\r\n[^!-~\r\n]*mq9-object[^!-~\r\n]*:[ \t]*([^\r\n]*)")
-_FILES_LINES: Final = re.compile(rb"(?i)\r\nmq9-files[ \t]*:[^\r\n]*")
+_FILES_LINES: Final = re.compile(rb"(?i)\r\nmq9-files[ \t]*:([^\r\n]*)")
 _AFTER_HALF_LINE_END: Final = re.compile(rb"(?s)(?:\r(?!\n)|(?<!\r)\n).*?(?=\r\n|\Z)")
 _is_sealed: Final = re.compile(rb"(?i)\r\nmq9-sealed[ \t]*:").search
 _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
@@ -274,6 +274,12 @@ def object_in(block: bytes) -> bytes:
 def without_object(block: bytes) -> bytes:
     """The block of a message that has no object, whatever its sender has written."""
     return without_lines(block, _OBJECT_LINES) if _names_object(block) else block
+
+
+def files_in(block: bytes) -> bytes:
+    """The value of mq9-files, or empty."""
+    found = _FILES_LINES.search(block)
+    return b"" if found is None else found[1].strip(b" \t")
 
 
 def without_files(block: bytes) -> bytes:

@@ -33,7 +33,8 @@ SAMPLES: Final[dict[str, dict[str, Any]]] = {
     "if_generation": {"task": "t", "if_generation": 1}, "alternatives": {"task": "new", "alternatives": "other"},
     "start_within_ms": {"task": "new", "start_within": 1}, "session": {"session": "s"}, "capability": {"capability": "c"},
     "storage": {"storage": "archive"}, "context_bytes": {"session": "s", "context": 4096}, "fair_key": {"fair_key": "f"},
-    "session_hash": {"session": "s~token", "context": 4096}, "attempts": {"max_deliver": 1}, "reference": {"object": "id 1"},
+    "session_hash": {"session": "s~token", "context": 4096}, "attempts": {"max_deliver": 1}, "files": {"task": "new", "files": "0 1 box"},
+    "reference": {"object": "id 1"},
     "task_group": {"task": "new", "task_group": "g.0"}, "task_index": {"task": "new", "task_group": "g.1"},
     "is_imported": {"session": "s", "imported": 1},
 }  # fmt: skip

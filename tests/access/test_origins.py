@@ -29,6 +29,10 @@ BY_ACTIVITY = {
 }  # fmt: skip
 WITHOUT_OWN_GRANT = {
     "admission.BROKER": "has no content of a client",
+    "task_submit._ORIGIN": "the gate checks its item of `sends`: see test_subtasks.py",
+    "task_retry._ORIGIN": "the gate checks `send`; test_reruns.py shows that its conditions apply to the input",
+    "task_answer._ORIGIN": "the gate checks `send` for the task in the subject",
+    "answers._CHECKED": "test_questions.py shows that it needs the grant of the worker that has submitted the task",
     "origins.REFUSED": "becomes a dead letter in a mailbox that no sender chooses",
     "origins.SENDS_TO_PEER": "the gate checks each item of `sends`, and the outbox checks it again",
     "origins.COPY_IN_PARCEL": "is a PARCEL with fewer options",

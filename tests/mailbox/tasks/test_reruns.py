@@ -95,3 +95,12 @@ def test_only_receivers_get_workers_and_tracebacks(desk: Desk) -> None:
     shown = json.dumps(good(desk.call("GET", run, details=True)))
     assert ("broken" in shown, "begin" in shown, "host:" in shown) == (True, False, False)
     desk.check_nothing_stays()
+
+
+def test_present_conditions_apply_to_the_input(desk: Desk) -> None:
+    run = desk.start(b"4111 1111 1111 1111")
+    good(desk.update(run, "failed"))
+    desk.grant("eve may send box max-bytes=10")
+    assert desk.call("RETRY", run)["code"] == "FORBIDDEN"
+    desk.grant("eve may send box", "check box card=reject")
+    assert desk.call("RETRY", run)["code"] == "POLICY_VIOLATION"
