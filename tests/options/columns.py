@@ -180,6 +180,13 @@ async def next_agent(scene: Scene) -> None:
     scene.advance(PAUSE_S + 1)
 
 
+async def rerun(scene: Scene) -> None:
+    await _begin(scene)
+    await scene.report(await scene.take(), "dead")
+    scene.advance(PAUSE_S)
+    await scene.tasks[-1].retry()
+
+
 async def output_of(command: Awaitable[None] | None, stdin: str = "", directory: Path | None = None) -> str:
     """Run a command of `mq9` in this process. With a `directory`, it has a standard input."""
     assert command is not None, "the commands for mailboxes are asynchronous"
@@ -207,7 +214,7 @@ class Event:
 
 
 EVENTS: Final = {
-    "question": Event(question, "TASK.UPDATE input-required auth-required if-generation if_generation", (TASK,)),
+    "question": Event(question, "TASK.UPDATE TASK.ANSWER input-required auth-required if-generation if_generation", (TASK,)),
     "retry": Event(retry, "retry release"),
     "cancellation": Event(cancellation, "TASK.CANCEL TASKGROUP.CANCEL MSG.CANCEL MSG.DELETE MAILBOX.DELETE canceled"),
     "time limit": Event(time_limit, "MAILBOX.UPDATE"),
@@ -221,4 +228,5 @@ EVENTS: Final = {
     "restart": Event(restart),
     "new leader": Event(change_of_leader, is_cluster=True),
     "next agent": Event(next_agent, "AGENT.SEND rejected capability alternatives start-within start_within_ms", (TASK,)),
+    "rerun": Event(rerun, "TASK.RETRY", (TASK,)),
 }

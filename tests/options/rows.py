@@ -187,7 +187,7 @@ OPTIONS: Final = {
     "group": Option(Sending(is_in_group=True), group_counts, "task-group", "task_group task_index", kinds=(TASK,)),
     "session": Option(Sending({"session": SESSION}), session_records, "session", "session"),
     "context": Option(Sending({"session": SESSION, "context": 1024}), context_arrives, "context", "context_bytes session_hash"),
-    "file": Option(Sending(content=CONTENT), file_arrives, "object", "reference", _UNTIL_ACKED),
+    "file": Option(Sending(content=CONTENT), file_arrives, "object files", "reference files", _UNTIL_ACKED),
     "seal": Option(Sending({"seal_for": "translator"}), only_recipient_reads, "sealed", ""),
     "storage": Option(Sending({"storage": "archive"}), archive_keeps, "storage", "storage", _UNTIL_ACKED),
 }

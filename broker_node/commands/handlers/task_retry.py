@@ -48,7 +48,7 @@ def _check(task: Task, if_generation: int | None) -> None:
     if head.state is TaskState.COMPLETED or head.moved_to:
         raise error("TASK_ENDED", task=task.id.decode(), state=head.state)
     if head.task_group:
-        raise error("INVALID_REQUEST", reason="its task group has counted the end of the task; submit the input again")
+        raise error("INVALID_REQUEST", reason="a task of a task group cannot run again; submit its input again")
     if head.cancel_after is not None:
         raise error("UNAVAILABLE", reason="the subtasks are being canceled; retry")
 

@@ -98,3 +98,14 @@ def test_content_policy_applies_in_both_directions(desk: Desk) -> None:
         desk.grant("eve may send box", f"check {box} card=reject")
         assert desk.answer(parent, card)["code"] == "POLICY_VIOLATION"
     good(desk.answer(parent, "fine"))
+
+
+def test_each_cursor_continues_behind_its_item(desk: Desk) -> None:
+    run = desk.start()
+    good(desk.call("EMIT", run, "boss", fence=run["fence"], number=1, parts=["a", "b"]))
+    good(desk.ask(desk.child(run)))
+    items = desk.call("STREAM", run, questions=True)["parts"]
+    assert [each["kind"] for each in items] == ["part", "part", "question"]
+    for count, item in enumerate(items, 1):
+        assert desk.call("STREAM", run, questions=True, after=item["cursor"])["parts"] == items[count:]
+    assert desk.call("STREAM", run, cursors=True)["parts"] == items[:2]

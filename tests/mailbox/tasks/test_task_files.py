@@ -29,6 +29,7 @@ def test_files_pass_down_and_up_without_a_copy(desk: Desk) -> None:
     desk.restart()
     desk.wait(3 * SUBTASK_CHECK_S)
     assert desk.status(child)["code"] == "TASK_NOT_FOUND"
+    assert desk.status(parent)["result_files"]
     assert all(each.exists(desk.eve) for each in (first, second, report))
     desk.check_nothing_stays()
 
