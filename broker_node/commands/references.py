@@ -243,7 +243,8 @@ def _check_listed(value: bytes, links: tuple[Link, ...]) -> None:
 
 
 def _parse_files(request: Request, value: bytes) -> list[ObjectInquiry]:
-    names, inquiries = request.broker.access.names, []
+    names = request.broker.access.names
+    inquiries: list[ObjectInquiry] = []
     for entry in dict.fromkeys(value.split(b",")):
         found = _FILE.fullmatch(entry)
         if found is None or len(inquiries) == TASK_FILES_MAX:

@@ -159,7 +159,7 @@ class Subtasks:
         if check is None:
             return True
         findings = list(check.find_in_text(node.reason.encode(), "the reason"))
-        for value in filter(None, (node.question, node.ask and node.ask.content)):
+        for value in filter(None, (node.question, node.ask.content if node.ask else b"")):
             findings += check.find_in_value(value, "the question")
         return all(each.action is Action.TAG for each in findings)
 

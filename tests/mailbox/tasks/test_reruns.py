@@ -98,9 +98,9 @@ def test_only_receivers_get_workers_and_tracebacks(desk: Desk) -> None:
 
 
 def test_present_conditions_apply_to_the_input(desk: Desk) -> None:
-    run = desk.start(b"4111 1111 1111 1111")
+    run = desk.start(b"4111 1111 1111 1111".ljust(2000))
     good(desk.update(run, "failed"))
-    desk.grant("eve may send box max-bytes=10")
+    desk.grant("eve may send box max-bytes=1KiB")
     assert desk.call("RETRY", run)["code"] == "FORBIDDEN"
     desk.grant("eve may send box", "check box card=reject")
     assert desk.call("RETRY", run)["code"] == "POLICY_VIOLATION"
