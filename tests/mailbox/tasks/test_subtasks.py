@@ -144,7 +144,7 @@ def test_full_tree_is_read_and_canceled_in_short_turns() -> None:
 def test_new_requests_wait_for_all_brokers() -> None:
     with Desk(is_cluster=True) as desk:
         for broker in desk.brokers:
-            broker.view.feature_level = 5
+            broker.feature_level = 5
         run = desk.start()
         replies = [desk.submit(run), desk.ask(run), desk.answer(run, 1), desk.call("RETRY", run), send(desk.eve, files="x")]
         assert [each["code"] for each in replies] == ["UNAVAILABLE"] * 5
