@@ -13,7 +13,7 @@ import inspect
 import os
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -23,7 +23,7 @@ from mq9.cli import exits, output
 from mq9.cli.arguments import duration
 from mq9.cli.connection import connection_values, context_option
 from mq9.cli.parameters import Command, click_parameters, connection_option, option
-from mq9.errors import Mq9Error, error
+from mq9.errors import Forbidden, Mq9Error, NotFound, error
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
@@ -111,6 +111,8 @@ class MailboxSession(Session):
                     raise error("INVALID_REQUEST", reason=reason)
                 complete = info.mail_address
                 client.own_mailboxes[address] = dead_letter_address(complete) if dead_letters else complete
+            elif dead_letters and name == address:
+                await _open_dead_letters(client, address)
             try:
                 yield client
             except Mq9Error as failure:
@@ -118,6 +120,17 @@ class MailboxSession(Session):
                 if is_about_address and not self.agent and await own_mailbox(client, name):
                     output.note(f"{name} is an agent of yours: its mailbox is private, and --agent opens it")
                 raise
+
+
+async def _open_dead_letters(client: Client, name: str) -> None:
+    """If `name` leads to an agent, let it stand for the dead letters of this agent."""
+    from mq9.protocol.agent_names import dead_letter_address  # noqa: PLC0415  # --help does not need it
+
+    with suppress(Forbidden, NotFound):  # the command reports it, unless only this request lacks a grant
+        info = await client.mailbox_info(name)
+        dead = dead_letter_address(info.mail_address)
+        if info.agent and dead.partition("~")[0] == info.dead_letter:
+            client.own_mailboxes[name] = dead
 
 
 async def own_mailbox(client: Client, name: str) -> MailboxInfo | None:

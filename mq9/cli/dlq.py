@@ -21,7 +21,7 @@ app = Verbs(help="Show messages that failed too often, and return them to their 
 PREFIX: Final = "mq9-dead-letter-"
 BATCH: Final = 100
 
-Address = Annotated[str, argument("Address of the dead-letter mailbox.")]
+Address = Annotated[str, argument("Dead-letter mailbox, or its agent.")]
 Source = Annotated[str | None, option("--from", metavar="ADDRESS", help="Only messages from this mailbox.")]
 Error = Annotated[str | None, option("--error", metavar="TEXT", help="Only messages whose last error contains this text.")]
 
@@ -35,7 +35,7 @@ def _is_selected(message: Message, source: str | None, text: str | None) -> bool
 @command(app, "ls")
 async def ls(
     session: MailboxSession,
-    address: Annotated[str | None, argument("Address of the dead-letter mailbox; default: all, only for operators.")] = None,
+    address: Annotated[str | None, argument("Dead-letter mailbox, or its agent; default: all, only for operators.")] = None,
     from_: Source = None,
     error: Error = None,
     limit: Annotated[int, option("--limit", "-n", type=click.IntRange(1, 1000), help="Messages to read per mailbox.")] = 1000,

@@ -33,7 +33,9 @@ async def show(
         if (agent or not client.needs_credentials) and (own := await own_mailbox(client, address)):
             client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
         reply = await task._get(limit=0, details=True)  # noqa: SLF001  # the client has no methods for most details
-        details = {name: reply[name] for name in ("agent", "key", "parent", "dead_letter", "attempts") if name in reply}
+        details: dict[str, Any] = {
+            name: reply[name] for name in ("agent", "key", "parent", "dead_letter", "attempts") if name in reply
+        }
         details["input"], tree = await task.input(), await tree_of(task)
         events = [event async for event in task.events(follow=False)]
     if session.json:
@@ -50,11 +52,11 @@ async def show(
 
 
 async def tree_of(task: Task) -> Sequence[TaskNode]:
-    """The task and its descendants; empty while a broker has an earlier release."""
+    """The task and its descendants; empty if the broker has an earlier release."""
     try:
         return await task.tree()
     except Mq9Error as failure:
-        if failure.code == "UNKNOWN_COMMAND" or "newest release" in failure.text:
+        if failure.code == "UNKNOWN_COMMAND":
             return ()
         raise
 

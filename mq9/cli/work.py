@@ -86,6 +86,6 @@ async def _work_until_change(worker: Consumer, source: FunctionSource | None) ->
         output.note(f"{await source.wait_for_change()} has changed; it is loaded when the running tasks have finished")
         worker.stop_fetching()
 
-    watching = source and asyncio.create_task(watch(source))  # `asyncio.run` cancels it at the end
+    watching = asyncio.create_task(watch(source)) if source else None  # `asyncio.run` cancels it at the end
     await worker
     return watching is not None and watching.done()

@@ -6,6 +6,7 @@ import base64
 import json
 from pathlib import Path
 
+import httpx
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -13,6 +14,7 @@ import mq9
 from mq9.client.credentials import signed_fields
 from mq9.nats.seeds import USER, encoded
 from tests.cli.conftest import Cli
+from tests.cli.test_work import read_until, running
 from tests.support.nats_server import NatsServer
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
@@ -138,3 +140,17 @@ async def test_a_nats_server_accepts_the_key(tmp_path: Path, creds: Path) -> Non
             assert client.needs_credentials
     finally:
         server.stop()
+
+
+@pytest.mark.slow
+def test_gateway_does_not_lend_its_key_to_callers(anna: Cli, server: ServerProcess, creds: Path) -> None:
+    operator = Cli(server.url)
+    operator.env["MQ9_TOKEN"] = TOKEN
+    operator.ok("grant", "add", "anna may send, receive, manage >", "anna may receive $agents")
+    operator.ok("mailbox", "create", "desk")
+    operator.ok("agent", "register", "desk", "--mailbox", "desk")
+    anna.env |= {"PYTHONUNBUFFERED": "1", "PYTHONWARNINGS": ""}
+    with running(anna, "a2a", "desk", "--port", "0", "--creds", str(creds)) as gateway:
+        url = read_until(gateway.stdout, "desk: http").split()[-1]
+        reply = httpx.post(url, json={}, auth=("anna", "wrong"), timeout=60, follow_redirects=True, trust_env=False)
+    assert reply.status_code == 401

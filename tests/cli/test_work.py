@@ -95,6 +95,7 @@ def test_one_command_grants_what_agents_need(server: ServerProcess) -> None:
     assert all(text in shown for text in ("desk.py", "input\tbad"))
     assert web("task", "submit", "billing", "x").code == front("fetch", "billing").code == 4
     assert boss.ok("dlq", "list").out.startswith(f"{address}.dead\t1\t")
+    assert "ValueError" in front.ok("dlq", "ls", "front-desk").out
     for words in (("--id", task[:-2]), ("-a", "--to", "Front-", "--key", "anna", "--since", "1h")):
         assert [each["id"] for each in boss.ok("task", "ls", *words, "--json").json["tasks"]] == [task]
     assert not boss.ok("task", "ls", "-a", "--until", "1h").out
