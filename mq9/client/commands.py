@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
@@ -39,6 +39,7 @@ from mq9.client.wire import (
     Payload,
     ReplyForm,
     SendOptions,
+    ack_selections,
     check_options,
     encode_message,
     fetched_messages,
@@ -65,7 +66,7 @@ from mq9.errors import (
     error,
     from_reply,
 )
-from mq9.limits import FETCH_MESSAGES_DEFAULT, FETCH_MESSAGES_MAX
+from mq9.limits import FETCH_MESSAGES_DEFAULT
 from mq9.nats.replies import Delivery, publish, read_headers
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
@@ -524,7 +525,7 @@ class CommandClient:
             "group_name": group_name, "mail_address": self._destination(mail_address),
             "outcome": None if outcome == "done" else outcome, "traceback": options.get("traceback"),
             "nack": outcome in ("retry", "release", "dead") or None,  # for brokers that do not know `outcome`
-            "reason": _short(options.get("reason")), "delay": options.get("delay_s"),
+            "reason": short_reason(options.get("reason") or "") or None, "delay": options.get("delay_s"),
             "at": None if options.get("at") is None else moment_s("at", options["at"]),
             "fence": options.get("fence"), "ack_wait_ms": _milliseconds(options.get("ack_wait_s")), "sends": options.get("sends"),
         }  # fmt: skip
@@ -534,7 +535,7 @@ class CommandClient:
             self._repeated.on_returned(mail_address, group_name, msg_id)
         lost: DeliveryLost | None = None
         selected = [msg_id] if options and isinstance(msg_id, int) else msg_id
-        for selection in _ack_selections(selected, has_sends=bool(options.get("sends"))):
+        for selection in ack_selections(selected, has_sends=bool(options.get("sends"))):
             attempts = self._attempts(timeout_s)
             body = json_body({**fields, **selection})
             try:
@@ -636,27 +637,6 @@ def _as_receipt(fields: Mapping[str, Any]) -> Receipt:
 
 def _milliseconds(duration_s: float | None) -> int | None:
     return None if duration_s is None else milliseconds(duration_s)
-
-
-def _short(reason: str | None) -> str | None:
-    """The beginning of a text that the broker accepts as a reason."""
-    return short_reason(reason or "") or None
-
-
-def _ack_selections(msg_id: int | Iterable[int], *, has_sends: bool) -> Iterator[dict[str, object]]:
-    """The fields of an ACK that select messages, split so that each request stays within its limit.
-
-    Each request contains `msg_id`, because older brokers know no other field.
-    """
-    if isinstance(msg_id, int):
-        yield {"msg_id": int(msg_id)}
-        return
-    msg_ids = [int(each) for each in msg_id]
-    if has_sends and not 0 < len(msg_ids) <= FETCH_MESSAGES_MAX:  # they belong to exactly one request
-        raise error("INVALID_REQUEST", reason=f"an ACK with sends needs 1 to {FETCH_MESSAGES_MAX} ids")
-    for first in range(0, len(msg_ids), FETCH_MESSAGES_MAX):
-        batch = msg_ids[first : first + FETCH_MESSAGES_MAX]
-        yield {"msg_id": batch[-1], "msg_ids": batch, "mode": "single"}
 
 
 def _mailbox_page(data: bytes) -> MailboxPage:

@@ -9,6 +9,7 @@ from mq9.client.connection import DEFAULT_URL, ConnectOptions
 from mq9.client.servers import are_among
 
 _LOGIN: Final = {"token": "MQ9_TOKEN", "user": "MQ9_USER", "password": "MQ9_PASSWORD", "credentials": "MQ9_CREDS"}
+VARIABLES: Final = (*_LOGIN.values(), "NATS_CREDS", "MQ9_TLS_CA", "MQ9_TLS_CERT", "MQ9_TLS_KEY")
 _TLS: Final = ("tls", "tls_ca", "tls_cert", "tls_key")
 
 

@@ -29,7 +29,7 @@ class File:
     """
 
     def __init__(self, source: Any, *, name: str | None = None, media_type: str | None = None) -> None:
-        self.source = Path(source) if isinstance(source, str) else source
+        self.source: Any = Path(source) if isinstance(source, str) else source
         known = getattr(self.source, "filename", None) or getattr(self.source, "name", None)
         self.name = name or (Path(known).name if isinstance(known, str) else "")
         self.media_type: str = media_type or getattr(source, "content_type", None) or ""

@@ -548,7 +548,7 @@ class SyncRunningTask:
 
     def submit(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> SyncTask:
         """Open a subtask; see `RunningTask.submit`."""
-        child = self._wait(self._task.submit(mail_address, payload, **options))
+        child: Any = self._wait(self._task.submit(mail_address, payload, **options))
         return SyncTask(self._wait, child) if isinstance(child, Task) else child  # see `_wait`
 
     def call(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> Any:

@@ -314,6 +314,12 @@ class Task:
         `after` is the `cursor` of the last item that the reader has. With `questions`, the stream also has each open question
         of the task and its subtasks.
         """
+        async for part in self._parts(after, questions=questions):
+            after = part.cursor
+            yield part
+        yield Part("result", await self.result(), cursor=after or "")
+
+    async def _parts(self, after: str | None, *, questions: bool) -> AsyncIterator[Part]:
         address = self._address
         while True:
             fields = {"after": after or None, "max_wait_ms": round(WAIT_S * 1000), "questions" if questions else "cursors": True}
@@ -328,8 +334,7 @@ class Task:
             if reply.get("moved_to"):  # another agent has the task
                 address = self._address = reply["moved_to"]
             elif reply["ended"]:
-                break
-        yield Part("result", await self.result(), cursor=after or "")
+                return
 
     def _part(self, fields: dict[str, Any]) -> Part:
         """Of a sealed task, only values that its agent has sealed: the broker could invent all others. Raises NOT_SEALED."""

@@ -22,7 +22,7 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
@@ -34,7 +34,7 @@ from mq9.client.spans import add_context
 from mq9.client.times import Duration, Moment, seconds, seconds_list
 from mq9.client.values import TYPE, encode_payload
 from mq9.errors import Mq9Error, error, from_reply
-from mq9.limits import ACK_WAIT_MS_DEFAULT
+from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_MAX
 from mq9.protocol.duration import milliseconds
 
 if TYPE_CHECKING:
@@ -325,6 +325,22 @@ def send_item(mail_address: str, payload: Payload, options: SendOptions, sealer:
         raw, headers = (sealer or Sealer(None, None)).seal_message(name, head, raw, headers)
     add_context(headers)
     return {"to": mail_address, **message_fields(raw, headers)}
+
+
+def ack_selections(msg_id: int | Iterable[int], *, has_sends: bool) -> Iterator[dict[str, object]]:
+    """The fields of an ACK that select messages, split so that each request stays within its limit.
+
+    Each request contains `msg_id`, because older brokers know no other field.
+    """
+    if isinstance(msg_id, int):
+        yield {"msg_id": int(msg_id)}
+        return
+    msg_ids = [int(each) for each in msg_id]
+    if has_sends and not 0 < len(msg_ids) <= FETCH_MESSAGES_MAX:  # they belong to exactly one request
+        raise error("INVALID_REQUEST", reason=f"an ACK with sends needs 1 to {FETCH_MESSAGES_MAX} ids")
+    for first in range(0, len(msg_ids), FETCH_MESSAGES_MAX):
+        batch = msg_ids[first : first + FETCH_MESSAGES_MAX]
+        yield {"msg_id": batch[-1], "msg_ids": batch, "mode": "single"}
 
 
 def message_fields(raw: bytes, headers: dict[str, str]) -> dict[str, Any]:

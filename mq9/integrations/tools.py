@@ -27,8 +27,9 @@ from mq9.client.client import Client
 from mq9.client.consumer import GROUP_DEFAULT
 from mq9.client.message import Capability, Message, Priority
 from mq9.client.task import ASKING, ENDED, Task
+from mq9.client.task_records import Question
 from mq9.client.wire import send_item
-from mq9.errors import Forbidden, Mq9Error, NotFound, UnavailableError
+from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, UnavailableError
 from mq9.integrations.inbox import Inbox, UnreadCount
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
@@ -247,7 +248,8 @@ class AgentTools:
         """
         if "/" in to:
             task = self._client.task(to)
-            if not await task.answer(text):
+            question = await _open_question(task)
+            if not await task.answer(_as_answer(text, question), question=question):
                 raise ToolFailed("the task does not wait for an answer; check_task returns its state")
         else:
             task = await self._client.submit(_target(to), text, headers={SENDER: self.address})
@@ -324,27 +326,56 @@ def _target(to: str) -> str:
 
 
 async def _follow(task: Task, wait_s: float) -> dict[str, Any]:
-    """Wait until the task has ended or its worker asks a question. Returns the state for the model."""
+    """Wait until the task has ended, or it or a subtask asks a question. Returns the state for the model."""
     status = await task.status()
     events = aiter(task.events(after=status.generation - 1))
     event = await anext(events)  # the latest one, which exists already
-    try:
-        async with asyncio.timeout(wait_s):
-            while wait_s and event.state not in (*ASKING, *ENDED):
-                event = await anext(events)
-    except TimeoutError:
-        pass  # the task continues
+    with suppress(TimeoutError):  # the task continues
+        async with asyncio.timeout(wait_s) as waiting:
+            watcher = asyncio.create_task(_end_at_question(task, waiting))
+            try:
+                while wait_s and event.state not in (*ASKING, *ENDED):
+                    event = await anext(events)
+            finally:
+                watcher.cancel()
     state = {"task": task.id, "state": event.state}
     if event.state in ENDED:
         ended = await task.status()
         result = "(a large result, which these tools cannot show)" if ended.result_object else ended.result
         if result is not None:
             state["result"] = shown(result)
+    elif (question := await _open_question(task)) is not None:
+        state |= {"state": event.state if event.state in ASKING else ASKING[0], "question": shown(question.value)}
+        if question.choices or question.type not in ("", "string"):
+            state["answer"] = f"one of {shown(question.choices)}" if question.choices else f"JSON of the type {question.type}"
     elif event.value is not None and event.state != "submitted":
         state["question" if event.state in ASKING else "progress"] = shown(event.value)
     if event.reason:
         state["reason"] = shown(event.reason)
     return state
+
+
+async def _end_at_question(task: Task, waiting: asyncio.Timeout) -> None:
+    """The question of a subtask is no event of the task."""
+    with suppress(Mq9Error):  # the events report it too
+        async for part in task._parts(None, questions=True):  # noqa: SLF001  # `stream` would download the result
+            if part.kind == "question" and not waiting.expired():
+                waiting.reschedule(0)
+
+
+async def _open_question(task: Task) -> Question | None:
+    """The first one of the task and its subtasks."""
+    with suppress(RequestError):  # an older broker, or another cluster
+        return next((node.question for node in await task.tree() if node.question), None)
+    return None
+
+
+def _as_answer(text: str, question: Question | None) -> Any:
+    """A model writes every answer as text, also `false`."""
+    if question is not None and text not in question.choices and (question.choices or question.type not in ("", "string")):
+        with suppress(ValueError, RecursionError):  # the broker says what it expects
+            return msgspec.json.decode(text)
+    return text
 
 
 def _text(message: Message) -> str:
