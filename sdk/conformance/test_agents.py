@@ -103,10 +103,10 @@ async def test_access_control(sdk: Driver, start_server: MakeServer, tmp_path: P
     (tmp_path / "access.txt").write_text("\n".join([*users, *(f"group:agents may {grant}" for grant in grants), ""]))
     server = start_server(access_file=str(tmp_path / "access.txt"))
     worker = await sdk.connect(server.url, user="worker", password="a long password")
-    agents = [await worker.agent(name, "Pays") for name in ("Payment Agent", "payments")]
+    agents = {name: await worker.agent(name, "Pays") for name in ("Payment Agent", "payments")}
     async with mq9.connect(server.url, user="planner", password="a long password") as planner:
-        for agent in agents:
-            await planner.send(agent.address, "one")
+        for name, agent in agents.items():
+            await planner.send(name, "one")
             with pytest.raises(mq9.Forbidden):
                 await planner.fetch(agent.address)
             assert (await worker.receive(agent.address)).payload == b"one"

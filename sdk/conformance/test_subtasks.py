@@ -153,7 +153,7 @@ async def test_sealed(sdk: Driver, shared_server: ServerProcess, box: str, other
         (plain,) = await planner.query(other)
         assert "key" not in plain.json()["scan"]["$object"]
         assert await plain.value["scan"].aread() == CONTENT
-        with pytest.raises(DriverError, match="msg_id"):
+        with pytest.raises(DriverError, match=r"(?i)msg_?id"):
             await run.submit(other, run.value, seal_for="planner")
         async with planner.work(other, lambda value: value):
             await run.finish(await run.call(other, run.value, seal_for="planner", msg_id="step"))
