@@ -137,7 +137,7 @@ impl Consumer {
         let is_same_connection =
             || reports.iter().all(|(_, generation)| *generation == self.client.core.connection.generation());
         let ids: Vec<i64> = reports.iter().map(|(msg_id, _)| *msg_id).collect();
-        let acknowledging = self.client.acknowledge(&self.mail_address, &self.group_name, ids.clone(), AckOptions::default());
+        let acknowledging = self.client.acknowledge(self.mail_address(), &self.group_name, ids.clone(), AckOptions::default());
         let is_confirmed = is_same_connection() && acknowledging.await.is_ok() && is_same_connection();
         let mut state = self.state();
         for msg_id in ids {

@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::errors::Error;
 use crate::logs::report;
 use crate::message::{Json, public_address};
-use crate::options::AgentOptions;
+use crate::options::{AgentOptions, MailboxSettings};
 use crate::retry::{Event, either};
 use crate::wire::{list, random_hex};
 
@@ -41,6 +41,7 @@ pub(crate) struct AgentState {
     pub client: Client,
     card: Map<String, Value>, // with the name
     mailbox: AgentMailbox,
+    settings: MailboxSettings,
     address: Mutex<String>, // with its owner token
     instance: String,
     report: Mutex<Map<String, Value>>,
@@ -76,6 +77,16 @@ impl Agent {
             client,
             card,
             mailbox: AgentMailbox::new(&name, options.mailbox, key),
+            settings: MailboxSettings {
+                max_deliver: options.max_deliver,
+                dead_letter: options.dead_letter,
+                ack_wait: options.ack_wait,
+                retry_delay: options.retry_delay,
+                attempt_timeout: options.attempt_timeout,
+                key_limit: options.key_limit,
+                rate_limit: options.rate_limit,
+                overtake_limit: options.overtake_limit,
+            },
             address: Mutex::default(),
             instance,
             report: Mutex::new(report),
@@ -132,6 +143,9 @@ impl AgentState {
         let address = self.mailbox.open(&self.client).await?;
         self.client.core.own_agents.add(self.name(), &address);
         self.address.lock().unwrap().clone_from(&address);
+        if self.settings != MailboxSettings::default() {
+            self.client.update_mailbox(&address, self.settings.clone()).await?;
+        }
         let mut card = self.report.lock().unwrap().clone();
         card.extend(self.card.clone());
         card.insert("mailbox".into(), address.into());

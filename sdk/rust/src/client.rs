@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::try_id;
 use tokio::time::timeout;
@@ -17,6 +17,7 @@ use crate::consumer::Consumer;
 use crate::errors::Error;
 use crate::leases::Leases;
 use crate::message::{Message, Page, Payload, public_address};
+use crate::names::Names;
 use crate::options::{Connect, ListTasks, Receive, Reply, SendMessage, StartAgent};
 use crate::receive::Inboxes;
 use crate::retry::{Event, all};
@@ -51,6 +52,7 @@ pub(crate) struct Core {
     pub inboxes: Inboxes,
     pub own_agents: Arc<OwnAgents>,
     pub sealer: Sealer,
+    pub names: Names,
 }
 
 /// Connect to a broker.
@@ -58,6 +60,8 @@ pub(crate) struct Core {
 /// `servers` is one URL, or several URLs separated by commas; if it is empty, the environment variable `MQ9_URL`, or the
 /// broker on this machine. The error is `Unavailable` if no server answers, and `Forbidden` if a server rejects the
 /// credentials. After that, the client reconnects automatically. A wrong key file is the error `INVALID_REQUEST`.
+///
+/// A program that sets no credentials uses those of the environment, but only for the servers that the environment names.
 pub fn connect(servers: &str) -> Connect<Reply<Client>> {
     let servers = servers.to_owned();
     Connect::call(move |options| async move {
@@ -76,6 +80,7 @@ pub fn connect(servers: &str) -> Connect<Reply<Client>> {
             agents: Mutex::default(),
             inboxes: Inboxes::default(),
             sealer,
+            names: Names::default(),
         };
         Ok(Client { core: Arc::new(core), timeout })
     })
@@ -139,18 +144,28 @@ impl Client {
     /// Send a message that opens a task. `ttl` is the deadline of the task. With the same `msg_id`, a caller that was
     /// restarted gets its task again, for one day.
     pub fn submit(&self, mail_address: &str, payload: impl Into<Payload>) -> SendMessage<Reply<Task>> {
-        let (client, address, payload) = (self.clone(), mail_address.to_owned(), payload.into());
-        SendMessage::call(move |options| async move {
-            let seal = MessageSeal::of(&address, &options);
-            let reply = client.post(&address, payload, options, &[("mq9-task", "new")], seal.clone()).await?;
-            if let Some(MessageSeal { recipient, head }) = seal {
-                // The id says what the values of the task must belong to.
-                let key = client.core.sealer.recipient(&recipient)?;
-                return client.task(&format!("{}/{}.{}.{}", public_address(&address), text(&reply["task"]), key.id, head.id));
-            }
-            let address = optional_text(&reply["mail_address"]).unwrap_or(address);
-            client.task(&[public_address(&address), "/", &text(&reply["task"])].concat())
+        let (client, to, mut payload) = (self.clone(), mail_address.to_owned(), payload.into());
+        SendMessage::call(move |mut options| async move {
+            client.attach_files(&to, &mut payload, &mut options).await?;
+            let (client, payload, options) = (&client, &payload, &options);
+            let submit = |address: String| async move {
+                let seal = MessageSeal::of(&address, options);
+                let reply = client.post(&address, payload, options.clone(), &[("mq9-task", "new")], seal.clone()).await?;
+                client.submitted(&address, &reply, seal)
+            };
+            client.at_address(&to, submit).await
         })
+    }
+
+    /// The task that a reply names.
+    pub(crate) fn submitted(&self, address: &str, reply: &Value, seal: Option<MessageSeal>) -> Result<Task, Error> {
+        if let Some(MessageSeal { recipient, head }) = seal {
+            // The id says what the values of the task must belong to.
+            let key = self.core.sealer.recipient(&recipient)?;
+            return self.task(&format!("{}/{}.{}.{}", public_address(address), text(&reply["task"]), key.id, head.id));
+        }
+        let chosen = optional_text(&reply["mail_address"]);
+        self.task(&[public_address(chosen.as_deref().unwrap_or(address)), "/", &text(&reply["task"])].concat())
     }
 
     /// The task with this id, for example one that another process has submitted.
@@ -161,12 +176,14 @@ impl Client {
     /// List the tasks of a mailbox, the latest change first, without their results.
     pub fn task_list(&self, mail_address: &str) -> ListTasks<Reply<Page<TaskStatus>>> {
         let (client, address) = (self.clone(), mail_address.to_owned());
-        ListTasks::call(move |options| async move {
+        ListTasks::call(move |mut options| async move {
+            client.resolve_option(&mut options.session).await?;
             let fields = json!({
                 "state": not_empty(options.state), "session": options.session, "since": since(options.since),
-                "limit": options.limit, "after": options.after,
+                "limit": options.limit, "after": options.after, "why": true,
             });
             let reply = client.call("TASK.LIST", &[&address], fields).await?;
+            let address = client.known_address(&address);
             let id = |task| format!("{}/{}", public_address(&address), text(task));
             let items = list(&reply["tasks"]).iter().map(|task| TaskStatus::from_reply(id(&task["task"]), task)).collect();
             Ok(Page { items, next: optional_text(&reply["next"]) })

@@ -21,8 +21,8 @@ use crate::context::take_context;
 use crate::errors::Error;
 use crate::message::{Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Receipt, public_address};
 use crate::options::{
-    Ack, AckOptions, CreateMailbox, Discover, Fetch, FetchOptions, Headers, ListMailboxes, MailboxOptions, Nack, Query, Reply,
-    SendMessage, SendOptions, Unregister, UpdateMailbox,
+    Ack, AckOptions, CreateMailbox, Discover, Fetch, FetchOptions, Headers, ListMailboxes, MailboxOptions, MailboxSettings,
+    Nack, Query, Reply, SendMessage, SendOptions, Unregister, UpdateMailbox,
 };
 use crate::retry::{Backoff, either, is_late};
 use crate::sealing::MessageSeal;
@@ -33,7 +33,7 @@ use crate::wire::{
 };
 
 const ACK_IDS_MAX: usize = 1000; // in one request
-const FETCH_WAIT: Duration = Duration::from_millis(500);
+pub(crate) const FETCH_WAIT: Duration = Duration::from_millis(500);
 // Without MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.
 const REMOVALS: [&str; 6] =
     ["MAILBOX.REMOVE", "GROUP.REMOVE", "MSG.DELETE", "AGENT.UNREGISTER", "SCHEDULE.REMOVE", "WEBHOOK.REMOVE"];
@@ -114,13 +114,19 @@ impl Client {
         (result.unwrap_or_else(|_| Err(at_deadline.unwrap_or_else(no_reply))), is_lost)
     }
 
-    /// Send a command and return the fields of its reply.
+    /// Send a command and return the fields of its reply. The first token is an address or a name.
     pub(crate) async fn call(&self, command: &str, tokens: &[&str], fields: Value) -> Result<Value, Error> {
-        let (mut result, mut is_lost) = self.call_once(command, tokens, &fields).await?;
+        let ([to, others @ ..], fields) = (tokens, &fields) else { return self.call_exact(command, tokens, &fields).await };
+        let call = |address: String| async move { self.call_exact(command, &[&[&*address], others].concat(), fields).await };
+        self.at_address(to, call).await
+    }
+
+    async fn call_exact(&self, command: &str, tokens: &[&str], fields: &Value) -> Result<Value, Error> {
+        let (mut result, mut is_lost) = self.call_once(command, tokens, fields).await?;
         if let (Err(failure), [address, ..]) = (&result, tokens)
             && self.opens_with_key(failure, address).await
         {
-            (result, is_lost) = self.call_once(command, tokens, &fields).await?;
+            (result, is_lost) = self.call_once(command, tokens, fields).await?;
         }
         // For an object in a mailbox, a missing mailbox does not count: the address can be wrong.
         let is_removed =
@@ -137,8 +143,11 @@ impl Client {
     /// Try the agent key for a mailbox that does not seem to exist: it may belong to an agent that another program of this user
     /// runs. Returns whether the same command can succeed now.
     async fn opens_with_key(&self, failure: &Error, address: &str) -> bool {
-        let is_missing = failure.code() == "MAILBOX_NOT_FOUND" && !address.contains('~');
-        if !is_missing || self.core.own_agents.complete(address) != address {
+        failure.code() == "MAILBOX_NOT_FOUND" && self.try_key(address).await
+    }
+
+    pub(crate) async fn try_key(&self, address: &str) -> bool {
+        if address.contains('~') || self.core.own_agents.complete(address) != address {
             return false;
         }
         let key = known_key();
@@ -169,6 +178,14 @@ impl Client {
         self.exchange(&request, |_| body(fields), reply_fields).await.0
     }
 
+    /// Send a command about a task or a task group, for whose reply the broker may wait.
+    pub(crate) async fn read(&self, command: &str, to: &str, id: &str, wait: Duration, fields: &Value) -> Result<Value, Error> {
+        let read = |address: String| async move {
+            self.send_command(Request { wait, ..Request::new(self.target(command, &address, &[id])?) }, fields).await
+        };
+        self.at_address(to, read).await
+    }
+
     /// Send a command that has no method of its own, for example `command("TASK.DELETE", &[address, id], &())`. Returns the
     /// fields of the reply.
     pub async fn command<T: Serialize + ?Sized>(&self, name: &str, tokens: &[&str], fields: &T) -> Result<Json, Error> {
@@ -188,7 +205,8 @@ impl Client {
         CreateMailbox::call(move |options| async move { client.create_mailbox(options).await })
     }
 
-    async fn create_mailbox(&self, options: MailboxOptions) -> Result<Mailbox, Error> {
+    async fn create_mailbox(&self, mut options: MailboxOptions) -> Result<Mailbox, Error> {
+        self.resolve_option(&mut options.dead_letter).await?;
         let enabled = |option: Option<bool>| option.filter(|option| *option);
         let fields = json!({
             "name": options.name, "ttl": options.ttl.map_or(0.0, seconds).ceil() as u64, "desc": options.desc,
@@ -235,15 +253,18 @@ impl Client {
     /// Change the settings that the options name, and keep the others. Returns what [`mailbox_info`](Self::mailbox_info) returns.
     pub fn mailbox_update(&self, mail_address: &str) -> UpdateMailbox<Reply<MailboxInfo>> {
         let (client, address) = (self.clone(), mail_address.to_owned());
-        UpdateMailbox::call(move |settings| async move {
-            let fields = json!({
-                "max_deliver": settings.max_deliver, "dead_letter": settings.dead_letter,
-                "ack_wait": settings.ack_wait.map(seconds), "retry_delay": settings.retry_delay.map(seconds_list),
-                "attempt_timeout": settings.attempt_timeout.map(seconds), "key_limit": settings.key_limit,
-                "rate_limit": rate(settings.rate_limit)?, "overtake_limit": settings.overtake_limit,
-            });
-            client.call("MAILBOX.UPDATE", &[&address], fields).await.map(|reply| mailbox_info(&reply))
-        })
+        UpdateMailbox::call(move |settings| async move { client.update_mailbox(&address, settings).await })
+    }
+
+    pub(crate) async fn update_mailbox(&self, address: &str, mut settings: MailboxSettings) -> Result<MailboxInfo, Error> {
+        self.resolve_option(&mut settings.dead_letter).await?;
+        let fields = json!({
+            "max_deliver": settings.max_deliver, "dead_letter": settings.dead_letter,
+            "ack_wait": settings.ack_wait.map(seconds), "retry_delay": settings.retry_delay.map(seconds_list),
+            "attempt_timeout": settings.attempt_timeout.map(seconds), "key_limit": settings.key_limit,
+            "rate_limit": rate(settings.rate_limit)?, "overtake_limit": settings.overtake_limit,
+        });
+        self.call("MAILBOX.UPDATE", &[address], fields).await.map(|reply| mailbox_info(&reply))
     }
 
     /// Remove a mailbox and all its messages.
@@ -265,8 +286,11 @@ impl Client {
     pub fn send(&self, mail_address: &str, payload: impl Into<Payload>) -> SendMessage<Reply<Receipt>> {
         let (client, address, payload) = (self.clone(), mail_address.to_owned(), payload.into());
         SendMessage::call(move |options| async move {
-            let seal = MessageSeal::of(&address, &options);
-            let reply = client.post(&address, payload, options, &[], seal).await?;
+            let (client, payload, options) = (&client, &payload, &options);
+            let post = |address: String| async move {
+                client.post(&address, payload, options.clone(), &[], MessageSeal::of(&address, options)).await
+            };
+            let reply = client.at_address(&address, post).await?;
             let msg_id = reply["msg_id"].as_i64().unwrap_or_default();
             let (duplicate, quarantined) = (reply["duplicate"] == true, reply["quarantined"] == true);
             Ok(Receipt {
@@ -281,15 +305,17 @@ impl Client {
 
     /// Send a message with extra headers of the protocol.
     pub(crate) async fn post(
-        &self, mail_address: &str, payload: Payload, options: SendOptions, extra: &[(&str, &str)], seal: Option<MessageSeal>,
+        &self, mail_address: &str, payload: &Payload, mut options: SendOptions, extra: &[(&str, &str)],
+        seal: Option<MessageSeal>,
     ) -> Result<Value, Error> {
+        self.resolve_option(&mut options.session).await?;
         let mut headers = send_headers(options, Some(self.core.ids.next()))?;
         headers.extend(extra.iter().map(|(name, value)| ((*name).into(), (*value).into())));
         let subject = target(mail_address, &mut headers)?;
         let data = encode_message(payload, &mut headers, seal, &self.core.sealer)?; // once for all attempts
         let request = Request { headers, ..Request::new(subject) };
         let is_answer = request.headers.contains_key("mq9-if-generation"); // it cannot be a file
-        match self.exchange(&request, |_| data.clone(), reply_fields).await.0 {
+        match self.exchange(&request, |_| data.to_vec(), reply_fields).await.0 {
             Err(failure) if failure.code() == "PAYLOAD_TOO_LARGE" && !is_answer => {
                 Err(failure.with_note("; send it as a file, with `send_file` or `submit_file`"))
             }
@@ -319,7 +345,7 @@ impl Client {
                     return;
                 };
                 if let Err(Ok(messages)) = result.send(fetched) {
-                    client.release(&address, &group_name, &messages).await;
+                    client.release(&client.known_address(&address), &group_name, &messages).await;
                 }
             });
             receiver.await.unwrap_or_else(|_| Err(Error::canceled("the client is closed")))
@@ -340,10 +366,14 @@ impl Client {
     }
 
     pub(crate) async fn fetch_leased(&self, mail_address: &str, options: FetchOptions) -> Result<Batch, Error> {
-        match self.fetch_once(mail_address, &options).await {
-            Err(failure) if self.opens_with_key(&failure, mail_address).await => self.fetch_once(mail_address, &options).await,
-            result => result,
-        }
+        let options = &options;
+        let fetch = |address: String| async move {
+            match self.fetch_once(&address, options).await {
+                Err(failure) if self.opens_with_key(&failure, &address).await => self.fetch_once(&address, options).await,
+                result => result,
+            }
+        };
+        self.at_address(mail_address, fetch).await
     }
 
     async fn fetch_once(&self, mail_address: &str, options: &FetchOptions) -> Result<Batch, Error> {
@@ -371,7 +401,7 @@ impl Client {
                 yield_now().await; // a large reply must not delay the renewal of leases
             }
             take_context(message);
-            message.objects = message.is_reference().then(|| self.clone());
+            message.read_with(self);
         }
     }
 
@@ -382,12 +412,19 @@ impl Client {
     /// messages again. Without `fence`, it has acknowledged the others.
     pub fn ack(&self, mail_address: &str, group_name: &str, msg_ids: impl Into<MsgIds>) -> Ack<Reply<()>> {
         let (client, address, group, msg_ids) = (self.clone(), mail_address.to_owned(), group_name.to_owned(), msg_ids.into());
-        Ack::call(move |options| async move {
-            if options != AckOptions::default() || !msg_ids.is_single {
-                return client.acknowledge(&address, &group, msg_ids.ids, options).await;
+        Ack::call(move |mut options| async move {
+            for item in options.sends.iter_mut().flatten() {
+                item.0["to"] = client.look_up(&text(&item.0["to"])).await?.into();
             }
-            let fields = json!({"group_name": group, "mail_address": address, "msg_id": msg_ids.ids[0]});
-            client.call("MSG.ACK", &[&address], fields).await.map(drop)
+            let (client, group, msg_ids, options) = (&client, &group, &msg_ids, &options);
+            let ack = |address: String| async move {
+                if *options != AckOptions::default() || !msg_ids.is_single {
+                    return client.acknowledge(&address, group, msg_ids.ids.clone(), options.clone()).await;
+                }
+                let fields = json!({"group_name": group, "mail_address": address, "msg_id": msg_ids.ids[0]});
+                client.call_exact("MSG.ACK", &[&address], &fields).await.map(drop)
+            };
+            client.at_address(&address, ack).await
         })
     }
 
@@ -408,7 +445,7 @@ impl Client {
                 "group_name": group_name, "mail_address": mail_address, "outcome": outcome,
                 "nack": outcome.filter(|outcome| *outcome != "working").map(|_| true), // for brokers without `outcome`
                 "reason": reason, "delay": options.delay.map(seconds), "at": options.at.map(unix_s), "fence": fence,
-                "ack_wait_ms": options.ack_wait.map(milliseconds), "sends": sends,
+                "ack_wait_ms": options.ack_wait.map(milliseconds), "sends": sends, "traceback": options.traceback,
                 "msg_id": ids.last(), "msg_ids": ids, "mode": "single", // older brokers know only `msg_id`
             }));
             let mut request = Request::new(self.target("MSG.ACK", mail_address, &[])?);
@@ -431,11 +468,10 @@ impl Client {
 
     /// Return messages to a group: the broker delivers them again, at once or after `delay`.
     pub fn nack(&self, mail_address: &str, group_name: &str, msg_ids: impl Into<MsgIds>) -> Nack<Reply<()>> {
-        let (client, address, group, msg_ids) = (self.clone(), mail_address.to_owned(), group_name.to_owned(), msg_ids.into());
+        let mut ack = self.ack(mail_address, group_name, msg_ids).outcome("retry");
         Nack::call(move |options| async move {
-            let delay = Some(options.delay.unwrap_or_default());
-            let options = AckOptions { outcome: Some("retry".into()), delay, reason: options.reason, ..Default::default() };
-            client.acknowledge(&address, &group, msg_ids.ids, options).await
+            ack.options.reason = options.reason;
+            ack.delay(options.delay.unwrap_or_default()).await
         })
     }
 
@@ -447,17 +483,21 @@ impl Client {
                 "key": options.key, "limit": options.limit, "since": since(options.since), "tags": not_empty(options.tags),
                 "encoding": "base64",
             }));
-            let send = async || {
-                let request = Request::new(client.target("MSG.QUERY", &address, &[])?);
-                client.exchange(&request, |_| data.clone(), messages_from).await.0
-            };
-            let mut messages = match send().await {
-                Err(failure) if client.opens_with_key(&failure, &address).await => send().await,
-                result => result,
-            }?;
-            client.open(&mut messages, &address, false).await;
-            Ok(messages)
+            client.at_address(&address, |address| client.query_at(address, &data)).await
         })
+    }
+
+    async fn query_at(&self, address: String, data: &[u8]) -> Result<Vec<Message>, Error> {
+        let send = async || {
+            let request = Request::new(self.target("MSG.QUERY", &address, &[])?);
+            self.exchange(&request, |_| data.to_vec(), messages_from).await.0
+        };
+        let mut messages = match send().await {
+            Err(failure) if self.opens_with_key(&failure, &address).await => send().await,
+            result => result,
+        }?;
+        self.open(&mut messages, &address, false).await;
+        Ok(messages)
     }
 
     /// Delete one message.
@@ -524,6 +564,9 @@ pub(crate) fn fetch_fields(options: &FetchOptions, is_lost: bool) -> Value {
     });
     if let Some(ack_wait) = options.ack_wait {
         config["ack_wait_ms"] = milliseconds(ack_wait).into();
+    }
+    if let Some(worker) = &options.worker {
+        config["worker"] = worker.as_str().into();
     }
     if options.fence == Some(true) {
         config["fence"] = true.into();

@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::credentials::Credentials;
+use crate::environment::{add_credentials, variable};
 use crate::errors::Error;
 use crate::options::{ConnectOptions, Headers};
 use crate::retry::either;
@@ -29,7 +30,7 @@ const FETCH: &str = "$mq9.AI.MSG.FETCH.";
 const TASK_WAITS: [&str; 3] = ["$mq9.AI.TASK.GET.", "$mq9.AI.TASK.STREAM.", "$mq9.AI.TASKGROUP.GET."]; // an address and an id follow
 const SUBJECT_BYTES_MAX: usize = 1024; // four times the longest address
 const HEADERS_BYTES_MAX: usize = 16 * 1024;
-const DEFAULT_URL: &str = "nats://127.0.0.1:4222";
+pub(crate) const DEFAULT_URL: &str = "nats://127.0.0.1:4222";
 
 /// The random end of a reply subject. It has 32 hexadecimal digits there.
 pub(crate) type Token = u128;
@@ -74,8 +75,9 @@ impl Connection {
     /// async-nats has no method that closes a connection at once: it would first write its buffer, and reconnect for
     /// that. The end of the thread's runtime closes the socket. So a program can close a client at any time, and leaves
     /// nothing behind.
-    pub async fn open(servers: &str, options: ConnectOptions) -> Result<Self, Error> {
+    pub async fn open(servers: &str, mut options: ConnectOptions) -> Result<Self, Error> {
         let (addresses, names) = server_list(servers)?;
+        add_credentials(&mut options, &addresses);
         let inbox = format!("{}.{}.", options.inbox_prefix.as_deref().unwrap_or("_INBOX"), random_hex());
         let status = watch::Sender::new((Status::Disconnected, 0));
         let shared = Arc::new(Shared { inbox, servers: names, status, pending: Mutex::default(), open: Mutex::default() });
@@ -415,9 +417,8 @@ fn nats_options(shared: Arc<Shared>, servers: &[ServerAddr], options: ConnectOpt
 }
 
 /// The URLs in a text, separated by commas, and the same without the credentials.
-fn server_list(servers: &str) -> Result<(Vec<ServerAddr>, String), Error> {
-    let from_environment = std::env::var("MQ9_URL").ok().filter(|url| !url.is_empty());
-    let servers = if servers.is_empty() { from_environment.unwrap_or(DEFAULT_URL.into()) } else { servers.into() };
+pub(crate) fn server_list(servers: &str) -> Result<(Vec<ServerAddr>, String), Error> {
+    let servers = if servers.is_empty() { variable("MQ9_URL").unwrap_or(DEFAULT_URL.into()) } else { servers.into() };
     let (mut addresses, mut names) = (Vec::new(), Vec::new());
     for server in servers.split(',').map(str::trim).filter(|server| !server.is_empty()) {
         let (scheme, rest) = server.split_once("://").unwrap_or(("nats", server));

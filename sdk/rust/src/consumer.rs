@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::mem::take;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,8 @@ use tracing::{info, warn};
 
 use crate::acks::AckSender;
 use crate::client::Client;
+use crate::commands::FETCH_WAIT;
+use crate::environment::WORKER;
 use crate::errors::Error;
 use crate::inflight::{Handled, InflightMessages, Report, Returned};
 use crate::leases::{Lease, keep};
@@ -42,7 +44,8 @@ const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(200); // a message wa
 
 pub(crate) struct Consumer {
     pub client: Client,
-    pub mail_address: String,
+    given_address: String,           // or a name
+    found_address: OnceLock<String>, // since the first reply
     pub group_name: String,
     pub ack_wait: Duration,
     pub auto_ack: bool,
@@ -74,7 +77,8 @@ impl Consumer {
         let inflight = InflightMessages::new(limit, options.concurrency.unwrap_or(1).max(1), Instant::now());
         let consumer = Arc::new(Self {
             client: client.clone(),
-            mail_address: mail_address.into(),
+            given_address: mail_address.into(),
+            found_address: OnceLock::new(),
             group_name: options.group_name.clone().unwrap_or("default".into()),
             ack_wait: options.ack_wait.unwrap_or(LEASE),
             auto_ack: options.auto_ack.unwrap_or(true),
@@ -98,6 +102,14 @@ impl Consumer {
         tokio::spawn(consumer.clone().fetch_all());
         tokio::spawn(consumer.clone().send_acks());
         consumer
+    }
+
+    pub fn mail_address(&self) -> &str {
+        self.found_address.get().unwrap_or(&self.given_address)
+    }
+
+    fn ends_when_empty(&self) -> bool {
+        self.options.until_empty == Some(true)
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -191,7 +203,7 @@ impl Consumer {
         }
         let (mut is_first, mut has_failed, mut pauses) = (true, false, Backoff::new());
         let connection = &self.client.core.connection;
-        let mut may_open = self.auto_ack && self.options.tags.is_none(); // a window
+        let mut may_open = self.auto_ack && self.options.tags.is_none() && !self.ends_when_empty(); // a window
         let mut refused_by = 0; // the connection whose broker knows no windows
         let mut is_read = false; // the last FETCH has probably got the last messages
         while !self.is_stopping.happened() {
@@ -227,21 +239,37 @@ impl Consumer {
                 ..self.fetch_options(count)
             };
             self.state().inflight.on_fetch_sent();
-            match either(self.client.fetch_messages(&self.mail_address, options), self.is_closing.wait()).await {
+            let may_end = self.ends_when_empty() && self.state().inflight.count() == 0;
+            match either(self.client.fetch_messages(self.mail_address(), options), self.is_closing.wait()).await {
                 None => return,
                 Some(Ok(messages)) => {
+                    self.found_address.get_or_init(|| self.client.known_address(&self.given_address));
+                    if may_end && messages.is_empty() && self.is_empty().await {
+                        return self.stop_fetching();
+                    }
                     (is_first, has_failed, pauses) = (false, false, Backoff::new());
                     is_read = !messages.is_empty() && (messages.len() < count || count <= self.state().inflight.workers);
                     may_open = may_open && messages.iter().all(|message| is_readable(message) && !must_not_wait(message));
                     self.take(messages, None).await;
                 }
                 Some(Err(failure)) if failure.is_retryable() => {
-                    warn!("cannot fetch from {}: {failure}; retrying", public_address(&self.mail_address));
+                    warn!("cannot fetch from {}: {failure}; retrying", public_address(self.mail_address()));
                     has_failed = true;
                     either(pauses.pause(), self.is_stopping.wait()).await;
                 }
                 Some(Err(failure)) => return self.on_failure(failure),
             }
+        }
+    }
+
+    /// After an empty FETCH, messages can still wait: for their next attempt, their key, or the rate limit.
+    async fn is_empty(&self) -> bool {
+        if self.options.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
+            return true; // the numbers of the group include other messages
+        }
+        match self.client.mailbox_info(self.mail_address()).await {
+            Ok(info) => info.groups.iter().all(|group| group.name != self.group_name || group.lag <= group.unacked),
+            Err(failure) => matches!(failure, Error::Forbidden(_)),
         }
     }
 
@@ -259,7 +287,7 @@ impl Consumer {
         FetchOptions {
             group_name: Some(self.group_name.clone()),
             num_msgs: Some(count),
-            max_wait: Some(self.options.max_wait.unwrap_or(WAIT)),
+            max_wait: Some(self.options.max_wait.unwrap_or(if self.ends_when_empty() { FETCH_WAIT } else { WAIT })),
             deliver: self.options.deliver.clone(),
             from_id: self.options.from_id,
             from_time: self.options.from_time,
@@ -268,6 +296,7 @@ impl Consumer {
             ack_wait: Some(self.ack_wait),
             hold: Some(true),
             fence: Some(true),
+            worker: self.workers.as_ref().map(|_| WORKER.clone()),
         }
     }
 
@@ -283,7 +312,7 @@ impl Consumer {
                 consumer.on_lost(msg_id, reason);
             }
         };
-        let lease = Lease::new(&self.mail_address, &self.group_name, self.ack_wait, &first.fence, now, generation, on_lost);
+        let lease = Lease::new(self.mail_address(), &self.group_name, self.ack_wait, &first.fence, now, generation, on_lost);
         let count = {
             let mut state = self.state();
             let added = state.inflight.add(messages, &lease, now);
@@ -324,7 +353,7 @@ impl Consumer {
             return;
         }
         if self.workers.is_some() {
-            report(&format!("the worker of {} ends: {failure}", public_address(&self.mail_address)));
+            report(&format!("the worker of {} ends: {failure}", public_address(self.mail_address())));
         }
         self.state().failure = Some(failure);
         self.stop_fetching();
@@ -350,7 +379,7 @@ impl Consumer {
             let (outcome, fence) = (Some(outcome.into()), Some(fence));
             let options = AckOptions { outcome, fence, delay: Some(delay), ..Default::default() };
             // If this fails, the group gets the messages when their leases expire.
-            let _ = self.client.acknowledge(&self.mail_address, &self.group_name, ids, options).await;
+            let _ = self.client.acknowledge(self.mail_address(), &self.group_name, ids, options).await;
         }
     }
 
@@ -377,7 +406,7 @@ impl Consumer {
                 Some((false, mut message)) => {
                     message.source = Source::Consumer(self.clone());
                     let Some(reason) = refusal(&message, self.options.sealed_only == Some(true)) else { return Some(message) };
-                    Box::pin(message.refuse(&self.mail_address, &reason)).await;
+                    Box::pin(message.refuse(self.mail_address(), &reason)).await;
                 }
                 None if self.is_stopping.happened() => {} // it may have happened before `arrival` existed
                 None => arrival.await,
@@ -453,7 +482,7 @@ impl Consumer {
         if self.ended.happened() {
             let options = AckOptions { fence: Some(message.fence.clone()), ..Default::default() };
             let ids = vec![message.msg_id];
-            return match self.client.acknowledge(&self.mail_address, &self.group_name, ids, options).await {
+            return match self.client.acknowledge(self.mail_address(), &self.group_name, ids, options).await {
                 Err(Error::DeliveryLost(_)) => Ok(false),
                 result => result.map(|()| true),
             };
@@ -540,7 +569,7 @@ impl Drop for Worker {
         let has_worked = consumer.workers.as_ref().is_none_or(|workers| workers.has_worked.load(Ordering::Relaxed));
         if !has_worked && !consumer.is_stopping.happened() && consumer.started.elapsed() < AT_ONCE {
             // `must_use` does not warn for `let _ = client.work(...).start()`.
-            let address = public_address(&consumer.mail_address);
+            let address = public_address(consumer.mail_address());
             report(&format!("the worker of {address} was dropped at once, so it has stopped: use `let _worker = ...`"));
         }
     }
@@ -550,7 +579,7 @@ impl Consumer {
     /// Wait until the consumer has ended. A container stops a program with SIGTERM.
     async fn run_until_signal(self: Arc<Self>) -> Result<(), Error> {
         if either(self.ended.wait(), stop_signal()).await.is_none() {
-            info!("the worker of {} finishes its current messages", public_address(&self.mail_address));
+            info!("the worker of {} finishes its current messages", public_address(self.mail_address()));
             let draining = timeout(GRACE, self.clone().drain(None));
             if !matches!(either(draining, stop_signal()).await, Some(Ok(()))) {
                 self.clone().stop().await; // too slow, or a second signal

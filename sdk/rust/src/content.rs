@@ -14,10 +14,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use crate::client::Client;
 use crate::commands::Request;
 use crate::errors::Error;
+use crate::file::{File, Origin};
 use crate::message::Message;
 use crate::objects::{PARTS_IN_FLIGHT, file_error};
 use crate::options::Reply;
-use crate::reference::{OBJECT, PartChecker, Reference, damaged, too_large};
+use crate::reference::{FILES, OBJECT, PartChecker, Reference, damaged, has_objects, too_large};
 use crate::retry::in_order;
 use crate::wire::{header, random_hex, subject};
 
@@ -48,10 +49,8 @@ impl Content {
     }
 
     /// Read all of the content into memory.
-    pub async fn bytes(mut self) -> Result<Vec<u8>, Error> {
-        let mut bytes = Vec::new();
-        self.read_to_end(&mut bytes).await.map_err(|failure| file_error(Path::new("the content"), failure))?;
-        Ok(bytes)
+    pub async fn bytes(self) -> Result<Vec<u8>, Error> {
+        read_all(self).await
     }
 
     /// The same for the client itself. Above the limit, the error has the hint.
@@ -63,18 +62,27 @@ impl Content {
     }
 
     /// Write the content to a file, which appears only when it is complete.
-    pub async fn save(mut self, path: impl AsRef<Path>) -> Result<(), Error> {
-        let path = path.as_ref();
-        let temporary = Temporary(path.with_file_name(format!(".mq9-{}.part", random_hex())));
-        let saving = async {
-            let mut file = fs::File::create_new(&temporary.0).await?;
-            tokio::io::copy_buf(&mut tokio::io::BufReader::with_capacity(1 << 20, &mut self), &mut file).await?;
-            file.flush().await?;
-            file.sync_all().await?; // the program acknowledges the message next
-            fs::rename(&temporary.0, path).await
-        };
-        saving.await.map_err(|failure| file_error(path, failure))
+    pub async fn save(self, path: impl AsRef<Path>) -> Result<(), Error> {
+        save(self, path.as_ref()).await
     }
+}
+
+pub(crate) async fn read_all(mut content: impl AsyncRead + Unpin) -> Result<Vec<u8>, Error> {
+    let mut bytes = Vec::new();
+    content.read_to_end(&mut bytes).await.map_err(|failure| file_error(Path::new("the content"), failure))?;
+    Ok(bytes)
+}
+
+pub(crate) async fn save(content: impl AsyncRead + Unpin, path: &Path) -> Result<(), Error> {
+    let temporary = Temporary(path.with_file_name(format!(".mq9-{}.part", random_hex())));
+    let saving = async {
+        let mut file = fs::File::create_new(&temporary.0).await?;
+        tokio::io::copy_buf(&mut tokio::io::BufReader::with_capacity(1 << 20, content), &mut file).await?;
+        file.flush().await?;
+        file.sync_all().await?; // the program acknowledges the message next
+        fs::rename(&temporary.0, path).await
+    };
+    saving.await.map_err(|failure| file_error(path, failure))
 }
 
 /// Removes a file, also if the program cancels the call.
@@ -123,7 +131,27 @@ async fn next_parts(client: Client, mut checker: PartChecker) -> Result<(PartChe
 impl Message {
     /// Whether the content is in the object store of the mailbox, and `payload` is only a reference.
     pub fn is_reference(&self) -> bool {
-        self.seal_error.is_empty() && header(&self.headers, OBJECT).is_some()
+        let is_file = || serde_json::from_slice(&self.payload).is_ok_and(|value| Reference::of_file(&value).is_some());
+        self.seal_error.is_empty()
+            && (header(&self.headers, OBJECT).is_some() || (header(&self.headers, FILES).is_some() && is_file()))
+    }
+
+    /// This client reads the references of the message, if it has any.
+    pub(crate) fn read_with(&mut self, client: &Client) {
+        self.objects = has_objects(&self.headers).then(|| client.origin());
+    }
+
+    /// The origin of the files in the value, if it has any.
+    pub(crate) fn origin(&self) -> Option<Origin> {
+        self.objects.clone().filter(|_| header(&self.headers, FILES).is_some())
+    }
+
+    /// The whole content as a file, for example to pass it on: `task.submit(address, mq9::json(&task.message.file()?))`.
+    pub fn file(&self) -> Result<File, Error> {
+        match &self.objects {
+            Some(origin) if self.is_reference() => Ok(File::stored(origin.clone(), Reference::from_payload(&self.payload)?)),
+            _ => self.content().map(File::from_bytes),
+        }
     }
 
     /// The number of bytes of the content.
@@ -151,7 +179,8 @@ impl Message {
         let mut message = self.clone();
         if self.is_reference() {
             message.payload = self.open()?.load("`open` or `save`").await?;
-            message.headers.retain(|name, _| !name.eq_ignore_ascii_case(OBJECT));
+            let mark = if header(&self.headers, OBJECT).is_some() { OBJECT } else { FILES };
+            message.headers.retain(|name, _| !name.eq_ignore_ascii_case(mark));
         }
         Ok(message)
     }

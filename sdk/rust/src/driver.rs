@@ -19,15 +19,19 @@ use tokio::task::AbortHandle;
 
 use crate::agent_key::own_key;
 use crate::agent_names::{address_of, owner_token};
+use crate::file::{Origin, replace_parts};
 use crate::inflight::{InflightMessages, Returned};
 use crate::leases::Lease;
+use crate::questions::Rules;
+use crate::reference::Reference;
 use crate::retry::Backoff;
 use crate::times::{self, duration_s};
 use crate::values::Decoded;
 use crate::wire::{WireMessage, list, text, time_ms, unix_ms};
 use crate::{
-    Agent, Client, ContextMessage, Error, File, GroupInfo, Items, Json, Mailbox, MailboxInfo, Message, MsgIds, Part, Payload,
-    Priority, RunningTask, Schedule, SendItem, Task, TaskEvent, TaskGroup, TaskStatus, Webhook, When, Worker,
+    Agent, Attempt, Client, ContextMessage, Error, File, GroupInfo, Items, Json, Mailbox, MailboxInfo, Message, MsgIds, Part,
+    Payload, Priority, Question, RunningTask, Schedule, SendItem, Task, TaskEvent, TaskGroup, TaskNode, TaskStatus, Webhook,
+    When, Worker,
 };
 
 /// What an earlier call has returned.
@@ -55,6 +59,7 @@ struct Request {
 }
 
 static OBJECTS: LazyLock<Mutex<HashMap<String, Object>>> = LazyLock::new(Mutex::default); // by the ids of the calls
+static FILES: LazyLock<Mutex<HashMap<String, File>>> = LazyLock::new(Mutex::default); // by their handles
 static CALLS: LazyLock<Mutex<HashMap<String, AbortHandle>>> = LazyLock::new(Mutex::default);
 
 pub(crate) fn main() {
@@ -123,6 +128,7 @@ impl Serialize for Sent {
                 serializer.serialize_f64(if fields["$number"] == "nan" { f64::NAN } else { f64::NEG_INFINITY })
             }
             Value::Object(fields) if fields.contains_key("$file") => File::from(text(&fields["$file"])).serialize(serializer),
+            Value::Object(fields) if fields.contains_key("$stored") => kept_file(&self.0).serialize(serializer),
             Value::Object(fields) => serializer.collect_map(fields.iter().map(|(name, value)| (name, Sent(value.clone())))),
             Value::Array(items) => serializer.collect_seq(items.iter().cloned().map(Sent)),
             value => value.serialize(serializer),
@@ -186,9 +192,7 @@ async fn execute(mut request: Request, target: Option<Object>) -> Result<Value, 
             call_client(&request, client).await
         }
         Some(Object::Message(message)) if request.call == "ack" => message.ack().await.map(Value::from),
-        Some(Object::Message(message)) if request.call == "value" => {
-            Ok(decoded(Decoded::new(message.content()?, &message.headers)))
-        }
+        Some(Object::Message(message)) if request.call == "value" => message_value(&message),
         Some(Object::Message(message)) if request.call == "size" => Ok(message.size().into()),
         Some(Object::Message(message)) if request.call == "save" => message.save(request.text(0)).await.map(Value::from),
         Some(Object::Message(message)) if request.call == "read" => Ok(bytes(&message.open()?.bytes().await?)),
@@ -206,7 +210,7 @@ async fn execute(mut request: Request, target: Option<Object>) -> Result<Value, 
         Some(Object::Events(events)) => Ok(events.lock().await.next().await.transpose()?.map_or(Value::Null, event_record)),
         Some(Object::Parts(parts)) => {
             let part = parts.lock().await.next().await.transpose()?;
-            Ok(part.map_or(Value::Null, |part| record!(part: kind value omitted; "text": part.text())))
+            Ok(part.map_or(Value::Null, part_record))
         }
         Some(Object::Tasks(tasks)) => {
             Ok(tasks.lock().await.next().await.transpose()?.map_or(Value::Null, |task| keep_task(&request, task)))
@@ -242,7 +246,11 @@ async fn start(request: &Request) -> Result<Value, Error> {
             let servers = request.args[0].as_array().map(|list| list.iter().map(text).collect::<Vec<_>>().join(","));
             let servers = servers.unwrap_or_else(|| request.text(0));
             // An empty text means the default.
-            let client = with_options!(request, crate::connect(if servers.is_empty() { "," } else { &servers })).await?;
+            let client = with_options!(
+                request,
+                crate::connect(if servers.is_empty() && !request.args[0].is_null() { "," } else { &servers })
+            )
+            .await?;
             request.keep(Object::Client(client));
             Ok(json!({"$record": {}}))
         }
@@ -250,6 +258,7 @@ async fn start(request: &Request) -> Result<Value, Error> {
             let (mut pauses, random) = (Backoff::new(), request.args[1].as_f64().unwrap());
             Ok((0..request.args[0].as_u64().unwrap()).map(|_| pauses.next(random).as_secs_f64()).collect())
         }
+        "read_file" => Ok(bytes(&kept_file(&request.args[0]).bytes().await?)),
         "inflight" => Ok(replay(&request.args)),
         "agent_address" => Ok(address_of(&request.text(0)).into()),
         "agent_key" => own_key().map(Value::from),
@@ -376,7 +385,9 @@ async fn call_for_later(request: &Request, client: &Client, address: &str) -> Re
 async fn call_group(request: &Request, group: TaskGroup) -> Result<Value, Error> {
     match request.call.as_str() {
         "status" => group.status().await.map(|status| record!(status: count sent states ended canceled;)),
-        "results" => with_options!(request, group.results::<Json>()).await.map(|results| json!(results)),
+        "results" => {
+            with_options!(request, group.results::<Json>()).await.map(|results| results.into_iter().map(shown).collect())
+        }
         "as_completed" => {
             request.keep(Object::Tasks(Arc::new(group.as_completed().into())));
             Ok(json!({"$record": {}}))
@@ -397,8 +408,17 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
         "result" => {
             // Not `result`, whose type would have to say whether it is a file or a list of numbers.
             let timeout = request.options.get("timeout_s").filter(|limit| !limit.is_null()).map(Duration::given).transpose()?;
-            task.load_result(task.wait_for_result(timeout).await?).await.map(decoded)
+            let status = task.wait_for_result(timeout).await?;
+            let origin = status.has_files.then(|| task.client.origin());
+            Ok(with_files(decoded(task.load_result(status).await?), origin))
         }
+        "input" => match task.stored_input().await? {
+            Some((Decoded::Bytes(data), _)) => Ok(bytes(&data)),
+            _ => Ok(task.input().await?.map(shown).into()),
+        },
+        "attempts" => Ok(task.attempts().await?.into_iter().map(attempt_record).collect()),
+        "tree" => Ok(task.tree().await?.into_iter().map(node_record).collect()),
+        "retry" => task.retry().await.map(Value::from),
         "read_result" => Ok(bytes(&task.open_result().await?.bytes().await?)),
         "save_result" => task.save_result(request.text(0)).await.map(Value::from),
         "events" => {
@@ -407,11 +427,14 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
             Ok(json!({"$record": {}}))
         }
         "stream" => {
-            request.keep(Object::Parts(Arc::new(task.stream().into())));
+            request.keep(Object::Parts(Arc::new(with_options!(request, task.stream_with()).start().into())));
             Ok(json!({"$record": {}}))
         }
         "move" => Ok(unix_ms(with_options!(request, task.move_due()).await?).into()),
-        "answer" => task.answer(request.payload(0)).await.map(Value::from),
+        "answer" => match request.options.get("question").and_then(Value::as_str) {
+            Some(id) => task.answer_question(id, request.payload(0)).await.map(Value::from),
+            None => task.answer(request.payload(0)).await.map(Value::from),
+        },
         "cancel" => task.cancel(&request.text(0)).await.map(Value::from),
         call => panic!("unknown call {call}"),
     }
@@ -438,6 +461,16 @@ fn keep_task(request: &Request, task: Task) -> Value {
     }
     request.keep(Object::Task(task));
     record
+}
+
+fn keep_file(file: File) -> Value {
+    let record = json!({"$stored": {"name": file.name(), "size": file.size(), "handle": file.mark}});
+    FILES.lock().unwrap().insert(file.mark.clone(), file);
+    record
+}
+
+fn kept_file(record: &Value) -> File {
+    FILES.lock().unwrap()[&text(&record["$stored"]["handle"])].clone()
 }
 
 fn keep_group(request: &Request, group: TaskGroup) -> Value {
@@ -480,7 +513,7 @@ impl Drop for ScriptedRun {
 async fn scripted(worker: String, run: String, task: RunningTask) -> Result<Sent, Box<dyn StdError + Send + Sync>> {
     let (sender, mut requests) = mpsc::unbounded_channel();
     OBJECTS.lock().unwrap().insert(run.clone(), Object::Run(sender));
-    let value = decoded(Decoded::new(&task.message.loaded().await?.payload, &task.message.headers));
+    let value = message_value(&task.message.loaded().await?)?;
     let snapshot: Option<Json> = task.snapshot()?;
     let message = message_record(&task.message);
     let record = json!({"value": value, "snapshot": snapshot, "task": task.id, "message": message});
@@ -493,7 +526,7 @@ async fn scripted(worker: String, run: String, task: RunningTask) -> Result<Sent
             println!("{}", json!({"id": request.id, "ok": null}));
             return Err(Box::<Error>::new(last_failure.expect("no call of this run has failed")));
         }
-        let argument = request.args[0].clone();
+        let argument = request.args.first().cloned().unwrap_or_default();
         if ["finish", "fail"].contains(&request.call.as_str()) {
             run.has_ended = true;
             println!("{}", json!({"id": request.id, "ok": null}));
@@ -527,7 +560,22 @@ async fn scripted(worker: String, run: String, task: RunningTask) -> Result<Sent
 
 async fn call_running(request: &Request, task: &RunningTask, argument: &Value) -> Result<Value, Error> {
     match request.call.as_str() {
-        "ask" => task.answer_to(argument).await.map(decoded),
+        "ask" if request.options.is_empty() => task.answer_to(argument, &Rules::default()).await.map(decoded),
+        "ask" => {
+            let mut ask = task.ask_for(argument);
+            for (name, value) in &request.options {
+                ask = match name.as_str() {
+                    "choices" => ask.choices(list(value)),
+                    "type" => ask.kind(&text(value)),
+                    "timeout_s" => ask.timeout(Duration::given(value)?),
+                    _ => ask.default(value),
+                };
+            }
+            ask.await
+        }
+        "submit" => Ok(keep_task(request, with_options!(request, task.submit(&request.text(0), request.payload(1))).await?)),
+        "call" => with_options!(request, task.call(&request.text(0), request.payload(1))).await.map(shown),
+        "file" => task.message.file().map(keep_file),
         "save" => task.save(argument).await.map(Value::from),
         "emit" => task.emit(&Sent(argument.clone())).map(Value::from),
         "progress" => task.progress(argument).await.map(Value::from),
@@ -547,6 +595,39 @@ fn decoded(value: Decoded) -> Value {
         Decoded::Json(value) => value,
         Decoded::Bytes(data) => bytes(&data),
     }
+}
+
+fn with_files(mut value: Value, origin: Option<Origin>) -> Value {
+    replace_parts(&mut value, &|part| Some(keep_file(File::stored(origin.clone()?, Reference::of_file(part)?))));
+    value
+}
+
+fn shown(value: Json) -> Value {
+    with_files(value.0, value.2)
+}
+
+fn message_value(message: &Message) -> Result<Value, Error> {
+    Ok(with_files(decoded(Decoded::new(message.content()?, &message.headers)), message.origin()))
+}
+
+fn part_record(part: Part) -> Value {
+    let value = part.question.clone().map_or_else(|| shown(part.value.clone()), question_record);
+    record!(part: kind omitted cursor; "text": part.text(), "value": value)
+}
+
+fn question_record(question: Question) -> Value {
+    record!(question: id value agent choices default;
+        "type": question.kind, "deadline_ms": question.deadline.map_or(0, unix_ms))
+}
+
+fn node_record(node: TaskNode) -> Value {
+    record!(node: node parent mail_address agent id state reason attempt; "question": node.question.map(question_record),
+        "created_ms": unix_ms(node.created), "updated_ms": unix_ms(node.updated))
+}
+
+fn attempt_record(attempt: Attempt) -> Value {
+    record!(attempt: attempt worker outcome reason traceback;
+        "started_ms": unix_ms(attempt.started), "ended_ms": attempt.ended.map_or(0, unix_ms))
 }
 
 fn unix_s(time: Option<SystemTime>) -> i64 {
@@ -577,7 +658,7 @@ fn info_record(info: MailboxInfo) -> Value {
 }
 
 fn status_record(status: TaskStatus) -> Value {
-    let mut record = record!(status: id state generation attempt reason session result has_ended;
+    let mut record = record!(status: id state generation attempt reason session result has_ended waiting waiting_code;
         "created_ms": unix_ms(status.created), "updated_ms": unix_ms(status.updated),
         "deadline_ms": status.deadline.map_or(0, unix_ms), "due_ms": status.due.map_or(0, unix_ms));
     if status.result_object {

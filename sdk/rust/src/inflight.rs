@@ -82,6 +82,10 @@ impl InflightMessages {
         }
     }
 
+    pub fn add_workers(&mut self, count: isize) {
+        (self.workers, self.limit) = (self.workers.saturating_add_signed(count), self.limit.saturating_add_signed(count));
+    }
+
     /// How many messages may be buffered or in progress.
     pub fn window(&self) -> usize {
         let window = self.workers as f64 * SOON.as_secs_f64() / self.slowest; // infinite for no time

@@ -37,7 +37,9 @@ mod delays;
 #[cfg(test)]
 mod driver;
 mod envelope;
+mod environment;
 mod errors;
+mod file;
 mod finite;
 mod inflight;
 mod keys;
@@ -45,9 +47,11 @@ mod leases;
 mod live_output;
 mod logs;
 mod message;
+mod names;
 mod objects;
 mod options;
 mod panics;
+mod questions;
 mod receive;
 mod reference;
 mod retry;
@@ -55,10 +59,13 @@ mod running_task;
 mod schedules;
 mod sealing;
 mod stream;
+mod subtasks;
 mod suite;
 mod tail;
 mod task;
+mod task_details;
 mod task_group;
+mod task_stream;
 mod time_limits;
 mod times;
 mod values;
@@ -73,19 +80,21 @@ pub use consumer::Worker;
 pub use content::Content;
 pub use context::ContextMessage;
 pub use errors::{Details, Error, Later};
+pub use file::File;
 pub use live_output::Part;
 pub use message::{
     Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority, Receipt, capability, json,
 };
-pub use objects::File;
 pub use options::{
-    Ack, Connect, Consume, CreateMailbox, Discover, Fetch, ListMailboxes, ListTasks, Move, Nack, Query, Receive, Reply,
-    SelectSchedule, SendMessage, SetSchedule, SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox, Watch,
+    Ack, Connect, Consume, CreateMailbox, Discover, Fetch, ListMailboxes, ListTasks, Move, Nack, Query, ReadStream, Receive,
+    Reply, SelectSchedule, SendMessage, SetSchedule, SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox, Watch,
 };
+pub use questions::{Ask, Question};
 pub use running_task::RunningTask;
 pub use schedules::{Schedule, When};
 pub use stream::Items;
 pub use task::{Task, TaskEvent, TaskStatus};
+pub use task_details::{Attempt, TaskNode};
 pub use task_group::{TaskGroup, TaskGroupStatus};
 pub use webhooks::Webhook;
 pub use wire::SendItem;

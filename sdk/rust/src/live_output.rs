@@ -18,6 +18,7 @@ use tracing::warn;
 
 use crate::errors::Error;
 use crate::message::Json;
+use crate::questions::Question;
 use crate::running_task::Run;
 
 const PART_BYTES_MAX: usize = 64 * 1024; // as JSON; the limit of the broker
@@ -32,16 +33,21 @@ const UNSENT_BYTES_MAX: usize = 1024 * 1024; // with more, the client drops the 
 /// | "part" | what the function has emitted |
 /// | "summary" | the joined text of older parts |
 /// | "restart" | null: a new attempt has begun, and the earlier parts are void |
+/// | "question" | what the task or a subtask asks; only with [`questions`](crate::ReadStream::questions) |
 /// | "result" | the result of the task, or null for a file; this is the last item |
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Part {
-    /// "part", "summary", "restart" or "result".
+    /// "part", "summary", "restart", "question" or "result".
     pub kind: String,
     /// The content.
     pub value: Json,
     /// Of a summary: the number of older parts that are not in its text.
     pub omitted: i64,
+    /// The position behind this item, for [`after`](crate::ReadStream::after); "" from an older broker.
+    pub cursor: String,
+    /// Of a question: its id and the rules for the answer.
+    pub question: Option<Question>,
 }
 
 impl Part {

@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::consumer::Consumer;
 use crate::context::ContextMessage;
 use crate::errors::Error;
+use crate::file::{File, ONLY_IN_TASKS, Origin, current_origin, finding_files, passed_on, reading_files};
 use crate::finite::check;
 use crate::inflight::Handled;
 use crate::leases::Lease;
@@ -64,13 +65,22 @@ pub struct Payload {
     pub(crate) data: Result<Vec<u8>, Error>,
     /// The header `mq9-type`, or "".
     pub(crate) kind: &'static str,
+    /// Those that have no reference in the data yet.
+    pub(crate) files: Vec<File>,
 }
 
-/// A payload that contains a value as JSON: `client.send(address, mq9::json(&order))`.
+impl Payload {
+    pub(crate) fn bytes(&self) -> Result<&[u8], Error> {
+        let data = self.data.as_ref().map_err(Error::clone)?;
+        if self.files.is_empty() { Ok(data) } else { Err(Error::invalid_request(ONLY_IN_TASKS)) }
+    }
+}
+
+/// A payload that contains a value as JSON: `client.send(address, mq9::json(&order))`. That of a task can contain a [`File`].
 pub fn json<T: Serialize + ?Sized>(value: &T) -> Payload {
-    let data = check(value, "payload").and_then(|()| serde_json::to_vec(value).map_err(not_json));
+    let (data, files) = finding_files(value, "payload", serde_json::to_vec);
     let kind = data.as_ref().map_or("", |data| type_of_json(data));
-    Payload { data, kind }
+    Payload { data, kind, files }
 }
 
 pub(crate) fn not_json(failure: serde_json::Error) -> Error {
@@ -80,7 +90,7 @@ pub(crate) fn not_json(failure: serde_json::Error) -> Error {
 impl<T: AsRef<[u8]>> From<T> for Payload {
     fn from(bytes: T) -> Self {
         let data = bytes.as_ref();
-        Self { kind: if is_text::<T>() { type_of_text(data) } else { "" }, data: Ok(data.to_vec()) }
+        Self { kind: if is_text::<T>() { type_of_text(data) } else { "" }, data: Ok(data.to_vec()), files: Vec::new() }
     }
 }
 
@@ -100,16 +110,21 @@ type IsSealed = bool;
 
 /// Any JSON value, for example the card of an agent.
 #[derive(Clone, Default)]
-pub struct Json(pub(crate) Value, IsSealed);
+pub struct Json(pub(crate) Value, IsSealed, pub(crate) Option<Origin>);
 
 impl Json {
     pub(crate) fn plain(value: Value) -> Self {
-        Self(value, false)
+        Self(value, false, None)
     }
 
     /// A value of a task. If it was sealed, errors and `Debug` do not show it.
     pub(crate) fn of_task(value: Value, is_sealed: bool) -> Self {
-        Self(value, is_sealed)
+        Self(value, is_sealed, None)
+    }
+
+    /// With an origin, the references in the value are files.
+    pub(crate) fn with_files(self, origin: Option<Origin>) -> Self {
+        Self(self.0, self.1, origin)
     }
 
     /// Convert a value. The error is INVALID_REQUEST if JSON cannot represent it.
@@ -126,7 +141,7 @@ impl Json {
     /// Convert to a type of the program.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let invalid = |failure| Error::invalid_request(format_args!("unexpected JSON: {failure}"));
-        without_content(T::deserialize(&self.0).map_err(invalid), self.1)
+        without_content(reading_files(self.2.clone(), || T::deserialize(&self.0)).map_err(invalid), self.1)
     }
 }
 
@@ -150,13 +165,16 @@ impl fmt::Display for Json {
 
 impl Serialize for Json {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(serializer)
+        match &self.2 {
+            Some(origin) => passed_on(self.0.clone(), origin).serialize(serializer),
+            None => self.0.serialize(serializer),
+        }
     }
 }
 
 impl<'de> Deserialize<'de> for Json {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Value::deserialize(deserializer).map(Self::plain)
+        Value::deserialize(deserializer).map(|value| Self::plain(value).with_files(current_origin()))
     }
 }
 
@@ -209,8 +227,8 @@ pub struct Message {
     /// error `NOT_SEALED`. Only `fetch`, `query` and `watch` return such messages.
     pub seal_error: String,
     pub(crate) head: Option<Arc<Head>>,
-    /// Reads the content, if the payload is a reference.
-    pub(crate) objects: Option<Client>,
+    /// Reads the content, if the payload has references.
+    pub(crate) objects: Option<Origin>,
     pub(crate) source: Source,
     /// Whether the program has acknowledged (true) or returned (false) the message.
     pub(crate) outcome: Arc<OnceLock<bool>>,
@@ -241,13 +259,17 @@ impl Message {
 
     /// What the sender has sent, as a type of the program: text, a number, a struct, or `Vec<u8>` for bytes that are no text.
     pub fn value<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        without_content(Decoded::new(self.content()?, &self.headers).decode(), self.is_sealed())
+        reading_files(self.origin(), || {
+            without_content(Decoded::new(self.content()?, &self.headers).decode(), self.is_sealed())
+        })
     }
 
     /// Decode the payload, which is JSON.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let invalid = |failure| Error::invalid_request(format_args!("unexpected payload: {failure}"));
-        without_content(serde_json::from_slice(self.content()?).map_err(invalid), self.is_sealed())
+        reading_files(self.origin(), || {
+            without_content(serde_json::from_slice(self.content()?).map_err(invalid), self.is_sealed())
+        })
     }
 
     pub(crate) fn content(&self) -> Result<&[u8], Error> {
@@ -329,7 +351,7 @@ impl Message {
                     // An earlier call may have failed. If the broker rejects this one, the group has the message already.
                     let options = AckOptions { outcome: Some(outcome.into()), fence: Some(self.fence), ..options };
                     let (client, ids) = (&consumer.client, vec![self.msg_id]);
-                    let result = client.acknowledge(&consumer.mail_address, &consumer.group_name, ids, options).await;
+                    let result = client.acknowledge(consumer.mail_address(), &consumer.group_name, ids, options).await;
                     return result.or_else(|failure| if failure.is_retryable() { Err(failure) } else { Ok(()) });
                 }
             },

@@ -2,103 +2,77 @@
 //!
 //! Memory is bounded: the client holds a few parts of a file. Each part is a request with its own deadline and retries.
 
-use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};
+use std::mem::take;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::digest::{Context, SHA256};
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::AsyncReadExt;
 
 use crate::client::Client;
 use crate::commands::Request;
 use crate::errors::Error;
-use crate::message::{Json, Payload, Receipt, public_address};
+use crate::file::{File, Stream, finding_files, replace_parts};
+use crate::message::{Payload, Receipt, json, not_json, public_address};
 use crate::options::{Headers, Reply, SendMessage, SendOptions};
-use crate::reference::{OBJECT, Reference, hex, too_large};
+use crate::reference::{FILES, OBJECT, Reference, hex, too_large};
 use crate::retry::in_order;
 use crate::sealing::new_id;
 use crate::task::Task;
 use crate::wire::{check_mailbox, reply_fields, send_headers, subject};
 
 const OBJECT_BYTES_MAX: u64 = 4 << 30; // the limit of the broker
+const FILES_MAX: usize = 32; // in one value; the limit of the broker
 const PART_BYTES_MAX: usize = 512 * 1024; // in base64, it still fits into a reply of the usual size
 pub(crate) const PARTS_IN_FLIGHT: usize = 4; // they share a commit
 const PART_TIMEOUT: Duration = Duration::from_secs(30); // at least: a failure loses the whole upload
 const SLOW_PART: Duration = Duration::from_millis(250); // several slower parts would delay a PING until the client reconnects
 
-type Stream = Pin<Box<dyn AsyncRead + Send>>;
-
-/// Content of up to 4 GiB, for [`Client::send_file`], or as the whole result of a function: `Ok(mq9::File::from("report.pdf"))`.
-#[derive(Clone)]
-pub struct File {
-    path: PathBuf,
-    stream: Option<Arc<Mutex<Option<Stream>>>>,
+/// A value of the program, with the files whose marks it contains.
+pub(crate) struct WithFiles {
+    pub value: Value,
+    pub files: Vec<File>,
 }
 
-impl<T: AsRef<Path>> From<T> for File {
-    fn from(path: T) -> Self {
-        Self { path: path.as_ref().into(), stream: None }
-    }
-}
-
-impl File {
-    /// The bytes of a stream, whose size need not be known. It can be sent once.
-    pub fn from_reader(reader: impl AsyncRead + Send + 'static) -> Self {
-        Self { path: "the stream".into(), stream: Some(Arc::new(Mutex::new(Some(Box::pin(reader))))) }
+impl WithFiles {
+    pub fn of_result(result: &impl Serialize) -> Result<Self, Error> {
+        let (value, files) = finding_files(result, "result", serde_json::to_value);
+        Ok(Self { value: value?, files })
     }
 
-    pub(crate) async fn open(self) -> Result<Reader, Error> {
-        let Self { path, stream } = self;
-        let stream: Stream = match stream {
-            Some(shared) => {
-                shared.lock().unwrap().take().ok_or_else(|| Error::invalid_request("the stream is sent already"))?
-            }
-            None => {
-                let file = tokio::fs::File::open(&path).await.map_err(|failure| file_error(&path, failure))?;
-                check_size(file.metadata().await.map_or(0, |metadata| metadata.len()))?;
-                Box::pin(file)
-            }
-        };
-        Ok(Reader { path, stream })
+    /// The local file that is the whole value. Clients of earlier releases can read it too.
+    pub fn whole_file(&self) -> Option<&File> {
+        self.files.iter().find(|file| self.value == file.mark && file.reference().is_none())
     }
-}
 
-thread_local! {
-    /// While a result is converted: the file that it contains. The type of a result is any `Serialize`, so only this finds it.
-    static FOUND: RefCell<Option<Option<File>>> = const { RefCell::new(None) };
-}
-
-const ONLY_WHOLE: &str = "a file can only be the whole result of a function, or the content of `send_file` and `submit_file`";
-
-impl Serialize for File {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let is_result = FOUND.with_borrow_mut(|found| found.as_mut().map(|file| *file = Some(self.clone())).is_some());
-        if is_result { serializer.serialize_unit() } else { Err(serde::ser::Error::custom(ONLY_WHOLE)) }
-    }
-}
-
-/// What a function has returned.
-pub(crate) enum Returned {
-    Value(Value),
-    File(File),
-}
-
-impl Returned {
-    pub fn new(result: &impl Serialize) -> Result<Self, Error> {
-        FOUND.set(Some(None));
-        let (value, file) = (Json::named(result, "result"), FOUND.take().flatten());
-        match (value?.0, file) {
-            (value, None) => Ok(Self::Value(value)),
-            (Value::Null, Some(file)) => Ok(Self::File(file)),
-            _ => Err(Error::invalid_request(ONLY_WHOLE)),
+    /// The value with references, and the header `mq9-files`.
+    pub async fn store<F: Future<Output = Result<Reference, Error>>>(
+        mut self, is_sealed: bool, upload: impl Fn(Reader) -> F,
+    ) -> Result<(Value, Headers), Error> {
+        let files: BTreeMap<_, _> = self.files.into_iter().map(|file| (file.mark.clone(), file)).collect();
+        if files.len() > FILES_MAX {
+            return Err(Error::invalid_request(format_args!("a value can have {FILES_MAX} files, not {}", files.len())));
         }
+        let (mut references, mut entries) = (BTreeMap::new(), BTreeSet::new());
+        for (mark, file) in files {
+            // A plain value must not show a key, and a sealed one must not have plain content.
+            let stored = match file.reference().filter(|reference| reference.key.is_empty() != is_sealed) {
+                Some(reference) => reference.clone(),
+                None => upload(Reader::open(&file).await?).await?,
+            };
+            entries.insert(format!("{} {}", stored.header(), stored.mailbox));
+            let (name, media_type) = (file.name().into(), file.media_type().into());
+            references.insert(mark, Reference { name, media_type, kind: String::new(), ..stored });
+        }
+        replace_parts(&mut self.value, &|part| references.get(part.as_str()?).map(Reference::to_value));
+        Ok((self.value, [(FILES.into(), Vec::from_iter(entries).join(","))].into()))
     }
 }
 
@@ -109,6 +83,11 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
+    pub async fn open(file: &File) -> Result<Self, Error> {
+        check_size(file.size().unwrap_or_default())?;
+        Ok(Self { path: file.path().into(), stream: file.open().await? })
+    }
+
     /// `count` bytes, or fewer at the end.
     async fn read(&mut self, count: usize) -> Result<Vec<u8>, Error> {
         let mut bytes = Vec::with_capacity(count);
@@ -134,43 +113,71 @@ impl Client {
     /// Send the content of a path or a [`File`], as [`send`](Self::send) does. Above half of `max_payload`, the message contains
     /// a reference, and readers use [`Message::open`](crate::Message::open) or [`Message::save`](crate::Message::save).
     pub fn send_file(&self, mail_address: &str, file: impl Into<File>) -> SendMessage<Reply<Receipt>> {
-        self.with_file(mail_address, file.into(), |client, address, payload| client.send(address, payload))
-    }
-
-    /// Open a task for a file; see [`send_file`](Self::send_file) and [`submit`](Self::submit).
-    pub fn submit_file(&self, mail_address: &str, file: impl Into<File>) -> SendMessage<Reply<Task>> {
-        self.with_file(mail_address, file.into(), |client, address, payload| client.submit(address, payload))
-    }
-
-    fn with_file<T: 'static>(
-        &self, mail_address: &str, file: File, send: fn(&Self, &str, Payload) -> SendMessage<Reply<T>>,
-    ) -> SendMessage<Reply<T>> {
-        let (client, address) = (self.clone(), mail_address.to_owned());
+        let (client, address, file) = (self.clone(), mail_address.to_owned(), file.into());
         SendMessage::call(move |mut options| async move {
-            let payload = client.file_payload(&address, file, &mut options).await?;
-            let mut call = send(&client, &address, payload.into());
+            client.check_options(&options)?;
+            let mut call = client.send(&address, client.file_payload(&address, &file, &mut options).await?);
             call.options = options;
             call.await
         })
     }
 
+    /// Open a task for a file; see [`send_file`](Self::send_file) and [`submit`](Self::submit).
+    pub fn submit_file(&self, mail_address: &str, file: impl Into<File>) -> SendMessage<Reply<Task>> {
+        self.submit(mail_address, json(&file.into()))
+    }
+
+    /// Wrong options must fail before a long upload.
+    fn check_options(&self, options: &SendOptions) -> Result<(), Error> {
+        send_headers(options.clone(), None)?;
+        options.seal_for.as_ref().map(|name| self.core.sealer.recipient(name)).transpose().map(drop)
+    }
+
+    /// Store the files in the payload of a task, and add their header to the options.
+    pub(crate) async fn attach_files(
+        &self, address: &str, payload: &mut Payload, options: &mut SendOptions,
+    ) -> Result<(), Error> {
+        if payload.files.is_empty() {
+            return Ok(());
+        }
+        self.check_options(options)?;
+        let input =
+            WithFiles { files: take(&mut payload.files), value: serde_json::from_slice(payload.bytes()?).map_err(not_json)? };
+        if let Some(file) = input.whole_file() {
+            *payload = Box::pin(self.file_payload(address, file, options)).await?.into();
+            return Ok(());
+        }
+        check_mailbox(address, "submit")?;
+        let is_sealed = options.seal_for.is_some();
+        let (value, header) = Box::pin(input.store(is_sealed, |reader| self.upload_to(address, reader, is_sealed))).await?;
+        options.headers.get_or_insert_default().extend(header);
+        *payload = json(&value);
+        Ok(())
+    }
+
     /// The bytes of a file if they are few, else the reference to its upload, whose header is added to the options.
-    async fn file_payload(&self, address: &str, file: File, options: &mut SendOptions) -> Result<Vec<u8>, Error> {
-        send_headers(options.clone(), None)?; // wrong options must fail before a long upload
-        options.seal_for.as_ref().map(|name| self.core.sealer.recipient(name)).transpose()?;
+    async fn file_payload(&self, address: &str, file: &File, options: &mut SendOptions) -> Result<Vec<u8>, Error> {
         let headers = options.headers.get_or_insert_default();
         headers.retain(|name, _| !name.eq_ignore_ascii_case(OBJECT));
-        let (mut reader, inline_max) = (file.open().await?, self.core.connection.payload_max() / 2);
+        let (mut reader, inline_max) = (Reader::open(file).await?, self.core.connection.payload_max() / 2);
         let beginning = reader.read(inline_max + 1).await?;
         if beginning.len() <= inline_max {
             return Ok(beginning);
         }
         check_mailbox(address, "send_file")?;
         reader.stream = Box::pin(Cursor::new(beginning).chain(reader.stream));
-        let put = |part: Arc<[u8]>, headers| async move { self.put_part(address, &part, headers).await };
-        let reference = self.upload(address, reader, options.seal_for.is_some(), put).await?;
+        let reference = self.upload_to(address, reader, options.seal_for.is_some()).await?;
         headers.insert(OBJECT.into(), reference.header());
         Ok(reference.to_value().to_string().into())
+    }
+
+    /// Upload to an address or a name.
+    async fn upload_to(&self, to: &str, reader: Reader, is_sealed: bool) -> Result<Reference, Error> {
+        let put = |part: Arc<[u8]>, headers: Headers| async move {
+            let (part, headers) = (&part, &headers);
+            self.at_address(to, |address| async move { self.put_part(&address, part, headers.clone()).await }).await
+        };
+        self.upload(to, reader, is_sealed, put).await
     }
 
     /// Store the content as a new object, each part with `put`. Empty content is one empty part.
@@ -178,7 +185,7 @@ impl Client {
         &self, address: &str, mut reader: Reader, is_sealed: bool, put: impl Fn(Arc<[u8]>, Headers) -> F,
     ) -> Result<Reference, Error> {
         let key = if is_sealed { BASE64.encode(rand::random::<[u8; 32]>()) } else { String::new() };
-        let mut reference = Reference { id: new_id(), mailbox: public_address(address).into(), key, ..Default::default() };
+        let mut reference = Reference { id: new_id(), key, ..Default::default() };
         let part_bytes = (self.core.connection.payload_max() / 2).clamp(1, PART_BYTES_MAX);
         let (mut hash, mut width, mut has_ended) = (Context::new(&SHA256), 1, false);
         while !has_ended {
@@ -198,7 +205,7 @@ impl Client {
             in_order(puts).await.into_iter().collect::<Result<(), _>>()?;
             width = if start.elapsed() < slow { PARTS_IN_FLIGHT } else { 1 };
         }
-        Ok(Reference { sha256: hex(&hash), ..reference })
+        Ok(Reference { sha256: hex(&hash), mailbox: public_address(&self.known_address(address)).into(), ..reference })
     }
 
     /// Returns once the part is durable.

@@ -37,11 +37,14 @@ macro_rules! converted {
     };
 }
 
-/// Defines a call with options, and one setter for each option. An option that is not set has its default.
+/// Defines a call with options, and one setter for each option. An option that is not set has its default. Only the client
+/// sets a text after `+`.
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident, $options:ident { $($(#[$option_doc:meta])* $option:ident: $kind:ident,)* })*) => {$(
+    ($($(#[$doc:meta])* $name:ident, $options:ident $(+ $inner:ident)? {
+        $($(#[$option_doc:meta])* $option:ident: $kind:ident,)*
+    })*) => {$(
         #[derive(Clone, Default, PartialEq)]
-        pub(crate) struct $options { $(pub $option: Option<stored!($kind)>,)* }
+        pub(crate) struct $options { $(pub $option: Option<stored!($kind)>,)* $(pub $inner: Option<String>,)? }
 
         $(#[$doc])*
         #[must_use = "a call does nothing until it is awaited or started"]
@@ -296,7 +299,7 @@ calls! {
         secret: String,
     }
     /// Fetches messages: [`Client::fetch`](crate::Client::fetch).
-    Fetch, FetchOptions {
+    Fetch, FetchOptions + worker {
         /// The broker leases the messages to this group. Without it, the broker records nothing.
         group_name: String,
         /// The maximum number of messages: 100.
@@ -321,7 +324,7 @@ calls! {
         fence: bool,
     }
     /// Acknowledges messages, or reports another outcome: [`Client::ack`](crate::Client::ack).
-    Ack, AckOptions {
+    Ack, AckOptions + traceback {
         /// "done" (the default), "retry", "release", "dead" or "working".
         outcome: String,
         /// Why the work failed.
@@ -430,10 +433,12 @@ calls! {
         auto_ack: bool,
         /// The maximum number of messages fetched ahead: 250. Slow work is fetched one by one.
         num_msgs: usize,
-        /// How long one FETCH waits for messages: 5 s.
+        /// How long one FETCH waits for messages: 5 s, or 500 ms with `until_empty`.
         max_wait: Duration,
         /// How many calls of a function run at the same time: 1.
         concurrency: usize,
+        /// End when no more messages wait for the group, for example in a program that a webhook has started.
+        until_empty: bool,
         /// Messages that are not sealed become dead letters, like those that the client cannot open. Without a key, the loop
         /// or the worker ends with `NO_KEY`.
         sealed_only: bool,
@@ -449,7 +454,14 @@ calls! {
         /// Only messages that have all these tags.
         tags: Strings,
     }
-    /// Starts an agent: [`Client::agent`](crate::Client::agent).
+    /// Reads the live output of a task: [`Task::stream_with`](crate::Task::stream_with).
+    ReadStream, StreamOptions {
+        /// Continue behind the item with this [`cursor`](crate::Part::cursor).
+        after: String,
+        /// Also report the open questions of the task and its subtasks.
+        questions: bool,
+    }
+    /// Starts an agent: [`Client::agent`](crate::Client::agent). Its mailbox keeps the settings that the options do not name.
     StartAgent, AgentOptions {
         /// The address of its mailbox; by default, it is made from the name.
         mailbox: String,
@@ -458,11 +470,34 @@ calls! {
         key: String,
         /// More fields for the registry, for example `tags`.
         card: Json,
+        /// See [`CreateMailbox::max_deliver`].
+        max_deliver: usize,
+        /// See [`CreateMailbox::dead_letter`].
+        dead_letter: String,
+        /// See [`CreateMailbox::ack_wait`].
+        ack_wait: Duration,
+        /// See [`CreateMailbox::retry_delay`].
+        retry_delay: Durations,
+        /// See [`CreateMailbox::attempt_timeout`].
+        attempt_timeout: Duration,
+        /// See [`CreateMailbox::key_limit`].
+        key_limit: usize,
+        /// See [`CreateMailbox::rate_limit`].
+        rate_limit: f64,
+        /// See [`CreateMailbox::overtake_limit`].
+        overtake_limit: usize,
     }
 }
 
 impl<T> Consume<T> {
     /// Start to read. The loop gets its first message, or the function runs in the background.
+    pub fn start(self) -> T {
+        (self.run)(self.options)
+    }
+}
+
+impl<T> ReadStream<T> {
+    /// Start to read.
     pub fn start(self) -> T {
         (self.run)(self.options)
     }

@@ -161,7 +161,7 @@ impl Inbox {
         let Some(message) = messages.into_iter().next() else { return Ok(()) };
         let generation = client.core.connection.generation();
         let on_lost = |msg_id, reason| warn!("the program should stop its work on message {msg_id}: {reason}");
-        let (address, now) = (&self.mail_address, Instant::now());
+        let (address, now) = (&client.known_address(&self.mail_address), Instant::now());
         let lease = Lease::new(address, &self.group_name, length, &message.fence, now, generation, on_lost);
         lease.begin(message.msg_id);
         keep(&client, lease.clone());

@@ -1,6 +1,7 @@
 //! The reference that stands for a large payload or result, and the checks of its parts. docs/files.md is the manual.
 //!
-//! A value of a program can look the same. So only the header `mq9-object`, or `result_object` of a task, makes it a reference.
+//! A value of a program can look the same. So only the headers `mq9-object` and `mq9-files`, or `result_object` and
+//! `result_files` of a task, make it a reference.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -10,8 +11,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::errors::Error;
+use crate::options::Headers;
+use crate::wire::header;
 
 pub(crate) const OBJECT: &str = "mq9-object"; // the header
+pub(crate) const FILES: &str = "mq9-files"; // the header for the files in a value
 pub(crate) const BYTES: &str = "bytes"; // the type of a result that is a file
 
 /// `size` and `sha256` are those of the plain content. Only a result has a type, and only sealed content has a key.
@@ -26,6 +30,10 @@ pub(crate) struct Reference {
     pub kind: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String, // in base64
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub media_type: String,
 }
 
 impl Reference {
@@ -40,6 +48,11 @@ impl Reference {
         };
         let found = Self::deserialize(&value["$object"]).ok();
         found.filter(is_valid).ok_or_else(|| damaged("the reference to the content is invalid"))
+    }
+
+    /// The file that a part of a value stands for.
+    pub fn of_file(part: &Value) -> Option<Self> {
+        part.as_object().filter(|fields| fields.len() == 1).and_then(|_| Self::from_value(part).ok())
     }
 
     pub fn to_value(&self) -> Value {
@@ -63,6 +76,11 @@ impl Reference {
         }
         Ok(content)
     }
+}
+
+/// Whether the payload of a message is a reference, or contains some.
+pub(crate) fn has_objects(headers: &Headers) -> bool {
+    header(headers, OBJECT).or(header(headers, FILES)).is_some()
 }
 
 /// Each object has its own key, so the number of the part is a safe nonce.

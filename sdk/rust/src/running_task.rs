@@ -2,6 +2,7 @@
 //!
 //! A sealed task has a sealed first message. Its events, parts and result are sealed for the caller, its snapshot for this agent.
 
+use std::collections::HashSet;
 use std::future::pending;
 use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,35 +22,38 @@ use crate::consumer::Consumer;
 use crate::content::Content;
 use crate::context::take_context;
 use crate::errors::Error;
+use crate::file::File;
 use crate::live_output::Output;
 use crate::message::{Json, Message, Payload};
-use crate::objects::{File, Returned};
+use crate::objects::{Reader, WithFiles};
 use crate::options::{AckOptions, Headers, Reply, SendMessage};
-use crate::reference::{BYTES, OBJECT, Reference, damaged};
+use crate::questions::Rules;
+use crate::reference::{BYTES, FILES, OBJECT, Reference, damaged};
 use crate::retry::{Backoff, Event};
-use crate::sealing::{Head, Sealer, TaskSeal, is_sealed_value, new_id, without_content};
+use crate::sealing::{Head, MessageSeal, Sealer, TaskSeal, is_sealed_value, new_id, without_content};
 use crate::task::{GENERATION_MAX, TASK_WAIT};
 use crate::time_limits::TimeLimit;
 use crate::values::{Decoded, JSON, TEXT};
-use crate::wire::{SendItem, VALUES, WireMessage, list, message_item, milliseconds, short_reason};
+use crate::wire::{SendItem, VALUES, WireMessage, header, list, message_item, milliseconds, short_reason};
 
 const REFERENCE_BYTES: usize = 1024; // a smaller snapshot gains nothing as an object
 const RECORD: &str = "$mq9"; // the key that distinguishes a record from the snapshot of a function
 const BASE64_MARK: &str = "base64"; // marks an answer that is bytes in a record
+const DEFAULT_MARK: &str = "default"; // marks an answer that the broker has given at the deadline
 const ROOM_WAIT: Duration = Duration::from_secs(3600); // for a broker that cannot store a finished result
 const WATCH_AFTER: Duration = Duration::from_millis(500); // a cancellation would not stop a shorter run earlier
 
 /// The message that a function processes, and what the function can do meanwhile: save its state, report progress, emit
 /// output, ask, and send messages.
 ///
-/// Without a task, `progress`, `emit` and `save` have no effect, and `ask` returns an error.
+/// Without a task, `progress`, `emit` and `save` have no effect, and `ask`, `submit` and `call` return an error.
 #[derive(Clone)]
 pub struct RunningTask {
     /// The id of the task, or "".
     pub id: String,
     /// The first message of the task.
     pub message: Message,
-    run: Arc<Run>,
+    pub(crate) run: Arc<Run>,
 }
 
 impl RunningTask {
@@ -108,27 +112,36 @@ impl RunningTask {
     /// function starts again, and this call returns the answer. To continue and not repeat its work, the function calls
     /// `save` before it asks.
     pub async fn ask<T: DeserializeOwned>(&self, question: &(impl Serialize + ?Sized)) -> Result<T, Error> {
-        let answer = self.answer_to(question).await?;
+        self.decode_answer(&self.answer_to(question, &Rules::default()).await?)
+    }
+
+    pub(crate) fn decode_answer<T: DeserializeOwned>(&self, answer: &Decoded) -> Result<T, Error> {
         // Another run would get the same answer, so one of the wrong type ends the task.
         without_content(answer.decode(), self.run.head.is_some())
             .map_err(|failure| Error::task_failed(format!("invalid answer: {}", failure.text())))
     }
 
-    pub(crate) async fn answer_to(&self, question: &(impl Serialize + ?Sized)) -> Result<Decoded, Error> {
+    pub(crate) async fn answer_to(&self, question: &(impl Serialize + ?Sized), rules: &Rules) -> Result<Decoded, Error> {
         if self.id.is_empty() {
             return Err(Error::task_failed("nobody can answer, because the message was not sent with `submit`"));
         }
+        let ask = rules.for_broker(self.run.head.is_some())?;
         let text = Json::named(question, "question")?.0;
         let text: Value = serde_json::from_str(&text.to_string()).unwrap_or(text); // as the next run finds it
         let fields = {
             let mut state = self.run.state.lock().unwrap();
-            let is_answered = |each: &&mut Question| each.text == text && each.answer.is_some() && !each.is_asked;
+            let is_answered = |each: &&mut Question| {
+                each.text == text
+                    && !each.is_asked
+                    && each.answer.as_ref().is_some_and(|answer| each.is_default || rules.permit(answer))
+            };
             if let Some(question) = state.questions.iter_mut().find(is_answered) {
                 question.is_asked = true;
                 return Ok(question.answer.clone().unwrap_or(Decoded::Json(Value::Null)));
             }
-            state.questions.push(Question { text: text.clone(), answer: None, is_asked: true });
-            json!({"state": "input-required", "event": text, "snapshot": state.record(&self.message), "sends": state.take_sends()})
+            state.questions.push(Question { text: text.clone(), answer: None, is_default: false, is_asked: true });
+            let (record, sends) = (state.record(&self.message), state.take_sends());
+            json!({"state": "input-required", "event": text, "ask": ask, "snapshot": record, "sends": sends})
         };
         self.run.flush_output().await;
         self.run.update(fields).await?;
@@ -140,8 +153,11 @@ impl RunningTask {
     /// arrives exactly once, even if this program crashes. Also in a sealed task, it is sealed only with its own `seal_for`.
     pub fn send(&self, mail_address: &str, payload: impl Into<Payload>) -> SendMessage<Reply<()>> {
         let (run, address, payload) = (self.run.clone(), mail_address.to_owned(), payload.into());
-        SendMessage::call(move |options| async move {
-            let item = SendItem::with_options(&address, payload, options, run.sealer())?;
+        SendMessage::call(move |mut options| async move {
+            let address = run.consumer.client.look_up(&address).await?; // the error for a name would come only with the result
+            run.consumer.client.resolve_option(&mut options.session).await?;
+            let seal = MessageSeal::of(&address, &options);
+            let item = SendItem::with_options(&address, &payload, options, seal, run.sealer())?;
             run.state.lock().unwrap().sends.push(item);
             Ok(())
         })
@@ -158,6 +174,7 @@ pub(crate) enum Stopped {
 struct Question {
     text: Value,
     answer: Option<Decoded>,
+    is_default: bool,
     is_asked: bool, // in this run
 }
 
@@ -172,6 +189,7 @@ impl State {
     /// What `ask` stores as the snapshot of the task, for the next run, also in another language.
     fn record(&self, message: &Message) -> Value {
         let pair = |question: &Question| match &question.answer {
+            Some(Decoded::Json(answer)) if question.is_default => json!([question.text, answer, DEFAULT_MARK]),
             Some(Decoded::Json(answer)) => json!([question.text, answer]),
             Some(Decoded::Bytes(answer)) => json!([question.text, BASE64.encode(answer), BASE64_MARK]),
             None => json!([question.text]),
@@ -197,6 +215,8 @@ pub(crate) struct Run {
     state: Mutex<State>,
     pub limit: Option<TimeLimit>,
     pub output: Output,
+    pub child_keys: Mutex<HashSet<(String, String)>>, // each with its mailbox
+    pub is_replaced: OnceLock<bool>,                  // its worker, which then ends with this run
     stopped: OnceLock<Stopped>,
     is_stopped: Event,
     has_ended: AtomicBool, // the function has returned, or was dropped
@@ -208,19 +228,25 @@ pub(crate) fn unstorable(failure: &Error) -> Error {
 }
 
 /// A request for the current message or its task, which needs the fencing token.
-enum Update {
+pub(crate) enum Update {
     Task {
         name: &'static str,
         fields: Value,
         wait: Duration,
     },
-    /// A TASK.UPDATE whose result or snapshot is a reference, with the value of `mq9-object`.
+    /// A TASK.UPDATE whose result or snapshot has references, with the headers that name them.
     Stored {
         fields: Value,
-        object: String,
+        objects: Headers,
     },
     Part(Arc<[u8]>, Headers),
     Message(AckOptions),
+}
+
+impl Update {
+    pub fn task(name: &'static str, fields: Value) -> Self {
+        Self::Task { name, fields, wait: Duration::ZERO }
+    }
 }
 
 impl Run {
@@ -240,6 +266,8 @@ impl Run {
             state: Mutex::new(state),
             limit,
             output: Output::default(),
+            child_keys: Mutex::default(),
+            is_replaced: OnceLock::new(),
             stopped: OnceLock::new(),
             is_stopped: Event::new(),
             has_ended: AtomicBool::new(false),
@@ -286,14 +314,20 @@ impl Run {
         for pair in list(&record["questions"]) {
             let bytes = pair[1].as_str().filter(|_| pair[2] == BASE64_MARK).and_then(|text| BASE64.decode(text).ok());
             let answer = bytes.map(Decoded::Bytes).or_else(|| pair.get(1).cloned().map(Decoded::Json));
-            state.questions.push(Question { text: pair[0].clone(), answer, is_asked: false });
+            state.questions.push(Question {
+                text: pair[0].clone(),
+                answer,
+                is_default: pair[2] == DEFAULT_MARK,
+                is_asked: false,
+            });
         }
         if let Some(latest) = state.questions.last_mut().filter(|question| question.answer.is_none()) {
             latest.answer = Some(Decoded::new(&message.payload, &message.headers));
+            latest.is_default = self.head.is_none() && header(&message.headers, "mq9-default").is_some();
         }
         task.message = WireMessage::from(&record["message"])?.message()?;
         take_context(&mut task.message);
-        task.message.objects = task.message.is_reference().then(|| self.consumer.client.clone());
+        task.message.read_with(&self.consumer.client);
         (task.message.sender, task.message.sealed_id) = (self.caller.clone(), first_id.clone());
         state.first_id = first_id;
         Ok(task)
@@ -301,7 +335,7 @@ impl Run {
 
     async fn stored_snapshot(&self) -> Result<Value, Error> {
         loop {
-            let get = Update::Task { name: "TASK.GET", fields: json!({"limit": 0, "objects": true}), wait: Duration::ZERO };
+            let get = Update::task("TASK.GET", json!({"limit": 0, "objects": true}));
             let mut reply = self.send(get).await?;
             if reply["snapshot_object"] != true {
                 return Ok(reply["snapshot"].take());
@@ -339,7 +373,7 @@ impl Run {
     /// Report the result. Returns false if the message still needs an ordinary acknowledgement.
     ///
     /// If the broker can never accept the result, the error is `TaskFailed`, because another run would not help.
-    pub async fn complete(&self, result: Returned) -> Result<bool, Error> {
+    pub async fn complete(&self, result: WithFiles) -> Result<bool, Error> {
         match self.store(result).await {
             Err(failure @ (Error::DeliveryLost(_) | Error::TaskEnded(_) | Error::Canceled(_))) => Err(failure),
             Err(failure) => Err(unstorable(&failure)),
@@ -347,7 +381,7 @@ impl Run {
         }
     }
 
-    async fn store(&self, result: Returned) -> Result<bool, Error> {
+    async fn store(&self, result: WithFiles) -> Result<bool, Error> {
         if !self.task.is_empty() {
             let sends = self.state.lock().unwrap().take_sends();
             return self.store_result(result, sends).await.map(|()| true);
@@ -360,11 +394,18 @@ impl Run {
     }
 
     /// A value goes by reference only if it must, because clients of earlier releases cannot follow a reference.
-    async fn store_result(&self, result: Returned, sends: Option<Vec<Value>>) -> Result<(), Error> {
-        let (file, kind) = match result {
-            Returned::File(file) => (file, BYTES),
-            Returned::Value(value) => {
-                match self.update(json!({"state": "completed", "result": value, "sends": sends})).await {
+    async fn store_result(&self, result: WithFiles, sends: Option<Vec<Value>>) -> Result<(), Error> {
+        let (is_sealed, mut objects) = (self.head.is_some(), Headers::new());
+        let (file, kind) = match result.whole_file() {
+            Some(file) => (file.clone(), BYTES),
+            None => {
+                let value;
+                (value, objects) = if result.files.is_empty() {
+                    (result.value, objects)
+                } else {
+                    Box::pin(result.store(is_sealed, |reader| self.upload(reader, "", is_sealed))).await?
+                };
+                match self.send_result(&value, &sends, objects.clone()).await {
                     Err(failure) if failure.code() == "PAYLOAD_TOO_LARGE" => {}
                     result => return result,
                 }
@@ -375,42 +416,42 @@ impl Run {
                 (File::from_reader(Cursor::new(content)), kind)
             }
         };
-        let reference = self.upload(file, kind, self.head.is_some()).await?;
-        let mut fields = json!({"state": "completed", "result": reference.to_value(), "sends": sends});
-        if let Some(head) = &self.head {
-            self.seal_values(&mut fields, &head.to, true)?;
-        }
-        self.send(Update::Stored { fields, object: reference.header() }).await.map(drop)
+        let reference = self.upload(Reader::open(&file).await?, kind, is_sealed).await?;
+        objects.insert(OBJECT.into(), reference.header());
+        self.send_result(&reference.to_value(), &sends, objects).await
     }
 
-    async fn upload(&self, file: File, kind: &str, is_sealed: bool) -> Result<Reference, Error> {
+    async fn send_result(&self, result: &Value, sends: &Option<Vec<Value>>, objects: Headers) -> Result<(), Error> {
+        let mut fields = json!({"state": "completed", "result": result, "sends": sends});
+        if let Some(head) = &self.head {
+            self.seal_values(&mut fields, &head.to, &objects)?;
+        }
+        self.send(Update::Stored { fields, objects }).await.map(drop)
+    }
+
+    async fn upload(&self, reader: Reader, kind: &str, is_sealed: bool) -> Result<Reference, Error> {
         let put = |part, headers| async move { self.send(Update::Part(part, headers)).await.map(drop) };
-        let (client, address) = (&self.consumer.client, &self.consumer.mail_address);
-        let mut reference = client.upload(address, file.open().await?, is_sealed, put).await?;
-        reference.kind = kind.into();
-        Ok(reference)
+        let reference = self.consumer.client.upload(self.consumer.mail_address(), reader, is_sealed, put).await?;
+        Ok(Reference { kind: kind.into(), ..reference })
     }
 
     /// Report that another attempt would fail too.
-    pub async fn fail(&self, reason: &str, state: &str) -> Result<(), Error> {
+    pub async fn fail(&self, reason: &str, state: &str, traceback: Option<String>) -> Result<(), Error> {
         let state = if ["failed", "rejected", "canceled"].contains(&state) { state } else { "failed" };
         let reported = match self.head {
-            Some(_) => self.end(state, "TaskFailed", Some(short_reason(reason))).await, // only the caller gets the text
-            None => self.end(state, reason, None).await,
+            Some(_) => self.end(state, "TaskFailed", json!({"result": short_reason(reason)})).await, // only for the caller
+            None => self.end(state, reason, json!({"traceback": traceback})).await,
         };
         match reported {
-            Err(refusal) if refusal.is_policy_violation() => self.end(state, refusal.text(), None).await,
+            Err(refusal) if refusal.is_policy_violation() => self.end(state, refusal.text(), json!({})).await,
             result => result,
         }
     }
 
-    async fn end(&self, state: &str, reason: &str, sealed_reason: Option<&str>) -> Result<(), Error> {
+    async fn end(&self, state: &str, reason: &str, mut fields: Value) -> Result<(), Error> {
         let reason = Some(short_reason(reason).to_owned()).filter(|reason| !reason.is_empty());
         if !self.task.is_empty() {
-            let mut fields = json!({"state": state, "reason": reason});
-            if let Some(text) = sealed_reason {
-                fields["result"] = text.into();
-            }
+            (fields["state"], fields["reason"]) = (state.into(), reason.into());
             return self.update(fields).await;
         }
         let options = AckOptions { outcome: Some("dead".into()), reason, ..Default::default() };
@@ -427,13 +468,13 @@ impl Run {
     }
 
     /// The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record.
-    fn seal_values(&self, fields: &mut Value, address: &str, is_reference: bool) -> Result<(), Error> {
+    fn seal_values(&self, fields: &mut Value, address: &str, objects: &Headers) -> Result<(), Error> {
         let (update_id, first_id) = (new_id(), self.state.lock().unwrap().first_id.clone());
         for name in VALUES {
             let kind = if name == "result" && fields["state"] != "completed" { "reason" } else { name };
             let Some(value) = fields.get_mut(name) else { continue };
             let (mut head, mut recipient) = (Head::new(kind, address, &update_id, &first_id), &self.caller);
-            head.object = is_reference && name == "result";
+            [head.object, head.files] = [OBJECT, FILES].map(|mark| name == "result" && objects.contains_key(mark));
             if name == "snapshot" {
                 (head.caller, recipient) = (self.caller.clone(), &self.sealer().own_key()?.name);
             }
@@ -447,10 +488,10 @@ impl Run {
             return Ok(());
         }
         if let Some(head) = &self.head {
-            self.seal_values(&mut fields, &head.to, false)?;
+            self.seal_values(&mut fields, &head.to, &Headers::new())?;
         }
         let copy = fields.get("snapshot").is_some().then(|| fields.clone());
-        match (self.send(Update::Task { name: "TASK.UPDATE", fields, wait: Duration::ZERO }).await, copy) {
+        match (self.send(Update::task("TASK.UPDATE", fields)).await, copy) {
             (Err(failure), Some(fields)) if failure.code() == "PAYLOAD_TOO_LARGE" => {
                 Box::pin(self.update_by_reference(fields, failure)).await
             }
@@ -464,9 +505,10 @@ impl Run {
         if snapshot.len() <= REFERENCE_BYTES {
             return Err(too_large);
         }
-        let reference = self.upload(File::from_reader(Cursor::new(snapshot)), JSON, false).await?; // it is sealed already
+        let reader = Reader::open(&File::from_reader(Cursor::new(snapshot))).await?;
+        let reference = self.upload(reader, JSON, false).await?; // it is sealed already
         fields["snapshot"] = reference.to_value();
-        match self.send(Update::Stored { fields, object: reference.header() }).await {
+        match self.send(Update::Stored { fields, objects: [(OBJECT.into(), reference.header())].into() }).await {
             // An older broker accepts an object only for a result.
             Err(refusal) if refusal.code() == "INVALID_REQUEST" => Err(too_large),
             result => result.map(drop),
@@ -475,7 +517,7 @@ impl Run {
 
     /// Send a request, and repeat it until the broker has replied or the lease has ended. After the end of the function, this
     /// also waits for a broker whose disk or mailbox is full.
-    async fn send(&self, mut update: Update) -> Result<Value, Error> {
+    pub async fn send(&self, mut update: Update) -> Result<Value, Error> {
         let (client, start) = (&self.consumer.client, Instant::now());
         let (msg_id, mut pauses) = (client.core.ids.next(), Backoff::new());
         loop {
@@ -486,20 +528,22 @@ impl Run {
                     _ => lost(),
                 });
             };
-            let request = |name: &'static str, fields: &mut Value, wait, object: Option<String>| {
+            let request = |name: &'static str, fields: &mut Value, wait, objects: Headers| {
                 fields["fence"] = lease.fence.clone().into();
                 let mut request = Request { wait, ..Request::new(client.target(name, &lease.mail_address, &[&self.task])?) };
                 if name == "TASK.UPDATE" {
                     fields["ack_wait_ms"] = milliseconds(lease.length).into();
                     request.headers.insert("mq9-msg-id".into(), msg_id.clone());
-                    request.headers.extend(object.map(|value| (OBJECT.into(), value)));
+                    request.headers.extend(objects);
                 }
                 Ok::<_, Error>(request)
             };
             let result = match &mut update {
-                Update::Task { name, fields, wait } => client.send_command(request(name, fields, *wait, None)?, fields).await,
-                Update::Stored { fields, object } => {
-                    client.send_command(request("TASK.UPDATE", fields, Duration::ZERO, Some(object.clone()))?, fields).await
+                Update::Task { name, fields, wait } => {
+                    client.send_command(request(name, fields, *wait, Headers::new())?, fields).await
+                }
+                Update::Stored { fields, objects } => {
+                    client.send_command(request("TASK.UPDATE", fields, Duration::ZERO, objects.clone())?, fields).await
                 }
                 Update::Part(part, headers) => {
                     client.put_part(&lease.mail_address, part, headers.clone()).await.map(|()| Value::Null)

@@ -150,12 +150,12 @@ impl Client {
         if options.task == Some(true) {
             headers.insert("mq9-task".into(), "new".into());
         }
-        let data = encode_message(payload, &mut headers, None, &self.core.sealer)?;
+        let data = encode_message(&payload, &mut headers, None, &self.core.sealer)?;
         let mut fields = when.into_fields()?;
         fields["name"] = name_or_default(options.name);
         fields["timezone"] = options.timezone.into();
         fields["missed"] = options.missed.into();
-        fields["message"] = message_fields(data, &headers);
+        fields["message"] = message_fields(data.into(), &headers);
         Ok(Schedule::from_reply(&self.call("SCHEDULE.SET", &[address], fields).await?["schedule"]))
     }
 

@@ -19,7 +19,7 @@ use crate::errors::Error;
 use crate::keys::{Key, hex_digest, known_keys, may_be_key};
 use crate::message::{CAPABILITY, Message, not_json};
 use crate::options::{Headers, SendOptions};
-use crate::reference::{OBJECT, Reference};
+use crate::reference::{FILES, OBJECT, Reference};
 use crate::suite::IS_AVAILABLE;
 use crate::values::TYPE;
 use crate::wire::{header, random_hex, unix_ms};
@@ -34,7 +34,7 @@ const EXCLUDED: [&str; 3] = [CONTEXT, "mq9-alternatives", "mq9-capability"];
 /// The broker has copied a message with one of these headers from the mailbox that it names. The first one counts.
 const ORIGINS: [&str; 2] = ["mq9-to", "mq9-dead-letter-from"];
 /// An opened message does not have these headers of the broker.
-const NOT_SIGNED: [&str; 4] = [SEALED, TYPE, OBJECT, CONTEXT];
+const NOT_SIGNED: [&str; 5] = [SEALED, FILES, TYPE, OBJECT, CONTEXT];
 
 /// What the sender says about an envelope.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -55,6 +55,9 @@ pub(crate) struct Head {
     /// The body is a reference, with the key of its parts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub object: bool,
+    /// The references in the body are files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub files: bool,
 }
 
 impl Head {
@@ -180,11 +183,11 @@ impl Sealer {
             return Err(Error::invalid_request(format_args!("`seal_for` and `{option}` exclude each other")));
         }
         seal.head.value_type = header(headers, TYPE).unwrap_or_default().into();
-        let stored = header(headers, OBJECT).map(|value| (OBJECT.to_owned(), value.to_owned())); // the broker needs it
-        seal.head.object = stored.is_some();
+        let stored = [OBJECT, FILES].map(|name| Some((name.to_owned(), header(headers, name)?.to_owned()))); // for the broker
+        [seal.head.object, seal.head.files] = stored.each_ref().map(Option::is_some);
         let (label, envelope) = self.seal(&seal.recipient, &seal.head, payload)?;
         remove_not_signed(headers);
-        headers.extend(stored);
+        headers.extend(stored.into_iter().flatten());
         headers.insert(SEALED.into(), label);
         Ok(envelope)
     }
@@ -210,6 +213,7 @@ impl Sealer {
             Ok((sender, head, body, reference)) => {
                 remove_not_signed(&mut message.headers);
                 message.headers.extend(reference.map(|reference| (OBJECT.into(), reference.header())));
+                message.headers.extend(head.files.then(|| (FILES.into(), "sealed".into())));
                 if !head.value_type.is_empty() {
                     message.headers.insert(TYPE.into(), head.value_type.clone());
                 }

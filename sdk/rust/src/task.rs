@@ -1,6 +1,5 @@
 //! A task as its caller sees it.
 
-use std::collections::VecDeque;
 use std::mem::take;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -14,19 +13,20 @@ use crate::client::Client;
 use crate::commands::Request;
 use crate::content::Content;
 use crate::errors::Error;
-use crate::live_output::Part;
+use crate::file::File;
 use crate::message::{Json, Payload, public_address};
 use crate::options::{Move, Reply, SendOptions, TaskResult};
 use crate::reference::{BYTES, OBJECT, Reference, damaged};
 use crate::sealing::{Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id, without_content};
 use crate::stream::{Cursor, Items};
 use crate::times::optional_time_ms;
-use crate::values::{Decoded, TEXT};
+use crate::values::{Decoded, TEXT, TYPE};
 use crate::wire::{WireMessage, header, integer, list, milliseconds, optional_text, short_reason, text, time_ms};
 
 pub(crate) const TASK_WAIT: Duration = Duration::from_secs(30); // one TASK.GET waits this long
 // No task has so many events: a TASK.GET for later ones waits for the end of the task.
 pub(crate) const GENERATION_MAX: i64 = 1 << 53;
+const WHY_TIMEOUT: Duration = Duration::from_secs(1); // for the reason in the error of a call that is late already
 const EVENTS_MAX: usize = 1000;
 
 /// Something that happened to a task.
@@ -79,6 +79,11 @@ pub struct TaskStatus {
     pub result: Json,
     /// Whether `result` is only a reference, which [`Task::result`] and [`Task::open_result`] follow.
     pub result_object: bool,
+    /// Why the task waits, as a sentence for people, or "".
+    pub waiting: String,
+    /// The same for programs, for example "no_worker", "workers_busy", "key_in_use", "rate_limit", "retry" or "answer".
+    pub waiting_code: String,
+    pub(crate) has_files: bool, // in the result
 }
 
 impl TaskStatus {
@@ -98,7 +103,16 @@ impl TaskStatus {
             session: text(&fields["session"]),
             result: Json::plain(fields["result"].clone()),
             result_object: fields["result_object"] == true && !is_sealed_value(&fields["result"]),
+            waiting: text(&fields["waiting"]["text"]),
+            waiting_code: text(&fields["waiting"]["code"]),
+            has_files: fields["result_files"] == true,
         }
+    }
+
+    /// The reference, if the whole result is a file.
+    pub(crate) fn file(&self) -> Option<Reference> {
+        let reference = (self.result_object || self.has_files).then(|| Reference::of_file(&self.result.0))??;
+        (!self.result_object || reference.kind == BYTES).then_some(reference)
     }
 }
 
@@ -113,11 +127,11 @@ fn has_ended(state: &str) -> bool {
 /// value is the error `NOT_SEALED`.
 #[derive(Clone)]
 pub struct Task {
-    client: Client,
+    pub(crate) client: Client,
     id: String,
     index: Option<usize>,
     question: Option<Json>,
-    seal: Option<TaskSeal>,
+    pub(crate) seal: Option<TaskSeal>,
     state: Arc<Mutex<State>>,
 }
 
@@ -203,15 +217,23 @@ impl Task {
         &self.id
     }
 
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.seal.is_some()
+    }
+
     /// The first address, and the id that the broker knows.
-    fn parts(&self) -> (&str, &str) {
+    pub(crate) fn parts(&self) -> (&str, &str) {
         let (address, task) = self.id.rsplit_once('/').unwrap_or_default();
         (address, task.split('.').next().unwrap_or_default())
     }
 
     /// Get the state of the task now.
     pub async fn status(&self) -> Result<TaskStatus, Error> {
-        self.status_from(&self.current().await?)
+        self.status_from(&self.explained(&self.client).await?)
+    }
+
+    async fn explained(&self, client: &Client) -> Result<Value, Error> {
+        self.get(client, Duration::ZERO, &json!({"limit": 0, "why": true})).await
     }
 
     /// Of a sealed task, `result` contains the result, or the reason for a failure.
@@ -223,6 +245,7 @@ impl Task {
             if status.state == "completed" {
                 let (value, head) = sealer.open_value(&sealed, "result", seal)?;
                 (status.result, status.result_object) = (Json::of_task(value, true), head.object);
+                status.has_files = head.files;
             } else if !sealed.is_null() {
                 status.reason = text(&sealer.open_value(&sealed, "reason", seal)?.0);
             }
@@ -230,7 +253,7 @@ impl Task {
         Ok(status)
     }
 
-    fn event_from(&self, item: &Value) -> Result<TaskEvent, Error> {
+    pub(crate) fn event_from(&self, item: &Value) -> Result<TaskEvent, Error> {
         let (message, event) = (&item["message"], &item["event"]);
         let value = match &self.seal {
             _ if message.is_object() => {
@@ -255,15 +278,25 @@ impl Task {
     /// Wait until the task has ended, and return its result.
     ///
     /// The error is `TaskFailed` if there is no result, and `Timeout` after [`timeout`](TaskResult::timeout). The task
-    /// continues in this case. A file decodes as `Vec<u8>`. Above 256 MiB, the error is `PAYLOAD_TOO_LARGE`.
+    /// continues in this case. A file decodes as [`File`], without a download, or as `Vec<u8>`: then the error is
+    /// `PAYLOAD_TOO_LARGE` above 256 MiB.
     pub fn result<T: DeserializeOwned + Send + 'static>(&self) -> TaskResult<Reply<T>> {
         let task = self.clone();
         TaskResult::call(move |options| async move {
-            match task.load_result(task.wait_for_result(options.timeout).await?).await? {
-                Decoded::Json(value) => Json::of_task(value, task.seal.is_some()).decode(),
+            let status = task.wait_for_result(options.timeout).await?;
+            if typeid::of::<T>() == typeid::of::<File>() && status.file().is_some() {
+                return task.value(status.result.0, true).decode();
+            }
+            let has_files = status.has_files;
+            match task.load_result(status).await? {
+                Decoded::Json(value) => task.value(value, has_files).decode(),
                 bytes => without_content(bytes.decode(), task.seal.is_some()),
             }
         })
+    }
+
+    pub(crate) fn value(&self, value: Value, has_files: bool) -> Json {
+        Json::of_task(value, self.is_sealed()).with_files(has_files.then(|| self.client.origin()))
     }
 
     /// Wait as [`result`](Self::result) does, and return the result as a stream: the bytes of a file, text in UTF-8, or else JSON.
@@ -271,8 +304,9 @@ impl Task {
         let task = self.clone();
         TaskResult::call(move |options| async move {
             let status = task.wait_for_result(options.timeout).await?;
+            let is_stored = status.result_object || status.file().is_some();
             Ok(match status.result.0 {
-                value if status.result_object => Content::stored(&task.client, Reference::from_value(&value)?),
+                value if is_stored => Content::stored(&task.client, Reference::from_value(&value)?),
                 Value::String(text) => Content::inline(text.into()),
                 value => Content::inline(value.to_string().into()),
             })
@@ -290,13 +324,14 @@ impl Task {
 
     /// The result of a completed task.
     pub(crate) async fn load_result(&self, status: TaskStatus) -> Result<Decoded, Error> {
-        if !status.result_object {
+        let is_file = status.file().is_some();
+        if !status.result_object && !is_file {
             return Ok(Decoded::Json(status.result.0));
         }
         let reference = Reference::from_value(&status.result.0)?;
         let content = Box::pin(Content::stored(&self.client, reference.clone()).load("`open_result` or `save_result`")).await?;
         let value = match reference.kind.as_str() {
-            BYTES => return Ok(Decoded::Bytes(content)),
+            _ if is_file => return Ok(Decoded::Bytes(content)),
             TEXT => String::from_utf8(content).ok().map(Value::from),
             _ => serde_json::from_slice(&content).ok(),
         };
@@ -311,7 +346,10 @@ impl Task {
             let client = self.client.with_timeout(self.client.timeout.min(remaining - wait));
             let end = timeout.and_then(|timeout| start.checked_add(timeout));
             let fields = json!({"limit": 0, "after": GENERATION_MAX, "max_wait_ms": milliseconds(wait)});
-            let status = self.status_from(&follow(|| self.get(&client, wait, &fields), end).await?)?;
+            let status = match follow(|| self.get(&client, wait, &fields), end).await {
+                Err(late @ Error::Timeout(_)) => return Err(late.with_note(&self.why().await.unwrap_or_default())),
+                reply => self.status_from(&reply?)?,
+            };
             if status.state == "completed" {
                 return Ok(status);
             }
@@ -319,7 +357,8 @@ impl Task {
                 return Err(Error::TaskFailed { reason: status.reason, state: status.state });
             }
             if wait < TASK_WAIT {
-                let text = format!("no result before the deadline: the task is {} {}", status.state, status.reason);
+                let why = self.why().await.unwrap_or(format!(" {}", status.reason));
+                let text = format!("no result before the deadline: the task is {}{why}", status.state);
                 return Err(Error::new("TIMEOUT", text.trim_end()));
             }
             if status.state == "input-required" && !is_question_logged {
@@ -328,6 +367,12 @@ impl Task {
                 is_question_logged = true;
             }
         }
+    }
+
+    /// Why the task waits, as the end of an error text.
+    async fn why(&self) -> Option<String> {
+        let reply = self.explained(&self.client.with_timeout(WHY_TIMEOUT)).await.ok()?;
+        optional_text(&reply["waiting"]["text"]).map(|why| format!("; {why}"))
     }
 
     /// Read what has happened to the task, and then new events until it has ended. To continue later, pass the
@@ -347,55 +392,46 @@ impl Task {
         Items::of(events)
     }
 
-    /// Read the live output of the function from its beginning, and at last the result. If there is none, the loop ends with the
-    /// error `TaskFailed`.
-    pub fn stream(&self) -> Items<Part> {
-        let address = self.state.lock().unwrap().address.clone();
-        Items::of(Parts {
-            task: self.clone(),
-            address,
-            after: None,
-            page: VecDeque::new(),
-            has_ended: false,
-            has_result: false,
-        })
-    }
-
-    /// Of a sealed task, only values that its agent has sealed: the broker could invent all others.
-    fn part_from(&self, item: &Value) -> Result<Part, Error> {
-        let (kind, value) = match (&self.seal, item["kind"].as_str().unwrap_or_default()) {
-            (None, kind) => (kind, item["value"].clone()),
-            (Some(_), "summary") => ("summary", "".into()),
-            (Some(_), "restart") => ("restart", Value::Null),
-            (Some(seal), _) => ("part", self.client.core.sealer.open_value(&item["value"], "part", seal)?.0),
-        };
-        Ok(Part { kind: kind.into(), value: Json::of_task(value, self.seal.is_some()), omitted: integer(&item["omitted"]) })
-    }
-
     /// Answer the question of the worker: the latest one, or that of the last event from `events`.
     ///
     /// Returns false if the task does not wait for this answer any more, for example because somebody else has answered.
     pub async fn answer(&self, payload: impl Into<Payload>) -> Result<bool, Error> {
         let payload = payload.into();
-        let status = TaskStatus::from_reply(String::new(), &self.current().await?);
-        let (address, last_event, mut question) = {
+        let (last_event, question) = {
             let state = self.state.lock().unwrap();
-            (state.address.clone(), state.last_event, state.question.clone())
+            (state.last_event, state.question.clone())
         };
+        self.answer_own(&payload, (last_event != 0).then_some(last_event), (last_event != 0).then_some(question)).await
+    }
+
+    /// Like [`answer`](Self::answer), for the [`Question`](crate::Question) with this id. That of a subtask needs no more grants.
+    pub async fn answer_question(&self, id: &str, payload: impl Into<Payload>) -> Result<bool, Error> {
+        let payload = payload.into();
+        if let Some(generation) = id.strip_prefix('.').and_then(|number| number.parse().ok()) {
+            return self.answer_own(&payload, Some(generation), None).await;
+        }
+        match Decoded::new(payload.bytes()?, &[(TYPE.into(), payload.kind.into())].into()) {
+            _ if self.is_sealed() => Err(Error::invalid_request("a sealed task takes answers only to its own questions")),
+            Decoded::Bytes(_) => Err(Error::invalid_request("the answer for a subtask is text or JSON, not bytes")),
+            Decoded::Json(answer) => is_accepted(self.change("TASK.ANSWER", &json!({"id": id, "answer": answer})).await),
+        }
+    }
+
+    async fn answer_own(&self, payload: &Payload, generation: Option<i64>, question: Option<Value>) -> Result<bool, Error> {
+        let status = TaskStatus::from_reply(String::new(), &self.current().await?);
+        let address = self.address();
         let is_asking = ["input-required", "auth-required"].contains(&status.state.as_str());
-        if !is_asking || (last_event != 0 && last_event != status.generation) {
+        if !is_asking || generation.is_some_and(|generation| generation != status.generation) {
             return Ok(false);
         }
-        if last_event == 0 {
-            let latest = json!({"after": status.generation - 1, "limit": 1});
-            question = self.get(&self.client, Duration::ZERO, &latest).await?["events"][0]["event"].clone();
-        }
+        let latest = json!({"after": status.generation - 1, "limit": 1});
+        let question = match question {
+            Some(question) => question,
+            None => self.get(&self.client, Duration::ZERO, &latest).await?["events"][0]["event"].clone(),
+        };
         let (seal, generation) = (self.answer_seal(&question)?, status.generation.to_string());
         let headers = [("mq9-task", self.parts().1), ("mq9-if-generation", &generation)];
-        match self.client.post(&address, payload, SendOptions::default(), &headers, seal).await {
-            Err(Error::TaskChanged(_) | Error::TaskEnded(_)) => Ok(false),
-            result => result.map(|_| true),
-        }
+        is_accepted(self.client.post(&address, payload, SendOptions::default(), &headers, seal).await)
     }
 
     /// A sealed answer names its question, so the broker cannot use it for another one.
@@ -410,10 +446,37 @@ impl Task {
 
     /// Cancel the task. Its worker stops within a second. The error is `TaskEnded` if the task has ended otherwise.
     pub async fn cancel(&self, reason: &str) -> Result<(), Error> {
-        self.current().await?; // finds the current address
-        let address = self.state.lock().unwrap().address.clone();
+        let address = self.current_address().await?;
         let fields = json!({"reason": optional_text(&short_reason(reason).into())});
         self.client.call("TASK.CANCEL", &[&address, self.parts().1], fields).await.map(drop)
+    }
+
+    /// Run a failed, rejected or canceled task again, under its id. The error is `TaskChanged` if it is open, and `TaskEnded` if it
+    /// is completed.
+    pub async fn retry(&self) -> Result<(), Error> {
+        self.change("TASK.RETRY", &json!({})).await?;
+        self.state.lock().unwrap().last_event = 0; // `answer` is for the next question
+        Ok(())
+    }
+
+    /// Send a command that must take effect only once.
+    async fn change(&self, command: &str, fields: &Value) -> Result<Value, Error> {
+        let subject = self.client.target(command, &self.current_address().await?, &[self.parts().1])?;
+        let headers = [("mq9-msg-id".into(), self.client.core.ids.next())].into();
+        self.client.send_command(Request { headers, ..Request::new(subject) }, fields).await
+    }
+
+    pub(crate) fn address(&self) -> String {
+        self.client.known_address(&self.state.lock().unwrap().address)
+    }
+
+    /// Another agent has the task.
+    pub(crate) fn on_moved(&self, address: &str) {
+        self.state.lock().unwrap().address = address.into();
+    }
+
+    pub(crate) async fn current_address(&self) -> Result<String, Error> {
+        self.current().await.map(|_| self.address())
     }
 
     /// Change when a delayed task is due: `task.move_due().delay(hour).await?`. Returns the new time. The error is `TaskChanged`
@@ -432,7 +495,7 @@ impl Task {
     }
 
     /// Send a TASK.GET to the current address of the task.
-    async fn get(&self, client: &Client, wait: Duration, fields: &Value) -> Result<Value, Error> {
+    pub(crate) async fn get(&self, client: &Client, wait: Duration, fields: &Value) -> Result<Value, Error> {
         loop {
             let address = self.state.lock().unwrap().address.clone();
             let reply = self.get_at(client, &address, wait, fields).await?;
@@ -442,8 +505,14 @@ impl Task {
     }
 
     async fn get_at(&self, client: &Client, address: &str, wait: Duration, fields: &Value) -> Result<Value, Error> {
-        let request = Request { wait, ..Request::new(self.client.target("TASK.GET", address, &[self.parts().1])?) };
-        client.send_command(request, fields).await
+        client.read("TASK.GET", address, self.parts().1, wait, fields).await
+    }
+}
+
+fn is_accepted(reply: Result<Value, Error>) -> Result<bool, Error> {
+    match reply {
+        Err(Error::TaskChanged(_) | Error::TaskEnded(_)) => Ok(false),
+        result => result.map(|_| true),
     }
 }
 
@@ -506,62 +575,11 @@ impl Events {
         (self.page, self.after) = (page, after);
         if self.after >= latest {
             if let Some(moved_to) = moved_to {
-                self.task.state.lock().unwrap().address.clone_from(&moved_to);
+                self.task.on_moved(&moved_to);
                 self.address = moved_to;
             } else {
                 self.has_ended = !self.follows || has_ended(reply["state"].as_str().unwrap_or_default());
             }
-        }
-        Ok(())
-    }
-}
-
-/// A position in the live output of a task.
-struct Parts {
-    task: Task,
-    address: String,
-    after: Option<String>,
-    page: VecDeque<Value>,
-    has_ended: bool,  // the page has the last parts
-    has_result: bool, // the program has got it
-}
-
-impl Cursor for Parts {
-    type Item = Part;
-
-    async fn next(&mut self) -> Result<Option<Part>, Error> {
-        while self.page.is_empty() && !self.has_ended {
-            self.read().await?;
-        }
-        if let Some(item) = self.page.pop_front() {
-            return self.task.part_from(&item).map(Some);
-        }
-        if self.has_result {
-            return Ok(None);
-        }
-        let status = self.task.wait_for_result(None).await?;
-        let is_file = status.result_object && status.result.0["$object"]["type"] == BYTES; // as JSON, it would be 32 times larger
-        let value = if is_file { Value::Null } else { self.task.load_result(status).await?.into_json() };
-        let value = Json::of_task(value, self.task.seal.is_some());
-        self.has_result = true;
-        Ok(Some(Part { kind: "result".into(), value, omitted: 0 }))
-    }
-}
-
-impl Parts {
-    async fn read(&mut self) -> Result<(), Error> {
-        let client = &self.task.client;
-        let subject = client.target("TASK.STREAM", &self.address, &[self.task.parts().1])?;
-        let fields = json!({"after": self.after, "max_wait_ms": milliseconds(TASK_WAIT)});
-        let get = || client.send_command(Request { wait: TASK_WAIT, ..Request::new(subject.clone()) }, &fields);
-        let reply = follow(get, None).await?;
-        (self.page, self.after) = (list(&reply["parts"]).to_vec().into(), optional_text(&reply["next"]));
-        match optional_text(&reply["moved_to"]) {
-            Some(moved_to) => {
-                self.task.state.lock().unwrap().address.clone_from(&moved_to); // another agent has the task
-                self.address = moved_to;
-            }
-            None => self.has_ended = reply["ended"] == true,
         }
         Ok(())
     }

@@ -120,8 +120,7 @@ impl TaskGroup {
     }
 
     async fn get(&self, wait: Duration, fields: Value) -> Result<Value, Error> {
-        let subject = self.client.target("TASKGROUP.GET", &self.parts.address, &[&self.parts.name])?;
-        self.client.send_command(Request { wait, ..Request::new(subject) }, &fields).await
+        self.client.read("TASKGROUP.GET", &self.parts.address, &self.parts.name, wait, &fields).await
     }
 
     fn task(&self, item: &Value) -> Result<Task, Error> {
@@ -248,9 +247,14 @@ impl Client {
         let (client, address) = (self.clone(), mail_address.to_owned());
         let payloads: Vec<Payload> = payloads.into_iter().take(TASKS_MAX + 1).map(Into::into).collect(); // it may have no end
         SendMessage::call(move |options| async move {
-            let sender = GroupSender { seal: MessageSeal::of(&address, &options), client, address, options };
-            sender.check(&payloads)?;
-            sender.submit(payloads).await
+            let (client, payloads, options) = (&client, &payloads, &options);
+            let submit = |address: String| async move {
+                let seal = MessageSeal::of(&address, options);
+                let sender = GroupSender { seal, client: client.clone(), address, options: options.clone() };
+                sender.check(payloads)?;
+                sender.submit(payloads).await
+            };
+            client.at_address(&address, submit).await
         })
     }
 
@@ -287,14 +291,14 @@ impl GroupSender {
             return Err(Error::invalid_request(format_args!("payloads {problem}: a group has 1 to {TASKS_MAX} tasks")));
         }
         for (index, payload) in payloads.iter().enumerate() {
-            payload.data.as_ref().map_err(|failure| naming(index, failure.clone()))?;
+            payload.bytes().map_err(|failure| naming(index, failure))?;
         }
         let mut headers = send_headers(self.options.clone(), None)?;
-        encode_message(payloads[0].clone(), &mut headers, self.seal_of(0), &self.client.core.sealer).map(drop)
+        encode_message(&payloads[0], &mut headers, self.seal_of(0), &self.client.core.sealer).map(drop)
     }
 
     /// Create the group, or find it, and send its tasks.
-    async fn submit(&self, payloads: Vec<Payload>) -> Result<TaskGroup, Error> {
+    async fn submit(&self, payloads: &[Payload]) -> Result<TaskGroup, Error> {
         let (client, own_id) = (&self.client, self.options.msg_id.clone().filter(|msg_id| !msg_id.is_empty()));
         let headers = Headers::from([("mq9-msg-id".into(), own_id.clone().unwrap_or_else(|| client.core.ids.next()))]);
         let request = Request { headers, ..Request::new(client.target("TASKGROUP.CREATE", &self.address, &[])?) };
@@ -322,9 +326,9 @@ impl GroupSender {
         }
     }
 
-    async fn send_all(&self, group: &str, payloads: Vec<Payload>) -> Result<(), Error> {
+    async fn send_all(&self, group: &str, payloads: &[Payload]) -> Result<(), Error> {
         let (count, mut batch, mut size_bytes) = (payloads.len(), Vec::new(), 0);
-        for (index, payload) in payloads.into_iter().enumerate() {
+        for (index, payload) in payloads.iter().enumerate() {
             size_bytes += payload.data.as_ref().map_or(0, Vec::len);
             batch.push(self.send(group, index, payload));
             if batch.len() == BATCH_REQUESTS_MAX || size_bytes >= BATCH_BYTES_MAX || index + 1 == count {
@@ -335,7 +339,7 @@ impl GroupSender {
         Ok(())
     }
 
-    async fn send(&self, group: &str, index: usize, payload: Payload) -> Result<(), Error> {
+    async fn send(&self, group: &str, index: usize, payload: &Payload) -> Result<(), Error> {
         let (options, place) = (SendOptions { msg_id: None, ..self.options.clone() }, format!("{group}.{index}"));
         let headers = [("mq9-task", "new"), ("mq9-task-group", &place)];
         let reply = self.client.post(&self.address, payload, options, &headers, self.seal_of(index)).await;

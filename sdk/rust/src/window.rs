@@ -61,7 +61,7 @@ struct Window {
 impl Consumer {
     /// Get messages through a window until it has ended. All messages that were on their way have arrived then.
     pub async fn read_window(self: Arc<Self>) -> End {
-        let Ok(subject) = self.client.target("MSG.FETCH", &self.mail_address, &[]) else { return End::Closed };
+        let Ok(subject) = self.client.target("MSG.FETCH", self.mail_address(), &[]) else { return End::Closed };
         let request = self.client.core.connection.open_request(subject);
         self.has_returned.clear();
         let earlier = self.state().inflight.leases.keys().copied().collect();
@@ -205,7 +205,7 @@ impl Window {
 
     async fn take(&self, mut messages: Vec<Message>, outcome: Option<async_nats::Subject>) {
         let consumer = &self.consumer;
-        consumer.client.on_fetched(&mut messages, &consumer.mail_address, true).await;
+        consumer.client.on_fetched(&mut messages, consumer.mail_address(), true).await;
         consumer.state().inflight.on_fetch_sent(); // no reply to an earlier FETCH is on its way
         consumer.take(messages, outcome).await;
     }

@@ -1,5 +1,6 @@
 //! The form of requests and replies.
 
+use std::borrow::Cow;
 use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -55,10 +56,11 @@ pub(crate) fn check_mailbox(mail_address: &str, call: &str) -> Result<(), Error>
 /// The fields of a TASK.UPDATE that contain values of the program. Null is such a value.
 pub(crate) const VALUES: [&str; 3] = ["event", "result", "snapshot"];
 
-/// An object as JSON, without the other fields that are null: these options are absent.
+/// An object as JSON, without the options that are null: they are absent. Values and answers stay.
 pub(crate) fn body(fields: &Value) -> Vec<u8> {
     let Value::Object(fields) = fields else { return fields.to_string().into_bytes() };
-    let present = fields.iter().filter(|(name, value)| !value.is_null() || VALUES.contains(&name.as_str()));
+    let present =
+        fields.iter().filter(|(name, value)| !value.is_null() || VALUES.contains(&name.as_str()) || *name == "answer");
     let mut json = serde_json::Serializer::new(Vec::with_capacity(128));
     json.collect_map(present).expect("JSON can represent each `Value`");
     json.into_inner()
@@ -158,15 +160,15 @@ pub(crate) fn header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
 }
 
 /// The bytes for the broker. Adds the headers that the receiver needs; the program can set the type itself.
-pub(crate) fn encode_message(
-    payload: Payload, headers: &mut Headers, seal: Option<MessageSeal>, sealer: &Sealer,
-) -> Result<Vec<u8>, Error> {
+pub(crate) fn encode_message<'a>(
+    payload: &'a Payload, headers: &mut Headers, seal: Option<MessageSeal>, sealer: &Sealer,
+) -> Result<Cow<'a, [u8]>, Error> {
     if !payload.kind.is_empty() {
         headers.entry(TYPE.into()).or_insert_with(|| payload.kind.into());
     }
     match seal {
-        Some(seal) => sealer.seal_message(seal, &payload.data?, headers),
-        None => payload.data,
+        Some(seal) => sealer.seal_message(seal, payload.bytes()?, headers).map(Cow::Owned),
+        None => payload.bytes().map(Cow::Borrowed),
     }
 }
 
@@ -184,16 +186,15 @@ pub struct SendItem(pub(crate) Value);
 impl SendItem {
     /// A message without options. [`RunningTask::send`](crate::RunningTask::send) accepts options.
     pub fn new(mail_address: &str, payload: impl Into<Payload>) -> Result<Self, Error> {
-        Self::with_options(mail_address, payload.into(), SendOptions::default(), &Sealer::default())
+        Self::with_options(mail_address, &payload.into(), SendOptions::default(), None, &Sealer::default())
     }
 
     pub(crate) fn with_options(
-        mail_address: &str, payload: Payload, options: SendOptions, sealer: &Sealer,
+        mail_address: &str, payload: &Payload, options: SendOptions, seal: Option<MessageSeal>, sealer: &Sealer,
     ) -> Result<Self, Error> {
-        let seal = MessageSeal::of(mail_address, &options);
         let mut headers = send_headers(options, None)?;
         let data = encode_message(payload, &mut headers, seal, sealer)?;
-        let mut fields = message_fields(data, &headers);
+        let mut fields = message_fields(data.into(), &headers);
         fields["to"] = mail_address.into();
         Ok(Self(fields))
     }

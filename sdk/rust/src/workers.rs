@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 
 use serde::Serialize;
-use tokio::task::JoinSet;
+use tokio::sync::Semaphore;
+use tokio::task::{JoinSet, unconstrained};
 use tracing::{info, warn};
 
 use crate::client::Client;
@@ -19,21 +20,21 @@ use crate::errors::{Error, Later, verdict};
 use crate::inflight::Handled;
 use crate::logs::report;
 use crate::message::{Message, public_address};
-use crate::objects::Returned;
+use crate::objects::WithFiles;
 use crate::options::{AckOptions, Consume};
-use crate::panics::caught;
+use crate::panics::{caught, traceback};
 use crate::retry::either;
 use crate::running_task::{Run, RunningTask, Stopped, unstorable};
 use crate::stream::Items;
 use crate::time_limits::{TimeLimit, wait_for_end};
 
 type Failure = Box<dyn StdError + Send + Sync>;
-type Outcome = Pin<Box<dyn Future<Output = Result<Returned, Failure>> + Send>>;
+type Outcome = Pin<Box<dyn Future<Output = Result<WithFiles, Failure>> + Send>>;
 
 /// The functions that run for the messages of one consumer.
 pub(crate) struct Workers {
     function: Box<dyn Fn(RunningTask) -> Outcome + Send + Sync>,
-    concurrency: usize,
+    vacancies: Semaphore,                    // one permit for each worker that must start
     running: Mutex<HashMap<i64, Weak<Run>>>, // by message
     pub has_worked: AtomicBool,              // on any message
 }
@@ -67,7 +68,8 @@ impl Client {
 
     /// Run a function for each message, in the background: `client.work(address, function).start()`.
     ///
-    /// The result of the function is a value that JSON can represent, or a [`File`](crate::File). The worker reports the outcome:
+    /// The result of the function is a value that JSON can represent, a [`File`](crate::File), or a value with files. The worker
+    /// reports the outcome:
     ///
     /// | the function | a task | an ordinary message |
     /// | --- | --- | --- |
@@ -103,11 +105,11 @@ impl Client {
                 let function = function.clone(); // a panic before its future exists is a panic of this future
                 Box::pin(async move {
                     let result = function(task).await.map_err(Into::into)?;
-                    Ok(Returned::new(&result).map_err(|failure| unstorable(&failure))?)
+                    Ok(WithFiles::of_result(&result).map_err(|failure| unstorable(&failure))?)
                 }) as Outcome
             });
-            let concurrency = options.concurrency.unwrap_or(1).max(1);
-            let workers = Workers { function, concurrency, running: Mutex::default(), has_worked: AtomicBool::new(false) };
+            let vacancies = Semaphore::new(options.concurrency.unwrap_or(1).max(1));
+            let workers = Workers { function, vacancies, running: Mutex::default(), has_worked: AtomicBool::new(false) };
             Worker::new(Consumer::start(&client, &address, options, Some(workers)))
         })
     }
@@ -136,15 +138,13 @@ impl Workers {
     /// Process messages until the consumer has no more. Dropping this future cancels all running functions.
     pub async fn run(&self, consumer: &Arc<Consumer>) {
         let mut tasks = JoinSet::new();
-        for _ in 0..self.concurrency {
-            let consumer = consumer.clone();
-            tasks.spawn(async move {
-                while let Some(message) = consumer.next().await {
-                    consumer.process(message).await;
-                }
-            });
+        loop {
+            let all_ended = async { while tasks.join_next().await.is_some() {} };
+            // Without the budget of tokio, which could hide a permit.
+            let Some(Ok(vacancy)) = either(unconstrained(self.vacancies.acquire()), all_ended).await else { return };
+            vacancy.forget();
+            tasks.spawn(consumer.clone().process_all());
         }
-        while tasks.join_next().await.is_some() {}
     }
 
     /// The program must not work on this message any more.
@@ -174,9 +174,35 @@ impl Drop for RunGuard<'_> {
 }
 
 impl Consumer {
-    async fn process(self: &Arc<Self>, message: Message) {
+    /// One worker.
+    async fn process_all(self: Arc<Self>) {
+        while let Some(message) = self.next().await {
+            let run = Arc::new(Run::new(self.clone(), &message));
+            self.process(run.clone(), message).await;
+            if *run.is_replaced.get_or_init(|| false) {
+                return self.add_workers(-1);
+            }
+        }
+    }
+
+    /// Start a worker instead of that of this run, which may wait for a subtask in the same mailbox.
+    pub fn replace_worker(&self, run: &Run) {
         let Some(workers) = &self.workers else { return };
-        let run = Arc::new(Run::new(self.clone(), &message));
+        run.is_replaced.get_or_init(|| {
+            self.add_workers(1);
+            workers.vacancies.add_permits(1);
+            true
+        });
+    }
+
+    fn add_workers(&self, count: isize) {
+        self.state().inflight.add_workers(count);
+        self.has_returned.set(); // closes a window, which has the wrong size
+        self.has_room.set();
+    }
+
+    async fn process(self: &Arc<Self>, run: Arc<Run>, message: Message) {
+        let Some(workers) = &self.workers else { return };
         workers.running.lock().unwrap().insert(message.msg_id, Arc::downgrade(&run));
         workers.has_worked.store(true, Ordering::Relaxed);
         let _guard = RunGuard(&run);
@@ -198,7 +224,7 @@ impl Consumer {
             return self.on_dropped(&message).await;
         }
         if let Some(reason) = refusal {
-            return message.refuse(&self.mail_address, &reason).await;
+            return message.refuse(self.mail_address(), &reason).await;
         }
         match result {
             Some(result) => self.report(&run, &message, result).await,
@@ -208,7 +234,7 @@ impl Consumer {
     }
 
     /// Tell the broker what the function has returned.
-    async fn report(&self, run: &Run, message: &Message, result: Result<Returned, Failure>) {
+    async fn report(&self, run: &Run, message: &Message, result: Result<WithFiles, Failure>) {
         run.flush_output().await;
         let result = match result {
             // The function acknowledges its messages itself.
@@ -227,8 +253,9 @@ impl Consumer {
                 if !matches!(verdict, Some(Error::RetryLater(_))) {
                     report(&format!("the function has failed for message {}: {text}", message.msg_id));
                 }
+                let traceback = if message.is_sealed() || run.task.is_empty() { None } else { traceback(&*failure) };
                 let returning = match verdict {
-                    Some(Error::TaskFailed { reason, state }) => run.fail(&reason, &state).await.map(|()| true),
+                    Some(Error::TaskFailed { reason, state }) => run.fail(&reason, &state, traceback).await.map(|()| true),
                     _ if message.outcome.get().is_some() => return, // the function has acknowledged or returned it
                     Some(Error::RetryLater(later)) => {
                         info!("message {} waits: {later}", message.msg_id);
@@ -236,7 +263,10 @@ impl Consumer {
                         let options = AckOptions { delay, at: later.at, reason: Some(later.reason), ..Default::default() };
                         message.clone().give_back("release", options).await.map(|()| false)
                     }
-                    _ => message.clone().return_to_group(None, Some(text)).await.map(|()| false),
+                    _ => {
+                        let options = AckOptions { reason: Some(text), traceback, ..Default::default() };
+                        message.clone().give_back("retry", options).await.map(|()| false)
+                    }
                 };
                 match returning {
                     Ok(false) => return, // the worker must get it again
@@ -259,7 +289,7 @@ impl Consumer {
 
 /// What the failure of a function means, and its text for the broker and the log.
 fn judge(failure: &Failure, is_sealed: bool) -> (Option<Error>, String) {
-    let Some((verdict, text)) = caught(is_sealed, || verdict(&**failure)) else {
+    let Ok((verdict, text)) = caught(is_sealed, || verdict(&**failure)) else {
         return (None, "an error whose text panics".into());
     };
     let hidden = |name| format!("{name} (no text, because the message is sealed)");
@@ -274,10 +304,10 @@ fn judge(failure: &Failure, is_sealed: bool) -> (Option<Error>, String) {
 }
 
 /// A function that panics has failed. Its worker continues.
-async fn without_panic(mut function: Outcome, is_sealed: bool) -> Result<Returned, Failure> {
+async fn without_panic(mut function: Outcome, is_sealed: bool) -> Result<WithFiles, Failure> {
     poll_fn(|context| {
         let result = caught(is_sealed, || function.as_mut().poll(context));
-        result.unwrap_or_else(|| Poll::Ready(Err("the function panicked".into())))
+        result.unwrap_or_else(|panic| Poll::Ready(Err(panic.into())))
     })
     .await
 }

@@ -1,0 +1,93 @@
+//! The name of an agent instead of an address. The broker decides what a text means; the client asks once.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+
+use serde_json::json;
+use tokio::sync::OnceCell;
+
+use crate::client::Client;
+use crate::commands::Request;
+use crate::errors::Error;
+use crate::message::CAPABILITY;
+use crate::wire::{optional_text, subject};
+
+const NAMES_MAX: usize = 1024;
+
+/// The lookups of a client, by name. Concurrent calls share one, so that they keep their order.
+pub(crate) type Names = Mutex<HashMap<String, Arc<OnceCell<Result<String, Error>>>>>;
+
+fn may_be_name(text: &str) -> bool {
+    !(text.is_empty() || text.contains(['~', '@']) || text.starts_with('$') || text.starts_with(CAPABILITY))
+}
+
+impl Client {
+    /// The address for a text, as far as the client knows.
+    pub(crate) fn known_address(&self, text: &str) -> String {
+        let names = self.core.names.lock().unwrap();
+        names.get(text).and_then(|lookup| lookup.get()?.clone().ok()).unwrap_or_else(|| text.into())
+    }
+
+    /// The address for a text. One that looks like an ordinary address costs no request.
+    pub(crate) async fn resolve(&self, text: &str) -> Result<String, Error> {
+        if text.bytes().all(|each| matches!(each, b'a'..=b'z' | b'0'..=b'9' | b'.')) || !may_be_name(text) {
+            return Ok(self.known_address(text));
+        }
+        Box::pin(self.look_up(text)).await // in a box, because each call moves this future
+    }
+
+    /// The same for an option.
+    pub(crate) async fn resolve_option(&self, option: &mut Option<String>) -> Result<(), Error> {
+        if let Some(text) = option {
+            *text = self.resolve(text).await?;
+        }
+        Ok(())
+    }
+
+    /// Make a call with the address for a text. If it finds no mailbox, and the broker knows another address, repeat it.
+    pub(crate) async fn at_address<T, F: Future<Output = Result<T, Error>>>(
+        &self, text: &str, call: impl Fn(String) -> F,
+    ) -> Result<T, Error> {
+        let address = self.resolve(text).await?;
+        let failure = match call(address.clone()).await {
+            Err(failure) if matches!(failure.code(), "MAILBOX_NOT_FOUND" | "FORBIDDEN") && may_be_name(text) => failure,
+            result => return result,
+        };
+        self.forget(text, |known| known.as_ref().is_ok_and(|known| *known == address));
+        match Box::pin(self.look_up(text)).await {
+            Ok(other) if other != address && other != text => call(other).await,
+            _ => Err(failure),
+        }
+    }
+
+    fn forget(&self, text: &str, is_wrong: impl Fn(&Result<String, Error>) -> bool) {
+        let mut names = self.core.names.lock().unwrap();
+        if names.get(text).and_then(|lookup| lookup.get()).is_some_and(is_wrong) {
+            names.remove(text);
+        }
+    }
+
+    /// A text that the broker does not know stays unchanged, so that the request itself gets the error.
+    pub(crate) async fn look_up(&self, text: &str) -> Result<String, Error> {
+        if !may_be_name(text) {
+            return Ok(text.into());
+        }
+        let lookup = {
+            let mut names = self.core.names.lock().unwrap();
+            if names.len() >= NAMES_MAX && !names.contains_key(text) {
+                names.clear();
+            }
+            names.entry(text.into()).or_default().clone()
+        };
+        let ask = || async {
+            match self.send_command(Request::new(subject("AGENT.RESOLVE", &[])?), &json!({"name": text})).await {
+                Err(failure) if failure.code() == "UNKNOWN_COMMAND" => Ok(text.into()), // an older broker
+                reply => Ok(optional_text(&reply?["mail_address"]).unwrap_or_else(|| text.into())),
+            }
+        };
+        lookup.get_or_init(ask).await.clone().or_else(|failure| {
+            self.forget(text, Result::is_err);
+            if failure.is_retryable() { Err(failure) } else { Ok(text.into()) }
+        })
+    }
+}

@@ -1,0 +1,155 @@
+//! Questions with choices, a type or a deadline: how a function asks them, and how a caller sees them.
+
+use std::marker::PhantomData;
+use std::time::{Duration, SystemTime};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::errors::Error;
+use crate::message::Json;
+use crate::options::Reply;
+use crate::running_task::RunningTask;
+use crate::task::Task;
+use crate::times::optional_time_ms;
+use crate::values::Decoded;
+use crate::wire::{list, milliseconds, text};
+
+/// An open question of a task, or of one of its subtasks.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Question {
+    /// For [`Task::answer_question`].
+    pub id: String,
+    /// What the worker has asked.
+    pub value: Json,
+    /// The name of the agent that asks, or "".
+    pub agent: String,
+    /// The possible answers, if there is such a list.
+    pub choices: Vec<Json>,
+    /// The type of the answer, or "": see [`Ask::kind`].
+    pub kind: String,
+    /// The answer at the deadline, or null.
+    pub default: Json,
+    /// When the question ends without an answer.
+    pub deadline: Option<SystemTime>,
+}
+
+impl Task {
+    /// A sealed task has only its own questions, and no choices: the broker could invent all others.
+    pub(crate) fn question_from(&self, fields: &Value) -> Result<Option<Question>, Error> {
+        let id = text(&fields["id"]);
+        if id.is_empty() || (self.is_sealed() && !id.starts_with('.')) {
+            return Ok(None);
+        }
+        let rules = if self.is_sealed() { &Value::Null } else { fields };
+        Ok(Some(Question {
+            id,
+            value: self.event_from(&json!({"event": fields["question"]}))?.value,
+            agent: text(&fields["agent"]),
+            choices: list(&rules["choices"]).iter().cloned().map(Json::plain).collect(),
+            kind: text(&rules["type"]),
+            default: Json::plain(rules["default"].clone()),
+            deadline: optional_time_ms(&fields["deadline_ms"]),
+        }))
+    }
+}
+
+/// The rules for an answer: `ask` of a TASK.UPDATE, or null.
+#[derive(Default)]
+pub(crate) struct Rules(pub Value);
+
+impl Rules {
+    /// The broker learns only the deadline of a sealed question.
+    pub fn for_broker(&self, is_sealed: bool) -> Result<Value, Error> {
+        match (self.0.get("timeout_ms"), self.0.get("default")) {
+            (None, Some(_)) => Err(Error::invalid_request("`default` needs `timeout`")),
+            (_, Some(_)) if is_sealed => {
+                Err(Error::invalid_request("a sealed task has no `default`: the broker cannot sign an answer"))
+            }
+            (timeout, _) if is_sealed => Ok(timeout.map(|timeout| json!({"timeout_ms": timeout})).into()),
+            _ => Ok(self.0.clone()),
+        }
+    }
+
+    /// The broker cannot check a sealed answer, and an older broker checks none.
+    pub fn permit(&self, answer: &Decoded) -> bool {
+        let (choices, kind) = (list(&self.0["choices"]), self.0["type"].as_str());
+        let Decoded::Json(answer) = answer else { return choices.is_empty() && kind.is_none() };
+        let has_kind = kind.is_none_or(|kind| match answer {
+            Value::Null => false,
+            Value::Bool(_) => kind == "boolean",
+            Value::Number(number) => kind == "number" || (kind == "integer" && number.as_f64().map(f64::fract) == Some(0.0)),
+            Value::String(_) => kind == "string",
+            Value::Array(_) => kind == "array",
+            Value::Object(_) => kind == "object",
+        });
+        let is_chosen = |choice: &Value| choice == answer || (choice.is_number() && choice.as_f64() == answer.as_f64());
+        has_kind && (choices.is_empty() || choices.iter().any(is_chosen))
+    }
+}
+
+/// Asks a question with options: [`RunningTask::ask_for`].
+#[must_use = "a call does nothing until it is awaited"]
+pub struct Ask<T> {
+    task: RunningTask,
+    question: Result<Json, Error>, // or the error of an option
+    rules: Rules,
+    answer: PhantomData<fn() -> T>,
+}
+
+impl RunningTask {
+    /// Like [`ask`](Self::ask), with rules for the answer: `task.ask_for::<bool>("Refund?").timeout(hour).default(false).await?`.
+    /// An answer that does not fit is refused, and the question stays open.
+    pub fn ask_for<T>(&self, question: &(impl Serialize + ?Sized)) -> Ask<T> {
+        let question = Json::named(question, "question");
+        let ask = Ask { task: self.clone(), question, rules: Rules::default(), answer: PhantomData };
+        macro_rules! kinds {
+            ($($kind:literal: $($each:ty)*;)*) => {
+                $(if [$(typeid::of::<$each>()),*].contains(&typeid::of::<T>()) { return ask.kind($kind); })*
+            };
+        }
+        kinds!("boolean": bool; "string": String; "number": f32 f64; "integer": i8 i16 i32 i64 isize u8 u16 u32 u64 usize;);
+        ask
+    }
+}
+
+impl<T> Ask<T> {
+    /// The possible answers: 1 to 100 values.
+    pub fn choices(self, choices: impl IntoIterator<Item = impl Serialize>) -> Self {
+        self.with("choices", Vec::from_iter(choices))
+    }
+
+    /// The type of the answer: "boolean", "integer", "number", "string", "object" or "array". The first four follow from `T`.
+    pub fn kind(self, kind: &str) -> Self {
+        self.with("type", kind)
+    }
+
+    /// Without an answer in this time, the task fails, or continues with the default.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        self.with("timeout_ms", milliseconds(timeout))
+    }
+
+    /// The answer after the timeout. A sealed task cannot have one.
+    pub fn default(self, answer: impl Serialize) -> Self {
+        self.with("default", answer)
+    }
+
+    fn with(mut self, name: &str, value: impl Serialize) -> Self {
+        match Json::named(&value, name) {
+            Ok(value) => self.rules.0[name] = value.0,
+            Err(failure) => self.question = Err(failure),
+        }
+        self
+    }
+}
+
+impl<T: DeserializeOwned + 'static> IntoFuture for Ask<T> {
+    type Output = Result<T, Error>;
+    type IntoFuture = Reply<T>;
+
+    fn into_future(self) -> Reply<T> {
+        Box::pin(async move { self.task.decode_answer(&self.task.answer_to(&self.question?, &self.rules).await?) })
+    }
+}

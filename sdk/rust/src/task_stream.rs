@@ -1,0 +1,100 @@
+//! Reads the live output and the questions of a task. live_output.rs sends the output.
+
+use std::collections::VecDeque;
+
+use serde_json::{Value, json};
+
+use crate::errors::Error;
+use crate::live_output::Part;
+use crate::options::ReadStream;
+use crate::stream::{Cursor, Items};
+use crate::task::{TASK_WAIT, Task, follow};
+use crate::wire::{integer, list, milliseconds, optional_text, text};
+
+impl Task {
+    /// Read the live output of the function from its beginning, and at last the result. If there is none, the loop ends with the
+    /// error `TaskFailed`.
+    pub fn stream(&self) -> Items<Part> {
+        self.stream_with().start()
+    }
+
+    /// The same with options: `task.stream_with().questions(true).after(last_event_id).start()`.
+    pub fn stream_with(&self) -> ReadStream<Items<Part>> {
+        let (task, address) = (self.clone(), self.address());
+        ReadStream::new(move |options| {
+            let after = options.after.filter(|cursor| !cursor.is_empty());
+            let extra = if options.questions == Some(true) { "questions" } else { "cursors" };
+            Items::of(Parts { task, address, after, extra, page: VecDeque::new(), has_ended: false, has_result: false })
+        })
+    }
+
+    /// Of a sealed task, only values that its agent has sealed: the broker could invent all others.
+    fn part_from(&self, item: &Value) -> Result<Option<Part>, Error> {
+        let mut question = None;
+        let (kind, value) = match (&self.seal, item["kind"].as_str().unwrap_or_default()) {
+            (_, "question") => match self.question_from(&item["value"])? {
+                Some(open) => ("question", question.insert(open).value.0.clone()),
+                None => return Ok(None),
+            },
+            (None, kind) => (kind, item["value"].clone()),
+            (Some(_), "summary") => ("summary", "".into()),
+            (Some(_), "restart") => ("restart", Value::Null),
+            (Some(seal), _) => ("part", self.client.core.sealer.open_value(&item["value"], "part", seal)?.0),
+        };
+        let (omitted, cursor) = (integer(&item["omitted"]), text(&item["cursor"]));
+        Ok(Some(Part { kind: kind.into(), value: self.value(value, false), omitted, cursor, question }))
+    }
+}
+
+/// A position in the live output of a task.
+struct Parts {
+    task: Task,
+    address: String,
+    after: Option<String>,
+    extra: &'static str, // the field that requests cursors, or also questions
+    page: VecDeque<Value>,
+    has_ended: bool,  // the page has the last parts
+    has_result: bool, // the program has got it
+}
+
+impl Cursor for Parts {
+    type Item = Part;
+
+    async fn next(&mut self) -> Result<Option<Part>, Error> {
+        while !self.page.is_empty() || !self.has_ended {
+            let Some(item) = self.page.pop_front() else {
+                self.read().await?;
+                continue;
+            };
+            if let Some(part) = self.task.part_from(&item)? {
+                return Ok(Some(part));
+            }
+        }
+        if self.has_result {
+            return Ok(None);
+        }
+        let status = self.task.wait_for_result(None).await?;
+        let (is_file, has_files) = (status.file().is_some(), status.has_files); // as JSON, a file would be 32 times larger
+        let value = if is_file { Value::Null } else { self.task.load_result(status).await?.into_json() };
+        let (value, cursor) = (self.task.value(value, has_files), self.after.clone().unwrap_or_default());
+        self.has_result = true;
+        Ok(Some(Part { kind: "result".into(), value, omitted: 0, cursor, question: None }))
+    }
+}
+
+impl Parts {
+    async fn read(&mut self) -> Result<(), Error> {
+        let fields = json!({"after": self.after, "max_wait_ms": milliseconds(TASK_WAIT), self.extra: true});
+        let get = || self.task.client.read("TASK.STREAM", &self.address, self.task.parts().1, TASK_WAIT, &fields);
+        let reply = follow(get, None).await?;
+        (self.page, self.after) = (list(&reply["parts"]).to_vec().into(), optional_text(&reply["next"]));
+        match optional_text(&reply["moved_to"]) {
+            Some(moved_to) => {
+                self.task.on_moved(&moved_to);
+                self.address = moved_to;
+            }
+            None => self.has_ended = reply["ended"] == true,
+        }
+        Ok(())
+    }
+}
