@@ -20,6 +20,7 @@ public sealed class Agent : IAsyncDisposable
 
     private readonly Mq9Client _client;
     private readonly AgentMailbox _mailbox;
+    private readonly MailboxSettings _settings;
     private readonly JsonObject _card;
     private readonly JsonObject _report; // also its lock
     private readonly string _instance = RandomNumberGenerator.GetHexString(16, lowercase: true);
@@ -34,7 +35,7 @@ public sealed class Agent : IAsyncDisposable
     internal Agent(Mq9Client client, string name, string description, AgentOptions options)
     {
         var clean = Wire.Optional(AgentNames.Clean(name)) ?? throw Errors.InvalidRequest("an agent needs a name");
-        (_client, Name, _closing) = (client, name, new(UnregisterAsync));
+        (_client, Name, _settings, _closing) = (client, name, options, new(UnregisterAsync));
         _mailbox = new(client, clean, Wire.Optional(options.Mailbox), Wire.Optional(options.Key) ?? AgentKey.Own(client.Log));
         _card = client.Values.ToObject(options.Card, "the card");
         (_card["name"], _card["heartbeat"], _card["ttl"]) = (name, HeartbeatSeconds, TtlSeconds);
@@ -98,6 +99,10 @@ public sealed class Agent : IAsyncDisposable
     {
         _completeAddress = await _mailbox.OpenAsync(cancellation).ConfigureAwait(false);
         _client.OwnAgents.Add(Name, _completeAddress);
+        if (Wire.Settings(_settings).WithoutNulls().Count > 0)
+        {
+            await _client.MailboxUpdateAsync(_completeAddress, _settings, cancellation).ConfigureAwait(false);
+        }
         await _client.AgentRegisterAsync(Merge(Report([]), _card), cancellation).ConfigureAwait(false);
     }
 

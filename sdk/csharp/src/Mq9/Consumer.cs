@@ -54,6 +54,8 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
 
     internal bool HasReturnedAll => _hasFetched.IsSet;
 
+    internal string? WorkerName => _workers is null ? null : Workers.Name;
+
     private Lock Gate => Client.Keeper.Gate;
 
     /// <summary>The messages, for one <c>await foreach</c>. An error that a retry cannot fix ends the loop.</summary>
@@ -309,6 +311,23 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
         OnRoom();
     }
 
+    /// <summary>A run waits for a subtask in the same mailbox. Without another worker, it could wait for ever.</summary>
+    internal void AddWorker()
+    {
+        CountWorkers(1);
+        _workers!.Add(1);
+    }
+
+    internal void CountWorkers(int change)
+    {
+        lock (Gate)
+        {
+            _inflight.Workers += change;
+        }
+        _window?.End(); // it has the size for the earlier number
+        _hasRoom.Set();
+    }
+
     internal void WakeFetching() => _hasRoom.Set();
 
     /// <summary>Messages of a window have arrived. Those of a broker without windows have no subject for an outcome.</summary>
@@ -413,6 +432,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
             AckWait = Options.AckWait,
             Hold = true,
             Fence = true,
+            Worker = WorkerName,
         };
         TimeSpan? windowLease = null; // if the last FETCH has found messages, and probably all
         var refusedBy = 0; // the connection whose broker has no windows
@@ -423,10 +443,8 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
                 if (_window is { } window)
                 {
                     await KeepWindowAsync(window).ConfigureAwait(false);
-                    lock (Gate) // while the workers have messages, a FETCH without `hold` would end their renewed leases
-                    {
-                        options = options with { Hold = !(window.IsBroken && _inflight.IsIdle) };
-                    }
+                    // While the workers have messages, a FETCH without `hold` would end their renewed leases.
+                    options = options with { Hold = !(window.IsBroken && IsIdle()) };
                     (windowLease, refusedBy) = (null, window.IsRefused ? window.Generation : refusedBy);
                     continue;
                 }
@@ -435,6 +453,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
                 {
                     continue;
                 }
+                var wasIdle = Options.UntilEmpty && IsIdle();
                 var fetched = await Client.FetchLeasedAsync(MailAddress, options with { NumMsgs = count }, _closing.Token)
                     .ConfigureAwait(false);
                 if (Take(fetched.Messages, fetched.Lease, null, "") && !_isStopping.IsSet)
@@ -442,10 +461,14 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
                     await ReturnUnhandledAsync(NextAttemptDelay).ConfigureAwait(false);
                 }
                 var found = fetched.Messages.Count;
-                var isRead = found > 0 && (found < count || count <= Options.Concurrency);
+                var isRead = found > 0 && (found < count || count <= _inflight.Workers);
                 windowLease = isRead ? fetched.Lease ?? Lease.DefaultLength : null;
                 options = options with { ForceDeliver = false, Hold = true };
                 pauses.Reset();
+                if (wasIdle && found == 0 && await IsEmptyAsync().ConfigureAwait(false))
+                {
+                    StopFetching();
+                }
             }
             catch (Mq9Exception failure) when (failure.Retryable)
             {
@@ -456,6 +479,19 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
             }
         }
     }
+
+    private bool IsIdle()
+    {
+        lock (Gate)
+        {
+            return _inflight.IsIdle;
+        }
+    }
+
+    /// <summary>A FETCH also finds nothing while a limit of the mailbox holds messages back.</summary>
+    private async Task<bool> IsEmptyAsync() => Options.Tags is [_, ..]
+        || await Client.FindMailboxAsync(Client.KnownAddress(MailAddress), _closing.Token).ConfigureAwait(false) is not { } info
+        || !info.Groups.Any(group => group.Name == Options.GroupName && group.Lag > group.Unacked);
 
     /// <summary>How many messages the next FETCH requests, or 0 at the end.</summary>
     private async Task<int> WaitForRoomAsync()
@@ -487,7 +523,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
     {
         lock (Gate)
         {
-            var isPossible = Options is { AutoAck: true, Tags: null, Concurrency: <= FetchMessagesMax };
+            var isPossible = Options is { AutoAck: true, Tags: null, UntilEmpty: false } && _inflight.Workers <= FetchMessagesMax;
             _window = isPossible && !_inflight.IsUnbuffered && !_isStopping.IsSet ? new(this, _inflight, lease) : null;
             return _window is not null;
         }
@@ -566,7 +602,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
 
     private void WakeWorkers(int count)
     {
-        if (Math.Min(count, Options.Concurrency - _hasMessages.CurrentCount) is > 0 and var missing)
+        if (Math.Min(count, _inflight.Workers - _hasMessages.CurrentCount) is > 0 and var missing)
         {
             _hasMessages.Release(missing);
         }

@@ -1,3 +1,4 @@
+using System.Text;
 using System.Text.Json.Serialization.Metadata;
 using Mq9.Nats;
 using Mq9.Objects;
@@ -62,7 +63,8 @@ public sealed partial class Mq9Client
     public async Task<Receipt> SendFileAsync(
         string mailAddress, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
     {
-        var message = await MessageForAsync(mailAddress, content, options, cancellationToken).ConfigureAwait(false);
+        var message = await WithContentAsync(Outgoing.To(mailAddress, "", options), content, cancellationToken)
+            .ConfigureAwait(false);
         var reply = await PostAsync(message, cancellationToken).ConfigureAwait(false);
         return reply.ToReceipt();
     }
@@ -79,8 +81,9 @@ public sealed partial class Mq9Client
     public async Task<Mq9Task> SubmitFileAsync(
         string mailAddress, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
     {
-        var message = await MessageForAsync(mailAddress, content, options, cancellationToken).ConfigureAwait(false);
-        return await SubmitAsync(mailAddress, message, cancellationToken).ConfigureAwait(false);
+        var message = await WithContentAsync(Outgoing.To(mailAddress, "", options), content, cancellationToken)
+            .ConfigureAwait(false);
+        return await SubmitAsync(message, cancellationToken).ConfigureAwait(false);
     }
 
     /// <summary>Sends the request for a part when the client has room for it. Its deadline begins then.</summary>
@@ -98,20 +101,43 @@ public sealed partial class Mq9Client
         }
     }
 
+    /// <summary>The input of a task, after the upload of its files.</summary>
+    internal async Task<Outgoing> InputOfAsync(Outgoing message, CancellationToken cancellation)
+    {
+        if (message.Value is Mq9File { Reference: null } file)
+        {
+            using var content = file.Open();
+            return await WithContentAsync(message with { Value = "" }, content, cancellation).ConfigureAwait(false);
+        }
+        var files = new FileFields();
+        var input = files.Collect(() => message.Frozen(Values));
+        if (files.IsEmpty)
+        {
+            return input;
+        }
+        var marked = Encoding.UTF8.GetString((byte[])input.Value!);
+        var (json, header) = await files.StoreAsync(marked, () => UploadFor(input), cancellation).ConfigureAwait(false);
+        return input.WithHeader(FileFields.Header, header) with { Value = json };
+    }
+
+    private Upload UploadFor(Outgoing message)
+    {
+        message.Encode(Values, Sealer, msgId: null); // wrong options must fail before the upload
+        return message.IsCapability
+            ? throw Errors.InvalidRequest("a file needs an address, not a Capability: find one with AgentDiscoverAsync")
+            : new(this, message.Address, isSealed: message.Head is not null);
+    }
+
     /// <summary>A message with the content if that fits into it; otherwise with the reference, after the upload.</summary>
-    private async Task<Outgoing> MessageForAsync(
-        string address, Stream content, SendOptions? options, CancellationToken cancellation)
+    private async Task<Outgoing> WithContentAsync(Outgoing message, Stream content, CancellationToken cancellation)
     {
         var inlineBytesMax = Upload.InlineBytesMax(this);
-        var message = Outgoing.To(address, "", options);
         var start = await Upload.ReadAsync(content, inlineBytesMax + 1, cancellation).ConfigureAwait(false);
         if (start.Length <= inlineBytesMax)
         {
             return message with { Value = start };
         }
-        message.Encode(Values, Sealer, msgId: null); // wrong options must fail before the upload
-        var upload = new Upload(this, address, isSealed: message.Head is not null);
-        var reference = await upload.StoreAsync(start, content, cancellation).ConfigureAwait(false);
+        var reference = await UploadFor(message).StoreAsync(start, content, cancellation).ConfigureAwait(false);
         return message.WithHeader(Reference.Header, reference.HeaderValue) with { Value = Wire.Json(reference.ToJson()) };
     }
 }

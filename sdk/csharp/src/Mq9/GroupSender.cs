@@ -59,7 +59,7 @@ internal sealed class GroupSender
         };
         var reply = await _client.CallAsync(create, WireJson.Default.GroupReply, cancellation).ConfigureAwait(false);
         var seal = _options.SealFor is { } name ? $".{_client.Sealer.Recipient(name).Id}.{_sealedId}" : "";
-        var group = _client.GetTaskGroup($"{Wire.PublicAddress(_address)}/{reply.Group}{seal}");
+        var group = _client.GetTaskGroup($"{Wire.PublicAddress(_client.KnownAddress(_address))}/{reply.Group}{seal}");
         if (reply.Duplicate && await group.StatusAsync(cancellation).ConfigureAwait(false) is var status
             && (status.Canceled || status.Sent == status.Count))
         {

@@ -37,9 +37,12 @@ internal sealed class InflightMessages(int limit, int workers)
     private double _slowestSeconds = SoonSeconds; // for one message; until the first one is handled, assume slow work
     private TimeSpan _waitingSince; // when the workers last took a message, or when the buffer was last empty
 
+    /// <summary>One more for each run that waits for a subtask in the same mailbox.</summary>
+    public int Workers { get; set; } = workers;
+
     /// <summary>How many messages may be buffered or in progress.</summary>
     public int Window =>
-        IsUnbuffered ? workers : Math.Max(workers, (int)Math.Min(limit, workers * SoonSeconds / _slowestSeconds));
+        IsUnbuffered ? Workers : Math.Max(Workers, (int)Math.Min(limit, Workers * SoonSeconds / _slowestSeconds));
 
     /// <summary>Whether a message has arrived that must not wait.</summary>
     public bool IsUnbuffered { get; private set; }
@@ -63,7 +66,7 @@ internal sealed class InflightMessages(int limit, int workers)
     public int FetchSize()
     {
         var free = Window - _buffer.Count - _started.Count;
-        return _handled.Count + _kept.Count < PendingAcksMax && free > 0 && (Window == workers || 2 * free >= Window) ? free : 0;
+        return _handled.Count + _kept.Count < PendingAcksMax && free > 0 && (Window == Workers || 2 * free >= Window) ? free : 0;
     }
 
     /// <summary>Null if the message is lost or acknowledged.</summary>
@@ -259,7 +262,7 @@ internal sealed class InflightMessages(int limit, int workers)
     /// <summary>Forgets the buffered messages for which no worker is free, if messages must not wait.</summary>
     public List<Returned> ClearSurplus()
     {
-        var free = Math.Max(0, workers - _started.Count);
+        var free = Math.Max(0, Workers - _started.Count);
         if (!IsUnbuffered || _buffer.Count <= free)
         {
             return [];

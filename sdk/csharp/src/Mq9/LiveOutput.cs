@@ -20,9 +20,12 @@ public enum PartKind
 
     /// <summary>The result of the task. This is the last item.</summary>
     Result,
+
+    /// <summary>An open question of the task or a subtask: <see cref="TaskPart.Question"/>.</summary>
+    Question,
 }
 
-/// <summary>One item of <see cref="Mq9Task.StreamAsync"/>.</summary>
+/// <summary>One item of <see cref="Mq9Task.StreamAsync(CancellationToken)"/>.</summary>
 /// <param name="Kind">What it is.</param>
 /// <param name="Value">As in <see cref="Message.Value"/>; null for a restart.</param>
 /// <param name="Omitted">Of a summary: the number of parts that are not in its text.</param>
@@ -31,14 +34,27 @@ public sealed record TaskPart(PartKind Kind, object? Value, long Omitted)
     /// <summary>The text that this item adds to the output; empty for other values, a restart and the result.</summary>
     public string Text => Kind is PartKind.Part or PartKind.Summary && Value is string text ? text : "";
 
+    /// <summary>The position behind this item, from which a stream can continue. An older broker has none.</summary>
+    public string Cursor { get; init; } = "";
+
+    /// <summary>The value of a question; null for other items.</summary>
+    public TaskQuestion? Question => Value as TaskQuestion;
+
     internal Values Values { get; init; } = Values.Default;
 
     /// <summary>The value in a type of the program.</summary>
     /// <exception cref="JsonException">The value does not have this type.</exception>
     public T As<T>() => Values.Convert<T>(Value);
+
+    /// <summary>Compares the content, and not the cursor.</summary>
+    public bool Equals(TaskPart? other) =>
+        other is not null && (Kind, Value, Omitted).Equals((other.Kind, other.Value, other.Omitted));
+
+    /// <inheritdoc/>
+    public override int GetHashCode() => HashCode.Combine(Kind, Value, Omitted);
 }
 
-internal sealed record WirePart(string? Kind, JsonElement? Value, long? Omitted);
+internal sealed record WirePart(string? Kind, JsonElement? Value, long? Omitted, string? Cursor);
 
 internal sealed record PartsReply(WirePart[]? Parts, string? Next, bool Ended, string? MovedTo) : Reply;
 

@@ -96,7 +96,8 @@ public sealed class Message
     public string Text => Encoding.UTF8.GetString(Content.Span);
 
     /// <summary>What the sender has sent: a <c>string</c>, a <c>byte[]</c>, null, or a <c>JsonElement</c>.</summary>
-    public object? Value => Values.Decode(Content, Headers);
+    /// <remarks>A value with files is a <c>JsonNode</c>, in which <c>GetValue</c> returns each <see cref="Mq9File"/>.</remarks>
+    public object? Value => Decode(Content);
 
     internal Mq9Client Client { get; init; } = null!;
 
@@ -110,19 +111,27 @@ public sealed class Message
     /// <summary>That of the envelope, if the client has opened one.</summary>
     internal Head? Head { get; set; }
 
+    internal bool IsByReference => SealError.Length == 0 && (Headers.ContainsKey(Reference.Header) || IsPassedOn);
+
+    /// <summary>Whether the whole content is a file of another task.</summary>
+    private bool IsPassedOn => Headers.ContainsKey(FileFields.Header) && !Headers.ContainsKey(Reference.Header)
+        && Reference.Is(Values.TryParse(Payload.Span));
+
     /// <summary>Where the content is, if it is not the payload.</summary>
-    private Reference? Object =>
-        SealError.Length == 0 && Headers.ContainsKey(Reference.Header) ? Reference.From(Values.TryParse(Payload.Span)) : null;
+    private Reference? Object => IsByReference ? Reference.From(Values.TryParse(Payload.Span)) : null;
 
     private ReadOnlyMemory<byte> Content =>
         SealError.Length > 0 ? throw Errors.NotSealed(SealError)
-        : !Headers.ContainsKey(Reference.Header) ? Payload
+        : !IsByReference ? Payload
         : throw Errors.TooLarge(
             "the content of this message is a file: read it with Open() or SaveAsync(path), or in a worker with task.InputAsync");
 
     /// <summary>What the sender has sent, in a type of the program.</summary>
     /// <exception cref="System.Text.Json.JsonException">The value does not have this type.</exception>
     public T As<T>() => Convert<T>(Content);
+
+    /// <summary>The whole content as a file, for example to pass it on to a subtask.</summary>
+    public Mq9File AsFile() => Object is { } reference ? new(Client, reference) : new(Content.ToArray());
 
     /// <summary>The content as a stream, also that of a large file, which disappears with its message.</summary>
     /// <remarks>
@@ -158,12 +167,18 @@ public sealed class Message
     public override string ToString() => $"message {MsgId} ({Payload.Length} bytes)";
 
     /// <summary>As <see cref="As{T}"/>, also for a large file.</summary>
-    internal async Task<T> LoadAsync<T>(CancellationToken cancellation) => Convert<T>(Object is { } reference
-        ? await Download.LoadAsync(Client, reference, "Open() or SaveAsync(path)", cancellation).ConfigureAwait(false)
-        : Content);
+    internal async Task<T> LoadAsync<T>(CancellationToken cancellation) => typeof(T) == typeof(Mq9File)
+        ? (T)(object)AsFile()
+        : Convert<T>(Object is { } reference
+            ? await Download.LoadAsync(Client, reference, "Open() or SaveAsync(path)", cancellation).ConfigureAwait(false)
+            : Content);
+
+    private object? Decode(ReadOnlyMemory<byte> content) => Headers.ContainsKey(FileFields.Header) && !IsPassedOn
+        ? FileFields.Attach(Client, Values.Decode(content, Headers))
+        : Values.Decode(content, Headers);
 
     private T Convert<T>(ReadOnlyMemory<byte> content) =>
-        typeof(T) == typeof(byte[]) ? (T)(object)content.ToArray() : Client.Values.Convert<T>(Values.Decode(content, Headers));
+        typeof(T) == typeof(byte[]) ? (T)(object)content.ToArray() : Client.Values.Convert<T>(Decode(content));
 
     private IMessageSource LeasedBy() => Source ?? throw Errors.InvalidRequest(
         "this message was read without a lease, so it cannot be acknowledged; use ReceiveAsync or Consume");

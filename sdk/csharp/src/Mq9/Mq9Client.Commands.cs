@@ -19,6 +19,9 @@ internal sealed record Command(string Name, JsonObject Body, params string[] Tok
     /// <summary>The object that the command ties to a task.</summary>
     public Reference? Object { get; init; }
 
+    /// <summary>The header that lists the files in a result.</summary>
+    public string? Files { get; init; }
+
     public bool Retries { get; init; } = true;
 
     /// <summary>Changes the body before each attempt that follows a lost response.</summary>
@@ -154,11 +157,14 @@ public sealed partial class Mq9Client
     /// <exception cref="DeliveryLostException">
     /// The broker delivers some of the messages again. Without a fencing token, it has acknowledged the others.
     /// </exception>
-    public Task AckAsync(
+    public async Task AckAsync(
         string mailAddress, string groupName, IEnumerable<long> msgIds, AckOptions? options = null,
-        CancellationToken cancellationToken = default) =>
-        AckAsync(new Acknowledgement(
-            mailAddress, groupName, msgIds, options ?? new(), [.. (options?.Sends ?? []).Select(Encode)]), cancellationToken);
+        CancellationToken cancellationToken = default)
+    {
+        var messages = (options?.Sends ?? []).Select(item => Outgoing.To(item.To, item.Payload, item.Options));
+        var sends = await EncodeAsync(messages, cancellationToken).ConfigureAwait(false);
+        await AckAsync(new(mailAddress, groupName, msgIds, options ?? new(), sends), cancellationToken).ConfigureAwait(false);
+    }
 
     /// <summary>Returns messages to a group: the broker delivers them again, at once or after the delay.</summary>
     public Task NackAsync(
@@ -182,7 +188,7 @@ public sealed partial class Mq9Client
         };
         var command = new Command("MSG.QUERY", body, mailAddress);
         var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellationToken).ConfigureAwait(false);
-        return MessagesOf(reply, mailAddress, taskPrefix: "", hasGroup: false);
+        return MessagesOf(reply, KnownAddress(mailAddress), taskPrefix: "", hasGroup: false);
     }
 
     /// <summary>Deletes one message.</summary>
@@ -240,10 +246,12 @@ public sealed partial class Mq9Client
             ["since"] = options.Since?.ToUnixTimeMilliseconds(),
             ["limit"] = options.Limit,
             ["after"] = options.After,
+            ["why"] = true,
         };
         var reply = await CallAsync(new("TASK.LIST", body, mailAddress), WireJson.Default.TasksReply, cancellationToken)
             .ConfigureAwait(false);
-        var tasks = (reply.Tasks ?? []).Select(task => task.ToStatus($"{Wire.PublicAddress(mailAddress)}/{task.Task}"));
+        var address = Wire.PublicAddress(KnownAddress(mailAddress));
+        var tasks = (reply.Tasks ?? []).Select(task => task.ToStatus($"{address}/{task.Task}"));
         return new([.. tasks], Wire.Optional(reply.Next));
     }
 
@@ -269,19 +277,37 @@ public sealed partial class Mq9Client
         return reply.ToObject();
     }
 
-    /// <summary>A message for the field <c>sends</c> of an ACK or a TASK.UPDATE.</summary>
-    internal JsonObject Encode(SendItem item)
+    /// <summary>Messages for the field <c>sends</c> of a request.</summary>
+    internal async Task<JsonObject[]> EncodeAsync(IEnumerable<Outgoing> messages, CancellationToken cancellation)
     {
-        var (payload, headers) = Outgoing.To(item.To, item.Payload, item.Options).Encode(Values, Sealer, msgId: null);
-        return Wire.SendItem(item.To, payload.Span, headers);
+        List<JsonObject> items = [];
+        foreach (var message in messages)
+        {
+            var address = await VerifyAsync(message.Address, cancellation).ConfigureAwait(false);
+            var session = await ResolveAsync(message.Options.Session ?? "", cancellation).ConfigureAwait(false);
+            var (payload, headers) = message.At(address).InSession(session).Encode(Values, Sealer, msgId: null);
+            items.Add(Wire.SendItem(address, payload.Span, headers));
+        }
+        return [.. items];
     }
 
     /// <summary>Sends a message. It is encoded and sealed once for all attempts.</summary>
     internal Task<SentReply> PostAsync(Outgoing message, CancellationToken cancellation)
     {
-        var (payload, headers) = message.Encode(Values, Sealer, Ids.Next());
-        var request = new Request(message.Subject, payload, headers);
-        return RequestAsync(NewAttempts(TimeSpan.Zero, retries: true, cancellation), () => request, WireJson.Default.SentReply);
+        var session = message.Options.Session ?? "";
+        message = NeedsLookup(message.Address) || NeedsLookup(session) ? message.Frozen(Values) : message;
+        return AtMailboxAsync(message.Address, ToAsync, cancellation);
+
+        Task<SentReply> ToAsync(string address) => session.Length == 0
+            ? SendAsync(message.At(address))
+            : InTurnAsync(session, resolved => SendAsync(message.At(address).InSession(resolved)), cancellation);
+
+        Task<SentReply> SendAsync(Outgoing resolved)
+        {
+            var (payload, headers) = resolved.Encode(Values, Sealer, Ids.Next());
+            var request = new Request(resolved.Subject, payload, headers);
+            return RequestAsync(NewAttempts(default, retries: true, cancellation), () => request, WireJson.Default.SentReply);
+        }
     }
 
     internal async Task<Fetched> FetchLeasedAsync(string mailAddress, FetchOptions options, CancellationToken cancellation)
@@ -295,6 +321,7 @@ public sealed partial class Mq9Client
             ["stream"] = false, // one reply with JSON
             ["fence"] = Wire.Optional(options.Fence),
             ["hold"] = Wire.Optional(options.Hold),
+            ["worker"] = options.Worker,
         };
         var start = options.FromId is not null ? Deliver.FromId
             : options.FromTime is not null ? Deliver.FromTime : Deliver.Earliest;
@@ -312,7 +339,7 @@ public sealed partial class Mq9Client
         // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
         var command = new Command("MSG.FETCH", body, mailAddress) { Wait = wait, OnResponseLost = () => config.Remove("hold") };
         var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellation).ConfigureAwait(false);
-        var messages = FetchedMessages(reply, mailAddress, !string.IsNullOrEmpty(options.GroupName));
+        var messages = FetchedMessages(reply, KnownAddress(mailAddress), !string.IsNullOrEmpty(options.GroupName));
         return new(messages, options.AckWait ?? Reply.Duration(reply.AckWaitMs / 1000.0), reply.Size);
     }
 
@@ -331,6 +358,7 @@ public sealed partial class Mq9Client
             ["outcome"] = options.Outcome == Outcome.Done ? null : Words.Of(options.Outcome),
             ["nack"] = Wire.Optional(options.Outcome is not (Outcome.Done or Outcome.Working)), // for brokers without `outcome`
             ["reason"] = Wire.Reason(options.Reason),
+            ["traceback"] = options.Traceback,
             ["delay"] = Wire.Seconds(options.Delay),
             ["at"] = Wire.Moment(options.At),
             ["fence"] = Wire.Optional(options.Fence),
@@ -368,11 +396,23 @@ public sealed partial class Mq9Client
     internal Task<Reply> CallAsync(Command command, CancellationToken cancellation) =>
         CallAsync(command, WireJson.Default.Reply, cancellation);
 
+    /// <summary>Sends a command for the mailbox that an address or the name of an agent means.</summary>
+    internal Task<T> CallAsync<T>(Command command, JsonTypeInfo<T> type, CancellationToken cancellation) where T : Reply =>
+        command.Tokens is [{ } text, .. var rest]
+            ? AtMailboxAsync(
+                text, to => CallWithKeyAsync(command with { Tokens = [to, .. rest] }, type, cancellation), cancellation)
+            : CallWithKeyAsync(command, type, cancellation);
+
     /// <summary>
     /// Sends a command. A mailbox that does not seem to exist may belong to an agent of another program of this user.
     /// </summary>
-    internal async Task<T> CallAsync<T>(Command command, JsonTypeInfo<T> type, CancellationToken cancellation) where T : Reply
+    private async Task<T> CallWithKeyAsync<T>(Command command, JsonTypeInfo<T> type, CancellationToken cancellation)
+        where T : Reply
     {
+        if (command.Tokens.Length > 0 || command.Name == "MAILBOX.CREATE") // the fields of other commands can be a card
+        {
+            await ResolveAsync(command.Body, cancellation).ConfigureAwait(false);
+        }
         try
         {
             return await CallExactlyAsync(command, type, cancellation).ConfigureAwait(false);
@@ -414,7 +454,7 @@ public sealed partial class Mq9Client
         });
 
     /// <summary>Whether the agent key opens this mailbox. Then all further commands use it.</summary>
-    private async Task<bool> OpenWithKeyAsync(string address, CancellationToken cancellation)
+    internal async Task<bool> OpenWithKeyAsync(string address, CancellationToken cancellation)
     {
         if (OwnAgents.Complete(address).Contains('~') || AgentKey.Known() is not { } key)
         {
@@ -438,6 +478,10 @@ public sealed partial class Mq9Client
         if (command.Object is { } reference)
         {
             (headers ??= [])[Reference.Header] = reference.HeaderValue;
+        }
+        if (command.Files is { } files)
+        {
+            (headers ??= [])[FileFields.Header] = files;
         }
         var attempts = NewAttempts(command.Wait, command.Retries, cancellation);
         // Not MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.

@@ -12,7 +12,6 @@ namespace Mq9;
 /// </remarks>
 public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
 {
-    private const string DefaultUrl = "nats://127.0.0.1:4222";
     private const int InboxesMax = 100; // mailboxes with an unacknowledged message; with more, the client acknowledges the oldest
 
     private static readonly TimeSpan DrainTimeout = TimeSpan.FromSeconds(30);
@@ -34,12 +33,12 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     public Mq9Client(string? servers = null, ConnectOptions? options = null)
     {
         options ??= new();
-        servers ??= Wire.Optional(Environment.GetEnvironmentVariable("MQ9_URL")) ?? DefaultUrl;
+        servers ??= Variables.Get("MQ9_URL") ?? Variables.DefaultUrl;
         _timeout = Clock.Bounded(options.Timeout);
         Log = new(options.Log);
         Values = options.Json is null ? Values.Default : new(options.Json);
         Sealer = new(options, Log);
-        Connection = new(servers, options, Log);
+        Connection = new(servers, Variables.Complete(servers, options), Log);
         OwnAgents = OwnAgents.Of(Connection.Names);
         Keeper = new(this);
     }
@@ -126,12 +125,12 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     /// <remarks>With the same <see cref="SendOptions.MsgId"/>, a restarted caller gets its task again, for one day.</remarks>
     public Task<Mq9Task> SubmitAsync(
         string mailAddress, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default) =>
-        SubmitAsync(mailAddress, Outgoing.To(mailAddress, payload, options), cancellationToken);
+        SubmitAsync(Outgoing.To(mailAddress, payload, options), cancellationToken);
 
     /// <summary>Opens a task for the agent that can do this best.</summary>
     public Task<Mq9Task> SubmitAsync(
         Capability capability, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default) =>
-        SubmitAsync("", Outgoing.To(capability, payload, options), cancellationToken);
+        SubmitAsync(Outgoing.To(capability, payload, options), cancellationToken);
 
     /// <summary>The task with this id, for example one that another process has submitted.</summary>
     public Mq9Task GetTask(string id) => new(this, id);
@@ -264,13 +263,18 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         }
     }
 
-    private async Task<Mq9Task> SubmitAsync(string address, Outgoing message, CancellationToken cancellation)
-    {
-        var reply = await PostAsync(message.WithHeader("mq9-task", "new"), cancellation).ConfigureAwait(false);
-        return GetTask(message is { Head: { } head, Options.SealFor: { } name }
+    /// <summary>The task that a message has opened. The broker can have selected its mailbox.</summary>
+    internal Mq9Task Submitted(Outgoing message, string? task, string? selected) =>
+        GetTask(message is { Head: { } head, Options.SealFor: { } name }
             // The id says what the values of the task must belong to.
-            ? $"{Wire.PublicAddress(address)}/{reply.Task}.{Sealer.Recipient(name).Id}.{head.Id}"
-            : $"{Wire.PublicAddress(Wire.Optional(reply.MailAddress) ?? address)}/{reply.Task}");
+            ? $"{Wire.PublicAddress(message.Address)}/{task}.{Sealer.Recipient(name).Id}.{head.Id}"
+            : $"{Wire.PublicAddress(Wire.Optional(selected) ?? message.Address)}/{task}");
+
+    private async Task<Mq9Task> SubmitAsync(Outgoing message, CancellationToken cancellation)
+    {
+        var input = await InputOfAsync(message, cancellation).ConfigureAwait(false);
+        var reply = await PostAsync(input.WithHeader("mq9-task", "new"), cancellation).ConfigureAwait(false);
+        return Submitted(input.At(KnownAddress(input.Address)), reply.Task, reply.MailAddress);
     }
 
     private async Task DrainAndCloseAsync(TimeSpan timeout)

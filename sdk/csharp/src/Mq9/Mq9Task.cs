@@ -75,7 +75,16 @@ public sealed record Mq9TaskStatus(
     /// <summary>Whether the result is only the reference to a file or a large value. <see cref="Mq9Task"/> reads it.</summary>
     public bool ResultObject { get; init; }
 
-    /// <summary>Whether the task never changes again.</summary>
+    /// <summary>Why the task waits, as a sentence; empty if it runs or has ended.</summary>
+    public string Waiting { get; init; } = "";
+
+    /// <summary>The same for programs, for example <c>no_worker</c> or <c>key_in_use</c>.</summary>
+    public string WaitingCode { get; init; } = "";
+
+    /// <summary>Whether the references inside the result are files.</summary>
+    internal bool ResultFiles { get; init; }
+
+    /// <summary>Whether the task has ended. Only <see cref="Mq9Task.RetryAsync"/> changes it then.</summary>
     public bool HasEnded => State is TaskState.Completed or TaskState.Failed or TaskState.Rejected or TaskState.Canceled;
 }
 
@@ -89,7 +98,7 @@ public sealed record TaskPage(IReadOnlyList<Mq9TaskStatus> Tasks, string? Next);
 /// The id of a sealed task also names its agent and its first message. The client then accepts only values that this agent has
 /// sealed for this task, and throws NOT_SEALED for all others.
 /// </remarks>
-public sealed class Mq9Task
+public sealed partial class Mq9Task
 {
     internal static readonly TimeSpan Wait = TimeSpan.FromSeconds(30); // one TASK.GET waits so long
 
@@ -124,7 +133,7 @@ public sealed class Mq9Task
     /// <summary>The state of the task now.</summary>
     public async Task<Mq9TaskStatus> StatusAsync(CancellationToken cancellationToken = default)
     {
-        var reply = await GetAsync(new() { ["limit"] = 0 }, TimeSpan.Zero, cancellationToken).ConfigureAwait(false);
+        var reply = await GetAsync(new() { ["limit"] = 0, ["why"] = true }, default, cancellationToken).ConfigureAwait(false);
         return StatusOf(reply);
     }
 
@@ -133,27 +142,18 @@ public sealed class Mq9Task
     /// <exception cref="TaskFailedException">The task has ended without a result.</exception>
     /// <exception cref="RequestTimeoutException">The task has not ended within the timeout. It continues.</exception>
     /// <exception cref="System.Text.Json.JsonException">The result does not have this type.</exception>
-    public async Task<T> ResultAsync<T>(TimeSpan? timeout = null, CancellationToken cancellationToken = default) =>
-        _client.Values.Convert<T>(await ResultAsync(timeout, cancellationToken).ConfigureAwait(false));
-
-    /// <summary>The same, for a result of any type, as in <see cref="Message.Value"/>.</summary>
-    public async Task<object?> ResultAsync(TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+    public async Task<T> ResultAsync<T>(TimeSpan? timeout = null, CancellationToken cancellationToken = default)
     {
         var status = await WaitCompletedAsync(timeout, cancellationToken).ConfigureAwait(false);
-        if (!status.ResultObject)
-        {
-            return status.Result;
-        }
-        var reference = Reference.From(status.Result);
-        var content = await Download.LoadAsync(_client, reference, "OpenResultAsync or SaveResultAsync", cancellationToken)
-            .ConfigureAwait(false);
-        return reference.Type switch
-        {
-            "json" => Values.FromJson(Values.TryParse(content) ?? throw Reference.Damaged("it is not JSON")),
-            "text" => Encoding.UTF8.GetString(content),
-            _ => content,
-        };
+        var value = !status.ResultObject ? status.Result
+            : typeof(T) == typeof(Mq9File) ? new Mq9File(_client, Reference.From(status.Result))
+            : await LoadAsync(Reference.From(status.Result), cancellationToken).ConfigureAwait(false);
+        return _client.Values.Convert<T>(status.ResultFiles ? FileFields.Attach(_client, value) : value);
     }
+
+    /// <summary>The same, for a result of any type, as in <see cref="Message.Value"/>.</summary>
+    public Task<object?> ResultAsync(TimeSpan? timeout = null, CancellationToken cancellationToken = default) =>
+        ResultAsync<object?>(timeout, cancellationToken);
 
     /// <summary>Waits like <c>ResultAsync</c>, and returns the result as a stream: a file, text as UTF-8, or JSON.</summary>
     /// <remarks><see cref="Message.Open"/> describes the errors of the stream.</remarks>
@@ -213,18 +213,28 @@ public sealed class Mq9Task
     /// <summary>The live output of the function from its beginning, and at last the result.</summary>
     /// <param name="cancellationToken">Ends the loop, and not the task.</param>
     /// <exception cref="TaskFailedException">The task has ended without a result.</exception>
-    public async IAsyncEnumerable<TaskPart> StreamAsync([EnumeratorCancellation] CancellationToken cancellationToken = default)
+    [OverloadResolutionPriority(1)]
+    public IAsyncEnumerable<TaskPart> StreamAsync(CancellationToken cancellationToken = default) =>
+        StreamAsync(null, false, cancellationToken);
+
+    /// <summary>The same with questions, or from a cursor on.</summary>
+    /// <param name="after">Continues behind the item with this <see cref="TaskPart.Cursor"/>.</param>
+    /// <param name="questions">The stream also has the open questions of the task and its subtasks.</param>
+    /// <param name="cancellationToken">Ends the loop, and not the task.</param>
+    public async IAsyncEnumerable<TaskPart> StreamAsync(
+        string? after = null, bool questions = false, [EnumeratorCancellation] CancellationToken cancellationToken = default)
     {
-        var body = new JsonObject { ["max_wait_ms"] = Wire.Milliseconds(Wait) };
+        var body = new JsonObject { ["max_wait_ms"] = Wire.Milliseconds(Wait), ["after"] = Wire.Optional(after) };
+        body[questions ? "questions" : "cursors"] = true;
         for (var address = _address; ;)
         {
             var command = new Command("TASK.STREAM", body, address, _name) { Wait = Wait };
             var reply = await Backoff.OutlastAsync(
                 () => _client.CallAsync(command, WireJson.Default.PartsReply, cancellationToken), _client.Log,
                 $"follow a task of {address}", cancellationToken).ConfigureAwait(false);
-            foreach (var each in reply.Parts ?? [])
+            foreach (var part in (reply.Parts ?? []).Select(PartOf).Where(each => each is not (PartKind.Question, null, _)))
             {
-                yield return PartOf(each);
+                yield return part;
             }
             body["after"] = reply.Next;
             if (Wire.Optional(reply.MovedTo) is { } movedTo) // another agent has the task
@@ -237,7 +247,7 @@ public sealed class Mq9Task
             }
         }
         var result = await ResultAsync(null, cancellationToken).ConfigureAwait(false);
-        yield return new(PartKind.Result, result, 0) { Values = _client.Values };
+        yield return new(PartKind.Result, result, 0) { Values = _client.Values, Cursor = $"{body["after"]}" };
     }
 
     /// <summary>
@@ -246,27 +256,27 @@ public sealed class Mq9Task
     /// <returns>
     /// False if the task does not wait for this answer any more, for example because somebody else has answered.
     /// </returns>
-    public async Task<bool> AnswerAsync(object? payload, CancellationToken cancellationToken = default)
+    [OverloadResolutionPriority(1)]
+    public Task<bool> AnswerAsync(object? payload, CancellationToken cancellationToken = default) =>
+        AnswerAsync(payload, null, cancellationToken);
+
+    /// <summary>The same for the question with this <see cref="TaskQuestion.Id"/>, which can be that of a subtask.</summary>
+    public async Task<bool> AnswerAsync(object? payload, string? question, CancellationToken cancellationToken = default)
     {
-        var status = await StatusAsync(cancellationToken).ConfigureAwait(false);
-        var (asked, generation) = (_lastEvent, status.Generation);
-        if (status.State is not (TaskState.InputRequired or TaskState.AuthRequired)
-            || (asked?.Generation ?? generation) != generation)
-        {
-            return false;
-        }
-        if (asked is null)
-        {
-            var latest = await GetAsync(new() { ["after"] = generation - 1, ["limit"] = 1 }, TimeSpan.Zero, cancellationToken)
-                .ConfigureAwait(false);
-            asked = latest.Events?.FirstOrDefault();
-        }
-        var answer = AnswerTo(asked?.Event, payload)
-            .WithHeader("mq9-task", _name)
-            .WithHeader("mq9-if-generation", generation.ToString(CultureInfo.InvariantCulture));
+        var status = (await CurrentAsync(cancellationToken).ConfigureAwait(false)).ToStatus(Id);
         try
         {
-            await _client.PostAsync(answer, cancellationToken).ConfigureAwait(false);
+            if (question is null or "" or ['.', ..])
+            {
+                var isNamed = !string.IsNullOrEmpty(question);
+                return (!isNamed || question == $".{status.Generation}")
+                    && await AnswerOwnAsync(payload, status, isNamed ? null : _lastEvent, cancellationToken)
+                        .ConfigureAwait(false);
+            }
+            var body = _seal is null
+                ? new JsonObject { ["id"] = question, ["answer"] = Wire.Raw(_client.Values.ToJson(payload, "answer")) }
+                : throw Errors.InvalidRequest("the answer to a subtask of a sealed task would not be sealed");
+            await ChangeAsync("TASK.ANSWER", body, cancellationToken).ConfigureAwait(false);
             return true;
         }
         catch (RequestException failure) when (failure is TaskChangedException or TaskEndedException)
@@ -279,9 +289,19 @@ public sealed class Mq9Task
     /// <exception cref="TaskEndedException">The task has ended otherwise.</exception>
     public async Task CancelAsync(string? reason = null, CancellationToken cancellationToken = default)
     {
-        await StatusAsync(cancellationToken).ConfigureAwait(false); // finds the current address
+        await CurrentAsync(cancellationToken).ConfigureAwait(false);
         await _client.CallAsync(new(
             "TASK.CANCEL", new() { ["reason"] = Wire.Reason(reason) }, _address, _name), cancellationToken).ConfigureAwait(false);
+    }
+
+    /// <summary>Runs a failed, rejected or canceled task again, with its id and its input.</summary>
+    /// <exception cref="TaskChangedException">The task has not ended.</exception>
+    /// <exception cref="TaskEndedException">The task is completed.</exception>
+    public async Task RetryAsync(CancellationToken cancellationToken = default)
+    {
+        await CurrentAsync(cancellationToken).ConfigureAwait(false);
+        await ChangeAsync("TASK.RETRY", [], cancellationToken).ConfigureAwait(false);
+        _lastEvent = null;
     }
 
     /// <summary>Makes a delayed task due after a delay from now, or at a time. Pass exactly one of them.</summary>
@@ -350,7 +370,42 @@ public sealed class Mq9Task
             }
         }
         while (Clock.Now < end);
-        throw Errors.Timeout("the task has not ended", timeout!.Value);
+        var late = Errors.Timeout("the task has not ended", timeout!.Value);
+        throw new RequestTimeoutException(late.Code, late.Text + await WhyLateAsync(cancellation).ConfigureAwait(false));
+    }
+
+    private async Task<object?> LoadAsync(Reference reference, CancellationToken cancellation)
+    {
+        var content = await Download.LoadAsync(_client, reference, "OpenResultAsync or SaveResultAsync", cancellation)
+            .ConfigureAwait(false);
+        return reference.Type switch
+        {
+            "json" => Values.FromJson(Values.TryParse(content) ?? throw Reference.Damaged("it is not JSON")),
+            "text" => Encoding.UTF8.GetString(content),
+            _ => content,
+        };
+    }
+
+    private async Task<bool> AnswerOwnAsync(
+        object? payload, Mq9TaskStatus status, WireEvent? asked, CancellationToken cancellation)
+    {
+        var generation = status.Generation;
+        if (status.State is not (TaskState.InputRequired or TaskState.AuthRequired)
+            || (asked?.Generation ?? generation) != generation)
+        {
+            return false;
+        }
+        if (asked is null)
+        {
+            var latest = await GetAsync(new() { ["after"] = generation - 1, ["limit"] = 1 }, TimeSpan.Zero, cancellation)
+                .ConfigureAwait(false);
+            asked = latest.Events?.FirstOrDefault();
+        }
+        var answer = AnswerTo(asked?.Event, payload)
+            .WithHeader("mq9-task", _name)
+            .WithHeader("mq9-if-generation", generation.ToString(CultureInfo.InvariantCulture));
+        await _client.PostAsync(answer, cancellation).ConfigureAwait(false);
+        return true;
     }
 
     /// <summary>A sealed answer names its question, so the broker cannot use it for another one.</summary>
@@ -375,8 +430,8 @@ public sealed class Mq9Task
     private Mq9TaskStatus StatusOf(TaskReply reply) => reply.ToStatus(Id) switch
     {
         var status when _seal is null => status,
-        { State: TaskState.Completed } status when _client.Sealer.OpenValue(reply.Result, "result", _seal) is var (value, head) =>
-            status with { Result = Values.FromJson(value), ResultObject = head.Object },
+        { State: TaskState.Completed } when _client.Sealer.OpenValue(reply.Result, "result", _seal) is var (value, head) =>
+            (reply with { Result = value, ResultObject = head.Object, ResultFiles = head.Files }).ToStatus(Id),
         var status when reply.Result is null => status with { ResultObject = false },
         var status => status with { Result = null, ResultObject = false, Reason = $"{ValueOf(reply.Result, "reason")}" },
     };
@@ -386,12 +441,13 @@ public sealed class Mq9Task
     {
         var (kind, value) = Words.To<PartKind>(each.Kind) switch
         {
+            PartKind.Question => (PartKind.Question, QuestionOf(each.Value?.Deserialize(WireJson.Default.WireQuestion))),
             var plain when _seal is null => (plain, Values.FromJson(each.Value)),
             PartKind.Summary => (PartKind.Summary, ""),
             PartKind.Restart => (PartKind.Restart, null),
             _ => (PartKind.Part, ValueOf(each.Value, "part")),
         };
-        return new(kind, value, each.Omitted ?? 0) { Values = _client.Values };
+        return new(kind, value, each.Omitted ?? 0) { Values = _client.Values, Cursor = each.Cursor ?? "" };
     }
 
     /// <summary>A sealed message has no value here, because only the worker can open it. Nor has a file.</summary>
@@ -409,6 +465,18 @@ public sealed class Mq9Task
             Values = _client.Values,
         };
     }
+
+    /// <summary>Of a sealed task, only its own questions: the broker could invent all others.</summary>
+    private TaskQuestion? QuestionOf(WireQuestion? asked) => _seal is null ? asked?.ToQuestion()
+        : asked?.Id is not ['.', ..] ? null
+        : asked.ToQuestion() with { Value = ValueOf(asked.Question, "event"), Choices = [], Type = "", Default = null };
+
+    /// <summary>The state of the task as the broker has it. This also finds its current address.</summary>
+    private Task<TaskReply> CurrentAsync(CancellationToken cancellation) =>
+        GetAsync(new() { ["limit"] = 0 }, TimeSpan.Zero, cancellation);
+
+    private Task<Reply> ChangeAsync(string command, JsonObject body, CancellationToken cancellation) =>
+        _client.CallAsync(new(command, body, _address, _name) { MsgId = _client.Ids.Next() }, cancellation);
 
     private async Task<TaskReply> GetAsync(JsonObject body, TimeSpan wait, CancellationToken cancellation)
     {

@@ -262,11 +262,17 @@ public sealed record FetchOptions : StartOptions
 
     /// <summary>Each message gets a fencing token.</summary>
     public bool Fence { get; init; }
+
+    internal string? Worker { get; init; }
 }
 
 /// <summary>The options of a consumer.</summary>
 public sealed record ConsumeOptions : StartOptions
 {
+    private static readonly TimeSpan EmptyWait = TimeSpan.FromMilliseconds(500);
+
+    private readonly TimeSpan? _maxWait;
+
     /// <summary>Each message goes to one member of this group.</summary>
     public string GroupName { get; init; } = Consumer.DefaultGroup;
 
@@ -286,14 +292,17 @@ public sealed record ConsumeOptions : StartOptions
     /// <summary>The maximum number of messages fetched ahead: 250. Slow work is fetched one by one.</summary>
     public int NumMsgs { get; init; } = 250;
 
-    /// <summary>How long one FETCH waits for messages: 5 s.</summary>
-    public TimeSpan MaxWait { get; init; } = Consumer.DefaultWait;
+    /// <summary>How long one FETCH waits for messages: 5 s, or 500 ms with <see cref="UntilEmpty"/>.</summary>
+    public TimeSpan MaxWait { get => _maxWait ?? (UntilEmpty ? EmptyWait : Consumer.DefaultWait); init => _maxWait = value; }
 
     /// <summary>Messages that are not sealed become dead letters, like those that the client cannot open.</summary>
     public bool SealedOnly { get; init; }
 
     /// <summary>How many calls of a function run at the same time: 1.</summary>
     public int Concurrency { get; init; } = 1;
+
+    /// <summary>The consumer ends when no message waits for its group, for example in a program that a webhook starts.</summary>
+    public bool UntilEmpty { get; init; }
 }
 
 /// <summary>What has happened to a message.</summary>
@@ -338,6 +347,8 @@ public sealed record AckOptions
 
     /// <summary>Messages that the broker stores in the same commit.</summary>
     public IReadOnlyList<SendItem>? Sends { get; init; }
+
+    internal string? Traceback { get; init; }
 }
 
 /// <summary>A message that the broker stores in the same commit as an acknowledgement.</summary>
@@ -412,8 +423,8 @@ public sealed record TaskListOptions
     public string? After { get; init; }
 }
 
-/// <summary>The options of an agent.</summary>
-public sealed record AgentOptions
+/// <summary>The options of an agent. Each start applies the settings that are not null to its mailbox.</summary>
+public sealed record AgentOptions : MailboxSettings
 {
     /// <summary>The address of its mailbox; by default, it follows from the name.</summary>
     public string? Mailbox { get; init; }

@@ -3,26 +3,49 @@ using Mq9.Sealing;
 namespace Mq9;
 
 /// <summary>A message that the program wants to send.</summary>
-/// <param name="Subject">That of its SEND.</param>
+/// <param name="Address">An address or the name of an agent; empty for a capability.</param>
 /// <param name="Value">Bytes, text, or a value for JSON.</param>
 /// <param name="Options">Those of the program.</param>
 /// <param name="Head">What its envelope says, if it is sealed.</param>
 /// <param name="Protocol">Headers that the client adds.</param>
-internal sealed record Outgoing(string Subject, object? Value, SendOptions Options, Head? Head, (string, string?)[] Protocol)
+internal sealed record Outgoing(string Address, object? Value, SendOptions Options, Head? Head, (string, string?)[] Protocol)
 {
-    public static Outgoing To(string address, object? value, SendOptions? options) =>
-        new(Wire.Subject("MSG.SEND", address), value, options ?? new(), HeadFor(address, options), []);
+    public bool IsCapability => Protocol is [("mq9-capability", _), ..];
+
+    public string Subject => IsCapability ? Wire.Subject("AGENT.SEND") : Wire.Subject("MSG.SEND", Address);
+
+    public static Outgoing To(string address, object? value, SendOptions? options) => string.IsNullOrEmpty(address)
+        ? throw Errors.InvalidAddress("it is empty")
+        : new(address, value, options ?? new(), HeadFor(address, options), []);
 
     /// <summary>The broker selects the agent.</summary>
     public static Outgoing To(Capability capability, object? value, SendOptions? options)
     {
         var words = string.Join(' ', capability.Description.Split((char[]?)null, StringSplitOptions.RemoveEmptyEntries));
         return words.Length > 0
-            ? new(Wire.Subject("AGENT.SEND"), value, options ?? new(), HeadFor("", options), [("mq9-capability", words)])
+            ? new("", value, options ?? new(), HeadFor("", options), [("mq9-capability", words)])
             : throw Errors.InvalidRequest("a Capability needs a description");
     }
 
     public Outgoing WithHeader(string name, string? value) => this with { Protocol = [.. Protocol, (name, value)] };
+
+    /// <summary>The message for the address that its name means.</summary>
+    public Outgoing At(string address) => address == Address
+        ? this
+        : this with { Address = address, Head = Head is null ? null : Head with { To = Head.SignedAddress(address) } };
+
+    public Outgoing InSession(string session) => this with { Options = Options with { Session = session } };
+
+    /// <summary>With its value as bytes of its own, because the program may change it before the message is sent.</summary>
+    public Outgoing Frozen(Values values)
+    {
+        Dictionary<string, string> headers = [];
+        var frozen = this with { Value = values.Encode(Value, headers).ToArray() };
+        return frozen.WithHeader(Values.TypeHeader, headers.GetValueOrDefault(Values.TypeHeader)) with
+        {
+            Options = Options with { Headers = Options.Headers?.ToDictionary(), Tags = Options.Tags?.ToArray() },
+        };
+    }
 
     /// <summary>The payload and the headers for the broker. The id of the program replaces this one.</summary>
     public (ReadOnlyMemory<byte> Payload, Dictionary<string, string> Headers) Encode(Values values, Sealer sealer, string? msgId)

@@ -23,6 +23,7 @@ namespace Mq9;
 [JsonSerializable(typeof(SentReply))]
 [JsonSerializable(typeof(MessagesReply))]
 [JsonSerializable(typeof(TasksReply))]
+[JsonSerializable(typeof(TreeReply))]
 [JsonSerializable(typeof(PartsReply))]
 [JsonSerializable(typeof(GroupReply))]
 [JsonSerializable(typeof(DueReply))]
@@ -244,21 +245,28 @@ internal sealed record WireEvent(
 internal sealed record TaskReply(
     string? Task, string? State, long Generation, int Attempt, long CreatedMs, long UpdatedMs, long? DeadlineMs, string? Reason,
     string? Session, JsonElement? Result, JsonElement? Snapshot, string? MovedTo, WireEvent[]? Events, long? DueMs,
-    bool ResultObject, bool SnapshotObject) : Reply
+    bool ResultObject, bool SnapshotObject, bool ResultFiles, WireWaiting? Waiting, WireMessage? Input, WireAttempt[]? Attempts)
+    : Reply
 {
     public Mq9TaskStatus ToStatus(string id) => new(
         id, Words.ToState(State), Generation, Attempt, Time(CreatedMs), Time(UpdatedMs), OptionalTime(DeadlineMs), Reason ?? "",
         Session ?? "", Values.FromJson(Result))
     {
         Due = OptionalTime(DueMs),
-        ResultObject = ResultObject && !Sealer.IsSealed(Result),
+        ResultObject = (ResultObject && !Sealer.IsSealed(Result)) || IsPassedOn,
+        ResultFiles = ResultFiles && !IsPassedOn,
+        Waiting = Waiting?.Text ?? "",
+        WaitingCode = Waiting?.Code ?? "",
     };
+
+    /// <summary>Whether the whole result is a file of another task.</summary>
+    private bool IsPassedOn => ResultFiles && !ResultObject && Reference.Is(Result);
 }
 
 internal sealed record TasksReply(TaskReply[]? Tasks, string? Next) : Reply;
 
 /// <summary>What a question stores as the snapshot of its task, for the next run, also in another language.</summary>
 /// <param name="Message">The first message of the task.</param>
-/// <param name="Questions">Each question, its answer if there is one, and "base64" if the answer is bytes.</param>
+/// <param name="Questions">Each question, its answer if any, and "base64" for bytes or "default" after a timeout.</param>
 /// <param name="Snapshot">That of the function.</param>
 internal sealed record TaskRecord(WireMessage Message, JsonElement[][] Questions, JsonElement? Snapshot);

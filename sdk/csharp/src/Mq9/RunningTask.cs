@@ -12,7 +12,7 @@ namespace Mq9;
 /// If the message belongs to no task, no caller sees its progress and output or answers a question, and saving has no effect.
 /// If it is sealed, the events, the parts and the result are sealed for the caller, and the snapshot for this agent.
 /// </remarks>
-public sealed class RunningTask
+public sealed partial class RunningTask
 {
     private const int ReferenceBytes = 1024; // a smaller snapshot gains nothing as an object
     private const string RecordKey = "$mq9"; // distinguishes a TaskRecord from the snapshot of a function
@@ -20,7 +20,7 @@ public sealed class RunningTask
     private static readonly TimeSpan RoomLimit = TimeSpan.FromHours(1); // how long a result waits for a broker that is full
 
     private readonly CancellationTokenSource _stop = new();
-    private readonly List<JsonObject> _sends = [];
+    private readonly List<Outgoing> _sends = [];
     private readonly HashSet<JsonElement[]> _answered = []; // the questions that this run has asked again
     private JsonElement[][] _questions = []; // as in TaskRecord
     private JsonElement? _snapshot;
@@ -68,6 +68,8 @@ public sealed class RunningTask
 
     private Mq9Client Client => Consumer.Client;
 
+    private string MailAddress => Client.KnownAddress(Consumer.MailAddress);
+
     /// <summary>The first message, as in <see cref="Message.As{T}"/>. This also loads a file of up to 256 MiB.</summary>
     /// <exception cref="JsonException">The value does not have this type.</exception>
     public Task<T> InputAsync<T>(CancellationToken cancellationToken = default) => Message.LoadAsync<T>(cancellationToken);
@@ -83,7 +85,8 @@ public sealed class RunningTask
         if (Id.Length > 0)
         {
             var stored = _questions.Length > 0 ? Record(_questions) : _snapshot;
-            await UpdateAsync(new() { ["snapshot"] = Wire.Raw(stored), ["sends"] = Wire.List(TakeSends()) }, cancellationToken)
+            var sends = await TakeSendsAsync().ConfigureAwait(false);
+            await UpdateAsync(new() { ["snapshot"] = Wire.Raw(stored), ["sends"] = Wire.List(sends) }, cancellationToken)
                 .ConfigureAwait(false);
         }
     }
@@ -105,7 +108,7 @@ public sealed class RunningTask
     /// not store parts on its disk, so the result must be complete without them.
     /// </remarks>
     /// <exception cref="OperationCanceledException">The function must stop.</exception>
-    /// <seealso cref="Mq9Task.StreamAsync"/>
+    /// <seealso cref="Mq9Task.StreamAsync(CancellationToken)"/>
     public void Emit(object? value)
     {
         Stopping.ThrowIfCancellationRequested();
@@ -125,17 +128,25 @@ public sealed class RunningTask
     /// starts again, and this call returns it. So save before you ask, and ask the same question in each run. An answer of
     /// another type ends the task.
     /// </remarks>
-    public async Task<T> AskAsync<T>(object? question, CancellationToken cancellationToken = default)
+    [OverloadResolutionPriority(1)]
+    public Task<T> AskAsync<T>(object? question, CancellationToken cancellationToken = default) =>
+        AskAsync<T>(question, null, cancellationToken);
+
+    /// <summary>The same with choices or a deadline. The question stays open after an answer that does not fit.</summary>
+    public async Task<T> AskAsync<T>(object? question, AskOptions? options, CancellationToken cancellationToken = default)
     {
         CheckRunning();
         if (Id.Length == 0)
         {
             throw new TaskFailedException("nobody can answer, because the message was not sent with SubmitAsync");
         }
+        options = options?.Expecting<T>() ?? new();
+        var rules = options.ForBroker(Client.Values, isSealed: Delivered.Head is not null);
         var asked = Client.Values.ToJson(question, "question");
         foreach (var entry in _questions)
         {
-            if (entry.Length > 1 && JsonElement.DeepEquals(entry[0], asked) && _answered.Add(entry))
+            if (entry.Length > 1 && JsonElement.DeepEquals(entry[0], asked) && _answered.Add(entry)
+                && options.Accepts(Client.Values, entry))
             {
                 return AnswerOf<T>(entry);
             }
@@ -145,8 +156,9 @@ public sealed class RunningTask
         {
             ["state"] = Words.Of(TaskState.InputRequired),
             ["event"] = Wire.Raw(asked),
+            ["ask"] = rules,
             ["snapshot"] = Wire.Raw(Record([.. _questions, [asked]])),
-            ["sends"] = Wire.List(TakeSends()),
+            ["sends"] = Wire.List(await TakeSendsAsync().ConfigureAwait(false)),
         };
         await UpdateAsync(body, cancellationToken).ConfigureAwait(false);
         IsSuspended = true;
@@ -160,7 +172,8 @@ public sealed class RunningTask
     public void Send(string mailAddress, object? payload, SendOptions? options = null)
     {
         CheckRunning();
-        var item = Client.Encode(new(mailAddress, payload, options));
+        var item = Outgoing.To(mailAddress, payload, options).Frozen(Client.Values);
+        item.Encode(Client.Values, Client.Sealer, msgId: null); // wrong options must fail now; the address may need a request
         lock (_sends)
         {
             _sends.Add(item);
@@ -192,13 +205,17 @@ public sealed class RunningTask
             _questions[^1] = answer is byte[] bytes
                 ? [question, Values.Default.ToJson(Convert.ToBase64String(bytes), "answer"), JsonElement.Parse("\"base64\"")]
                 : [question, Values.Default.ToJson(answer, "answer")];
+            if (Delivered.Head is null && Delivered.Headers.ContainsKey("mq9-default"))
+            {
+                _questions[^1] = [.. _questions[^1], JsonElement.Parse("\"default\"")];
+            }
         }
     }
 
     /// <summary>Reports the result. Returns false if the message still needs an ordinary acknowledgement.</summary>
     internal async Task<bool> CompleteAsync(object? result)
     {
-        var sends = TakeSends();
+        var sends = await TakeSendsAsync().ConfigureAwait(false);
         if (Id.Length > 0)
         {
             await StoreResultAsync(result, sends).ConfigureAwait(false);
@@ -211,17 +228,17 @@ public sealed class RunningTask
     }
 
     /// <summary>Reports that another attempt would fail too.</summary>
-    internal async Task FailAsync(TaskFailedException failure)
+    internal async Task FailAsync(TaskFailedException failure, string? traceback)
     {
         var (reason, isSealed) = (Wire.Reason(failure.Reason), Delivered.Head is not null);
         try
         {
-            await EndAsync(failure.State, isSealed ? nameof(TaskFailedException) : reason, isSealed ? reason ?? "" : null)
-                .ConfigureAwait(false);
+            var shown = isSealed ? nameof(TaskFailedException) : reason;
+            await EndAsync(failure.State, shown, isSealed ? reason ?? "" : null, traceback).ConfigureAwait(false);
         }
         catch (ForbiddenException refusal) when (refusal.Code == "POLICY_VIOLATION")
         {
-            await EndAsync(failure.State, refusal.Text, null).ConfigureAwait(false);
+            await EndAsync(failure.State, refusal.Text, null, null).ConfigureAwait(false);
         }
     }
 
@@ -277,16 +294,24 @@ public sealed class RunningTask
     /// <summary>Completes the task. A file, and a value that is too large for a request, are sent by reference.</summary>
     private async Task StoreResultAsync(object? result, JsonObject[] sends)
     {
-        if (result is ResultFile file)
+        var isSealed = Delivered.Head is not null;
+        string? listed = null;
+        if (result is ResultFile or Mq9File { Reference: null })
         {
-            using var content = file.Open();
+            using var content = (result as ResultFile)?.Open() ?? ((Mq9File)result).Open();
             await UploadAsync(default, content, "bytes").ConfigureAwait(false);
             return;
         }
-        var json = Client.Values.ToJson(result, "result");
+        var files = new FileFields();
+        var json = files.Collect(() => Client.Values.ToJson(result, "result"));
+        if (!files.IsEmpty)
+        {
+            (var stored, listed) = await files.StoreAsync($"{json}", () => NewUpload(isSealed), Stopping).ConfigureAwait(false);
+            json = JsonElement.Parse(stored, Values.Reading);
+        }
         try
         {
-            await UpdateAsync(BodyWith(Wire.Raw(json)), Stopping).ConfigureAwait(false);
+            await UpdateAsync(BodyWith(Wire.Raw(json)), Stopping, files: listed).ConfigureAwait(false);
         }
         catch (RequestException failure) when (failure.Code == "PAYLOAD_TOO_LARGE")
         {
@@ -296,16 +321,16 @@ public sealed class RunningTask
 
         async Task UploadAsync(ReadOnlyMemory<byte> start, Stream rest, string type)
         {
-            var upload = NewUpload(isSealed: Delivered.Head is not null);
+            var upload = NewUpload(isSealed);
             var reference = await upload.StoreAsync(start, rest, Stopping).ConfigureAwait(false) with { Type = type };
-            await UpdateAsync(BodyWith(reference.ToJson()), Stopping, reference).ConfigureAwait(false);
+            await UpdateAsync(BodyWith(reference.ToJson()), Stopping, reference, listed).ConfigureAwait(false);
         }
 
         JsonObject BodyWith(JsonNode value) =>
             new() { ["state"] = "completed", ["result"] = value, ["sends"] = Wire.List(sends.Select(item => item.DeepClone())) };
     }
 
-    private Upload NewUpload(bool isSealed) => new(Client, Client.OwnAgents.Complete(Consumer.MailAddress), isSealed)
+    private Upload NewUpload(bool isSealed) => new(Client, Client.OwnAgents.Complete(MailAddress), isSealed)
     {
         Send = (put, ending) => RepeatAsync(_ => put(), ending),
     };
@@ -335,9 +360,9 @@ public sealed class RunningTask
     /// <summary>
     /// The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record.
     /// </summary>
-    private JsonObject SealValues(JsonObject body, string address, bool isObject)
+    private JsonObject SealValues(JsonObject body, string address, bool isObject, bool hasFiles)
     {
-        var head = Head.Now("", address, Head.NewId()) with { Re = Message.SealedId, Object = isObject };
+        var head = Head.Now("", address, Head.NewId()) with { Re = Message.SealedId, Object = isObject, Files = hasFiles };
         Seal("event", Message.Sender, head with { Kind = "event" });
         Seal("result", Message.Sender, head with { Kind = (string?)body["state"] == "completed" ? "result" : "reason" });
         Seal("snapshot", Client.Sealer.OwnName, head with { Kind = "snapshot", Caller = Message.Sender });
@@ -348,8 +373,10 @@ public sealed class RunningTask
     }
 
     /// <summary>Ends the task or the message without a result. The caller of a sealed task also gets the secret reason.</summary>
-    private Task EndAsync(TaskState state, string? reason, string? secretReason) => Id.Length > 0
-        ? UpdateAsync(new() { ["state"] = Words.Of(state), ["reason"] = reason, ["result"] = secretReason }, Stopping)
+    private Task EndAsync(TaskState state, string? reason, string? secretReason, string? traceback) => Id.Length > 0
+        ? UpdateAsync(
+            new() { ["state"] = Words.Of(state), ["reason"] = reason, ["result"] = secretReason, ["traceback"] = traceback },
+            Stopping)
         : AcknowledgeAsync(new() { Outcome = Outcome.Dead, Reason = reason }, []);
 
     /// <summary>Another run would get the same answer, so an answer of the wrong type ends the task.</summary>
@@ -357,7 +384,8 @@ public sealed class RunningTask
     {
         try
         {
-            return Client.Values.Convert<T>(entry.Length > 2 ? entry[1].GetBytesFromBase64() : Values.FromJson(entry[1]));
+            var isBytes = entry is [_, _, var mark] && mark.ValueEquals("base64");
+            return Client.Values.Convert<T>(isBytes ? entry[1].GetBytesFromBase64() : Values.FromJson(entry[1]));
         }
         catch (JsonException failure)
         {
@@ -376,20 +404,25 @@ public sealed class RunningTask
         return JsonElement.Parse(Wire.Json(new JsonObject { [RecordKey] = record }).Span, Values.Reading);
     }
 
-    private JsonObject[] TakeSends()
+    private Task<JsonObject[]> TakeSendsAsync()
     {
+        Outgoing[] sends;
         lock (_sends)
         {
-            JsonObject[] sends = [.. _sends];
+            sends = [.. _sends];
             _sends.Clear();
-            return sends;
         }
+        return EncodeAsync(sends);
     }
 
+    private async Task<JsonObject[]> EncodeAsync(Outgoing[] sends) =>
+        sends.Length == 0 ? [] : await RepeatAsync(_ => Client.EncodeAsync(sends, Stopping), Stopping).ConfigureAwait(false);
+
     /// <summary>A snapshot that is too large for the request becomes an object.</summary>
-    private async Task UpdateAsync(JsonObject body, CancellationToken cancellation, Reference? result = null)
+    private async Task UpdateAsync(
+        JsonObject body, CancellationToken cancellation, Reference? result = null, string? files = null)
     {
-        var fields = Delivered.Head is { } head ? SealValues(body, head.To, isObject: result is not null) : body;
+        var fields = Delivered.Head is { } head ? SealValues(body, head.To, result is not null, files is not null) : body;
         try
         {
             await SendAsync(result).ConfigureAwait(false);
@@ -411,7 +444,7 @@ public sealed class RunningTask
         }
 
         Task<TaskReply> SendAsync(Reference? stored) =>
-            CommandAsync(new("TASK.UPDATE", fields) { MsgId = Client.Ids.Next(), Object = stored }, cancellation);
+            CommandAsync(new("TASK.UPDATE", fields) { MsgId = Client.Ids.Next(), Object = stored, Files = files }, cancellation);
     }
 
     private Task<bool> AcknowledgeAsync(AckOptions options, JsonObject[] sends) => RepeatAsync(

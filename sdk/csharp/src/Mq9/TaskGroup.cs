@@ -63,7 +63,7 @@ public sealed class TaskGroup
     }
 
     /// <summary>Each task that waits for an answer, once for each question, until the group has ended.</summary>
-    /// <remarks><see cref="Mq9Task.Question"/> is what it asks, and <see cref="Mq9Task.AnswerAsync"/> answers this.</remarks>
+    /// <remarks><see cref="Mq9Task.Question"/> is what it asks, and <c>AnswerAsync</c> answers this.</remarks>
     /// <param name="follow">If this is false, the loop ends after the tasks that wait now.</param>
     /// <param name="cancellationToken">Ends the loop, and not the tasks.</param>
     public async IAsyncEnumerable<Mq9Task> QuestionsAsync(

@@ -7,6 +7,7 @@ using System.Text.Json.Nodes;
 using System.Text.Json.Serialization;
 using System.Text.Json.Serialization.Metadata;
 using System.Text.Unicode;
+using Mq9.Objects;
 
 namespace Mq9;
 
@@ -16,6 +17,7 @@ namespace Mq9;
 [JsonSerializable(typeof(JsonArray))]
 [JsonSerializable(typeof(JsonElement))]
 [JsonSerializable(typeof(string[]))]
+[JsonSerializable(typeof(Mq9File))]
 [JsonSerializable(typeof(bool))]
 [JsonSerializable(typeof(int))]
 [JsonSerializable(typeof(long))]
@@ -150,6 +152,8 @@ internal sealed class Values
                 return same;
             case null:
                 return default(T) is null ? default! : Deserialize<T>("null");
+            case JsonNode withFiles:
+                return new FileFields().Collect(() => Convert<T>(TryParse(Wire.Json(withFiles).Span)));
             case JsonElement json:
                 return typeof(T) == typeof(string) ? (T)(object)json.GetRawText() : json.Deserialize(TypeInfo<T>())!;
             case string text when typeof(T) == typeof(byte[]):
@@ -221,7 +225,7 @@ internal sealed class Values
             {
                 Task or ValueTask => "await it",
                 Delegate or Exception => "send bytes, text or a record",
-                _ => "use SendFileAsync or SubmitFileAsync, or return a ResultFile",
+                _ => "use SendFileAsync or SubmitFileAsync, or an Mq9File, or return a ResultFile",
             };
             throw Errors.InvalidRequest($"JSON cannot represent a {value.GetType().Name} ({name}): {hint}");
         }

@@ -19,7 +19,8 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
     private const int BeyondWorkers = 16; // messages that it holds while all workers are busy, so that they never wait for them
 
     private readonly string _token = ReplyTokens.Next();
-    private readonly int _workers = consumer.Options.Concurrency;
+    private readonly int _workers = inflight.Workers;
+    private readonly string _address = consumer.Client.KnownAddress(consumer.MailAddress);
 
     // Then an ordinary FETCH shows that the broker still serves the consumer, and which lease the mailbox defines now.
     private readonly TimeSpan _end = Clock.Now + Clock.Max(Consumer.DefaultWait, Clock.Bounded(consumer.Options.MaxWait));
@@ -156,7 +157,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
     }
 
     private void Take(MessagesReply reply, string outcome) =>
-        consumer.OnPushed(this, Client.FetchedMessages(reply, consumer.MailAddress, hasGroup: true), outcome);
+        consumer.OnPushed(this, Client.FetchedMessages(reply, _address, hasGroup: true), outcome);
 
     private Request NewRequest(int size)
     {
@@ -168,14 +169,15 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
             ["ack_wait_ms"] = Wire.Milliseconds(lease),
             ["fence"] = true,
             ["hold"] = true,
+            ["worker"] = consumer.WorkerName,
         };
         var body = new JsonObject
         {
             ["group_name"] = consumer.Options.GroupName,
             ["deliver"] = "earliest",
             ["encoding"] = "base64",
-            ["config"] = config,
+            ["config"] = config.WithoutNulls(),
         };
-        return new(Wire.Subject("MSG.FETCH", Client.OwnAgents.Complete(consumer.MailAddress)), Wire.Body(body));
+        return new(Wire.Subject("MSG.FETCH", Client.OwnAgents.Complete(_address)), Wire.Body(body));
     }
 }

@@ -48,6 +48,8 @@ internal static class Wire
     public const string MsgIdHeader = "mq9-msg-id";
 
     private const int ReasonBytesMax = 1024; // the broker stores no more
+    private const int TracebackCharsMax = 8000;
+    private const int TextBytes = 1024; // up to this size, a text in a request is always readable
 
     public static readonly IReadOnlyDictionary<string, string> NoHeaders = FrozenDictionary<string, string>.Empty;
 
@@ -142,7 +144,9 @@ internal static class Wire
     /// <summary>A message for the field <c>sends</c> of an ACK or a TASK.UPDATE. That of a schedule has no address.</summary>
     public static JsonObject SendItem(string? address, ReadOnlySpan<byte> payload, Dictionary<string, string> headers)
     {
-        var isText = Utf8.IsValid(payload);
+        // JSON needs up to six bytes for a character, so a large text could exceed the size of a request.
+        var isText = Utf8.IsValid(payload)
+            && (payload.Length <= TextBytes || Json(Encoding.UTF8.GetString(payload)).Length <= payload.Length / 3 * 4);
         return new JsonObject
         {
             ["to"] = address,
@@ -212,6 +216,14 @@ internal static class Wire
         var bytes = new byte[string.IsNullOrEmpty(text) ? 0 : ReasonBytesMax];
         Utf8.FromUtf16(text, bytes, out _, out var count);
         return Optional(Encoding.UTF8.GetString(bytes, 0, count));
+    }
+
+    /// <summary>The stack trace of an exception with its causes; of a long one, the beginning and the end.</summary>
+    public static string Traceback(Exception failure)
+    {
+        const string Gap = "\n...\n";
+        var (text, half) = ($"{failure}", (TracebackCharsMax - Gap.Length) / 2);
+        return text.Length <= TracebackCharsMax ? text : text[..half] + Gap + text[^half..];
     }
 
     private static bool IsToken(ReadOnlySpan<char> token)

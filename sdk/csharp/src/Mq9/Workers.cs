@@ -16,21 +16,31 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
 
     private readonly HashSet<RunningTask> _runs = [];
     private readonly SemaphoreSlim _leftPlaces = new(LeftMax);
+    private readonly Signal _hasEnded = new();
+    private int _remaining; // calls of Add whose workers have not all ended
+    private ExecutionContext? _context; // of the first workers
     private bool _isStopped;
 
     /// <summary>The consumer whose function has called the client. Waiting for the end of its work would last for ever.</summary>
     public static Consumer? Current => Running.Value is { HasEnded: false } task ? task.Consumer : null;
 
+    /// <summary>What the attempts of a task call this program.</summary>
+    public static string Name { get; } = $"{Environment.MachineName}:{Environment.ProcessId}";
+
     private Log Log => consumer.Client.Log;
 
     /// <summary>Processes messages until the consumer has no more.</summary>
-    public async Task RunAsync()
+    public Task RunAsync()
     {
-        // The thread pool grows slowly. Functions that block would otherwise take the threads that renew their leases.
-        var threads = AddThreads(Math.Min(consumer.Options.Concurrency, ThreadsMax));
-        await Task.WhenAll(Enumerable.Range(0, consumer.Options.Concurrency).Select(_ => Task.Run(ProcessMessagesAsync)))
-            .ConfigureAwait(false);
-        AddThreads(-threads);
+        Add(consumer.Options.Concurrency);
+        return _hasEnded.Task;
+    }
+
+    /// <summary>Starts workers. They do not inherit the context of a function that causes this.</summary>
+    public void Add(int count)
+    {
+        Interlocked.Increment(ref _remaining);
+        ExecutionContext.Run(_context ??= ExecutionContext.Capture()!, state => _ = WorkAsync(count), null);
     }
 
     /// <summary>Cancels all running functions.</summary>
@@ -62,6 +72,19 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
         }
     }
 
+    private async Task WorkAsync(int count)
+    {
+        // The thread pool grows slowly. Functions that block would otherwise take the threads that renew their leases.
+        var threads = AddThreads(Math.Min(count, ThreadsMax));
+        await Task.WhenAll(Enumerable.Range(0, count).Select(_ => Task.Run(ProcessMessagesAsync)))
+            .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        AddThreads(-threads);
+        if (Interlocked.Decrement(ref _remaining) == 0)
+        {
+            _hasEnded.Set();
+        }
+    }
+
     private async Task ProcessMessagesAsync()
     {
         while (await consumer.NextAsync(CancellationToken.None).ConfigureAwait(false) is { } message)
@@ -84,6 +107,11 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
             task.Output?.Close();
             await ReportAsync(task, result, failure).ConfigureAwait(false);
             (result as ResultFile)?.Close(Log);
+            if (!task.Settle()) // another worker has taken this place
+            {
+                consumer.CountWorkers(-1);
+                return;
+            }
         }
     }
 
@@ -204,6 +232,7 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
     {
         var (message, source, name) = (task.Delivered, (IMessageSource)consumer, failure.GetType().Name);
         var isSealed = message.Head is not null;
+        var traceback = isSealed || task.Id.Length == 0 ? null : Wire.Traceback(failure);
         switch (failure)
         {
             case Mq9Exception { Code: "NOT_SEALED" } refusal when !task.IsLoaded:
@@ -219,13 +248,14 @@ internal sealed class Workers(Consumer consumer, WorkFunction function)
                 break;
             case TaskFailedException or Mq9Exception { Code: "POLICY_VIOLATION" }: // another run would get the same error
                 LogFailure(message, failure);
-                await task.FailAsync(failure as TaskFailedException ?? new(failure.Message)).ConfigureAwait(false);
+                await task.FailAsync(failure as TaskFailedException ?? new(failure.Message), traceback).ConfigureAwait(false);
                 consumer.OnReported(message, isDropped: false);
                 break;
             default:
                 LogFailure(message, failure);
                 var retry = new AckOptions { Outcome = Outcome.Retry, Reason = isSealed ? name : $"{name}: {failure.Message}" };
-                await source.GiveBackAsync(message, retry, CancellationToken.None).ConfigureAwait(false);
+                await source.GiveBackAsync(message, retry with { Traceback = traceback }, CancellationToken.None)
+                    .ConfigureAwait(false);
                 break;
         }
     }

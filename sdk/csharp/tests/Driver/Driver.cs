@@ -94,6 +94,10 @@ internal static class Driver
         {
             case (null, "connect"):
                 return await ConnectAsync(call, cancellation);
+            case (null, "read_file"):
+                return await ((Mq9File)Mapping.To<object>(call.Args[0])).ReadAsync(cancellation);
+            case (RunningTask run, "file"):
+                return run.Message.AsFile();
             case (null, _):
                 return Function(call);
             case (Message message, "value"):
@@ -156,7 +160,7 @@ internal static class Driver
         var options = Mapping.To<ConnectOptions>(call.Options) with { Log = hasLog ? null : _ => { } };
         return call.Args[0] is JsonArray servers
             ? Mq9Client.ConnectAsync(Mapping.To<string[]>(servers), options, cancellation)
-            : Mq9Client.ConnectAsync($"{call.Args[0]}", options, cancellation);
+            : Mq9Client.ConnectAsync((string?)call.Args[0], options, cancellation);
     }
 
     /// <summary>What a driver can do besides calling the client.</summary>

@@ -10,6 +10,9 @@ namespace Mq9.Tests;
 
 internal sealed record Order(string City, int Nights, DayOfWeek Day);
 
+internal sealed record Ticket(string Subject, Mq9File[] Files);
+
+[JsonSerializable(typeof(Ticket))]
 [JsonSerializable(typeof(Order))]
 [JsonSourceGenerationOptions(PropertyNamingPolicy = JsonKnownNamingPolicy.SnakeCaseUpper)]
 internal sealed partial class OrderJson : JsonSerializerContext;
@@ -31,6 +34,7 @@ internal static class Habits
         [
             TypesAsync, MistakesAsync, GeneratedJsonAsync, AnswersAsync, BlockingFunctionsAsync, DrainInAFunctionAsync,
             CanceledLoopAsync, HostAsync, HostWithoutMailboxAsync, GroupsAsync, IgnoredLimitAsync, SchedulesAsync,
+            SubtasksAsync, OrderAfterLookupAsync,
         ];
         foreach (var test in tests)
         {
@@ -59,6 +63,40 @@ internal static class Habits
             return;
         }
         throw new InvalidOperationException($"no {typeof(T).Name} with \"{text}\"");
+    }
+
+    /// <summary>Files in a record go to a subtask and back. The next run finds it, with keys in another order.</summary>
+    private static async Task SubtasksAsync(Mq9Client client, string box)
+    {
+        await using var agent = await client.AgentAsync("Habits Child");
+        await using var child = client.Work(agent.Name, (task, stop) => task.InputAsync<object>(stop));
+        await using var parent = client.Work(box, async (task, stop) =>
+        {
+            (string, object)[] fields = [("SUBJECT", "passed on"), ("FILES", task.Message.As<Ticket>().Files)];
+            var input = (task.HasSnapshot ? fields : Enumerable.Reverse(fields)).ToDictionary();
+            var result = await task.CallAsync<object>(agent.Name, input, null, stop);
+            await task.SaveAsync(true, stop);
+            return await task.AskAsync<bool>("Drop it?", new AskOptions(), stop) ? null : result;
+        });
+        await using var caller = await Mq9Client.ConnectAsync(null, Quiet with { Json = OrderJson.Default.Options });
+        var file = new Mq9File(new MemoryStream([7])) { Name = "a\".txt", MediaType = "text/plain" };
+        var ticket = await caller.SubmitAsync(box, new Ticket("new", [file, file]));
+        var question = (await ticket.StreamAsync(questions: true).FirstAsync()).Question!;
+        Equal((question.Type, await ticket.AnswerAsync(false, question.Id)), ("boolean", true));
+        var back = (await ticket.ResultAsync<Ticket>()).Files[1];
+        Equal((back.Name, back.MediaType, (int)(await back.ReadAsync()).Single()), (file.Name, file.MediaType, 7));
+        Equal(back.Reference!.Id, (await ticket.InputAsync<Ticket>())!.Files[0].Reference!.Id);
+        Equal((await ticket.TreeAsync()).Count, 2);
+        Equal(await ticket.AnswerAsync(true, default), false); // `default` is a token, and not ambiguous
+        await FailsAsync<RequestException>(() => client.SendAsync(box, new { back }), "can contain a file");
+    }
+
+    /// <summary>Sends that wait for the address of a name keep their order.</summary>
+    private static async Task OrderAfterLookupAsync(Mq9Client client, string box)
+    {
+        await using var agent = await client.AgentAsync("Habits Order", options: new() { Mailbox = box });
+        var receipts = await Task.WhenAll(Enumerable.Range(0, 200).Select(number => client.SendAsync(agent.Name, number)));
+        Equal(string.Join(' ', receipts.Select(each => each.MsgId)), string.Join(' ', Enumerable.Range(1, 200)));
     }
 
     /// <summary>The tests 1 to 3 of RFC 8032, section 7.1.</summary>

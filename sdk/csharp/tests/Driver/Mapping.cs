@@ -1,4 +1,5 @@
 using System.Collections;
+using System.Collections.Concurrent;
 using System.Reflection;
 using System.Text.Json;
 using System.Text.Json.Nodes;
@@ -8,6 +9,8 @@ namespace Mq9.Tests;
 /// <summary>Converts between the names and units of the Python client, which the suite uses, and those of this client.</summary>
 internal static class Mapping
 {
+    private static readonly ConcurrentDictionary<string, Mq9File> Files = []; // by their handles
+
     /// <summary>Calls a method by its Python name. Options are parameters, or the properties of a parameter.</summary>
     public static async Task<object?> InvokeAsync(object target, Call call, CancellationToken cancellation)
     {
@@ -16,6 +19,7 @@ internal static class Mapping
             .OrderByDescending(
                 each => call.Args.Zip(each.GetParameters()).Count(pair => Fits(pair.First, pair.Second.ParameterType)))
             .ThenBy(each => each.IsGenericMethod)
+            .ThenBy(each => call.Options.Count > 0 ? -each.GetParameters().Length : each.GetParameters().Length)
             .First();
         method = method.IsGenericMethod ? method.MakeGenericMethod(typeof(object)) : method;
         var unused = call.Options.ToDictionary(option => Key(option.Key), option => option.Value);
@@ -46,7 +50,11 @@ internal static class Mapping
         null => null,
         byte[] bytes => new JsonObject { ["$bytes"] = Convert.ToBase64String(bytes) },
         ReadOnlyMemory<byte> bytes => ToJson(bytes.ToArray()),
-        string or bool or int or long or double or JsonElement or JsonNode or IReadOnlyDictionary<string, string> =>
+        Mq9File file when $"{Guid.NewGuid()}" is var handle && Files.TryAdd(handle, file) =>
+            new JsonObject { ["$stored"] = new JsonObject { ["name"] = file.Name, ["size"] = file.Size, ["handle"] = handle } },
+        JsonValue node when node.TryGetValue(out Mq9File? file) => ToJson(file),
+        JsonObject fields => new JsonObject(fields.Select(each => KeyValuePair.Create(each.Key, ToJson(each.Value)))),
+        string or bool or int or long or double or JsonElement or JsonValue or IReadOnlyDictionary<string, string> =>
             JsonSerializer.SerializeToNode(value),
         EarlierMessage => FieldsOf(value),
         TimeSpan time => time.TotalSeconds,
@@ -88,7 +96,7 @@ internal static class Mapping
     private static IEnumerable<KeyValuePair<string, JsonNode?>> Field(object owner, PropertyInfo property)
     {
         if ((owner, property.Name) is (Message, "Text" or "Value" or "Size") or (Mq9Task { Question: null }, "Question")
-            or (Mq9TaskStatus { ResultObject: false }, "ResultObject"))
+            or (Mq9TaskStatus { ResultObject: false }, "ResultObject") or (TaskPart, "Question"))
         {
             return [];
         }
@@ -153,6 +161,8 @@ internal static class Mapping
     private static object? ToValue(JsonNode? value) => value switch
     {
         JsonObject fields when fields["$bytes"] is { } text => Convert.FromBase64String($"{text}"),
+        JsonObject fields when fields["$file"] is { } path => new Mq9File($"{path}"),
+        JsonObject fields when fields["$stored"] is { } file => Files[$"{file["handle"]}"],
         JsonObject fields when fields["$number"] is { } name => $"{name}" == "nan" ? double.NaN : double.NegativeInfinity,
         JsonObject fields => fields.ToDictionary(each => each.Key, each => ToValue(each.Value)),
         JsonArray items => items.Select(ToValue).ToList(),

@@ -37,15 +37,21 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
         set => throw new NotSupportedException();
     }
 
-    /// <summary>The whole content. The alternative names the methods for larger content.</summary>
-    public static async Task<byte[]> LoadAsync(
-        Mq9Client client, Reference reference, string alternative, CancellationToken cancellation)
+    /// <summary>Throws if the content is too large to load. The alternative names the methods for such content.</summary>
+    public static void CheckSize(Reference? reference, string alternative)
     {
-        if (reference.Size > LoadBytesMax)
+        if (reference?.Size > LoadBytesMax)
         {
             throw Errors.TooLarge(
                 $"the content has {reference.Size} bytes, and the client loads up to {LoadBytesMax}; read it with {alternative}");
         }
+    }
+
+    /// <summary>The whole content.</summary>
+    public static async Task<byte[]> LoadAsync(
+        Mq9Client client, Reference reference, string alternative, CancellationToken cancellation)
+    {
+        CheckSize(reference, alternative);
         using var download = new Download(client, reference);
         var content = GC.AllocateUninitializedArray<byte>((int)reference.Size);
         await download.CopyToAsync(new MemoryStream(content), cancellation).ConfigureAwait(false);

@@ -23,11 +23,18 @@ internal sealed record Reference(
     private const int NonceBytes = 12;
     private const int TagBytes = 16;
 
+    public string? Name { get; init; }
+
+    public string? MediaType { get; init; }
+
     /// <summary>The value of the header that ties the object to a message or a task.</summary>
     public string HeaderValue => $"{Id} {Parts}";
 
     /// <summary>The reference in a decoded payload or result. Throws DATA_DAMAGED.</summary>
     public static Reference From(object? value) => TryFrom(value) ?? throw Damaged("its reference is invalid");
+
+    /// <summary>Whether a value is a valid reference, and nothing else.</summary>
+    public static bool Is(JsonElement? json) => TryFrom(json) is not null && json?.GetPropertyCount() == 1;
 
     /// <summary>Null if the value is no valid reference.</summary>
     public static Reference? TryFrom(object? value)
@@ -58,6 +65,8 @@ internal sealed record Reference(
             ["parts"] = Parts,
             ["sha256"] = Sha256,
             ["type"] = Type,
+            ["name"] = Wire.Optional(Name),
+            ["media_type"] = Wire.Optional(MediaType),
             ["key"] = Key is null ? null : Convert.ToBase64String(Key),
         }.WithoutNulls(),
     };

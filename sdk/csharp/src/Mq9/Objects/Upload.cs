@@ -11,7 +11,7 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
     private const long ObjectBytesMax = 4L << 30; // the broker accepts no more
 
     private readonly Reference _object = new(
-        RandomNumberGenerator.GetHexString(32, lowercase: true), Wire.PublicAddress(address),
+        RandomNumberGenerator.GetHexString(32, lowercase: true), Mailbox: "",
         Key: isSealed ? RandomNumberGenerator.GetBytes(Reference.KeyBytes) : null);
 
     /// <summary>Makes the request for a part, once or several times.</summary>
@@ -56,14 +56,27 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
             {
                 await transfers.TakeAsync(cancellation).ConfigureAwait(false);
             }
-            var request = RequestFor(count++, part);
-            transfers.Start(ending => Send(() => PutAsync(request, ending), ending));
+            var number = count++;
+            transfers.Start(ending => Send(
+                () => client.AtMailboxAsync(address, to => PutAsync(RequestFor(to, number, part), ending), ending), ending));
         }
         while (!transfers.IsEmpty)
         {
             await transfers.TakeAsync(cancellation).ConfigureAwait(false);
         }
-        return _object with { Size = size, Parts = count, Sha256 = Convert.ToHexStringLower(hash.GetHashAndReset()) };
+        var (mailbox, digest) = (Wire.PublicAddress(client.KnownAddress(address)), hash.GetHashAndReset());
+        return _object with { Mailbox = mailbox, Size = size, Parts = count, Sha256 = Convert.ToHexStringLower(digest) };
+    }
+
+    /// <summary>A received file needs a copy only between a sealed task and a plain one.</summary>
+    public async Task<Reference> StoreAsync(Mq9File file, CancellationToken cancellation)
+    {
+        if (file.Reference is { } stored && (stored.Key is null) == (_object.Key is null))
+        {
+            return stored;
+        }
+        using var content = file.Open();
+        return await StoreAsync(default, content, cancellation).ConfigureAwait(false);
     }
 
     private static void CheckSize(long size)
@@ -74,8 +87,8 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
         }
     }
 
-    private Request RequestFor(long number, ReadOnlyMemory<byte> part) => new(
-        Wire.Subject("OBJECT.PUT", address), _object.Encrypt(number, part),
+    private Request RequestFor(string to, long number, ReadOnlyMemory<byte> part) => new(
+        Wire.Subject("OBJECT.PUT", to), _object.Encrypt(number, part),
         new Dictionary<string, string>
         {
             [Reference.Header] = _object.Id,

@@ -18,6 +18,9 @@ namespace Mq9.Sealing;
 internal sealed record Head(
     string Id, long? Time, string To, string Kind, string Re = "", string Type = "", string Caller = "", bool Object = false)
 {
+    /// <summary>Whether the references inside the body are files.</summary>
+    public bool Files { get; init; }
+
     /// <summary>A caller that submits again with the same id of a message gets the same one, as it gets the same task.</summary>
     public static string NewId(string? msgId = null) => string.IsNullOrEmpty(msgId)
         ? RandomNumberGenerator.GetHexString(32, lowercase: true)
@@ -54,6 +57,7 @@ internal sealed record Head(
         ["type"] = Wire.Optional(Type),
         ["caller"] = Wire.Optional(Caller),
         ["object"] = Wire.Optional(Object),
+        ["files"] = Wire.Optional(Files),
     });
 }
 

@@ -76,7 +76,7 @@ internal sealed class Sealer(ConnectOptions options, Log log)
         headers.Remove(Values.TypeHeader, out var type);
         headers[Header] = Version + recipient.Id;
         var complete = head with { Type = type ?? "", Object = headers.ContainsKey(Reference.Header) };
-        return Envelope.Seal(Keys.Own[0], recipient, complete, payload);
+        return Envelope.Seal(Keys.Own[0], recipient, complete with { Files = headers.ContainsKey(FileFields.Header) }, payload);
     }
 
     /// <summary>Replaces the payload of a sealed message by its content. If that fails, it sets only the reason.</summary>
@@ -95,7 +95,12 @@ internal sealed class Sealer(ConnectOptions options, Log log)
             Check(head.Kind is "message" or "answer", "it is not a message");
             Check(head.To == Head.SignedAddress(origin ?? address), "it was sent to another address");
             // The broker could have written these headers.
-            var headers = Wire.Without(message.Headers, Header, Values.TypeHeader, MessageContext.Header, Reference.Header);
+            var headers = Wire.Without(
+                message.Headers, Header, Values.TypeHeader, MessageContext.Header, Reference.Header, FileFields.Header);
+            if (head.Files)
+            {
+                headers[FileFields.Header] = "sealed";
+            }
             if (head.Object)
             {
                 headers[Reference.Header] = Reference.TryFrom(Values.TryParse(body.Span)) is { Key: not null } reference

@@ -23,6 +23,7 @@ public final class Agent implements AutoCloseable {
     private final Client client;
     private final String name;
     private final AgentMailbox mailbox;
+    private final MailboxSettings settings;
     private volatile String address; // with its owner token
     private final Map<String, Object> card;
     private final Map<String, Object> lastReport = new ConcurrentHashMap<>();
@@ -40,6 +41,7 @@ public final class Agent implements AutoCloseable {
         String key = options.get("key", "");
         this.client = client;
         this.name = name;
+        this.settings = options.get("settings", new MailboxSettings());
         this.mailbox = new AgentMailbox(client, name, options.get("mailbox", ""), key.isEmpty() ? AgentKey.own() : key);
         this.card = new LinkedHashMap<>(options.get("card", Map.<String, Object>of()));
         this.card.putAll(Map.of("name", name, "heartbeat", HEARTBEAT.toSeconds(), "ttl", TTL_S));
@@ -77,6 +79,9 @@ public final class Agent implements AutoCloseable {
     private void register() {
         address = mailbox.open();
         client.ownAgents.add(name, address);
+        if (!settings.fields.isEmpty()) {
+            client.mailboxUpdate(address, settings);
+        }
         Map<String, Object> entry = new LinkedHashMap<>(lastReport);
         entry.putAll(card);
         entry.put("mailbox", address);

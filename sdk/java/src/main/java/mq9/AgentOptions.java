@@ -21,4 +21,9 @@ public final class AgentOptions extends Options<AgentOptions> {
     public AgentOptions key(String key) {
         return set("key", key);
     }
+
+    /** The limits of its mailbox, for example {@code keyLimit}. Each start sets them, and keeps the other settings. */
+    public AgentOptions settings(MailboxSettings settings) {
+        return set("settings", settings);
+    }
 }

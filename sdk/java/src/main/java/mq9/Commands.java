@@ -2,15 +2,18 @@ package mq9;
 
 import java.io.IOException;
 import java.io.InputStream;
+import java.io.UncheckedIOException;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Function;
 import java.util.function.Supplier;
 
 /**
@@ -24,7 +27,8 @@ public class Commands {
     private static final int ACK_IDS_MAX = 1000; // in one request
     private static final Set<String> REMOVALS = Set.of(
             "MAILBOX.REMOVE", "GROUP.REMOVE", "MSG.DELETE", "AGENT.UNREGISTER", "SCHEDULE.REMOVE", "WEBHOOK.REMOVE");
-    private static final Set<String> FETCH_CONFIG = Set.of("num_msgs", "max_wait_ms", "ack_wait_ms", "hold", "fence");
+    private static final Set<String> FETCH_CONFIG =
+            Set.of("num_msgs", "max_wait_ms", "ack_wait_ms", "hold", "fence", "worker");
 
     final Connection connection;
     final Duration timeout;
@@ -32,6 +36,7 @@ public class Commands {
     final AtomicBoolean isClosing;
     final OwnAgents ownAgents;
     final Sealer sealer;
+    final Names names;
     private final AckIds ackIds;
 
     Commands(
@@ -47,6 +52,7 @@ public class Commands {
         this.isClosing = isClosing;
         this.ownAgents = ownAgents;
         this.sealer = sealer;
+        this.names = new Names(this, null);
         this.ackIds = new AckIds();
     }
 
@@ -57,6 +63,7 @@ public class Commands {
         this.isClosing = other.isClosing;
         this.ownAgents = other.ownAgents;
         this.sealer = other.sealer;
+        this.names = new Names(this, other.names);
         this.ackIds = other.ackIds;
     }
 
@@ -84,8 +91,19 @@ public class Commands {
     /** The same with any headers. */
     final Fields callWith(
             Duration wait, Map<String, String> headers, String command, Map<String, ?> body, String... tokens) {
-        String address = tokens.length == 0 ? "" : tokens[0];
-        return withAgentKey(address, () -> callOnce(wait, headers, command, body, tokens));
+        if (tokens.length == 0) {
+            return callOnce(wait, headers, command, body);
+        }
+        return atMailbox(tokens[0], address -> {
+            String[] resolved = tokens.clone();
+            resolved[0] = address;
+            return callOnce(wait, headers, command, names.inFields(body), resolved);
+        });
+    }
+
+    /** Runs a command for the mailbox that an address or the name of an agent means. */
+    private <T> T atMailbox(String text, Function<String, T> command) {
+        return names.with(text, address -> withAgentKey(address, () -> command.apply(address)));
     }
 
     /**
@@ -103,7 +121,8 @@ public class Commands {
         }
     }
 
-    private boolean opensWithKey(String address) {
+    /** Whether the agent key opens this mailbox. Then all further commands use it. */
+    final boolean opensWithKey(String address) {
         String key = AgentKey.known();
         if (key.isEmpty()
                 || address.isEmpty()
@@ -177,7 +196,7 @@ public class Commands {
             body.put("name", name);
         }
         body.putAll(options.fields);
-        Fields reply = call("MAILBOX.CREATE", body);
+        Fields reply = call("MAILBOX.CREATE", names.inFields(body));
         String address = reply.text("mail_address");
         boolean isNew = !reply.has("is_new") || reply.flag("is_new");
         Duration ttl = Duration.ofSeconds(reply.number("ttl"));
@@ -231,7 +250,7 @@ public class Commands {
      * processes, set {@code msgId}.
      */
     public Receipt send(String mailAddress, Object payload, SendOptions options) {
-        return Receipt.from(post(mailAddress, payload, options, Map.of(), null));
+        return Receipt.from(names.with(mailAddress, address -> post(address, payload, options, Map.of(), null)));
     }
 
     /** Stores a message with the content of a file. */
@@ -264,25 +283,51 @@ public class Commands {
         return send(mailAddress, payloadOf(mailAddress, content, options), options);
     }
 
-    /** The content as bytes if it fits into a message; otherwise the reference, after the upload. */
-    private Object payloadOf(String mailAddress, InputStream content, SendOptions options) throws IOException {
-        Map<String, String> headers = Wire.sendHeaders(options, null); // wrong options must fail before the upload
-        if (options.recipient != null) {
-            sealer.recipientOf(options.recipient, Head.ofMessage(mailAddress, options), headers);
-        }
+    /** The content if it fits into a message; otherwise the reference, after the upload. */
+    private Values.Encoded payloadOf(String mailAddress, InputStream content, SendOptions options) throws IOException {
+        Upload upload = uploadFor(mailAddress, options);
         int inlineBytesMax = Upload.inlineBytesMax(this);
         byte[] start = content.readNBytes(inlineBytesMax + 1);
         if (start.length <= inlineBytesMax) {
-            return start;
+            return Values.encode(start);
         }
-        Wire.checkMailbox(mailAddress, "sendFile");
-        return new Upload(this, mailAddress, options.recipient != null)
-                .store(Upload.joined(start, content), "", Supplier::get);
+        ObjectReference reference = upload.store(Upload.joined(start, content), "");
+        return new Values.Encoded(Wire.body(reference.value()), Map.of(ObjectReference.HEADER, reference.header()));
+    }
+
+    /** Wrong options must fail before the upload. */
+    private Upload uploadFor(String mailAddress, SendOptions options) {
+        Map<String, String> headers = Wire.sendHeaders(options, null);
+        if (options.recipient != null) {
+            sealer.recipientOf(options.recipient, Head.ofMessage(mailAddress, options), headers);
+        }
+        return new Upload(this, mailAddress, options.recipient != null, Supplier::get);
+    }
+
+    /** The input of a task, after the upload of its files. */
+    final Values.Encoded inputOf(String mailAddress, Object payload, SendOptions options) {
+        try {
+            if (payload instanceof Mq9File file && file.reference == null) {
+                try (InputStream content = file.open()) {
+                    return payloadOf(mailAddress, content, options);
+                }
+            }
+            FileFields files = new FileFields();
+            Values.Encoded input = files.collect(() -> Values.encode(payload));
+            if (files.isEmpty()) {
+                return input;
+            }
+            Map<String, String> headers = new HashMap<>();
+            String json = files.store(Json.decode(input.data()), () -> uploadFor(mailAddress, options), headers);
+            return new Values.Encoded(Bytes.utf8(json), headers);
+        } catch (IOException unreadable) {
+            throw new UncheckedIOException(unreadable);
+        }
     }
 
     /** Sends a message with extra headers of the protocol. If it is sealed, {@code head} can replace the usual one. */
     final Fields post(String mailAddress, Object payload, SendOptions options, Map<String, String> extra, Head head) {
-        Map<String, String> headers = Wire.sendHeaders(options, ids.next());
+        Map<String, String> headers = names.inHeaders(Wire.sendHeaders(options, ids.next()));
         headers.putAll(extra);
         String subject;
         if (mailAddress.startsWith(Mq9.CAPABILITY)) {
@@ -291,11 +336,7 @@ public class Commands {
         } else {
             subject = Wire.subject("MSG.SEND", mailAddress);
         }
-        if (payload instanceof ObjectReference reference) {
-            headers.put(ObjectReference.HEADER, reference.header());
-        }
-        Values.Encoded encoded =
-                Values.encode(payload instanceof ObjectReference reference ? reference.value() : payload);
+        Values.Encoded encoded = Values.encode(payload);
         encoded.addTo(headers);
         byte[] data = options.recipient == null // a message is sealed once for all attempts
                 ? encoded.data()
@@ -326,7 +367,7 @@ public class Commands {
 
     /** The same, and the length of the lease: as requested, or as the mailbox defines it. Older brokers do not say it. */
     final Wire.Batch fetchLeased(String mailAddress, FetchOptions options) {
-        return withAgentKey(mailAddress, () -> fetchOnce(mailAddress, options));
+        return atMailbox(mailAddress, address -> fetchOnce(address, options));
     }
 
     private Wire.Batch fetchOnce(String mailAddress, FetchOptions options) {
@@ -423,13 +464,13 @@ public class Commands {
     public List<Message> query(String mailAddress, QueryOptions options) {
         Map<String, Object> body = new LinkedHashMap<>(options.fields);
         body.put("encoding", "base64");
-        List<Message> messages = withAgentKey(mailAddress, () -> {
-            String subject = Wire.subject("MSG.QUERY", ownAgents.complete(mailAddress));
+        List<Message> messages = atMailbox(mailAddress, address -> {
+            String subject = Wire.subject("MSG.QUERY", ownAgents.complete(address));
             Attempts attempts = attempts(Duration.ZERO);
             return attempts.run(() -> Wire.messages(connection.request(attempts, subject, Wire.body(body), Map.of())))
                     .messages();
         });
-        messages.forEach(message -> open(message, mailAddress, false));
+        messages.forEach(message -> open(message, names.known(mailAddress), false));
         return messages;
     }
 
@@ -480,11 +521,18 @@ public class Commands {
 
     /**
      * Sends a message that opens a task. {@code ttl} is the deadline of the task. With the same {@code msgId}, a caller
-     * that was restarted gets its task again, for one day.
+     * that was restarted gets its task again, for one day. The payload can contain an {@link Mq9File} at any place.
      */
     public Task submit(String mailAddress, Object payload, SendOptions options) {
-        Head head = options.recipient == null ? null : Head.ofMessage(mailAddress, options);
-        Fields reply = post(mailAddress, payload, options, Map.of("mq9-task", "new"), head);
+        Values.Encoded input = inputOf(mailAddress, payload, options);
+        return names.with(mailAddress, address -> {
+            Head head = options.recipient == null ? null : Head.ofMessage(address, options);
+            return submitted(address, post(address, input, options, Map.of("mq9-task", "new"), head), options, head);
+        });
+    }
+
+    /** The task in a reply. {@code head} is null for a plain one. */
+    final Task submitted(String mailAddress, Fields reply, SendOptions options, Head head) {
         if (head != null) { // the id says what the values of the task must belong to
             String seal = sealer.recipient(options.recipient).id + "." + head.id();
             return task(Wire.publicAddress(mailAddress) + "/" + reply.text("task") + "." + seal);
@@ -543,8 +591,10 @@ public class Commands {
 
     /** The tasks of a mailbox, the latest change first, without their results. */
     public Page<TaskStatus> taskList(String mailAddress, TaskListOptions options) {
-        Fields reply = call("TASK.LIST", options.fields, mailAddress);
-        String prefix = Wire.publicAddress(mailAddress) + "/";
+        Map<String, Object> body = new LinkedHashMap<>(options.fields);
+        body.put("why", true);
+        Fields reply = call("TASK.LIST", body, mailAddress);
+        String prefix = Wire.publicAddress(names.known(mailAddress)) + "/";
         List<TaskStatus> tasks = new ArrayList<>();
         reply.list("tasks").forEach(each -> tasks.add(TaskStatus.from(prefix + each.text("task"), each)));
         return new Page<>(tasks, reply.text("next"));

@@ -174,7 +174,7 @@ final class Connection implements ConnectionListener, ErrorListener {
     }
 
     /** The URLs, separated by commas. Errors do not contain the credentials. */
-    private static List<String> serverList(String servers) {
+    static List<String> serverList(String servers) {
         List<String> urls = new ArrayList<>();
         for (String part : servers.split(",")) {
             if (part.isBlank()) {

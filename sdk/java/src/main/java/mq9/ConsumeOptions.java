@@ -19,4 +19,9 @@ public final class ConsumeOptions extends GroupOptions<ConsumeOptions> {
     public ConsumeOptions concurrency(int count) {
         return set("concurrency", count);
     }
+
+    /** The consumer ends when no message waits for its group, for example in a program that a webhook starts. */
+    public ConsumeOptions untilEmpty(boolean value) {
+        return set("until_empty", value);
+    }
 }

@@ -37,6 +37,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     // Kubernetes kills a container after 30 s, and closing may take some seconds.
     private static final Duration GRACE = Duration.ofSeconds(20);
+    private static final Duration EMPTY_WAIT = Duration.ofMillis(500); // of a FETCH with untilEmpty
     private static final int FETCH_AHEAD_MAX = 250; // with 100, a message costs a fifth more time
     private static final Duration CLOSE_DELAY =
             Duration.ofMillis(100); // a returned message waits until the client closed
@@ -69,7 +70,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     final String mailAddress;
     final String groupName;
     final Duration ackWait;
-    private final int concurrency;
+    private final boolean isUntilEmpty;
     private final ConsumeOptions options;
     private final AckSender acks = new AckSender(this);
     private final Workers workers;
@@ -89,7 +90,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         if (isSealedOnly) {
             client.sealer.ownKey();
         }
-        this.concurrency = options.get("concurrency", 1);
+        this.isUntilEmpty = options.get("until_empty", false);
+        int concurrency = options.get("concurrency", 1);
         int limit = Math.min(options.get("num_msgs", FETCH_AHEAD_MAX), FETCH_MESSAGES_MAX);
         this.inflight = new InflightMessages(limit, concurrency);
         this.workers = function == null ? null : new Workers(this, function, concurrency, isFinished);
@@ -306,10 +308,14 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 if (count > 0 && isRead && openWindow()) {
                     isRead = false;
                 } else if (count > 0 && !isStopping.isSet()) {
+                    boolean wasIdle = isUntilEmpty && keeper.locked(inflight::isIdle);
                     int found = fetch(count, isFirst);
-                    isRead = found > 0 && (found < count || count <= concurrency);
+                    isRead = found > 0 && (found < count || count <= inflight.workers);
                     isFirst = false;
                     pauses.reset();
+                    if (wasIdle && found == 0 && isEmpty()) {
+                        stopFetching();
+                    }
                 }
             } catch (Mq9Exception problem) {
                 if (!problem.isRetryable()) {
@@ -320,6 +326,22 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 isStopping.await(pauses.next());
             }
         }
+    }
+
+    /** A FETCH also finds nothing while a limit of the mailbox holds messages back. */
+    private boolean isEmpty() {
+        try {
+            return options.fields.containsKey("tags")
+                    || client.mailboxInfo(mailAddress).groups().stream()
+                            .noneMatch(group -> group.name().equals(groupName) && group.lag() > group.unacked());
+        } catch (Mq9Exception.Forbidden unknown) {
+            return true;
+        }
+    }
+
+    /** What a FETCH says about the program, for the attempts of tasks. */
+    Map<String, String> identity() {
+        return workers == null ? Map.of() : Map.of("worker", Workers.name());
     }
 
     /** Other members of the group can have the buffered messages while all workers are busy. The caller holds the lock. */
@@ -354,12 +376,13 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         boolean isPossible = RawHeaders.IS_AVAILABLE
                 && isAutoAck
                 && !options.fields.containsKey("tags")
-                && concurrency <= FETCH_MESSAGES_MAX
+                && !isUntilEmpty
+                && inflight.workers <= FETCH_MESSAGES_MAX
                 && refusedBy != client.connection.generation.get();
         Duration lifetime = Duration.ofMillis(Math.max(WAIT.toMillis(), options.get("max_wait_ms", 0L)));
         return keeper.locked(() -> {
             if (isPossible && !inflight.isUnbuffered && !isStopping.isSet()) {
-                window = new Window(this, concurrency, lifetime);
+                window = new Window(this, inflight.workers, lifetime);
             }
             return window != null;
         });
@@ -398,14 +421,15 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         });
         FetchOptions request = new FetchOptions();
         request.fields.putAll(options.fields);
-        request.fields.keySet().removeAll(List.of("auto_ack", "concurrency", "sealed_only"));
+        request.fields.keySet().removeAll(List.of("auto_ack", "concurrency", "sealed_only", "until_empty"));
+        request.fields.putAll(identity());
         request.groupName(groupName)
                 .numMsgs(count)
                 .ackWait(ackWait)
                 .hold(!isReplyMissing)
                 .fence(true);
         request.forceDeliver(isFirst && options.get("force_deliver", false));
-        request.fields.putIfAbsent("max_wait_ms", WAIT.toMillis());
+        request.fields.putIfAbsent("max_wait_ms", (isUntilEmpty ? EMPTY_WAIT : WAIT).toMillis());
         isReplyMissing = true;
         List<Message> messages = client.fetch(mailAddress, request);
         isReplyMissing = false;
@@ -460,7 +484,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** The caller must not hold the lock: each worker needs it first, and would have to sleep again. */
     private void wakeWorkers(int count) {
-        if (count > 0 && hasMessages.availablePermits() < concurrency) {
+        if (count > 0 && hasMessages.availablePermits() < inflight.workers) {
             hasMessages.release(count);
         }
     }
@@ -577,6 +601,18 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         hasMessages.release();
         throwFailure();
         return null;
+    }
+
+    /** A run waits for a subtask in the same mailbox. Without another worker, it could wait for ever. */
+    void addWorker() {
+        countWorkers(1);
+        workers.add();
+    }
+
+    void countWorkers(int change) {
+        keeper.locked(() -> inflight.workers += change);
+        onDropped(); // the window has the size for the earlier number
+        hasRoom.set();
     }
 
     /** Makes a message a dead letter before the program sees it. */

@@ -41,12 +41,17 @@ final class Download extends InputStream {
         this.transfers = new Transfers<>(client.connection);
     }
 
-    /** The whole content. {@code alternative} names the methods for larger content. */
-    static byte[] load(Commands client, ObjectReference reference, String alternative) {
+    /** Throws if the content is too large for {@code load}. */
+    static void checkSize(ObjectReference reference, String alternative) {
         if (reference.size() > LOAD_BYTES_MAX) {
             throw Mq9Exception.tooLarge("the content has " + reference.size() + " bytes, and the client loads up to "
                     + LOAD_BYTES_MAX + "; read it with " + alternative);
         }
+    }
+
+    /** The whole content. {@code alternative} names the methods for larger content. */
+    static byte[] load(Commands client, ObjectReference reference, String alternative) {
+        checkSize(reference, alternative);
         try (Download download = new Download(client, reference)) {
             byte[] content = {};
             while (download.advance()) { // the array grows with the parts, because the sender could lie about the size

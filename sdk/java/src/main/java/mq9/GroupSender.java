@@ -16,7 +16,7 @@ final class GroupSender {
     private static final int BATCH_BYTES_MAX = 4 * 1024 * 1024; // so that the last reply arrives in time
 
     private final Commands client;
-    private final String address;
+    private String address; // can be the name of an agent until the group exists
     private final String msgId;
     private final String recipient;
     private final String sealedId;
@@ -56,6 +56,8 @@ final class GroupSender {
         String createId = msgId.isEmpty() ? client.ids.next() : msgId;
         Fields reply =
                 client.call(Duration.ZERO, createId, "TASKGROUP.CREATE", Map.of("count", messages.size()), address);
+        address = client.names.known(address);
+        client.names.inHeaders(common);
         String name = reply.text("group");
         String keyId = recipient == null ? null : client.sealer.recipient(recipient).id;
         TaskGroup group = new TaskGroup(client, new TaskId(Wire.publicAddress(address), name, keyId, sealedId));

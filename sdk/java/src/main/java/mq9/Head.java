@@ -11,8 +11,10 @@ import java.util.Map;
  * @param type of a message: its {@code mq9-type}
  * @param caller of a snapshot: the agent that has submitted the task
  * @param isObject whether the body is an {@link ObjectReference}
+ * @param hasFiles whether the references inside the body are files
  */
-record Head(String id, String to, String kind, String re, String type, String caller, boolean isObject) {
+record Head(
+        String id, String to, String kind, String re, String type, String caller, boolean isObject, boolean hasFiles) {
     private static final int ID_BYTES = 16;
 
     /** What a head contains of an address: neither the owner token nor the cluster, whose name a reader does not know. */
@@ -21,7 +23,7 @@ record Head(String id, String to, String kind, String re, String type, String ca
     }
 
     static Head of(String kind, String address, String id, String re) {
-        return new Head(id, signedAddress(address), kind, re, "", "", false);
+        return new Head(id, signedAddress(address), kind, re, "", "", false, false);
     }
 
     /** A caller that submits again with the same {@code msgId} gets the same id, as it gets the same task. */
@@ -39,15 +41,17 @@ record Head(String id, String to, String kind, String re, String type, String ca
     }
 
     Head withType(String valueType) {
-        return new Head(id, to, kind, re, valueType, caller, isObject);
+        return new Head(id, to, kind, re, valueType, caller, isObject, hasFiles);
     }
 
     Head withCaller(String agent) {
-        return new Head(id, to, kind, re, type, agent, isObject);
+        return new Head(id, to, kind, re, type, agent, isObject, hasFiles);
     }
 
-    Head withObject(boolean isReference) {
-        return new Head(id, to, kind, re, type, caller, isReference);
+    /** Says what the headers of the request say about objects. */
+    Head withObjects(Map<String, String> headers) {
+        boolean isReference = Wire.header(headers, ObjectReference.HEADER, null) != null;
+        return new Head(id, to, kind, re, type, caller, isReference, headers.containsKey(FileFields.HEADER));
     }
 
     /** The JSON, with the time of this call. */
@@ -57,6 +61,9 @@ record Head(String id, String to, String kind, String re, String type, String ca
         fields.putAll(Map.of("id", id, "time", System.currentTimeMillis(), "to", to, "kind", kind));
         if (isObject) {
             fields.put("object", true);
+        }
+        if (hasFiles) {
+            fields.put("files", true);
         }
         return Wire.body(fields);
     }
@@ -72,7 +79,8 @@ record Head(String id, String to, String kind, String re, String type, String ca
                         text(fields, "re", ""),
                         text(fields, "type", ""),
                         text(fields, "caller", ""),
-                        flag(fields, "object"));
+                        flag(fields, "object"),
+                        flag(fields, "files"));
             }
         } catch (IllegalArgumentException notJson) {
             // Its text can contain a part of the head.

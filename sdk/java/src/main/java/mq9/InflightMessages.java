@@ -44,7 +44,7 @@ final class InflightMessages {
     long waitingSinceNs; // when the workers last took a message, or when the buffer was last empty
     boolean isUnbuffered; // since a message that must not wait
     private final int limit;
-    private final int workers;
+    volatile int workers; // one more for each run that waits for a subtask in the same mailbox
     private final Map<Long, String> firstFences = new HashMap<>(); // of the messages that continue under a new lease
     private final Map<Long, Long> started = new HashMap<>(); // the messages in progress, with their starts
     private final Map<Long, Message> handled = new LinkedHashMap<>(); // not acknowledged yet
@@ -66,7 +66,7 @@ final class InflightMessages {
             return workers;
         }
         double window = slowestS > 0 ? Math.min(limit, workers * SOON_S / slowestS) : limit;
-        return Math.min(limit, Math.max(workers, (int) window));
+        return Math.max(workers, (int) window);
     }
 
     /** How many messages to fetch: if the consumer fetches ahead, none until half of the window is free. */

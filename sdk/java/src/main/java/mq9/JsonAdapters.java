@@ -36,6 +36,9 @@ final class JsonAdapters implements TypeAdapterFactory {
     @SuppressWarnings("unchecked")
     public <T> TypeAdapter<T> create(Gson gson, TypeToken<T> token) {
         Class<? super T> type = token.getRawType();
+        if (type == Mq9File.class) {
+            return (TypeAdapter<T>) FileFields.ADAPTER.nullSafe();
+        }
         if (type == Optional.class) {
             Type item =
                     token.getType() instanceof ParameterizedType full ? full.getActualTypeArguments()[0] : Object.class;

@@ -103,8 +103,7 @@ final class JsonTree {
                 || value instanceof File
                 || value instanceof InputStream
                 || value instanceof ResultFile) {
-            throw invalid(
-                    "a file (" + path + "): use sendFile or submitFile, or return a ResultFile as the whole result");
+            throw invalid("a file (" + path + "): use sendFile or submitFile, or an Mq9File in an input or a result");
         }
         Class<?> type = value.getClass();
         boolean isInner = type.isAnonymousClass() || type.isLocalClass() && !Modifier.isStatic(type.getModifiers());

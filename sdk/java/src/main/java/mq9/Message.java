@@ -9,6 +9,7 @@ import java.nio.file.Path;
 import java.time.Instant;
 import java.util.List;
 import java.util.Map;
+import java.util.function.Supplier;
 
 /** One stored message. */
 public final class Message {
@@ -126,8 +127,16 @@ public final class Message {
         Download.save(open(), file);
     }
 
+    /** The whole content as a file, for example to pass it on to a subtask. */
+    public Mq9File file() {
+        return isByReference() ? Mq9File.stored(client, Values.decode(payload, Map.of())) : Mq9File.of(content());
+    }
+
     /** See {@link RunningTask#input(Class)}. */
     Object load(Type type) {
+        if (type == Mq9File.class) {
+            return file();
+        }
         byte[] data = isByReference()
                 ? Download.load(client, ObjectReference.parse(payload), "open() or save(path)")
                 : content();
@@ -135,14 +144,29 @@ public final class Message {
             return data;
         }
         if (type == Object.class) {
-            return Values.decode(data, headers);
+            return withFiles(() -> Values.decode(data, headers));
         }
         String text = new String(data, StandardCharsets.UTF_8);
         return type == String.class ? text : json(text, type);
     }
 
-    private boolean isByReference() {
-        return sealError.isEmpty() && Wire.header(headers, ObjectReference.HEADER, null) != null;
+    boolean isByReference() {
+        return sealError.isEmpty() && (has(ObjectReference.HEADER) || isPassedOn());
+    }
+
+    boolean has(String header) {
+        return Wire.header(headers, header, null) != null;
+    }
+
+    /** Whether the whole content is a file of another task. */
+    private boolean isPassedOn() {
+        return has(FileFields.HEADER)
+                && !has(ObjectReference.HEADER)
+                && ObjectReference.isReference(Values.decode(payload, Map.of()));
+    }
+
+    private <T> T withFiles(Supplier<T> convert) {
+        return has(FileFields.HEADER) && !isPassedOn() ? FileFields.read(client, convert) : convert.get();
     }
 
     /** The content as text. For a large file, this, {@code value} and {@code json} throw {@code PAYLOAD_TOO_LARGE}. */
@@ -155,7 +179,7 @@ public final class Message {
      * sender has encoded it as bytes, JSON objects and lists are decoded too.
      */
     public Object value() {
-        return Values.decode(content(), headers);
+        return withFiles(() -> Values.decode(content(), headers));
     }
 
     /** The content, which is JSON, as a record, a class, a map, a list or a simple type. */
@@ -170,7 +194,7 @@ public final class Message {
 
     private <T> T json(String text, Type type) {
         try {
-            return isSealed() ? Json.parseSealed(text, type) : Json.parse(text, type);
+            return withFiles(() -> isSealed() ? Json.parseSealed(text, type) : Json.parse(text, type));
         } catch (IllegalArgumentException failure) {
             throw new Mq9Exception.InvalidPayload(this, "the payload is " + failure.getMessage());
         }

@@ -10,8 +10,7 @@ public final class Mq9 {
 
     /** Connects to the broker in the environment variable {@code MQ9_URL}, or to the one on this machine. */
     public static Client connect() {
-        String url = System.getenv("MQ9_URL");
-        return connect(url == null || url.isEmpty() ? "nats://127.0.0.1:4222" : url);
+        return connect(Environment.variable("MQ9_URL", Environment.DEFAULT_URL));
     }
 
     /** Connects to one URL, or to one of several URLs separated by commas. */
@@ -29,7 +28,8 @@ public final class Mq9 {
      */
     public static Client connect(String servers, ConnectOptions options) {
         Sealer sealer = new Sealer(options);
-        return new Client(new Connection(servers, options), options.get("timeout", Duration.ofSeconds(5)), sealer);
+        Connection connection = new Connection(servers, Environment.complete(servers, options));
+        return new Client(connection, options.get("timeout", Duration.ofSeconds(5)), sealer);
     }
 
     /**

@@ -20,7 +20,16 @@ import javax.crypto.spec.SecretKeySpec;
  * @param type of a result: {@code json}, {@code text} or {@code bytes}; otherwise an empty text
  * @param key encrypts the parts of sealed content; otherwise null
  */
-record ObjectReference(String id, String mailbox, long size, long parts, String sha256, String type, byte[] key) {
+record ObjectReference(
+        String id,
+        String mailbox,
+        long size,
+        long parts,
+        String sha256,
+        String type,
+        byte[] key,
+        String name,
+        String mediaType) {
     static final String HEADER = "mq9-object";
     static final int KEY_BYTES = 32;
 
@@ -52,12 +61,37 @@ record ObjectReference(String id, String mailbox, long size, long parts, String 
                     && ID.matcher(fields.text("id")).matches()
                     && (key == null || key.length == KEY_BYTES)) {
                 return new ObjectReference(
-                        fields.text("id"), mailbox, size, parts, fields.text("sha256"), fields.text("type"), key);
+                        fields.text("id"),
+                        mailbox,
+                        size,
+                        parts,
+                        fields.text("sha256"),
+                        fields.text("type"),
+                        key,
+                        fields.text("name"),
+                        fields.text("media_type"));
             }
         } catch (IllegalArgumentException | Mq9Exception unknownForm) {
             // Its text could contain a part of the reference.
         }
         throw damaged("its reference is invalid");
+    }
+
+    /** Whether a decoded value is a valid reference, and nothing else. */
+    static boolean isReference(Object value) {
+        try {
+            return value instanceof Map<?, ?> fields
+                    && fields.size() == 1
+                    && fields.containsKey(FIELD)
+                    && from(value) != null;
+        } catch (Mq9Exception.StorageError invalid) {
+            return false;
+        }
+    }
+
+    /** The same object as this file inside a value. */
+    ObjectReference describing(Mq9File file) {
+        return new ObjectReference(id, mailbox, size, parts, sha256, "", key, file.name(), file.mediaType());
     }
 
     static Mq9Exception damaged(String reason) {
@@ -96,9 +130,10 @@ record ObjectReference(String id, String mailbox, long size, long parts, String 
         fields.put("size", size);
         fields.put("parts", parts);
         fields.put("sha256", sha256);
-        if (!type.isEmpty()) {
-            fields.put("type", type);
-        }
+        fields.put("type", type);
+        fields.put("name", name);
+        fields.put("media_type", mediaType);
+        fields.values().removeIf(""::equals);
         if (key != null) {
             fields.put("key", Base64.getEncoder().encodeToString(key));
         }

@@ -1,6 +1,7 @@
 package mq9;
 
 import com.google.gson.JsonElement;
+import com.google.gson.JsonParser;
 import com.google.gson.JsonPrimitive;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
@@ -34,6 +35,7 @@ import java.util.function.Function;
 public final class RunningTask {
     private static final String RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
     private static final String BASE64 = "base64"; // marks an answer that is bytes in a record
+    private static final String DEFAULT = "default"; // marks the answer of the broker after a timeout
     private static final int REFERENCE_BYTES = 1024; // a smaller snapshot gains nothing as an object
     private static final Duration ROOM_WAIT = Duration.ofHours(1); // for a broker that cannot store a finished result
 
@@ -53,6 +55,7 @@ public final class RunningTask {
     /** Happens when the function has ended. */
     final Event ended = new Event();
 
+    final Subtasks subtasks;
     private final Consumer consumer;
     private final PartSender output; // null without a task
     private final Message current; // the message that the broker has delivered: the first one, or an answer
@@ -60,7 +63,7 @@ public final class RunningTask {
     private final FutureTask<Void> watcher = new FutureTask<>(this::waitForEnd, null);
     private final AtomicReference<Mq9Exception> stopReason = new AtomicReference<>();
     private final Queue<SendItem> sends = new ConcurrentLinkedQueue<>();
-    /** Each with its answer if there is one, and BASE64 if the answer is bytes. */
+    /** Each with its answer if there is one, and then perhaps BASE64 or DEFAULT. */
     private final List<List<Object>> questions = new ArrayList<>();
 
     private final Set<Integer> answered = new HashSet<>(); // the questions that this run has asked again
@@ -79,6 +82,7 @@ public final class RunningTask {
             WorkFunction function,
             java.util.function.Consumer<RunningTask> onStart) {
         this.consumer = consumer;
+        this.subtasks = new Subtasks(this, consumer);
         this.current = message;
         this.message = message;
         this.output = id().isEmpty() ? null : new PartSender(consumer, message);
@@ -184,45 +188,61 @@ public final class RunningTask {
      * this call returns. To continue and not repeat its work, the function calls {@link #save} before it asks.
      */
     public <T> T ask(Object question, Class<T> type) {
-        return ask(question, (Type) type);
+        return answerTo(question, type, new AskOptions());
     }
 
     /** The same for a type with parameters. */
     public <T> T ask(Object question, JsonType<T> type) {
-        return ask(question, type.type);
+        return answerTo(question, type.type, new AskOptions());
     }
 
-    private <T> T ask(Object question, Type type) {
+    /** The same with choices or a deadline. The question stays open after an answer that does not fit. */
+    public <T> T ask(Object question, Class<T> type, AskOptions options) {
+        return answerTo(question, type, options.expecting(type));
+    }
+
+    /** The same for a type with parameters. */
+    public <T> T ask(Object question, JsonType<T> type, AskOptions options) {
+        return answerTo(question, type.type, options);
+    }
+
+    private <T> T answerTo(Object question, Type type, AskOptions options) {
         checkRunning("ask");
         if (id().isEmpty()) {
             throw new Mq9Exception.TaskFailed("nobody can answer, because the message was not sent with submit");
         }
+        Map<String, Object> rules = options.forBroker(current.isSealed());
         Object asked = normalized(question, "question");
         for (int index = 0; index < questions.size(); index++) {
             List<Object> pair = questions.get(index);
             if (pair.size() > 1 && Objects.equals(pair.get(0), asked) && answered.add(index)) {
-                return answer(pair, type);
+                Object mark = pair.size() > 2 ? pair.get(2) : "";
+                Object answer = BASE64.equals(mark) ? Base64.getDecoder().decode((String) pair.get(1)) : pair.get(1);
+                if (DEFAULT.equals(mark) || options.accepts(answer)) {
+                    return answer(answer, type);
+                }
             }
         }
         questions.add(Collections.singletonList(asked)); // which can be null
         Map<String, Object> body = new HashMap<>(Map.of("state", "input-required", "snapshot", record()));
         body.put("event", asked);
+        if (!rules.isEmpty()) {
+            body.put("ask", rules);
+        }
         flushOutput();
-        update(body, true);
+        try {
+            update(body, true);
+        } finally { // the function may continue after an error
+            questions.remove(questions.size() - 1);
+        }
         isSuspended = true;
         throw new Suspended();
     }
 
     /** Another run would get the same answer, so one of the wrong type ends the task. */
-    private <T> T answer(List<Object> pair, Type type) {
-        Object answer = pair.get(1);
+    private <T> T answer(Object answer, Type type) {
         try {
-            return Json.as(
-                    pair.size() > 2 && BASE64.equals(pair.get(2))
-                            ? Base64.getDecoder().decode((String) answer)
-                            : answer,
-                    type,
-                    current.isSealed());
+            return Json.as(answer, type, current.isSealed());
         } catch (Mq9Exception.RequestError invalid) {
             throw new Mq9Exception.TaskFailed("invalid answer: " + invalid.text());
         }
@@ -249,7 +269,47 @@ public final class RunningTask {
      */
     public void send(String mailAddress, Object payload, SendOptions options) {
         checkRunning("send");
-        sends.add(new SendItem(mailAddress, payload, options, consumer.client.sealer));
+        // A seal contains the address. Other names can wait until the message is sent.
+        String address =
+                options.recipient == null ? mailAddress : repeat(lease -> consumer.client.names.verify(mailAddress));
+        sends.add(new SendItem(address, payload, options, consumer.client));
+    }
+
+    /** Opens a subtask. */
+    public Task submit(String mailAddress, Object payload) {
+        return submit(mailAddress, payload, new SendOptions());
+    }
+
+    /**
+     * Opens a subtask, which the broker cancels when this task ends. In a later run, the same call finds the same subtask: by
+     * its {@code msgId}, or else by its address and payload.
+     */
+    public Task submit(String mailAddress, Object payload, SendOptions options) {
+        checkRunning("submit");
+        if (id().isEmpty()) {
+            throw new Mq9Exception.TaskFailed("a subtask needs a task, but the message was not sent with submit");
+        }
+        return subtasks.submit(mailAddress, payload, options);
+    }
+
+    /** Opens a subtask, and waits for its result. */
+    public <T> T call(String mailAddress, Object payload, Class<T> type) {
+        return call(mailAddress, payload, type, new SendOptions());
+    }
+
+    /**
+     * The same with options.
+     *
+     * @throws Mq9Exception.TaskFailed if there is no result. Unless the function catches it, this task fails too.
+     */
+    public <T> T call(String mailAddress, Object payload, Class<T> type, SendOptions options) {
+        Task child = submit(mailAddress, payload, options);
+        try {
+            return child.result(type);
+        } catch (Mq9Exception.TaskFailed failure) {
+            throw new Mq9Exception.TaskFailed(
+                    "subtask of " + Wire.publicAddress(mailAddress) + " is " + failure.state() + ": " + failure.text());
+        }
     }
 
     // --- For the worker ---------------------------------------------------------------------------------------------
@@ -361,6 +421,9 @@ public final class RunningTask {
                 latest.add(BASE64);
             } else {
                 latest.add(answer);
+                if (current.has("mq9-default") && !current.isSealed()) {
+                    latest.add(DEFAULT);
+                }
             }
         }
     }
@@ -432,28 +495,37 @@ public final class RunningTask {
     private void storeResult(Object result) throws IOException {
         Map<String, Object> body = new HashMap<>(new AckOptions().sends(takeSends()).fields);
         body.put("state", "completed");
+        Map<String, String> headers = new HashMap<>();
         ObjectReference reference;
         if (result instanceof ResultFile file) {
             try (InputStream content = file.open()) {
-                reference = upload(content, "bytes", current.isSealed());
+                reference = upload(current.isSealed()).store(content, "bytes");
             }
+        } else if (result instanceof Mq9File file && file.reference == null) {
+            reference = upload(current.isSealed()).store(file);
         } else {
-            JsonElement value = Json.tree(result, "result");
+            FileFields files = new FileFields();
+            JsonElement value = files.collect(() -> Json.tree(result, "result"));
+            if (!files.isEmpty()) {
+                value = JsonParser.parseString(
+                        files.store(value.toString(), () -> upload(current.isSealed()), headers));
+            }
             body.put("result", value);
-            if (updateIfFits(body)) {
+            if (updateIfFits(body, headers)) {
                 return;
             }
             boolean isText = value instanceof JsonPrimitive single && single.isString();
             byte[] content = Bytes.utf8(isText ? value.getAsString() : value.toString());
-            reference = upload(new ByteArrayInputStream(content), isText ? "text" : "json", current.isSealed());
+            reference = upload(current.isSealed()).store(new ByteArrayInputStream(content), isText ? "text" : "json");
         }
         body.put("result", reference.value());
-        update(body, Map.of(ObjectReference.HEADER, reference.header()));
+        headers.put(ObjectReference.HEADER, reference.header());
+        update(body, headers);
     }
 
-    private boolean updateIfFits(Map<String, Object> body) {
+    private boolean updateIfFits(Map<String, Object> body, Map<String, String> headers) {
         try {
-            update(body, false);
+            update(body, headers);
             return true;
         } catch (Mq9Exception.RequestError failure) {
             if (failure.code().equals(Mq9Exception.PAYLOAD_TOO_LARGE)) {
@@ -463,22 +535,24 @@ public final class RunningTask {
         }
     }
 
-    private ObjectReference upload(InputStream content, String type, boolean isSealed) throws IOException {
+    private Upload upload(boolean isSealed) {
         Commands client = consumer.client;
-        return new Upload(client, client.ownAgents.complete(consumer.mailAddress), isSealed)
-                .store(content, type, put -> repeat(lease -> put.get()));
+        String address = client.ownAgents.complete(client.names.known(consumer.mailAddress));
+        return new Upload(client, address, isSealed, put -> repeat(lease -> put.get()));
     }
 
-    /** Reports that another attempt would fail too. */
-    void fail(Mq9Exception.TaskFailed failure) {
+    /** Reports that another attempt would fail too. The traceback can be null. */
+    void fail(Mq9Exception.TaskFailed failure, String traceback) {
         String state = ENDS.contains(failure.state()) ? failure.state() : "failed";
         String reason = Wire.shortReason(failure.text());
+        Map<String, Object> fields = new HashMap<>(Map.of("state", state, "reason", reason));
+        if (current.isSealed()) { // only the caller gets the text
+            fields.putAll(Map.of("reason", "TaskFailed", "result", reason));
+        } else if (traceback != null) {
+            fields.put("traceback", traceback);
+        }
         try {
-            // Of a sealed task, only the caller gets the text.
-            end(
-                    current.isSealed()
-                            ? Map.of("state", state, "reason", "TaskFailed", "result", reason)
-                            : Map.of("state", state, "reason", reason));
+            end(fields);
         } catch (Mq9Exception.Forbidden refusal) {
             if (!refusal.code().equals(Mq9Exception.POLICY_VIOLATION)) {
                 throw refusal;
@@ -528,7 +602,7 @@ public final class RunningTask {
     private void update(Map<String, Object> fields, Map<String, String> extra) {
         Map<String, Object> body = new HashMap<>(fields);
         if (current.isSealed()) {
-            sealValues(body, extra.containsKey(ObjectReference.HEADER));
+            sealValues(body, extra);
         }
         try {
             sendUpdate(body, extra);
@@ -547,7 +621,7 @@ public final class RunningTask {
             throw tooLarge;
         }
         try {
-            ObjectReference reference = upload(new ByteArrayInputStream(json), "json", false); // it is sealed already
+            ObjectReference reference = upload(false).store(new ByteArrayInputStream(json), "json"); // sealed already
             body.put("snapshot", reference.value());
             sendUpdate(body, Map.of(ObjectReference.HEADER, reference.header()));
         } catch (Mq9Exception.RequestError refusal) { // an older broker accepts an object only for a result
@@ -564,14 +638,14 @@ public final class RunningTask {
     }
 
     /** The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record. */
-    private void sealValues(Map<String, Object> body, boolean isObject) {
+    private void sealValues(Map<String, Object> body, Map<String, String> headers) {
         Sealer sealer = consumer.client.sealer;
         String updateId = Head.newId();
         for (String name : VALUES) {
             if (body.containsKey(name)) {
                 String kind = name.equals("result") && !"completed".equals(body.get("state")) ? "reason" : name;
                 Head head = Head.of(kind, current.head.to(), updateId, message.sealedId)
-                        .withObject(isObject);
+                        .withObjects(headers);
                 body.put(
                         name,
                         name.equals("snapshot")
@@ -591,7 +665,7 @@ public final class RunningTask {
     }
 
     /** Sends a command about the task, with the fencing token of its current message. */
-    private Fields command(String name, Duration wait, Map<String, String> headers, Map<String, Object> fields) {
+    Fields command(String name, Duration wait, Map<String, String> headers, Map<String, Object> fields) {
         String task = id().substring(id().lastIndexOf('/') + 1);
         return repeat(lease -> {
             Map<String, Object> body = new HashMap<>(fields);
@@ -607,7 +681,7 @@ public final class RunningTask {
      * Sends a request, and repeats it until the broker has replied or the lease has ended. After the end of the function,
      * this also waits for a broker whose disk or mailbox is full.
      */
-    private <T> T repeat(Function<Lease, T> request) {
+    <T> T repeat(Function<Lease, T> request) {
         Backoff pauses = new Backoff();
         long endNs = System.nanoTime() + ROOM_WAIT.toNanos();
         while (true) {

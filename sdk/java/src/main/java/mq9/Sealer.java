@@ -22,7 +22,7 @@ final class Sealer {
     private static final List<String> EXCLUDED = List.of(ContextHeader.NAME, "mq9-alternatives", "mq9-capability");
     /** An opened message does not have these headers of the broker. */
     private static final List<String> NOT_SIGNED =
-            List.of(SEALED, Values.TYPE, ContextHeader.NAME, ObjectReference.HEADER);
+            List.of(SEALED, Values.TYPE, ContextHeader.NAME, ObjectReference.HEADER, FileFields.HEADER);
 
     /**
      * What the values of a sealed task belong to.
@@ -103,13 +103,9 @@ final class Sealer {
     /** The payload for the broker. The type of the value moves from the headers into the head. */
     byte[] sealMessage(String name, Head head, byte[] payload, Map<String, String> headers) {
         SealKey recipient = recipientOf(name, head, headers);
-        String object = Wire.header(headers, ObjectReference.HEADER, null);
-        Head complete = head.withType(Wire.header(headers, Values.TYPE, "")).withObject(object != null);
+        Head complete = head.withType(Wire.header(headers, Values.TYPE, "")).withObjects(headers);
         byte[] envelope = Envelope.seal(ownKey(), recipient, complete, payload);
-        removeNotSigned(headers);
-        if (object != null) { // only for the broker
-            headers.put(ObjectReference.HEADER, object);
-        }
+        headers.keySet().removeIf(each -> each.equalsIgnoreCase(Values.TYPE) || each.equalsIgnoreCase(SEALED));
         headers.put(SEALED, label(recipient));
         return envelope;
     }
@@ -137,6 +133,9 @@ final class Sealer {
             removeNotSigned(headers);
             if (reference != null) {
                 headers.put(ObjectReference.HEADER, reference.header());
+            }
+            if (head.hasFiles()) {
+                headers.put(FileFields.HEADER, "sealed");
             }
             if (!head.type().isEmpty()) {
                 headers.put(Values.TYPE, head.type());

@@ -17,16 +17,16 @@ public final class SendItem {
         this(mailAddress, payload, options, null);
     }
 
-    SendItem(String mailAddress, Object payload, SendOptions options, Sealer sealer) {
+    SendItem(String mailAddress, Object payload, SendOptions options, Commands client) {
         Values.Encoded encoded = Values.encode(payload);
         byte[] data = encoded.data();
         Map<String, String> headers = Wire.sendHeaders(options, null);
-        encoded.addTo(headers);
+        encoded.addTo(client == null ? headers : client.names.inHeaders(headers));
         if (options.recipient != null) {
-            if (sealer == null) {
+            if (client == null) {
                 throw Mq9Exception.noKey("a SendItem has none; for `sealFor`, use RunningTask.send");
             }
-            data = sealer.sealMessage(options.recipient, Head.ofMessage(mailAddress, options), data, headers);
+            data = client.sealer.sealMessage(options.recipient, Head.ofMessage(mailAddress, options), data, headers);
         }
         fields.put("to", mailAddress);
         fields.putAll(Wire.messageFields(data, headers));

@@ -29,6 +29,9 @@ public final class Task {
     static final Duration NO_LIMIT = Duration.ofDays(36_500);
 
     private static final int EVENTS_MAX = 1000;
+    private static final Duration WHY_TIMEOUT = Duration.ofSeconds(1); // after the deadline of the caller
+    private static final Map<String, Object> WHY = Map.of("limit", 0, "why", true);
+    private static final Map<String, Object> DETAILS = Map.of("limit", 0, "details", true);
 
     private final Commands client;
     private final String id;
@@ -85,7 +88,69 @@ public final class Task {
 
     /** The state of the task now. */
     public TaskStatus status() {
-        return status(current());
+        return status(get(Duration.ZERO, WHY));
+    }
+
+    /** The input as a function gets it, but a large file as an {@link Mq9File}. Null if it is gone or sealed. */
+    @SuppressWarnings("unchecked")
+    public <T> T input(Class<T> type) {
+        Map<String, Object> item =
+                new HashMap<>(get(Duration.ZERO, DETAILS).object("input").map());
+        item.put("msg_id", 0);
+        Message message = Json.as(item, WireMessage.class).message();
+        message.client = client;
+        if (!item.containsKey("payload") || seal != null || message.has(Sealer.SEALED)) {
+            return null;
+        }
+        return (T) (type == Object.class && message.isByReference() ? message.file() : message.load(type));
+    }
+
+    /** The latest runs of the task. */
+    public List<TaskAttempt> attempts() {
+        current(); // finds the current address
+        client.opensWithKey(client.names.known(address)); // only the owner gets tracebacks
+        return get(Duration.ZERO, DETAILS).list("attempts").stream()
+                .map(TaskAttempt::from)
+                .toList();
+    }
+
+    /** The task itself, and then all its subtasks at any depth. */
+    public List<TaskNode> tree() {
+        current(); // finds the current address
+        List<TaskNode> nodes = new ArrayList<>();
+        String after = "";
+        do {
+            Fields reply = client.call("TASK.TREE", after.isEmpty() ? Map.of() : Map.of("after", after), address, task);
+            reply.list("tasks").forEach(each -> nodes.add(TaskNode.from(each, questionOf(each.object("question")))));
+            after = reply.text("next");
+        } while (!after.isEmpty());
+        return nodes;
+    }
+
+    /** Of a sealed task, only its own questions: the broker could invent all others. */
+    private boolean isShown(Fields asked) {
+        return asked.has("id") && (seal == null || asked.text("id").startsWith("."));
+    }
+
+    private TaskQuestion questionOf(Fields item) {
+        TaskQuestion asked = isShown(item) ? TaskQuestion.from(item) : null;
+        if (asked == null || seal == null) {
+            return asked;
+        }
+        Object value = client.sealer.openValue(asked.value(), "event", seal).value();
+        return new TaskQuestion(asked.id(), value, asked.agent(), List.of(), "", null, asked.deadline());
+    }
+
+    /**
+     * Runs a failed, rejected or canceled task again, with its id and its input.
+     *
+     * @throws Mq9Exception.TaskChanged if the task has not ended
+     * @throws Mq9Exception.TaskEnded if it is completed
+     */
+    public void retry() {
+        current(); // finds the current address
+        client.call(Duration.ZERO, client.ids.next(), "TASK.RETRY", Map.of(), address, task);
+        lastEvent = null;
     }
 
     /** Of a sealed task, {@code result} contains the result, or the reason for a failure. */
@@ -100,6 +165,7 @@ public final class Task {
             Sealer.Opened opened = client.sealer.openValue(sealed, "result", seal);
             fields.put("result", opened.value());
             fields.put("result_object", opened.head().isObject());
+            fields.put("result_files", opened.head().hasFiles());
         } else if (sealed != null) {
             fields.put(
                     "reason",
@@ -170,8 +236,12 @@ public final class Task {
 
     <T> T result(Type type, Duration timeout) {
         TaskStatus status = awaitCompleted(timeout);
+        if (type == Mq9File.class && status.resultObject()) {
+            return Json.as(Mq9File.stored(client, status.result()), type, false);
+        }
         Object value = status.resultObject() ? load(ObjectReference.from(status.result()), type) : status.result();
-        return Json.as(value, type, seal != null);
+        Supplier<T> convert = () -> Json.as(value, type, seal != null);
+        return status.resultFiles() ? FileFields.read(client, convert) : convert.get();
     }
 
     private Object load(ObjectReference reference, Type type) {
@@ -205,15 +275,29 @@ public final class Task {
                 throw new Mq9Exception.TaskFailed(status.reason(), status.state());
             }
             if (isLast) {
-                String reason = status.reason().isEmpty() ? "" : "; " + status.reason();
                 throw new Mq9Exception.RequestTimeout(
-                        "TIMEOUT", "no result before the deadline: the task is " + status.state() + reason);
+                        "TIMEOUT", "no result before the deadline: the task is " + status.state() + whyLate(status));
             }
             if (status.state().equals("input-required") && !isQuestionLogged) {
                 Connection.log("a task waits for an answer: use events and answer, or `mq9 task answer`", null);
                 isQuestionLogged = true;
             }
         }
+    }
+
+    /** The end of the text of a timeout. */
+    private String whyLate(TaskStatus status) {
+        String waiting = "";
+        try {
+            waiting = client.withTimeout(WHY_TIMEOUT)
+                    .call("TASK.GET", WHY, address, task)
+                    .object("waiting")
+                    .text("text");
+        } catch (Mq9Exception unknown) {
+            // The caller must get the timeout.
+        }
+        String reason = waiting.isEmpty() ? status.reason() : waiting;
+        return reason.isEmpty() ? "" : "; " + reason;
     }
 
     /** What has happened to the task, and then new events until it has ended. */
@@ -312,7 +396,12 @@ public final class Task {
      * Mq9Exception.TaskFailed} if there is no result.
      */
     public Iterable<Part> stream() {
-        return () -> opened(new Parts(), Supplier::get);
+        return stream(new StreamOptions());
+    }
+
+    /** The same with questions, or from a cursor on. */
+    public Iterable<Part> stream(StreamOptions options) {
+        return () -> opened(new Parts(options), Supplier::get);
     }
 
     /** Of a sealed task, only values that its agent has sealed: the broker could invent all others. */
@@ -320,6 +409,9 @@ public final class Task {
         String kind = item.text("kind");
         Object value = item.map().get("value");
         long omitted = item.number("omitted");
+        if (kind.equals("question")) {
+            return new Part(kind, questionOf(item.object("value")), 0);
+        }
         if (seal == null) {
             return new Part(kind, value, omitted);
         }
@@ -338,13 +430,20 @@ public final class Task {
         private boolean hasEnded;
         private boolean hasResult;
 
+        Parts(StreamOptions options) {
+            body.putAll(options.fields);
+            if (!body.containsKey("questions")) {
+                body.put("cursors", true);
+            }
+        }
+
         @Override
         List<Supplier<Part>> read() {
             if (hasResult) {
                 return null;
             }
             if (hasEnded) {
-                Part last = new Part("result", result(Object.class), 0);
+                Part last = new Part("result", result(Object.class), 0).at((String) body.get("after"));
                 hasResult = true;
                 return List.of(() -> last);
             }
@@ -359,7 +458,8 @@ public final class Task {
                 address = place;
             }
             return reply.list("parts").stream()
-                    .<Supplier<Part>>map(item -> () -> part(item))
+                    .filter(item -> !item.text("kind").equals("question") || isShown(item.object("value")))
+                    .<Supplier<Part>>map(item -> () -> part(item).at(item.text("cursor")))
                     .toList();
         }
     }
@@ -370,8 +470,31 @@ public final class Task {
      * @return false if the task does not wait for this answer any more, for example because somebody else has answered
      */
     public boolean answer(Object payload) {
+        return answer(payload, null);
+    }
+
+    /** The same for the question with this {@link TaskQuestion#id}, which can be that of a subtask. */
+    public boolean answer(Object payload, String questionId) {
         TaskStatus status = TaskStatus.from(id, current());
-        Fields shown = lastEvent;
+        try {
+            if (questionId == null || questionId.isEmpty()) {
+                return answerOwn(payload, status, lastEvent);
+            }
+            if (questionId.startsWith(".")) {
+                return questionId.equals("." + status.generation()) && answerOwn(payload, status, null);
+            }
+            if (seal != null) {
+                throw Mq9Exception.invalidRequest("the answer to a subtask of a sealed task would not be sealed");
+            }
+            Map<String, Object> body = Map.of("id", questionId, "answer", Json.tree(payload, "answer"));
+            client.call(Duration.ZERO, client.ids.next(), "TASK.ANSWER", body, address, task);
+            return true;
+        } catch (Mq9Exception.TaskChanged | Mq9Exception.TaskEnded tooLate) {
+            return false;
+        }
+    }
+
+    private boolean answerOwn(Object payload, TaskStatus status, Fields shown) {
         boolean isAsking =
                 status.state().equals("input-required") || status.state().equals("auth-required");
         if (!isAsking || (shown != null && shown.number("generation") != status.generation())) {
@@ -390,12 +513,8 @@ public final class Task {
         }
         String generation = Long.toString(status.generation());
         Map<String, String> headers = Map.of("mq9-task", task, "mq9-if-generation", generation);
-        try {
-            client.post(address, payload, options, headers, head);
-            return true;
-        } catch (Mq9Exception.TaskChanged | Mq9Exception.TaskEnded tooLate) {
-            return false;
-        }
+        client.post(client.names.known(address), payload, options, headers, head);
+        return true;
     }
 
     private Object valueOfEvent(long generation) {

@@ -1,6 +1,7 @@
 package mq9;
 
 import java.time.Instant;
+import java.util.Map;
 import java.util.Set;
 
 /**
@@ -34,6 +35,23 @@ public record TaskStatus(
     private static final Set<String> ENDS = Set.of("completed", "failed", "rejected", "canceled");
     private static final AddedFields<TaskStatus, Instant> DUE = new AddedFields<>(null);
     private static final AddedFields<TaskStatus, Boolean> RESULT_OBJECT = new AddedFields<>(false);
+    private static final AddedFields<TaskStatus, Boolean> RESULT_FILES = new AddedFields<>(false);
+    private static final AddedFields<TaskStatus, Fields> WAITING = new AddedFields<>(new Fields(Map.of()));
+
+    /** Why the task waits, as a sentence; empty if it runs or has ended. */
+    public String waiting() {
+        return WAITING.of(this).text("text");
+    }
+
+    /** The same for programs, for example {@code no_worker} or {@code key_in_use}. */
+    public String waitingCode() {
+        return WAITING.of(this).text("code");
+    }
+
+    /** Whether the references inside the result are files. */
+    boolean resultFiles() {
+        return RESULT_FILES.of(this);
+    }
 
     /** Whether {@link #result} is only the reference to a file or a large value. The methods of {@link Task} read it. */
     public boolean resultObject() {
@@ -58,7 +76,11 @@ public record TaskStatus(
                 reply.text("reason"),
                 reply.text("session"),
                 reply.map().get("result"));
-        RESULT_OBJECT.attach(status, reply.flag("result_object") && !Sealer.isSealedValue(status.result));
+        boolean isObject = reply.flag("result_object") && !Sealer.isSealedValue(status.result);
+        boolean isPassedOn = reply.flag("result_files") && !isObject && ObjectReference.isReference(status.result);
+        RESULT_OBJECT.attach(status, isObject || isPassedOn);
+        RESULT_FILES.attach(status, reply.flag("result_files") && !isPassedOn);
+        WAITING.attach(status, reply.object("waiting"));
         return DUE.attach(status, reply.timeMs("due_ms"));
     }
 }

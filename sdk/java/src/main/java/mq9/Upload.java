@@ -23,8 +23,11 @@ final class Upload {
     private final String mailAddress;
     private final String id = Wire.randomHex(16);
     private final byte[] key; // null for plain content
+    private final Function<Supplier<Fields>, Fields> send;
 
-    Upload(Commands client, String mailAddress, boolean isSealed) {
+    /** {@code send} makes the request for a part, once or several times. */
+    Upload(Commands client, String mailAddress, boolean isSealed, Function<Supplier<Fields>, Fields> send) {
+        this.send = send;
         this.client = client;
         this.mailAddress = mailAddress;
         this.key = isSealed ? HexFormat.of().parseHex(Wire.randomHex(ObjectReference.KEY_BYTES)) : null;
@@ -61,10 +64,9 @@ final class Upload {
      * Reads the stream to its end, and returns when all parts are durable.
      *
      * @param type see {@link ObjectReference}
-     * @param send makes the request for a part, once or several times
      */
-    ObjectReference store(InputStream content, String type, Function<Supplier<Fields>, Fields> send)
-            throws IOException {
+    ObjectReference store(InputStream content, String type) throws IOException {
+        Wire.checkMailbox(mailAddress, "sendFile");
         int partBytes = Math.min(PART_BYTES_MAX, inlineBytesMax(client));
         MessageDigest digest = Bytes.newSha256();
         Transfers<Fields> transfers = new Transfers<>(client.connection);
@@ -81,7 +83,8 @@ final class Upload {
                 if (transfers.isFull()) {
                     transfers.take();
                 }
-                transfers.start(() -> send.apply(() -> put(number, part)));
+                transfers.start(
+                        () -> send.apply(() -> client.names.with(mailAddress, address -> put(address, number, part))));
                 next = part.length < partBytes ? new byte[0] : content.readNBytes(partBytes);
             } while (next.length > 0);
             while (!transfers.isEmpty()) {
@@ -91,11 +94,22 @@ final class Upload {
             transfers.cancel();
         }
         String sha256 = HexFormat.of().formatHex(digest.digest());
-        return new ObjectReference(id, Wire.publicAddress(mailAddress), size, count, sha256, type, key);
+        String mailbox = Wire.publicAddress(client.names.known(mailAddress));
+        return new ObjectReference(id, mailbox, size, count, sha256, type, key, "", "");
     }
 
-    private Fields put(long number, byte[] part) {
-        String subject = Wire.subject("OBJECT.PUT", mailAddress);
+    /** A received file needs a copy only between a sealed task and a plain one. */
+    ObjectReference store(Mq9File file) throws IOException {
+        if (file.reference != null && (file.reference.key() == null) == (key == null)) {
+            return file.reference;
+        }
+        try (InputStream content = file.open()) {
+            return store(content, "bytes");
+        }
+    }
+
+    private Fields put(String address, long number, byte[] part) {
+        String subject = Wire.subject("OBJECT.PUT", address);
         byte[] data = key == null ? part : ObjectReference.crypt(Cipher.ENCRYPT_MODE, key, number, part);
         Map<String, String> headers = Map.of(ObjectReference.HEADER, id, "mq9-part", Long.toString(number));
         try {

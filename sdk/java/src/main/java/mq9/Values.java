@@ -18,20 +18,25 @@ final class Values {
     /**
      * The payload for a value.
      *
-     * @param type the value of the header, or an empty text
+     * @param headers those that describe it: its type, and its objects
      */
-    record Encoded(byte[] data, String type) {
-        /** Adds the type to the headers, if it is necessary. The program can set it itself. */
-        void addTo(Map<String, String> headers) {
-            if (!type.isEmpty()) {
-                headers.putIfAbsent(TYPE, type);
-            }
+    record Encoded(byte[] data, Map<String, String> headers) {
+        Encoded(byte[] data, String type) {
+            this(data, type.isEmpty() ? Map.of() : Map.of(TYPE, type));
+        }
+
+        /** The program can set the type itself. */
+        void addTo(Map<String, String> all) {
+            headers.forEach(all::putIfAbsent);
         }
     }
 
     private Values() {}
 
     static Encoded encode(Object value) {
+        if (value instanceof Encoded encoded) {
+            return encoded;
+        }
         if (value instanceof byte[] data) {
             return new Encoded(data, "");
         }

@@ -1,6 +1,7 @@
 package mq9;
 
 import java.time.Duration;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 
@@ -29,6 +30,7 @@ final class Window implements Connection.Listener {
     private final Consumer consumer;
     private final Client client;
     private final String token = Wire.randomHex(16);
+    private final String address;
     private final int workers;
     private final int sizeMax;
     private final long endNs;
@@ -43,6 +45,7 @@ final class Window implements Connection.Listener {
         this.consumer = consumer;
         this.client = consumer.client;
         this.generation = client.connection.generation.get();
+        this.address = client.names.known(consumer.mailAddress);
         this.workers = workers;
         this.sizeMax = Math.min(workers + BEYOND_WORKERS, Consumer.FETCH_MESSAGES_MAX);
         this.endNs = System.nanoTime() + lifetime.toNanos();
@@ -114,12 +117,12 @@ final class Window implements Connection.Listener {
     }
 
     private String subject() {
-        return Wire.subject("MSG.FETCH", client.ownAgents.complete(consumer.mailAddress));
+        return Wire.subject("MSG.FETCH", client.ownAgents.complete(address));
     }
 
     /** It does not wait, so a broker without windows replies at once. */
     private byte[] request(int newSize) {
-        Map<String, Object> config = Map.of(
+        Map<String, Object> config = new HashMap<>(Map.of(
                 "window",
                 newSize,
                 "num_msgs",
@@ -131,7 +134,8 @@ final class Window implements Connection.Listener {
                 "fence",
                 true,
                 "hold",
-                true);
+                true));
+        config.putAll(consumer.identity());
         return Wire.body(Map.of(
                 "group_name", consumer.groupName, "deliver", "earliest", "encoding", "base64", "config", config));
     }
@@ -169,7 +173,7 @@ final class Window implements Connection.Listener {
     }
 
     private void take(List<Message> messages, String outcome) {
-        client.onFetched(messages, consumer.mailAddress, true);
+        client.onFetched(messages, address, true);
         consumer.onPushed(this, messages, outcome);
     }
 }

@@ -1,5 +1,7 @@
 package mq9;
 
+import java.io.PrintWriter;
+import java.io.StringWriter;
 import java.nio.charset.StandardCharsets;
 import java.security.SecureRandom;
 import java.time.Duration;
@@ -17,6 +19,8 @@ final class Wire {
     static final String PREFIX = "$mq9.AI.";
 
     private static final int REASON_BYTES_MAX = 1024;
+    private static final int TRACEBACK_CHARS_MAX = 8000;
+    private static final int TEXT_BYTES = 1024; // up to this size, a text in a request is always readable
     private static final double SECONDS_MAX = 1e12;
     private static final SecureRandom RANDOM = new SecureRandom();
     private static final String HEADER_NAME_SIGNS = "-!#$%&'*+.^_`|~"; // besides letters and digits
@@ -80,7 +84,8 @@ final class Wire {
     /** A message in the body of a request. */
     static Map<String, Object> messageFields(byte[] data, Map<String, String> headers) {
         String text = Json.decode(data);
-        return text == null
+        // JSON needs up to six bytes for a character, so a large text could exceed the size of a request.
+        return text == null || data.length > TEXT_BYTES && Json.write(text).length() > data.length / 3 * 4
                 ? Map.of("headers", headers, "payload", Base64.getEncoder().encodeToString(data), "encoding", "base64")
                 : Map.of("headers", headers, "payload", text);
     }
@@ -126,6 +131,22 @@ final class Wire {
             return failure.getClass().getName() + ", whose text throws "
                     + problem.getClass().getName();
         }
+    }
+
+    /** The stack trace of an exception with its causes; of a long one, the beginning and the end. */
+    static String traceback(Throwable failure) {
+        StringWriter trace = new StringWriter();
+        try {
+            failure.printStackTrace(new PrintWriter(trace));
+        } catch (Throwable problem) { // the text of the exception is code of the program
+            return describe(failure);
+        }
+        StringBuffer text = trace.getBuffer();
+        if (text.length() > TRACEBACK_CHARS_MAX) {
+            String gap = "\n...\n";
+            text.replace(TRACEBACK_CHARS_MAX / 2 - gap.length(), text.length() - TRACEBACK_CHARS_MAX / 2, gap);
+        }
+        return Json.decode(Bytes.utf8(text.toString())); // replaces half a character
     }
 
     /** Every duration above 0 is at least 1 ms, because 0 often means "never" or "the default". */

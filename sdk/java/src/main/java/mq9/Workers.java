@@ -1,5 +1,7 @@
 package mq9;
 
+import java.net.InetAddress;
+import java.net.UnknownHostException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -26,6 +28,8 @@ final class Workers {
 
     /** The consumer whose function this thread runs. */
     private static final ThreadLocal<Consumer> CURRENT = new ThreadLocal<>();
+
+    private static volatile String name;
 
     private final Consumer consumer;
     private final WorkFunction function;
@@ -94,6 +98,36 @@ final class Workers {
         });
     }
 
+    /** The host and the process. */
+    static String name() {
+        if (name == null) {
+            String host;
+            try {
+                host = InetAddress.getLocalHost().getHostName();
+            } catch (UnknownHostException withoutAddress) {
+                host = Environment.variable("HOSTNAME", "localhost");
+            }
+            name = host + ":" + ProcessHandle.current().pid();
+        }
+        return name;
+    }
+
+    /** Starts a worker that replaces a running one. That ends with its run. */
+    void add() {
+        remaining.incrementAndGet();
+        consumer.client.connection.executor.execute(this::work);
+    }
+
+    /** Ends the worker of this run if it has a replacement. */
+    private boolean retire(RunningTask task) {
+        boolean isReplaced = task.subtasks.end();
+        if (isReplaced) {
+            consumer.countWorkers(-1);
+            onWorkerEnded();
+        }
+        return isReplaced;
+    }
+
     private void onWorkerEnded() {
         if (remaining.decrementAndGet() == 0) {
             finished.set();
@@ -142,7 +176,7 @@ final class Workers {
     private void giveUpExiting() {
         for (Run run : running.values()) {
             if (run.isExiting() && running.remove(run.message.msgId(), run) && run.end()) {
-                retry(run.message, "the function has called System.exit");
+                retry(run.message, "the function has called System.exit", null);
                 onWorkerEnded();
             }
         }
@@ -163,7 +197,7 @@ final class Workers {
             if (isOwner) {
                 finish(task, message);
             }
-            return isOwner;
+            return isOwner && !retire(task);
         } finally {
             if (task.result() instanceof ResultFile file) {
                 file.close();
@@ -218,7 +252,9 @@ final class Workers {
                 consumer.log("a function still runs after its time limit, so the worker uses another thread", null);
                 running.remove(run.message.msgId(), run);
                 consumer.onReported(run.message, true);
-                consumer.client.connection.executor.execute(this::work);
+                if (!retire(run.task)) {
+                    consumer.client.connection.executor.execute(this::work);
+                }
                 run.task.ended.await();
             }
         } finally {
@@ -276,11 +312,12 @@ final class Workers {
             return;
         }
         consumer.logFailure("the function has failed for message " + message.msgId(), shown(reason, message));
+        String traceback = message.isSealed() || task.id().isEmpty() ? null : Wire.traceback(failure);
         if (reason instanceof Mq9Exception.TaskFailed failed) {
-            task.fail(failed);
+            task.fail(failed, traceback);
             consumer.onReported(message, false);
         } else {
-            retry(message, Wire.describe(shown(reason, message)));
+            retry(message, Wire.describe(shown(reason, message)), traceback);
         }
     }
 
@@ -289,9 +326,9 @@ final class Workers {
         return message.isSealed() ? new WithoutText(failure) : failure;
     }
 
-    private void retry(Message message, String reason) {
+    private void retry(Message message, String reason, String traceback) {
         try {
-            consumer.nack(message, new AckOptions().reason(reason));
+            consumer.nack(message, new AckOptions().reason(reason).set("traceback", traceback));
         } catch (Mq9Exception failure) {
             consumer.log("message " + message.msgId() + " is delivered again when its lease expires", failure);
         }

@@ -52,7 +52,20 @@ final class Driver {
     private static final Map<String, Iterator<?>> LOOPS = new ConcurrentHashMap<>(); // over these objects
     private static final Map<String, Thread> CALLS = new ConcurrentHashMap<>();
     private static final Map<String, String> NAMES = Map.of(
-            "public", "isPublic", "private", "isPrivate", "stop", "close", "wait", "join", "is_public", "public");
+            "public",
+            "isPublic",
+            "private",
+            "isPrivate",
+            "stop",
+            "close",
+            "wait",
+            "join",
+            "is_public",
+            "public",
+            "default",
+            "defaultAnswer",
+            "default_answer",
+            "default");
     private static final List<String> DATA = List.of("command", "backoff_s", "inflight");
     private static final Map<Class<?>, List<String>> NOT_COMPONENTS = Map.of(
             Receipt.class,
@@ -60,9 +73,9 @@ final class Driver {
             Agents.class,
             List.of("partial"),
             Part.class,
-            List.of("text"),
+            List.of("text", "cursor"),
             TaskStatus.class,
-            List.of("due"),
+            List.of("due", "waiting", "waitingCode"),
             MailboxInfo.class,
             List.of("keyLimit", "rateLimit", "overtakeLimit", "attemptTimeout", "ackWait", "retryDelay"));
 
@@ -159,11 +172,26 @@ final class Driver {
         List<Object> args = request.args;
         Map<String, Object> options = request.options;
         switch (request.call) {
+            case "read_file":
+                return ((Mq9File) args.get(0)).read();
+            case "file":
+                return (target instanceof RunningTask run ? run.message() : (Message) target).file();
+            case "answer":
+                args.add(options.get("question"));
+                break;
+            case "agent":
+                Map<String, Object> limits = new LinkedHashMap<>(options);
+                limits.keySet().removeAll(List.of("mailbox", "card", "key", "timeout_s"));
+                options.keySet().removeAll(limits.keySet());
+                options.put("settings", options(new MailboxSettings(), limits));
+                break;
             case "connect":
                 Object servers = args.get(0) instanceof List<?> list
                         ? String.join(",", list.toArray(String[]::new))
                         : args.get(0);
-                return Mq9.connect((String) servers, options(new ConnectOptions(), options));
+                return Mq9.connect(
+                        servers == null ? Environment.variable("MQ9_URL", Environment.DEFAULT_URL) : (String) servers,
+                        options(new ConnectOptions(), options));
             case "backoff_s":
                 Backoff pauses = new Backoff(() -> ((Number) args.get(1)).doubleValue());
                 List<Double> steps = new ArrayList<>();
@@ -190,7 +218,7 @@ final class Driver {
             case "work":
                 WorkFunction function = scripted(request.id);
                 return target instanceof Agent agent
-                        ? agent.work(function)
+                        ? agent.work(function, options(new ConsumeOptions(), options))
                         : ((Client) target)
                                 .work((String) args.get(0), function, options(new ConsumeOptions(), options));
             case "drain":
@@ -384,7 +412,7 @@ final class Driver {
 
     private static Object parameter(Class<?> type, List<Object> args, Map<String, Object> options) throws Exception {
         if (!args.isEmpty()) {
-            Object value = args.remove(0);
+            Object value = withFiles(args.remove(0));
             return type == List.class && !(value instanceof List<?>) ? List.of(value) : value;
         }
         if (Options.class.isAssignableFrom(type)) {
@@ -410,7 +438,7 @@ final class Driver {
                     NAMES.getOrDefault(option.getKey(), option.getKey().replaceAll("_s$", "")));
             if (target instanceof SendOptions send && name.equals("headers")) {
                 Fields.of(option.getValue()).map().forEach((header, value) -> send.header(header, (String) value));
-            } else if (option.getValue() != null) {
+            } else if (option.getValue() != null || name.equals("defaultAnswer")) {
                 Method method = Arrays.stream(target.getClass().getMethods())
                         .filter(each -> each.getName().equals(name) && each.getParameterTypes()[0] != ZoneId.class)
                         .findFirst()
@@ -483,6 +511,9 @@ final class Driver {
             if (fields.containsKey("$file")) {
                 return Path.of((String) fields.get("$file"));
             }
+            if (fields.get("$stored") instanceof Map<?, ?> file) {
+                return OBJECTS.get(file.get("handle"));
+            }
             if (fields.containsKey("$time")) {
                 return instant(fields.get("$time"));
             }
@@ -501,10 +532,32 @@ final class Driver {
                 : value;
     }
 
+    private static Object withFiles(Object value) {
+        if (value instanceof Map) {
+            Fields.of(value).map().replaceAll((name, item) -> withFiles(item));
+        }
+        if (value instanceof List<?> items) {
+            return items.stream().map(Driver::withFiles).toList();
+        }
+        return value instanceof Path file ? Mq9File.of(file) : value;
+    }
+
     /** A value of the client, with the names and the units of the Python client. */
     private static Object encoded(Object value, String call) throws ReflectiveOperationException {
         if (value instanceof byte[] data) {
             return Map.of("$bytes", Base64.getEncoder().encodeToString(data));
+        }
+        if (value instanceof Mq9File file) {
+            String handle = Wire.randomHex(8);
+            OBJECTS.put(handle, file);
+            return Map.of("$stored", Map.of("name", file.name(), "size", file.size(), "handle", handle));
+        }
+        if (value instanceof Map<?, ?> fields) {
+            Map<Object, Object> result = new LinkedHashMap<>();
+            for (Object name : fields.keySet()) {
+                result.put(name, encoded(fields.get(name), call));
+            }
+            return result;
         }
         if (value instanceof Priority) {
             return value.toString();
@@ -663,7 +716,7 @@ final class Driver {
 
     private static Object finish(Request request) throws Exception {
         if (request.call.equals("finish")) {
-            return request.args.get(0) instanceof Path file ? ResultFile.of(file) : request.args.get(0);
+            return request.args.get(0) instanceof Path file ? ResultFile.of(file) : withFiles(request.args.get(0));
         }
         String reason = (String) request.args.get(0);
         if (request.options.containsKey("state")) {

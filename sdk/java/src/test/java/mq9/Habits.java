@@ -1,5 +1,6 @@
 package mq9;
 
+import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.math.BigInteger;
 import java.nio.charset.StandardCharsets;
@@ -17,6 +18,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.TimeZone;
+import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -40,6 +42,8 @@ final class Habits {
     private record Order(String item, int count, Optional<String> note, Optional<Order> gift) {}
 
     private record Times(Date date, Instant instant, LocalDate day, Duration length, Calendar calendar) {}
+
+    private record Ticket(String subject, List<Mq9File> files) {}
 
     private Habits() {}
 
@@ -72,11 +76,43 @@ final class Habits {
             groups(client);
             equalReceipts(client);
             ignoredInterrupt(client);
+            subtasks(client);
             sealed();
             drainInside();
             exited(client);
         }
         System.out.println("done");
+    }
+
+    /** Files in a record go to a subtask and back. The next run finds the subtask, although its map has another order. */
+    private static void subtasks(Client client) throws IOException {
+        client.agent("Habits Child", "").work(task -> task.input(Ticket.class));
+        client.agent("Habits Parent", "").work(task -> {
+            Map<String, Object> fields =
+                    new TreeMap<>(task.snapshot(Boolean.class) == null ? String::compareTo : (a, b) -> b.compareTo(a));
+            fields.putAll(Map.of(
+                    "subject", "passed on", "files", task.input(Ticket.class).files()));
+            Ticket result = task.call("Habits Child", fields, Ticket.class);
+            task.save(true);
+            return task.ask("Drop it?", Boolean.class, new AskOptions()) ? null : result;
+        });
+        Mq9File file = Mq9File.of(new ByteArrayInputStream(Bytes.utf8("text")))
+                .withName("a\".txt")
+                .withMediaType("text/plain");
+        Task task = client.submit("Habits Parent", new Ticket("new", List.of(file, file)));
+        TaskQuestion question = task.stream(new StreamOptions().questions(true))
+                .iterator()
+                .next()
+                .question();
+        checkEqual("boolean", question.type());
+        check(task.answer(false, question.id()), question);
+        Mq9File back = task.result(Ticket.class, DEADLINE).files().get(1);
+        checkEqual(
+                List.of("a\".txt", "text/plain", "text"),
+                List.of(back.name(), back.mediaType(), Json.decode(back.read())));
+        checkEqual(task.input(Ticket.class).files().get(0).reference.id(), back.reference.id());
+        checkEqual(2, task.tree().size());
+        check(!isAccepted(() -> client.send("Habits Child", List.of(back))), "a file in a message");
     }
 
     private static boolean isAccepted(Runnable call) {

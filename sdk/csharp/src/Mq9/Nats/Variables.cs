@@ -1,0 +1,47 @@
+namespace Mq9.Nats;
+
+/// <summary>Credentials from environment variables. They go only to the servers for which the variables are meant.</summary>
+internal static class Variables
+{
+    public const string DefaultUrl = "nats://127.0.0.1:4222";
+
+    /// <summary>An empty variable counts as absent.</summary>
+    public static string? Get(string name) => Wire.Optional(Environment.GetEnvironmentVariable(name));
+
+    /// <summary>The options of the program, and what the environment adds to them.</summary>
+    public static ConnectOptions Complete(string servers, ConnectOptions given)
+    {
+        if (!Contains(Get("MQ9_URL") ?? Get("NATS_URL") ?? DefaultUrl, servers))
+        {
+            return given;
+        }
+        var hasTls = given.Tls is not null || (given.TlsCa ?? given.TlsCert ?? given.TlsKey) is not null;
+        var options = hasTls ? given : given with { TlsCa = Get("MQ9_TLS_CA") };
+        if (servers.Contains('@') || $"{given.Token}{given.User}{given.Password}{given.Credentials}{given.TlsCert}".Length > 0)
+        {
+            return options;
+        }
+        if (!hasTls && Get("MQ9_TLS_CERT") is { } certificate)
+        {
+            options = options with { TlsCert = certificate, TlsKey = Get("MQ9_TLS_KEY") };
+        }
+        var file = Get("MQ9_CREDS") ?? (Contains(Get("NATS_URL") ?? servers, servers) ? Get("NATS_CREDS") : null);
+        var (token, user, password) = (Get("MQ9_TOKEN"), Get("MQ9_USER"), Get("MQ9_PASSWORD"));
+        return options with { Token = token, User = user, Password = password, Credentials = file };
+    }
+
+    private static bool Contains(string meant, string servers)
+    {
+        try
+        {
+            return !Places(servers).Except(Places(meant)).Any();
+        }
+        catch (RequestException) // one of them is no list of URLs
+        {
+            return false;
+        }
+    }
+
+    private static IEnumerable<(string, string, int)> Places(string urls) =>
+        new Servers(urls).Round().Select(each => (each.Scheme, each.Host == "localhost" ? "127.0.0.1" : each.Host, each.Port));
+}
