@@ -419,6 +419,7 @@ public sealed partial class Mq9Client
         }
         catch (NotFoundException missing) when (missing.Code == "MAILBOX_NOT_FOUND" && command.Tokens is [var address, ..])
         {
+            ForgetRecipients(command.Body);
             if (!await OpenWithKeyAsync(address, cancellation).ConfigureAwait(false))
             {
                 throw;

@@ -61,6 +61,16 @@ public sealed partial class Mq9Client
         }
     }
 
+    /// <summary>A mailbox of this request is missing. The agent of one of its messages may have another one.</summary>
+    private void ForgetRecipients(JsonObject body)
+    {
+        var recipients = (body["sends"] as JsonArray ?? []).Select(item => $"{item?["to"]}").ToHashSet();
+        foreach (var entry in _addresses.Where(each => recipients.Contains(each.Value)))
+        {
+            _addresses.TryRemove(entry);
+        }
+    }
+
     /// <summary>Starts a request when its address is known. Calls share one lookup, and start in their order.</summary>
     private Task<T> InTurnAsync<T>(string text, Func<string, Task<T>> request, CancellationToken cancellation)
     {

@@ -152,6 +152,9 @@ public class Commands {
             // a
             // missing mailbox does not count: the address can be wrong.
             boolean isMailbox = missing.code().equals("MAILBOX_NOT_FOUND");
+            if (isMailbox) {
+                names.forgetRecipients(body);
+            }
             if (attempts.responsesLost == 0
                     || !REMOVALS.contains(command)
                     || (isMailbox && !command.equals("MAILBOX.REMOVE"))) {

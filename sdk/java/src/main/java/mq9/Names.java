@@ -78,6 +78,13 @@ final class Names {
         return headers;
     }
 
+    /** A mailbox of this request is missing. The agent of one of its messages may have another one. */
+    void forgetRecipients(Map<String, ?> fields) {
+        if (fields.get("sends") instanceof List<?> items) {
+            items.forEach(item -> addresses.values().removeIf(Fields.of(item).text("to")::equals));
+        }
+    }
+
     private static boolean isPlain(String text) {
         for (int index = 0; index < text.length(); index++) {
             char each = text.charAt(index);
