@@ -108,6 +108,15 @@ class Browser:
         self.call("Input.dispatchKeyEvent", type="keyDown", key=key, code=key, windowsVirtualKeyCode=code, **text)
         self.call("Input.dispatchKeyEvent", type="keyUp", key=key, code=key, windowsVirtualKeyCode=code)
 
+    def download(self, script: str, directory: Path) -> bytes:
+        """The content of the file whose download this JavaScript expression starts."""
+        self.call("Browser.setDownloadBehavior", behavior="allowAndName", downloadPath=str(directory), eventsEnabled=True)
+        self.run(script)
+        event: dict[str, Any] = {}
+        while event.get("state") != "completed":
+            event = json.loads(self._socket.recv(TIMEOUT_S)).get("params", {})
+        return (directory / str(event["guid"])).read_bytes()
+
     def screenshot(self, path: Path) -> None:
         """Save the visible part of the page as PNG."""
         path.write_bytes(base64.b64decode(self.call("Page.captureScreenshot", format="png")["data"]))

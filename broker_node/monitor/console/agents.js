@@ -1,4 +1,5 @@
 // Agents, and a search that shows why it found them.
+import { agentViews } from "./flows.js";
 import { client, searchForm } from "./session.js";
 import { ago, badge, count, h, json, link, plural, set } from "./ui.js";
 
@@ -9,7 +10,7 @@ export async function agents({ parts: [text = "", number = "1"] }) {
   const found = await client.request("AGENT.DISCOVER", { ...search, status: "any", limit: PAGE, page: Number(number) });
   return [
     h("h1", plural(found.total, "agent"), text && ` for “${text}”`),
-    h("div.bar", searchForm("agents", "What should the agent do?", "Find", text)),
+    h("div.bar", searchForm("agents", "What should the agent do?", "Find", text), agentViews("agents")),
     found.partial && h("p.hint", "Some brokers did not answer, so agents may be missing."),
     !found.total && h("p.empty", text ? "No agent fits. Describe the work in other words." : "No agent has registered yet."),
     h(
@@ -35,6 +36,8 @@ function agentView(agent, text) {
       "p.hint",
       "Mailbox ",
       link(agent.mailbox, ["mailbox", agent.mailbox]),
+      ", ",
+      link("tasks", ["tasks", agent.mailbox, "all"]),
       agent.last_seen > 0 && [", last seen ", ago(agent.last_seen * 1000)],
     ),
     registration,

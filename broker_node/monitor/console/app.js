@@ -2,16 +2,18 @@
 import { agents } from "./agents.js";
 import { brokers } from "./brokers.js";
 import { device } from "./devices.js";
-import { devices, mailbox, mailboxes, search, streams } from "./mailboxes.js";
+import { flows } from "./flows.js";
+import { devices, mailbox, mailboxes, schedules, search, streams } from "./mailboxes.js";
 import { overview } from "./overview.js";
 import { askLogin, client, logout, page } from "./session.js";
-import { task, tasks } from "./tasks.js";
+import { task } from "./task.js";
+import { tasks } from "./tasks.js";
 import { button, h, linkTo } from "./ui.js";
 
 const POLL_MS = 5000;
-const OF_MAILBOXES = { mailboxes, mailbox, search, streams, devices, device };
-const PAGES = { __proto__: null, "": overview, ...OF_MAILBOXES, tasks, task, agents, brokers };
-const SECTIONS = { __proto__: null, task: "tasks" };
+const OF_MAILBOXES = { mailboxes, mailbox, search, schedules, streams, devices, device };
+const PAGES = { __proto__: null, "": overview, ...OF_MAILBOXES, tasks, task, agents, flows, brokers };
+const SECTIONS = { __proto__: null, task: "tasks", flows: "agents" };
 for (const name of Object.keys(OF_MAILBOXES)) SECTIONS[name] = "mailboxes";
 
 const main = document.getElementById("main");

@@ -40,7 +40,7 @@ export function chart(title, { now, span_s: spanS, step_s: stepS, points }, seri
       const place = `${(share(middle(point)) * WIDTH).toFixed(1)},${(HEIGHT * (1 - point[name] / highest)).toFixed(1)}`;
       return point.time - points[index - 1]?.time <= 2 * stepS ? `L${place}` : `M${place}h0`;
     });
-    return svg("path", { d: steps.join(""), class: `line series${number}` });
+    return svg("path", { d: steps.join(""), class: `line series${number} ${name}` });
   });
   const times = ticks(start, now, TICK_S[spanS]);
   const grid = [0, 0.5, 1]
@@ -58,7 +58,7 @@ export function chart(title, { now, span_s: spanS, step_s: stepS, points }, seri
   const legend = h("span.legend");
   const showValues = (point, time) => {
     const values = names.map((name, number) =>
-      h(`span.series${number}`, series[name], " ", h("b", point ? rounded(point[name]) : "–")),
+      h(`span.series${number}.${name}`, series[name], " ", h("b", point ? rounded(point[name]) : "–")),
     );
     legend.replaceChildren(h("span", time ? timeOf(time, stepS < 60 ? "medium" : "short") : "latest"), ...values);
   };

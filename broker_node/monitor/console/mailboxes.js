@@ -1,4 +1,5 @@
 // Mailboxes, their consumer groups and messages.
+import { allSchedules, deliverySections } from "./delivery.js";
 import { sessionList } from "./devices.js";
 import { allOf, isDead, isHeld, read, reasonOf, REDRIVE_GROUP, removeAll, returnAll, sourceOf } from "./letters.js";
 import { Selection } from "./selection.js";
@@ -14,6 +15,7 @@ const ORDERS = [
   ["Most messages", ["mailboxes", "messages"]],
   ["Largest", ["mailboxes", "bytes"]],
   ["All", ["search", ""]],
+  ["Schedules and webhooks", ["schedules"]],
   ["Streams", ["streams"]],
   ["MQTT", ["devices"]],
 ];
@@ -35,6 +37,12 @@ export async function mailboxes({ parts: [wanted] }) {
 }
 
 export const streams = async () => [h("h1", "Streams and buckets"), bar(["streams"]), await streamList()];
+
+export const schedules = async ({ refresh }) => [
+  h("h1", "Schedules and webhooks"),
+  bar(["schedules"]),
+  await allSchedules(refresh),
+];
 
 export async function devices({ parts }) {
   return [h("h1", "MQTT sessions"), await sessionList(parts, choice("Order", ["devices"], ORDERS))];
@@ -129,6 +137,7 @@ export async function mailbox({ parts: [address, from = ""], refresh }) {
     h("h1", address.split("~")[0]),
     h("p", messages.some(isHeld) ? hint : box.desc),
     actions(address, box, messages, dialogs, refresh),
+    await deliverySections(address, box, refresh),
     (groups.length > 0 || !(box.isPartial || messages.some(sourceOf))) &&
       section("Consumer groups", table(columns, groups, "No agent has read this mailbox as a group yet.")),
     section(box.isPartial ? "Messages" : plural(box.messages, "message"), selection.bar(), views),

@@ -7,10 +7,22 @@ const OLD_S = 3600; // the same as in deploy/alerts.yml
 const PEER_OLD_S = 900; // the same as there
 const TODO_MAX = 8;
 const RATES = { sent: "Sent", delivered: "Delivered", acknowledged: "Acknowledged" };
+const TASK_RATES = { tasks_completed: "Completed", tasks_failed: "Failed" };
+// Why the oldest tasks of a mailbox do not continue.
+const STUCK = {
+  __proto__: null,
+  no_worker: "no worker is connected",
+  key_in_use: "another task uses the same key",
+  retry: "attempts keep failing",
+  webhook_failing: "its webhook fails",
+  missing_grant: "a grant is missing",
+};
 const SPANS = { 600: "10 minutes", 3600: "1 hour", 21600: "6 hours", 86400: "24 hours" }; // by their seconds
 const NONE = { total: 0, mailboxes: [] };
 
 let showsAll = false; // what needs attention, not only the first things
+
+const waiting = (number, noun) => `${plural(number, noun)} ${number === 1 ? "waits" : "wait"}`;
 
 /** The first item of each list, then the second ones, ...: so a long list hides no other. */
 function inTurn(lists) {
@@ -50,23 +62,27 @@ export async function overview({ state: newest, parts: [span], refresh }) {
     dead_letters: letters = NONE,
     unread = NONE,
     failed = NONE,
+    stuck = NONE,
     review = NONE,
     groups = [],
     ...state
   } = newest;
-  const old = groups.filter(group => group.oldest_age_s > OLD_S);
+  const old = groups.filter(group => group.oldest_age_s > OLD_S && !stuck.mailboxes.some(each => each.id === group.id));
+  const otherLetters = letters.mailboxes.filter(each => each.count > (each.tasks ?? 0)); // failed tasks have their own rows
   const problems = [...brokerProblems(state), ...peerProblems(state)];
   const kinds = [
     stops(state),
+    stuck.mailboxes.map(each => {
+      const text = [waiting(each.count, "task"), " in ", mailboxLink(each), ": ", STUCK[each.code] ?? each.code];
+      return [text, mailboxLink(each, "open", "See why")];
+    }),
     review.mailboxes.map(each => {
-      const messages = each.count === 1 ? "1 message waits" : `${count(each.count)} messages wait`;
-      return [[messages, " for a review in ", mailboxLink(each)], mailboxLink(each, "mailbox", "Review")];
+      return [[waiting(each.count, "message"), " for a review in ", mailboxLink(each)], mailboxLink(each, "mailbox", "Review")];
     }),
     questions.mailboxes.map(each => {
-      const tasks = each.count === 1 ? "1 task waits" : `${count(each.count)} tasks wait`;
-      return [[tasks, " for an answer in ", mailboxLink(each)], mailboxLink(each, "asking", "Answer")];
+      return [[waiting(each.count, "task"), " for an answer in ", mailboxLink(each)], mailboxLink(each, "asking", "Answer")];
     }),
-    letters.mailboxes.map(each => {
+    otherLetters.map(each => {
       const text = [plural(each.count, "dead letter"), " in ", mailboxLink(each), ": agents could not process them"];
       return [text, mailboxLink(each, "mailbox", "Inspect")];
     }),
@@ -103,7 +119,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
       !items.length && h("p", "No message waits too long, no message has failed, and no task waits for a person."),
       h("ul.todo", todo),
       more,
-      namesHint([...groups, ...[review, questions, letters, unread, failed].flatMap(kind => kind.mailboxes)]),
+      namesHint([...groups, ...[review, questions, letters, unread, failed, stuck].flatMap(kind => kind.mailboxes)]),
     ),
     h(
       "section.tiles",
@@ -126,7 +142,11 @@ async function history(span) {
     ["", span],
     Object.entries(SPANS).map(([seconds, text]) => [text, ["", seconds]]),
   );
-  const charts = found && [chart("Messages per second", found, RATES), chart("Messages that wait", found, { ready: "Ready" })];
+  const charts = found && [
+    chart("Messages per second", found, RATES),
+    chart("Messages that wait", found, { ready: "Ready" }),
+    chart("Finished tasks per second", found, TASK_RATES),
+  ];
   return found && h("section", h("div.bar.heading", h("h2", "History"), spans), h("div.charts", charts));
 }
 

@@ -28,12 +28,17 @@ export async function collect(command, fields, field, limit) {
   return items;
 }
 
+/** For `catch`: null in place of the errors with these codes. */
+export function unless(...codes) {
+  return failure => {
+    if (!codes.includes(failure.code)) throw failure;
+    return null;
+  };
+}
+
 /** The mailboxes that MAILBOX.LS finds among all; null if this user may not list them. */
 export const findMailboxes = (fields, limit) =>
-  collect("MAILBOX.LS", { ...fields, all: true }, "mailboxes", limit).catch(failure => {
-    if (failure.code !== "FORBIDDEN") throw failure;
-    return null;
-  });
+  collect("MAILBOX.LS", { ...fields, all: true }, "mailboxes", limit).catch(unless("FORBIDDEN"));
 
 /** The address of a mailbox on a monitoring page. Most addresses are secrets, which only operators may look up. */
 export function addressOf({ id, mail_address: address }) {
@@ -57,7 +62,7 @@ export function mailboxLink(mailbox, target = "mailbox", text = "") {
   const view = h("span.unknown", text ? "" : `mailbox ${mailbox.id}`);
   const parts = address => {
     if (address.startsWith("$mqtt.")) return ["device", mailbox.id];
-    return ["failed", "asking"].includes(target) ? ["tasks", address, target] : [target, address];
+    return ["failed", "asking", "open"].includes(target) ? ["tasks", address, target] : [target, address];
   };
   addressOf(mailbox).then(address => address && view.replaceWith(link(text || address, parts(address), text && "button")));
   return view;
@@ -92,11 +97,14 @@ export function notify(text) {
   notify.timer = setTimeout(() => (notice.hidden = true), 6000);
 }
 
-/** Ask for the values of `fields`, and run `action` with them. The dialog stays open if it fails. */
+/** Ask for the values of `fields`, and run `action` with them. The dialog stays open if it fails.
+ * An option of a field is a text, or [text, value]. */
 export function ask(title, text, fields, verb, action) {
   const problem = set(h("p.problem"), { role: "alert" });
   const inputs = fields.map(({ label, kind = "input", options = [], ...properties }) => {
-    const choices = options.map(option => h("option", option));
+    const choices = options.map(option =>
+      Array.isArray(option) ? set(h("option", option[0]), { value: option[1] }) : h("option", option),
+    );
     return h("label", label, set(h(kind, choices), properties));
   });
   const submit = h("button.primary", verb);

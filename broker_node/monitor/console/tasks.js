@@ -1,9 +1,10 @@
-// Tasks: lists of one mailbox or of all, and the timeline of one task.
+// Lists of the tasks of one mailbox or of all, the search for tasks, and what a person can do with them.
+import { answerButtons, answerFields, answerIn, answerTask, ASKING, isAsking, questionIn, questionText } from "./questions.js";
 import { forEach, Outcome, Selection } from "./selection.js";
-import { addressOf, askButton, client, collect, findMailboxes, namesHint, notify } from "./session.js";
-import { ago, badge, bytesOf, choice, count, h, json, link, payload, plural, section, table } from "./ui.js";
+import { addressOf, client, collect, findMailboxes, namesHint, unless } from "./session.js";
+import { ago, badge, choice, count, h, link, linkTo, plural, set, table } from "./ui.js";
+import { isSealed } from "./values.js";
 
-const ASKING = ["input-required", "auth-required"];
 const ENDED = ["completed", "failed", "rejected", "canceled"];
 // For each list: the text of its link, the states of its tasks, and the text if it is empty.
 const LISTS = {
@@ -15,145 +16,177 @@ const LISTS = {
 };
 const MAILBOXES_MAX = 1000; // whose tasks are in one list
 const PAGE = 50;
-const ANSWER = { label: "Answer", name: "answer", kind: "textarea", rows: 6, required: true };
-const REASON = { label: "Reason", name: "reason" };
-const IS_CANCELED = "The agent stops, and the task never continues.";
+const BUTTONS_MAX = 5; // choices in a row of the list
+const FOUND_MAX = 2000; // tasks that a search in all mailboxes reads
+// The fields of the search: the label, and the type of the input.
+const FILTERS = {
+  id: ["Id, or its beginning", "search"],
+  agent: ["Agent", "search"],
+  key: ["Fair key", "search"],
+  since: ["Changed after", "datetime-local"],
+  until: ["Changed before", "datetime-local"],
+};
 
-/** The latest tasks of the mailbox `address` or, if it is empty, of all mailboxes. */
-export async function tasks({ state, parts: [address = "", wanted, shown], refresh }) {
+export const isOpen = ({ state }) => !ENDED.includes(state);
+
+// `verb` is the button for the selected tasks of a list, and `one` that on the page of a task.
+export const ACTIONS = [
+  {
+    verb: "Run again",
+    one: "Run again",
+    participle: "submitted again",
+    kind: "primary",
+    text: "A task starts again with its id and its input, and its dead letter is removed. Subtasks that have completed do not run again.",
+    suitable: each => !isOpen(each) && each.state !== "completed" && !each.moved_to,
+    run: (address, { task, generation }) => client.request(`TASK.RETRY.${address}.${task}`, { if_generation: generation }),
+  },
+  {
+    verb: "Cancel",
+    one: "Cancel the task",
+    participle: "canceled",
+    kind: "dangerous",
+    text: "The agent stops, and so do the subtasks.",
+    fields: [{ label: "Reason", name: "reason" }],
+    suitable: isOpen,
+    run: (address, { task }, values) => client.request(`TASK.CANCEL.${address}.${task}`, values),
+  },
+  {
+    verb: "Delete",
+    participle: "deleted",
+    kind: "dangerous",
+    text: "The tasks leave the overview. Their callers cannot read their results and reasons any more.",
+    suitable: each => !isOpen(each),
+    run: (address, { task }) => client.request(`TASK.DELETE.${address}.${task}`),
+  },
+];
+
+/** The latest tasks of the mailbox `address` or, if it is empty, of all mailboxes. `query` has the fields of the search. */
+export async function tasks({ state, parts: [address = "", wanted, query = "", shown], refresh }) {
   const name = wanted in LISTS ? wanted : address ? "all" : "asking";
   const [, states, empty] = LISTS[name];
   const limit = Number(shown) || PAGE;
-  const [addresses, hint] = address ? [[address]] : await mailboxesWith(states, state);
-  const lists = await forEach(addresses, async each => {
-    const found = await collect(`TASK.LIST.${each}`, { state: states }, "tasks", limit + 1).catch(failure => {
-      if (address || !["FORBIDDEN", "MAILBOX_NOT_FOUND"].includes(failure.code)) throw failure;
-      return [];
-    });
-    return found.map(task => ({ ...task, address: each }));
-  });
-  const found = lists.flat().sort((one, other) => other.updated_ms - one.updated_ms);
-  const options = Object.entries(LISTS).map(([value, [text]]) => [text, ["tasks", address, value]]);
+  const request = { ...filtersIn(query), state: states, why: true };
+  const [found, hint] = query && !address ? await search(request) : await latest(address, request, limit + 1, state);
+  found.sort((one, other) => other.updated_ms - one.updated_ms);
+  const options = Object.entries(LISTS).map(([value, [text]]) => [text, ["tasks", address, value, query]]);
   return [
     h("h1", "Tasks of ", address ? link(address.split("~")[0], ["mailbox", address]) : "all mailboxes"),
-    choice("State", ["tasks", address, name], options),
+    choice("State", ["tasks", address, name, query], options),
+    filterForm(address, query),
     hint,
-    await taskTable(found.slice(0, limit), !address, empty, refresh),
-    found.length > limit && link("Show more", ["tasks", address, name, 2 * limit], "button"),
+    await taskTable(found.slice(0, limit), !address, query ? "No task fits the search." : empty, refresh),
+    found.length > limit && link("Show more", ["tasks", address, name, query, 2 * limit], "button"),
   ];
 }
 
+function filtersIn(query) {
+  const { id, agent, key, since, until } = Object.fromEntries(new URLSearchParams(query));
+  // Clients write the id of a task as ADDRESS/ID.
+  return { id: id?.split("/").at(-1), agent, key, since: since && Date.parse(since), until: until && Date.parse(until) };
+}
+
+function filterForm(address, query) {
+  const values = new URLSearchParams(query);
+  const fields = Object.entries(FILTERS)
+    .filter(([name]) => !address || name !== "agent")
+    .map(([name, [label, type]]) => h("label", label, set(h("input"), { name, type, value: values.get(name) ?? "" })));
+  const onsubmit = event => {
+    event.preventDefault();
+    const given = [...new FormData(event.target)].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value);
+    location.hash = linkTo("tasks", address, "all", new URLSearchParams(given));
+  };
+  const form = set(h("form", fields, h("button", "Find")), { onsubmit });
+  return set(h("details.filters", h("summary", "Search by id, time, agent or key"), form), { open: Boolean(query) });
+}
+
+// The next two functions return tasks, and a hint if some are missing.
+
+async function search(request) {
+  const found = await collect("TASK.FIND", request, "tasks", FOUND_MAX).catch(unless("FORBIDDEN"));
+  if (!found) return [[], h("p.hint", "Only an operator searches all mailboxes. Open a mailbox to search its tasks.")];
+  return [found, found.length >= FOUND_MAX && h("p.hint", `The search has stopped after ${count(FOUND_MAX)} tasks.`)];
+}
+
+async function latest(address, request, limit, state) {
+  const [addresses, hint] = address ? [[address]] : await mailboxesWith(request.state, state);
+  const skip = address ? unless() : unless("FORBIDDEN", "MAILBOX_NOT_FOUND");
+  const lists = await forEach(addresses, async each => {
+    const found = await collect(`TASK.LIST.${each}`, request, "tasks", limit).catch(skip);
+    return (found ?? []).map(task => ({ ...task, mail_address: each }));
+  });
+  return [lists.flat(), hint];
+}
+
 /** The addresses of the mailboxes that have tasks in these states, and a hint if some are missing. */
-async function mailboxesWith(states, { questions, failed }) {
+async function mailboxesWith(states, { questions, failed, stuck }) {
   const all = await findMailboxes({ task_state: states }, MAILBOXES_MAX);
   const isCut =
     all?.length === MAILBOXES_MAX && h("p.hint", `These are tasks of ${count(MAILBOXES_MAX)} mailboxes; there can be more.`);
   if (all) return [all.map(each => each.mail_address), isCut];
-  const reported = [...questions.mailboxes, ...failed.mailboxes]; // all that this user can know
+  const reported = [questions, failed, stuck].flatMap(each => each?.mailboxes ?? []); // all that this user can know
   const addresses = new Set((await Promise.all(reported.map(addressOf))).filter(Boolean));
   const hint = h("p.hint", "Only an operator sees the tasks of all mailboxes. Open a mailbox to see its tasks.");
   return [[...addresses], [hint, namesHint(reported)]];
 }
 
+/** Why a task waits, with a link to the cause. */
+export function waitingView(address, { code, text, task }) {
+  const isOption = ["rate_limit", "webhook_failing", "missing_grant"].includes(code);
+  const more = task ? link("See that task", ["task", address, task]) : isOption && link("See the mailbox", ["mailbox", address]);
+  return [text, more && [". ", more]];
+}
+
+function explanation(task, refresh) {
+  const { mail_address: address, question, waiting, reason } = task;
+  if (!question) return waiting ? waitingView(address, waiting) : (reason || "–").slice(0, 300);
+  const hasChoices = question.choices?.length <= BUTTONS_MAX || question.type === "boolean";
+  return [
+    questionText(question).slice(0, 300),
+    hasChoices && answerButtons(question, answer => answerTask(address, task, answer), refresh),
+  ];
+}
+
 async function taskTable(list, withMailbox, empty, refresh) {
   const selection = new Selection();
-  const isAsking = each => ASKING.includes(each.state);
-  const isOpen = each => !ENDED.includes(each.state);
-  await forEach(list.filter(isAsking), async each => (each.question = await questionOf(each.address, each)));
+  await forEach(list.filter(isAsking), async each => {
+    const request = { after: each.generation - 1, limit: 1 };
+    each.question = questionIn(await client.request(`TASK.GET.${each.mail_address}.${each.task}`, request));
+  });
+  const withKey = list.some(each => each.key);
   const rows = list.map(each => [
     h(
       "div.selectable",
       selection.box(each, `task ${each.task}`),
-      link(`${each.task.slice(0, 8)}…`, ["task", each.address, each.task]),
+      link(`${each.task.slice(0, 8)}…`, ["task", each.mail_address, each.task]),
     ),
-    ...(withMailbox ? [link(each.address, ["mailbox", each.address])] : []),
+    ...(withMailbox ? [link(each.agent || each.mail_address, ["mailbox", each.mail_address], "name")] : []),
+    ...(withKey ? [h("span.name", each.key || "–")] : []),
     badge(each.state),
-    (each.question ?? each.reason ?? "–").slice(0, 300),
+    h("div.explanation", explanation(each, refresh)),
     count(each.attempt),
     ago(each.updated_ms),
   ]);
   const forAll = (chosen, participle, action) => async values => {
     const outcome = new Outcome();
-    await forEach(chosen, each => outcome.add(() => action(each.address, each, values)));
+    await forEach(chosen, each => outcome.add(() => action(each.mail_address, each, values)));
     refresh();
     outcome.report("task", participle);
   };
   const answerDialog = chosen => {
-    const questions = [...Map.groupBy(chosen, each => each.question)].map(([text, same]) =>
-      h("span", `${count(same.length)} × ${text}`),
-    );
-    const text = [
-      questions.length > 1 && h("b", "The questions differ, and all get the same answer."),
-      h("span.questions", questions),
-    ];
-    return [`Answer ${plural(chosen.length, "task")}`, text, [ANSWER], "Send the answer", forAll(chosen, "answered", answer)];
+    const questions = chosen.map(each => each.question);
+    const texts = [...Map.groupBy(questions, questionText)].map(([text, same]) => h("span", `${count(same.length)} × ${text}`));
+    const text = [texts.length > 1 && h("b", "The questions differ, and all get the same answer."), h("span.questions", texts)];
+    const send = values => forAll(chosen, "answered", answerTask)(answerIn(values));
+    return [`Answer ${plural(chosen.length, "task")}`, text, answerFields(questions), "Send the answer", send];
   };
-  const cancelDialog = chosen => {
-    const title = `Cancel ${plural(chosen.length, "task")}`;
-    return [title, IS_CANCELED, [REASON], title, forAll(chosen, "canceled", cancel)];
-  };
-  const deleteDialog = chosen => {
-    const text = "The tasks leave the overview. Their callers cannot read their results and reasons any more.";
-    return [`Delete ${plural(chosen.length, "task")}`, text, [], "Delete", forAll(chosen, "deleted", remove)];
-  };
-  selection.action("Answer", answerDialog, { kind: "primary", suitable: isAsking });
-  selection.action("Cancel", cancelDialog, { kind: "dangerous", suitable: isOpen });
-  selection.action("Delete", deleteDialog, { kind: "dangerous", suitable: each => !isOpen(each) });
-  const columns = ["Task", ...(withMailbox ? ["Mailbox"] : []), "State", "Question or reason", "#Attempts", "#Changed"];
-  return [selection.bar(), table(columns, rows, empty)];
-}
-
-/** Fails if the task has changed since the console has read it, so that an answer never goes to another question. */
-const answer = (address, { task, generation }, values) =>
-  client.request(`MSG.SEND.${address}`, values.answer, { "mq9-task": task, "mq9-if-generation": generation });
-const remove = (address, { task }) => client.request(`TASK.DELETE.${address}.${task}`);
-const cancel = (address, { task }, values) => client.request(`TASK.CANCEL.${address}.${task}`, values);
-
-/** What the agent wants to know. */
-async function questionOf(address, { task: id, generation, reason }) {
-  const { events } = await client.request(`TASK.GET.${address}.${id}`, { after: generation - 1, limit: 1 });
-  const question = events.at(-1)?.event;
-  return (typeof question === "string" ? question : JSON.stringify(question)) ?? reason ?? "The agent waits.";
-}
-
-export async function task({ parts: [address, id], refresh, isShown }) {
-  const found = await client.request(`TASK.GET.${address}.${id}`, { limit: 1000 });
-  if (found.moved_to) return task({ parts: [found.moved_to, id], refresh, isShown });
-  const question = ASKING.includes(found.state) && (await questionOf(address, found));
-  const hasEnded = ENDED.includes(found.state);
-  if (!hasEnded) follow(address, id, found.generation, refresh, isShown);
-  const run = (text, action) => async values => {
-    await action(address, found, values);
-    notify(text);
-    refresh();
-  };
-  const answers = { kind: "primary", fields: [ANSWER] };
-  const reasons = { kind: "dangerous", fields: [REASON] };
-  const deadline = found.deadline_ms && `, until ${new Date(found.deadline_ms).toLocaleString()}`;
-  return [
-    h("h1", "Task ", id, " ", badge(found.state)),
-    h("p", "In ", link(address.split("~")[0], ["mailbox", address]), `, attempt ${found.attempt}`, deadline),
-    h(
-      "div.bar",
-      question && askButton("Answer", question, "Send the answer", run("The answer is sent.", answer), answers),
-      !hasEnded && askButton("Cancel the task", IS_CANCELED, "Cancel the task", run("The task is canceled.", cancel), reasons),
-    ),
-    found.result !== undefined && section("Result", json(found.result)),
-    section("What happened", h("ol.timeline", found.events.map(eventView))),
-  ];
-}
-
-function eventView({ state, time_ms, reason, event, message }) {
-  const details = [event !== undefined && json(event), message && payload(bytesOf(message))];
-  return h(`li.${state}`, h("p", badge(state), " ", ago(time_ms), " ", reason), details);
-}
-
-/** Draw the page again when the task changes. */
-async function follow(address, id, generation, refresh, isShown) {
-  while (isShown()) {
-    const request = { after: generation, limit: 1, max_wait_ms: 30_000 };
-    const news = await client.request(`TASK.GET.${address}.${id}`, request).catch(() => null);
-    if (!news) return;
-    if (news.generation > generation && isShown()) return refresh();
+  selection.action("Answer", answerDialog, {
+    kind: "primary",
+    suitable: each => each.question && !isSealed(each.question.question),
+  });
+  for (const { verb, text, fields = [], participle, run, ...options } of ACTIONS) {
+    const title = chosen => verb.replace(/ |$/, ` ${plural(chosen.length, "task")}$&`); // "Run 2 tasks again"
+    selection.action(verb, chosen => [title(chosen), text, fields, title(chosen), forAll(chosen, participle, run)], options);
   }
+  const columns = ["Task", withMailbox && "Mailbox", withKey && "Key", "State", "Question or reason", "#Attempts", "#Changed"];
+  return [selection.bar(), table(columns.filter(Boolean), rows, empty)];
 }

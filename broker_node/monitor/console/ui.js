@@ -41,7 +41,7 @@ export function choice(label, current, options) {
 // The states of a task in everyday words. The others are such words.
 const WORDS = {
   __proto__: null,
-  submitted: "waits for an agent",
+  submitted: "waits",
   "input-required": "waits for an answer",
   "auth-required": "waits for a login",
   review: "waits for a review",
@@ -77,12 +77,27 @@ export function duration(seconds) {
   return hours < 24 ? `${hours} h ${Math.floor((seconds % 3600) / 60)} min` : `${Math.floor(hours / 24)} d ${hours % 24} h`;
 }
 
+/** Like `duration`, but precise enough for short work. */
+export function elapsed(milliseconds) {
+  if (milliseconds < 1000) return `${Math.round(Math.max(milliseconds, 0))} ms`;
+  if (milliseconds < 60_000) return `${rounded(milliseconds / 1000)} s`;
+  const seconds = milliseconds < 3600_000 && Math.floor(milliseconds / 1000) % 60;
+  return duration(milliseconds / 1000) + (seconds ? ` ${seconds} s` : "");
+}
+
 export function ago(milliseconds) {
   const time = new Date(milliseconds);
   return set(h("time", `${duration((Date.now() - time) / 1000)} ago`), { title: time.toLocaleString() });
 }
 
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : noun.endsWith("x") ? "es" : "s"}`;
+
+/** Values with their labels: [[label, value], ...]. Those without a value are left out. */
+export const facts = pairs =>
+  h(
+    "dl.facts",
+    pairs.map(([label, value]) => Boolean(value) && h("div", h("dt", label), h("dd", value))),
+  );
 
 /** A table. Columns with numbers have a name that begins with `#`. On a phone, each row is a card with these names. */
 export function table(columns, rows, empty = "Nothing here.") {

@@ -1,0 +1,103 @@
+// What decides when a mailbox delivers work: its limits, fair keys, schedules and webhook.
+import { askButton, client, collect, findMailboxes, notify, unless } from "./session.js";
+import { ago, badge, count, elapsed, facts, h, link, plural, section, table } from "./ui.js";
+
+const SCHEDULES_MAX = 250;
+const MAILBOXES_MAX = 200; // with schedules, and with webhooks
+const TASKS_MAX = 1000; // whose keys are counted
+const KEYS_MAX = 20;
+const seconds = value => elapsed(1000 * value);
+// The options of a mailbox: the label, and the text for a value.
+const LIMITS = {
+  key_limit: ["For each fair key", value => `${count(value)} at a time`],
+  rate_limit: ["Rate limit", value => `${value} per second`],
+  overtake_limit: ["Overtaken by at most", value => plural(value, "message")],
+  max_deliver: ["Attempts", value => `at most ${count(value)}`],
+  attempt_timeout: ["Time for an attempt", seconds],
+  retry_delay: ["Pauses between attempts", values => values.map(seconds).join(", ")],
+  ack_wait: ["Lease", seconds],
+  dead_letter: ["Dead letters", value => (value === "(hidden)" ? value : link(value, ["mailbox", value]))],
+};
+const WEBHOOK_COLUMNS = ["URL", "Outcome", "#Last call", "#Calls", "#Failed"];
+const ifAny = unless("FORBIDDEN", "UNKNOWN_COMMAND", "WEBHOOK_NOT_FOUND", "INVALID_REQUEST", "INVALID_ADDRESS");
+
+/** The sections for the page of a mailbox, as far as it has these things and the user may see them. */
+export async function deliverySections(address, box, refresh) {
+  const [hook, planned, open] = await Promise.all([
+    client.request(`WEBHOOK.GET.${address}`).catch(ifAny),
+    client.request(`SCHEDULE.LIST.${address}`, { limit: SCHEDULES_MAX }).catch(ifAny),
+    collect(`TASK.LIST.${address}`, { state: "open", why: true }, "tasks", TASKS_MAX).catch(ifAny),
+  ]);
+  const limits = Object.entries(LIMITS).map(([name, [label, text]]) => [label, box[name] && text(box[name])]);
+  const schedules = planned?.schedules.map(each => ({ ...each, mail_address: address })) ?? [];
+  return [
+    box.stopped?.map(each => h("p.problem", `Stopped (${each.kind}): ${each.reason}`)),
+    limits.some(([, value]) => value) && section("Limits", facts(limits)),
+    hook && section("Webhook", table(WEBHOOK_COLUMNS, [webhookRow(hook.webhook)])),
+    schedules.length > 0 && section(planned.next ? "The first schedules" : "Schedules", scheduleTable(schedules, refresh)),
+    open?.some(each => each.key) && section("Fair keys", keyTable(address, open)),
+  ];
+}
+
+/** The schedules and webhooks of all mailboxes. */
+export async function allSchedules(refresh) {
+  const having = async field => (await findMailboxes({ having: field }, MAILBOXES_MAX))?.filter(box => box[field]);
+  const [planned, hooked] = await Promise.all([having("schedules"), having("webhook")]);
+  if (!planned) return h("p.hint", "Only an operator sees those of all mailboxes. Open a mailbox to see its own.");
+  const schedules = planned.flatMap(box => box.schedules.schedules.map(each => ({ ...each, mail_address: box.mail_address })));
+  const hooks = hooked.map(box => [link(box.mail_address, ["mailbox", box.mail_address], "name"), ...webhookRow(box.webhook)]);
+  const isCut = Math.max(planned.length, hooked.length) >= MAILBOXES_MAX || planned.some(box => box.schedules.next);
+  return [
+    isCut && h("p.hint", "These are only the first ones. The page of a mailbox has more."),
+    section("Schedules", scheduleTable(schedules, refresh, true)),
+    section("Webhooks", table(["Mailbox", ...WEBHOOK_COLUMNS], hooks, "There is no webhook.")),
+  ];
+}
+
+/** Without the secret, and without the query of the URL, which often contains another one. */
+const webhookRow = ({ url, calls, failures, last_ms: lastMs, problem }) => [
+  url.split("?")[0],
+  problem ? h("span.problem", problem) : lastMs ? "succeeded" : "–",
+  lastMs ? ago(lastMs) : "–",
+  count(calls),
+  count(failures),
+];
+
+function keyTable(address, open) {
+  const keys = [...Map.groupBy(open, each => each.key)].filter(([key]) => key);
+  const largest = keys.sort(([, one], [, other]) => other.length - one.length).slice(0, KEYS_MAX);
+  const rows = largest.map(([key, tasks]) => [
+    link(key, ["tasks", address, "open", new URLSearchParams({ key })]),
+    count(tasks.filter(each => each.state === "working").length),
+    count(tasks.filter(each => each.state !== "working").length),
+  ]);
+  const isCut = keys.length > KEYS_MAX || open.length >= TASKS_MAX;
+  const hint = isCut && h("p.hint", `The most frequent keys of the latest ${plural(open.length, "open task")}.`);
+  return [hint, table(["Key", "#Tasks that work", "#Tasks that wait"], rows)];
+}
+
+function scheduleTable(schedules, refresh, withMailbox = false) {
+  const rows = schedules.map(({ mail_address: address, name, cron, every, paused, ...each }) => {
+    const action = (verb, text, command, fields) =>
+      askButton(verb, text, verb, async () => {
+        await client.request(`SCHEDULE.${command}.${address}`, { name, ...fields });
+        notify("Done.");
+        refresh();
+      });
+    return [
+      h("div", name, each.problem && h("p.problem", each.problem)),
+      ...(withMailbox ? [link(address, ["mailbox", address])] : []),
+      cron ? `${cron} (${each.timezone || "UTC"})` : every ? `every ${seconds(every)}` : "once",
+      paused ? badge("paused") : each.next_ms ? new Date(each.next_ms).toLocaleString() : "–",
+      each.last_ms ? ago(each.last_ms) : "–",
+      count(each.runs),
+      h(
+        "div.actions",
+        action("Run now", `“${name}” sends its message once. Its times stay.`, "RUN"),
+        action(paused ? "Resume" : "Pause", `In a pause, “${name}” sends no messages.`, "PAUSE", { paused: !paused }),
+      ),
+    ];
+  });
+  const columns = ["Name", ...(withMailbox ? ["Mailbox"] : []), "When", "Next run", "#Last run", "#Runs", ""];
+  return table(columns, rows, "There is no schedule.");
+}

@@ -1,0 +1,38 @@
+// Which agents send tasks to which, how many, and how they end.
+import { client } from "./session.js";
+import { choice, count, duration, h, link, rounded, table } from "./ui.js";
+
+const COLUMNS = ["From", "To", "#Per minute", "#Submitted", "#Completed", "#Failed", "#Rejected", "#Canceled"];
+const VIEWS = [
+  ["Agents", ["agents"]],
+  ["Who sends work to whom", ["flows"]],
+];
+
+export const agentViews = current => choice("View", [current], VIEWS);
+
+export async function flows() {
+  const found = await client.request("TASK.FLOWS");
+  const rows = found.flows
+    .toSorted((one, other) => other.failed - one.failed || other.submitted - one.submitted)
+    .map(each => [
+      endView(each.from),
+      h("span", "→ ", endView(each.to)),
+      rounded(each.per_minute),
+      count(each.submitted),
+      count(each.completed),
+      each.failed ? link(count(each.failed), ["tasks", each.to.mail_address, "failed"], "problem") : "0",
+      count(each.rejected),
+      count(each.canceled),
+    ]);
+  return [
+    h("h1", "Who sends work to whom"),
+    agentViews("flows"),
+    h("p.hint", `Tasks of the last ${duration(found.span_s)}. `, found.partial && "The list is not complete."),
+    table(COLUMNS, rows, "Nobody has submitted a task."),
+  ];
+}
+
+function endView({ mail_address: address, agent, user }) {
+  if (address) return link(agent || address, ["tasks", address, "all"]);
+  return user ? `user ${user}` : "programs";
+}

@@ -1,0 +1,198 @@
+// The page of one task: why it waits or has failed, what it got and returned, and what its workers did.
+import { answerSubtask, answerTask, isAsking, questionIn, questionView } from "./questions.js";
+import { askButton, client, notify, unless } from "./session.js";
+import { ACTIONS, isOpen, waitingView } from "./tasks.js";
+import { treeView } from "./tree.js";
+import { badge, elapsed, facts, h, link, plural, section, set } from "./ui.js";
+import { isSealed, messageValueView, SEALED, valueView } from "./values.js";
+
+const POLL_MS = 3000; // subtasks and the reason to wait change without an event of the task
+const PAUSE_MS = 200; // between two requests, so that a busy task does not keep the browser busy
+const EVENTS_MAX = 1000;
+const REASONS_MAX = 10; // subtasks for which the page asks why they wait
+const OUTPUT_CHARS = 100_000;
+
+const pause = milliseconds => new Promise(resolve => setTimeout(resolve, milliseconds));
+const timeOf = milliseconds => milliseconds && new Date(milliseconds).toLocaleString();
+
+export async function task({ parts: [address, id], refresh, isShown }) {
+  let found = await read(address, id, []);
+  if (found.moved_to) return task({ parts: [found.moved_to, id], refresh, isShown });
+  const output = h("div");
+  const views = () => [
+    headView(address, found, refresh),
+    causeView(address, found),
+    questionViews(address, found, refresh),
+    found.tree.length > 0 && section("Timeline", treeView(found.tree, Date.now())),
+    found.attempts?.length > 0 && section("Attempts", found.attempts.toReversed().map(attemptView)),
+    found.input && section("Input", messageValueView(found.input)),
+    found.result !== undefined && section("Result", valueView(found.result, found.result_object || found.result_files)),
+    section(
+      "What happened",
+      h(
+        "ol.timeline",
+        found.events.map(each => eventView(each, found)),
+      ),
+    ),
+  ];
+  const places = views().map(view => new Place(view));
+  const follow = async () => {
+    while (isOpen(found) && isShown()) {
+      try {
+        await client.request(`TASK.GET.${address}.${id}`, { after: found.generation, limit: 1, max_wait_ms: POLL_MS });
+        if (isShown() && !document.hidden) found = await read(address, id, found.events);
+      } catch {
+        await pause(POLL_MS); // the broker restarts, or the task is gone: the new page tells
+        return isShown() && refresh();
+      }
+      if (found.moved_to) return isShown() && refresh();
+      views().forEach((view, index) => places[index].update(view));
+      await pause(document.hidden ? POLL_MS : PAUSE_MS);
+    }
+  };
+  follow();
+  showOutput(address, id, output, isShown);
+  return places.map(each => each.element).toSpliced(-2, 0, output);
+}
+
+/** A part of the page that is replaced only if it changes. So selected text, the focus and opened details stay. */
+class Place {
+  element = h("div");
+  #drawn = null;
+
+  constructor(view) {
+    this.update(view);
+  }
+
+  update(view) {
+    const next = h("div", view);
+    if (next.isEqualNode(this.#drawn)) return;
+    this.#drawn = next.cloneNode(true);
+    this.element.replaceChildren(next);
+  }
+}
+
+/** The task with its `tree`. `known`: the events that the page already has. */
+async function read(address, id, known) {
+  const request = { details: true, after: known.at(-1)?.generation ?? 0, limit: EVENTS_MAX };
+  const found = await client.request(`TASK.GET.${address}.${id}`, request);
+  const tree = [];
+  let reply;
+  do {
+    reply = await client
+      .request(`TASK.TREE.${address}.${id}`, { after: reply?.next })
+      .catch(unless("UNAVAILABLE", "UNKNOWN_COMMAND"));
+    tree.push(...(reply?.tasks ?? []));
+  } while (reply?.next);
+  const explain = async node => {
+    const child = await client.request(`TASK.GET.${node.mail_address}.${node.task}`, { why: true, limit: 1 });
+    node.waiting = child.waiting;
+  };
+  const waiting = tree.slice(1).filter(each => each.task && each.state === "submitted");
+  await Promise.allSettled(waiting.slice(0, REASONS_MAX).map(explain));
+  return { ...found, tree, events: [...known, ...found.events].slice(-EVENTS_MAX) };
+}
+
+function headView(address, found, refresh) {
+  const { agent, key, parent, dead_letter: letter } = found;
+  const [name, ...token] = address.split("~");
+  const buttons = ACTIONS.filter(each => each.one && each.suitable(found)).map(({ one, text, participle, run, ...options }) => {
+    const action = async values => {
+      await run(address, found, values);
+      notify(`The task is ${participle}.`);
+      refresh();
+    };
+    return askButton(one, text, one, action, options);
+  });
+  return [
+    h("div.bar.heading", h("h1", "Task of ", agent || name, " ", badge(found.state)), buttons),
+    facts([
+      ["Id", found.task],
+      ["Mailbox", link(name, ["mailbox", address])],
+      ["Subtask of", parent && link(parent.mail_address, ["task", parent.mail_address, parent.task])],
+      ["Fair key", key && link(key, ["tasks", address, "all", new URLSearchParams({ key })])],
+      ["Submitted", timeOf(found.created_ms)],
+      ["Deadline", timeOf(found.deadline_ms)],
+      ["Dead letter", letter && link(letter.mail_address, ["mailbox", [letter.mail_address, ...token].join("~")])],
+    ]),
+  ];
+}
+
+function causeView(address, { state, reason, waiting }) {
+  if (["failed", "rejected", "canceled"].includes(state))
+    return h(
+      "section.verdict.bad",
+      h("h2", state === "failed" ? "Why it has failed" : `Why it was ${state}`),
+      h("p", reason || "No reason was given."),
+    );
+  return (
+    waiting &&
+    waiting.code !== "answer" &&
+    h("section.verdict.warn", h("h2", "Why it waits"), h("p", waitingView(address, waiting)))
+  );
+}
+
+/** Each has its own id, so that `Place` replaces the buttons if the agent asks the same again. */
+function questionViews(address, found, refresh) {
+  const view = (id, question, send) => set(questionView(question, send, refresh), { id: `question-${id}` });
+  const others = found.tree.slice(1).flatMap(each => each.question ?? []);
+  return [
+    isAsking(found) &&
+      view(found.generation, { ...questionIn(found), agent: found.agent }, answer => answerTask(address, found, answer)),
+    others.map(each => view(each.id, each, answer => answerSubtask(address, found, each, answer))),
+  ];
+}
+
+/** The latest traceback is open. */
+function attemptView({ attempt, worker, started_ms: startMs, ended_ms: endMs, outcome, reason, traceback }, index, all) {
+  const open = index === all.findIndex(each => each.traceback);
+  const times = `${new Date(startMs).toLocaleTimeString()}${endMs ? `, took ${elapsed(endMs - startMs)}` : ""}`;
+  return h(
+    "div.attempt",
+    h(
+      "div.bar",
+      h("b", `Attempt ${attempt}`),
+      badge(isAsking({ state: outcome }) ? "asked" : (outcome ?? "working")),
+      worker && h("span", worker),
+      h("span.hint", times),
+    ),
+    reason && h("p", reason),
+    traceback && set(h("details", h("summary", "Traceback"), set(h("pre", traceback), { tabIndex: 0 })), { open }),
+  );
+}
+
+function eventView({ generation, state, time_ms: timeMs, reason, event, message }, { created_ms: startMs, input }) {
+  const time = set(h("time.hint", `after ${elapsed(timeMs - startMs)}`), { title: timeOf(timeMs) });
+  const isInput = input && generation === 1;
+  const details = [event !== undefined && valueView(event), message && !isInput && messageValueView(message)];
+  return h(`li.${state}`, h("p", badge(state), " ", time, " ", reason), details);
+}
+
+/** Write the live output of the current attempt into `place`, until the task ends. */
+async function showOutput(address, id, place, isShown) {
+  const view = set(h("pre.output"), { tabIndex: 0 });
+  place.append(section("Live output", view));
+  place.hidden = true;
+  let text = "";
+  for (let reply = {}; !reply.ended && isShown(); await pause(PAUSE_MS)) {
+    try {
+      reply = await client.request(`TASK.STREAM.${address}.${id}`, { after: reply.next, max_wait_ms: POLL_MS });
+    } catch {
+      await pause(POLL_MS); // the cursor stays valid while a broker restarts
+      continue;
+    }
+    if (!reply.parts.length) continue;
+    text = reply.parts.reduce(withPart, text).slice(-OUTPUT_CHARS);
+    const isAtEnd = view.scrollTop + view.clientHeight >= view.scrollHeight - 1;
+    view.replaceChildren(h("span", text));
+    place.hidden = !text;
+    if (isAtEnd) view.scrollTop = view.scrollHeight;
+  }
+}
+
+function withPart(text, { kind, value = "", omitted }) {
+  if (kind === "restart") return "";
+  if (isSealed(value)) return SEALED;
+  const gap = omitted ? `[${plural(omitted, "part")} omitted]\n` : "";
+  return text + gap + (typeof value === "string" ? value : `${JSON.stringify(value)}\n`);
+}

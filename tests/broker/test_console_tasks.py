@@ -1,0 +1,157 @@
+"""Tasks in the web console, in a real browser: answers, the page of a task, and the search."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.broker.test_console import DOCUMENT as USERS
+from tests.broker.test_console import _click, _command, _confirm, _fill, _log_in, _text_has, chromium  # noqa: F401  # a fixture
+from tests.support.browser import Browser
+from tests.support.raw import RawClient
+from tests.support.server import ServerProcess
+
+DOCUMENT = USERS  # rita may only send to letters.>
+BOX = "letters.in"
+MARKUP = "<img src=x><b>bold</b>"
+
+pytestmark = [pytest.mark.slow, pytest.mark.server(monitor_port=0)]
+
+
+@pytest.fixture
+def boss(server: ServerProcess) -> RawClient:
+    login: dict[str, Any] = {"user": "boss", "pass": "b secret"}
+    client = server.raw(**login)
+    _command(client, "MAILBOX.CREATE", {"name": BOX, "dead_letter": "dead", "agent": "Post Office"})
+    return client
+
+
+@pytest.fixture
+def tab(chromium: Browser, server: ServerProcess) -> Iterator[Browser]:  # noqa: F811
+    _log_in(chromium, server, "boss", "")
+    chromium.log.clear()
+    yield chromium
+    assert not [entry for entry in chromium.log if "Content Security Policy" in entry or "exceptionThrown" in entry]
+
+
+def _submit(boss: RawClient, body: Any = b"x", **headers: str) -> str:
+    return str(_command(boss, f"MSG.SEND.{BOX}", body, mq9_task="new", **headers)["task"])
+
+
+def _take(boss: RawClient, address: str = BOX) -> Any:
+    request = {"group_name": "g", "deliver": "earliest", "encoding": "text", "config": {"fence": True, "worker": "host:7"}}
+    (message,) = _command(boss, f"MSG.FETCH.{address}", request)["messages"]
+    return message
+
+
+def _update(boss: RawClient, message: Any, state: str, address: str = BOX, **fields: Any) -> None:
+    _command(boss, f"TASK.UPDATE.{address}.{message['task']}", {"fence": message["fence"], "state": state, **fields})
+
+
+def _see(tab: Browser, *texts: str) -> None:
+    for text in texts:
+        tab.wait_for(_text_has(text))
+
+
+# What the agent asks for, the button, what the person types, and the type and payload of the answer.
+ANSWERS: list[tuple[Any, str, str, tuple[str, str]]] = [
+    (None, "No", "", ("json", "false")),
+    (None, "Answer", "false", ("json", "false")),
+    (None, "Answer", "2024", ("text", "2024")),
+    ({"type": "boolean"}, "Yes", "", ("json", "true")),
+    ({"type": "string"}, "Answer", "false", ("text", "false")),
+    ({"type": "integer"}, "Answer", "9007199254740993", ("json", "9007199254740993")),
+    ({"choices": [MARKUP, 12]}, MARKUP, "", ("text", MARKUP)),
+    ({"choices": [MARKUP, 12]}, "12", "", ("json", "12")),
+]
+
+
+def test_answers_keep_their_type(tab: Browser, boss: RawClient) -> None:
+    tab.run(f"location.hash = '#/task/{BOX}/{_submit(boss)}'")
+    message = _take(boss)
+    for number, (ask, button, typed, expected) in enumerate(ANSWERS):
+        _update(boss, message, "input-required", event=f"Question {number}", ask=ask)
+        tab.wait_for(f"document.querySelector('.question').innerText === 'Question {number}' && {_click(button, '.answers')}")
+        if typed:
+            tab.run(f"{_fill('answer', typed)}; {_confirm()}")
+        tab.wait_for("!document.querySelector('.question, dialog[open]')")
+        message = _take(boss)
+        assert (message["headers"]["mq9-type"], message["payload"]) == expected
+
+
+def test_page_explains_a_failure_and_runs_the_task_again(tab: Browser, boss: RawClient, server: ServerProcess, tmp_path: Path) -> None:
+    parts, file = [b"\xff<script>", b"</script>"], "ab" * 16
+    content = b"".join(parts)
+    for number, part in enumerate(parts):
+        _command(boss, f"OBJECT.PUT.{BOX}", part, mq9_object=file, mq9_part=str(number))
+    reference = {"id": file, "mailbox": BOX, "size": len(content), "parts": 2, "sha256": hashlib.sha256(content).hexdigest()}
+    task = _submit(boss, {"note": MARKUP, "order": 2**53 + 1, "scan": {"$object": reference}}, mq9_files=f"{file} 2 {BOX}")
+    tab.run(f"location.hash = '#/task/{BOX}/{task}'")
+    _see(tab, "Why it waits", MARKUP, "9007199254740993")
+    message = _take(boss)
+    _command(boss, f"TASK.EMIT.{BOX}.{task}", {"fence": message["fence"], "number": 1, "parts": ["I read ", MARKUP]})
+    _see(tab, f"I read {MARKUP}")
+    failure = {"outcome": "dead", "reason": "no stock", "traceback": f"line 12 {MARKUP}"}
+    _command(boss, f"MSG.ACK.{BOX}", {"group_name": "g", "msg_id": message["msg_id"], "fence": message["fence"], **failure})
+    _see(tab, "Why it has failed", "no stock", "host:7", f"line 12 {MARKUP}", "Dead letter")
+    assert tab.run("!document.querySelector('main img')")
+    assert tab.download(_click("Download scan"), tmp_path) == content
+    _log_in(tab, server, "boss", "")
+    _see(tab, "1 task has failed", "1 thing needs your attention")  # its dead letter is no second thing
+
+    _log_in(tab, server, "rita", f"task/{BOX}/{task}")
+    _see(tab, "no stock", "Attempt 1")
+    assert not tab.run(_text_has("Traceback"))
+    tab.run(f"{_click('Run again')}; {_confirm()}")
+    _see(tab, "Why it waits")
+    _update(boss, _take(boss), "completed", result={"sent": True})
+    _see(tab, '"sent": true', "Attempt 2")
+
+
+def test_caller_answers_a_subtask_without_a_grant(tab: Browser, boss: RawClient, server: ServerProcess) -> None:
+    _command(boss, "MAILBOX.CREATE", {"name": "stamps"})
+    task = _submit(boss)
+    child = {"fence": _take(boss)["fence"], "key": "k", "sends": [{"to": "stamps", "payload": "x"}]}
+    _command(boss, f"TASK.SUBMIT.{BOX}.{task}", child)
+    ask = {"type": "boolean", "timeout_ms": 600_000, "default": True}
+    _update(boss, _take(boss, "stamps"), "input-required", "stamps", event="By air?", ask=ask)
+    _log_in(tab, server, "rita", f"task/{BOX}/{task}")
+    _see(tab, "stamps asks", "By air?", "the answer is “Yes”", "↳ stamps")
+    assert tab.run("[...document.querySelectorAll('.tree li + li .track *')].map(each => each.className)") == ["waits", "works", "asks"]
+    tab.run(_click("No", ".answers"))
+    tab.wait_for("!document.querySelector('.question')")
+    assert _take(boss, "stamps")["payload"] == "false"
+
+
+def test_sealed_task_shows_no_content_and_takes_no_answer(tab: Browser, boss: RawClient) -> None:
+    task = _submit(boss, b"CIPHER", mq9_sealed="1 key")
+    _update(boss, _take(boss), "input-required", event={"$sealed": "CIPHER"})
+    for page, text in ((f"task/{BOX}/{task}", "Input"), ("tasks", "Tasks of all")):
+        tab.run(f"location.hash = '#/{page}'")
+        _see(tab, text, "Sealed: only the caller")
+        assert not tab.run(f"{_text_has('CIPHER')} || {_click('Answer')}")
+
+
+def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClient) -> None:
+    _command(boss, "MAILBOX.CREATE", {"name": "other"})
+    other = _command(boss, "MSG.SEND.other", b"x", mq9_task="new")["task"]
+    first, second = _submit(boss, mq9_fair_key="a&b/c"), _submit(boss)
+    tab.run("location.hash = '#/tasks'")
+    _see(tab, "No task waits")
+    for name, value, expected in (
+        ("id", f"{BOX}/{second[:12]}", [second]),
+        ("until", "2020-01-01T00:00", []),
+        ("key", "a&b/c", [first]),
+        ("since", "2200-01-01T00:00", []),
+        ("agent", "office", [first, second]),
+        ("since", "2020-01-01T00:00", [first, second, other]),
+    ):
+        tab.run(f"document.querySelectorAll('.filters input').forEach(each => each.value = each.name === '{name}' ? '{value}' : '')")
+        tab.run("document.querySelector('.filters form').requestSubmit()")
+        shown = "[...document.querySelectorAll('.selectable a')].map(each => each.hash.split('/').at(-1)).sort().join()"
+        tab.wait_for(f"document.querySelector('.filters') && {shown} === {json.dumps(','.join(sorted(expected)))}")
