@@ -84,7 +84,9 @@ def test_answers_keep_their_type(tab: Browser, boss: RawClient) -> None:
         assert (message["headers"]["mq9-type"], message["payload"]) == expected
 
 
-def test_page_explains_a_failure_and_runs_the_task_again(tab: Browser, boss: RawClient, server: ServerProcess, tmp_path: Path) -> None:
+def test_page_explains_a_failure_and_runs_the_task_again(
+    tab: Browser, boss: RawClient, server: ServerProcess, tmp_path: Path
+) -> None:
     parts, file = [b"\xff<script>", b"</script>"], "ab" * 16
     content = b"".join(parts)
     for number, part in enumerate(parts):
@@ -122,7 +124,11 @@ def test_caller_answers_a_subtask_without_a_grant(tab: Browser, boss: RawClient,
     _update(boss, _take(boss, "stamps"), "input-required", "stamps", event="By air?", ask=ask)
     _log_in(tab, server, "rita", f"task/{BOX}/{task}")
     _see(tab, "stamps asks", "By air?", "the answer is “Yes”", "↳ stamps")
-    assert tab.run("[...document.querySelectorAll('.tree li + li .track *')].map(each => each.className)") == ["waits", "works", "asks"]
+    assert tab.run("[...document.querySelectorAll('.tree li + li .track *')].map(each => each.className)") == [
+        "waits",
+        "works",
+        "asks",
+    ]
     tab.run(_click("No", ".answers"))
     tab.wait_for("!document.querySelector('.question')")
     assert _take(boss, "stamps")["payload"] == "false"
@@ -151,7 +157,9 @@ def test_person_finds_tasks_by_id_time_agent_and_key(tab: Browser, boss: RawClie
         ("agent", "office", [first, second]),
         ("since", "2020-01-01T00:00", [first, second, other]),
     ):
-        tab.run(f"document.querySelectorAll('.filters input').forEach(each => each.value = each.name === '{name}' ? '{value}' : '')")
+        tab.run(
+            f"document.querySelectorAll('.filters input').forEach(each => each.value = each.name === '{name}' ? '{value}' : '')"
+        )
         tab.run("document.querySelector('.filters form').requestSubmit()")
         shown = "[...document.querySelectorAll('.selectable a')].map(each => each.hash.split('/').at(-1)).sort().join()"
         tab.wait_for(f"document.querySelector('.filters') && {shown} === {json.dumps(','.join(sorted(expected)))}")

@@ -1,0 +1,17 @@
+// Drafts an answer, and asks a person before it refunds.
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "mq9";
+
+async function answer({ subject, attachment }, task) {
+  if (subject.includes("crash")) throw new Error("the billing system is down");
+  const draft = task.snapshot ?? `We have read all ${(await attachment.read()).length} bytes.`;
+  for (const word of task.snapshot ? [] : draft.split(" ")) task.emit(await sleep(50, `${word} `));
+  await task.save(draft); // the function starts again after the answer
+  const options = { type: "boolean", timeoutMs: 3_600_000, default: false };
+  return { draft, refunded: subject.includes("refund") && (await task.ask(`Approve "${subject}"?`, options)) };
+}
+
+const client = await connect();
+const agent = await client.agent("specialist", "Answers billing tickets and refunds", { maxDeliver: 2 });
+agent.work(answer, { concurrency: 4 });
+for (const signal of ["SIGINT", "SIGTERM"]) process.once(signal, () => client.drain());
