@@ -12,6 +12,7 @@ import json
 import os
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -71,13 +72,14 @@ class Browser:
         result: dict[str, Any] = reply["result"]
         return result
 
-    def _request(self, method: str, parameters: dict[str, Any]) -> dict[str, Any]:
+    def _request(self, method: str, parameters: dict[str, Any], end: float = 0) -> dict[str, Any]:
         self._last_id += 1
         message = {"id": self._last_id, "method": method, "params": parameters}
         self._socket.send(json.dumps(message | ({"sessionId": self._session} if self._session else {})))
         reply: dict[str, Any] = {}
+        end = end or time.monotonic() + TIMEOUT_S  # for the reply, however many events come before it
         while reply.get("id") != self._last_id:
-            reply = json.loads(self._socket.recv(TIMEOUT_S))
+            reply = json.loads(self._socket.recv(max(end - time.monotonic(), 0)))
             if reply.get("method") in {"Log.entryAdded", "Runtime.exceptionThrown"}:
                 self.log.append(json.dumps(reply["params"]))
         return reply
@@ -96,8 +98,9 @@ class Browser:
         """Wait until a JavaScript expression is true. While it raises errors, the page is still loading."""
         check = f"() => {{ try {{ if ({condition}) return resolve() }} catch {{}} setTimeout(check, {POLL_MS}) }}"
         script = f"new Promise((resolve) => {{ const check = {check}; check() }})"
+        end = time.monotonic() + 2 * TIMEOUT_S
         try:
-            while "error" in self._request("Runtime.evaluate", {"expression": script, "awaitPromise": True}):
+            while "error" in self._request("Runtime.evaluate", {"expression": script, "awaitPromise": True}, end):
                 pass  # the browser has opened another page, so the script has ended
         except TimeoutError:
             raise AssertionError(f"never true: {condition}\n{self.run('document.body.innerText')}\n{self.log}") from None

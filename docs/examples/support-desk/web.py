@@ -15,6 +15,8 @@ PORT = int(os.environ.get("PORT", "8000"))
 
 
 async def desk(app: web.Application) -> AsyncIterator[None]:
+    """The routes, and their connection to the broker."""
+
     async def page(_: web.Request) -> web.FileResponse:
         return web.FileResponse("index.html")
 
