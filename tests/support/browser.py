@@ -112,9 +112,9 @@ class Browser:
         self.call("Input.dispatchKeyEvent", type="keyUp", key=key, code=key, windowsVirtualKeyCode=code)
 
     def download(self, script: str, directory: Path) -> bytes:
-        """The content of the file whose download this JavaScript expression starts."""
+        """The content of the file whose download this JavaScript expression starts. It must be true."""
         self.call("Browser.setDownloadBehavior", behavior="allowAndName", downloadPath=str(directory), eventsEnabled=True)
-        self.run(script)
+        assert self.run(script), self.run("document.body.innerText")
         event: dict[str, Any] = {}
         while event.get("state") != "completed":
             event = json.loads(self._socket.recv(TIMEOUT_S)).get("params", {})
