@@ -36,7 +36,7 @@ export function messageValueView(message) {
 function withFiles(text) {
   const buttons = [];
   const revive = (key, value, context) => {
-    if (typeof value === "number" && context) return JSON.rawJSON(context.source); // keeps all digits
+    if (typeof value === "number" && !Number.isSafeInteger(value) && context) return JSON.rawJSON(context.source); // keeps all digits
     const file = value?.$object;
     if (!file?.id) return value;
     const name = String(value.name || file.name || key || "file");
