@@ -30,12 +30,13 @@ user desk password={hash_password("d secret")}
 boss may send, receive, manage >
 boss may manage $mailboxes.>
 boss may receive $mailboxes
-boss may receive $agents
+anyone may receive $agents
 boss may manage $access
 desk may manage $agents.>
 desk may receive, manage >
 desk may send triage
 desk may send digest
+desk may send *.dead
 {GRANT}"""
 OUTPUT = "bill.pdf is a case for the specialist. We have read all 1200000 bytes."
 

@@ -98,7 +98,7 @@ class Browser:
         """Wait until a JavaScript expression is true. While it raises errors, the page is still loading."""
         check = f"() => {{ try {{ if ({condition}) return resolve() }} catch {{}} setTimeout(check, {POLL_MS}) }}"
         script = f"new Promise((resolve) => {{ const check = {check}; check() }})"
-        end = time.monotonic() + 2 * TIMEOUT_S
+        end = time.monotonic() + TIMEOUT_S
         try:
             while "error" in self._request("Runtime.evaluate", {"expression": script, "awaitPromise": True}, end):
                 pass  # the browser has opened another page, so the script has ended
