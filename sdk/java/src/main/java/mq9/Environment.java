@@ -28,7 +28,7 @@ final class Environment {
     static final String DEFAULT_URL = "nats://127.0.0.1:4222";
 
     private static final Map<String, Integer> PORTS = Map.of("nats", 4222, "tls", 4222, "ws", 80, "wss", 443);
-    private static final Pattern KEY = Pattern.compile("-----BEGIN PRIVATE KEY-----([^-]+)");
+    private static final Pattern KEY = Pattern.compile("BEGIN PRIVATE KEY-----([^-]+)");
 
     private Environment() {}
 
