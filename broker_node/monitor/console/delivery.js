@@ -16,7 +16,7 @@ const LIMITS = {
   attempt_timeout: ["Time for an attempt", seconds],
   retry_delay: ["Pauses between attempts", values => values.map(seconds).join(", ")],
   ack_wait: ["Lease", seconds],
-  dead_letter: ["Dead letters", value => (value === "(hidden)" ? value : link(value, ["mailbox", value]))],
+  dead_letter: ["Dead letters", value => (value === "(hidden)" ? value : link(value, ["search", value]))], // it may not exist yet
 };
 const WEBHOOK_COLUMNS = ["URL", "Outcome", "#Last call", "#Calls", "#Failed"];
 const ifAny = unless("FORBIDDEN", "UNKNOWN_COMMAND", "WEBHOOK_NOT_FOUND", "INVALID_REQUEST", "INVALID_ADDRESS");

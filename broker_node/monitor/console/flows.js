@@ -1,6 +1,6 @@
 // Which agents send tasks to which, how many, and how they end.
 import { client } from "./session.js";
-import { choice, count, duration, h, link, rounded, table } from "./ui.js";
+import { choice, count, h, link, plural, rounded, table } from "./ui.js";
 
 const COLUMNS = ["From", "To", "#Per minute", "#Submitted", "#Completed", "#Failed", "#Rejected", "#Canceled"];
 const VIEWS = [
@@ -27,7 +27,11 @@ export async function flows() {
   return [
     h("h1", "Who sends work to whom"),
     agentViews("flows"),
-    h("p.hint", `Tasks of the last ${duration(found.span_s)}. `, found.partial && "The list is not complete."),
+    h(
+      "p.hint",
+      `Tasks of the last ${plural(Math.ceil(found.span_s / 60), "minute")}. `,
+      found.partial && "The list is not complete.",
+    ),
     table(COLUMNS, rows, "Nobody has submitted a task."),
   ];
 }

@@ -11,7 +11,7 @@ const TASK_RATES = { tasks_completed: "Completed", tasks_failed: "Failed" };
 // Why the oldest tasks of a mailbox do not continue.
 const STUCK = {
   __proto__: null,
-  no_worker: "no worker is connected",
+  no_worker: "no worker asks for work",
   key_in_use: "another task uses the same key",
   retry: "attempts keep failing",
   webhook_failing: "its webhook fails",

@@ -152,7 +152,7 @@ function attemptView({ attempt, worker, started_ms: startMs, ended_ms: endMs, ou
     h(
       "div.bar",
       h("b", `Attempt ${attempt}`),
-      badge(isAsking({ state: outcome }) ? "asked" : (outcome ?? "working")),
+      badge(traceback && outcome === "returned" ? "failed" : isAsking({ state: outcome }) ? "asked" : (outcome ?? "working")),
       worker && h("span", worker),
       h("span.hint", times),
     ),
