@@ -163,5 +163,5 @@ def test_console_shows_five_causes_within_two_clicks(desk: Desk) -> None:
     desk.wait_on("tasks/triage/failed", _click("…"))
     desk.tab.wait_for(f"{_text_has('Why it has failed')} && {_click('Run again')}")
     desk.tab.run(_confirm())
-    desk.tab.wait_for("/has failed.*may not/s.test(document.querySelector('.verdict').innerText)")
+    desk.tab.wait_for("/^Why it has failed.*may not/s.test(document.querySelector('.verdict').innerText)")
     desk.explains("failed in triage", "desk may not send", "…", "Why it has failed", "agents.py")
