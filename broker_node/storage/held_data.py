@@ -73,7 +73,10 @@ class HeldData:
             self._txn = self.env.begin()
 
     def has_meta_row(self, key: bytes) -> bool:
-        """Whether this is the data of a broker, and has this row in the table META."""
+        """Whether this is the data of a broker, and has this row in the table META. A new row is only in the journal."""
+        for _, batch in reversed(self._commits):
+            if key in batch.tables.get(Table.META, ()):
+                return batch.tables[Table.META][key] is not None
         with self._errors():
             return self.is_broker and self.txn.get(key, db=self.env.open_db(Table.META.name.encode(), self.txn)) is not None
 

@@ -231,7 +231,7 @@ def test_own_agent_can_be_examined(cli: Cli, shared_server: ServerProcess) -> No
         task = client.submit(me.address, "hello")
         assert "hello" in cli.ok("query", me.address).out
         assert cli("query", me.address, MQ9_AGENT_KEY="another").code == 5
-        assert "--agent opens it" in cli("query", name).err
+        assert "hello" in cli.ok("query", name).out
         (fetched,) = cli.ok("fetch", name, "--agent", "--group", "g", "--ack", "--json").json_lines
         assert fetched["payload"] == "hello"
         for command in ("query", "watch", "mailbox export"):

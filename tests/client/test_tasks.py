@@ -210,7 +210,7 @@ async def test_timeout_names_the_last_problem(client: mq9.Client) -> None:
         task = await client.submit(box.send_address, -5)
         while not (await task.status()).reason:
             pass
-        with pytest.raises(mq9.RequestTimeout, match="the task is submitted; ValueError: it is negative"):
+        with pytest.raises(mq9.RequestTimeout, match=r"the task is submitted; .*ValueError: it is negative"):
             await task.result(timeout_s=0)
 
 

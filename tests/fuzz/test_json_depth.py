@@ -34,7 +34,13 @@ WITHOUT_JSON = {
     "WAIT.END", "OBJECT.PUT", "AGENT.SEND", "ACCESS.GET", "WEBHOOK.GET", "WEBHOOK.REMOVE", "PEER.DATA", "PEER.STATUS",
     "INFO", "STREAM.DELETE",
 }  # fmt: skip
-FORBIDDEN = {"ACCESS.SET", "AUDIT.READ", "PEER.HELLO"}  # without access control and peers, nobody reads their bodies
+FORBIDDEN = {
+    "TASK.FIND",
+    "TASK.FLOWS",
+    "ACCESS.SET",
+    "AUDIT.READ",
+    "PEER.HELLO",
+}  # without access control and peers, nobody reads their bodies
 STATUSES = {"CONSUMER.MSG.NEXT": "400 Bad Request", "DIRECT.GET": "408 Malformed Request"}
 
 

@@ -319,7 +319,7 @@ class Router:
             with contextlib.suppress(Forbidden):
                 await self._link.create(address, BINDINGS)
             put = partial(objects.put_part, address)
-            reference = await objects.upload(address, FileReader(io.BytesIO(payload)), put, is_sealed=False)
+            reference = await objects.upload(address, FileReader(io.BytesIO(payload).read), put, is_sealed=False)
             await self._link.nats.publish(subject, reference.encoded(), headers={OBJECT: reference.header})
 
     async def _put(self, queue: str, payload: bytes, options: SendOptions, *, is_task: bool) -> None:
