@@ -10,12 +10,13 @@ import click
 
 from mq9.cli import output
 from mq9.cli.command import Json, Server, command
-from mq9.cli.parameters import connection_option, option
+from mq9.cli.parameters import connection_option, empty_by_default, option
 from mq9.errors import error
 
 app = click.Group()
 
 TIMEOUT_S: Final = 5.0
+_DIRECTORY: Final = Path("mq9-data")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,7 +24,10 @@ class ConsoleSession:
     """The options that select the broker."""
 
     server: Server = ""
-    data_dir: Annotated[str, connection_option(env="MQ9_DATA_DIR", help="Data directory of the broker; default: mq9-data.")] = ""
+    data_dir: Annotated[
+        Path | str,
+        connection_option(env="MQ9_DATA_DIR", help="Data directory of the broker; default: mq9-data.", callback=empty_by_default),
+    ] = _DIRECTORY
     monitor: Annotated[
         str,
         connection_option(env="MQ9_MONITOR", help="URL of its monitoring pages, if this machine reaches them at another one."),
@@ -40,7 +44,7 @@ def console(
     from mq9.access.operator_key import monitor_of  # noqa: PLC0415  # --help does not need it
     from mq9.cli.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
 
-    root = Path(session.data_dir or running_here() or "mq9-data")
+    root = Path(session.data_dir or running_here() or _DIRECTORY)
     data_dir = root / "broker1" if (root / "cluster.json").exists() else root  # the first worker serves the monitoring pages
     if key:
         secret = _operator_key(data_dir)

@@ -90,6 +90,11 @@ def connection_option(*names: str, env: str | list[str], help: str, **attributes
     return _Declaration(ConnectionOption, names, attributes)
 
 
+def empty_by_default(ctx: click.Context, parameter: click.Parameter, value: object) -> str:
+    """The callback of an option whose default applies only if no other option selects the server."""
+    return "" if ctx.get_parameter_source(parameter.name or "") == ParameterSource.DEFAULT else str(value)
+
+
 @cache  # all commands share the options of their session
 def click_parameters(signature: Callable[..., Any]) -> list[click.Parameter]:
     """The click parameters that the signature of a function or dataclass declares."""
@@ -101,8 +106,12 @@ def click_parameters(signature: Callable[..., Any]) -> list[click.Parameter]:
 
 
 def connection_options(*sessions: Callable[..., Any]) -> list[click.Parameter]:
-    """The connection options of these sessions; only one of each name."""
-    found = {each.name: each for session in sessions for each in click_parameters(session) if isinstance(each, ConnectionOption)}
+    """The connection options of these sessions; only the first one of each name."""
+    found: dict[str | None, click.Parameter] = {}
+    for session in sessions:
+        for each in click_parameters(session):
+            if isinstance(each, ConnectionOption):
+                found.setdefault(each.name, each)
     return list(found.values())
 
 

@@ -19,7 +19,7 @@ import click
 from mq9.cli import output
 from mq9.cli.arguments import duration
 from mq9.cli.command import Json, Server, Session, command
-from mq9.cli.parameters import connection_option, option
+from mq9.cli.parameters import connection_option, empty_by_default, option
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import HIDDEN
 
@@ -40,8 +40,13 @@ class MonitorSession:
 
     server: Server = ""
     monitor: Annotated[
-        str, connection_option(env="MQ9_MONITOR", help="URLs of the monitoring pages, separated by commas; default: of --server.")
-    ] = ""
+        str,
+        connection_option(
+            env="MQ9_MONITOR",
+            help="URLs of the monitoring pages, separated by commas; default: of --server.",
+            callback=empty_by_default,
+        ),
+    ] = DEFAULT_URL
     data_dir: Annotated[
         str, connection_option(env="MQ9_CLUSTER_DIR", help="Directory of `mq9 cluster up` or `mq9 server` on this machine.")
     ] = ""

@@ -204,11 +204,11 @@ class SyncClient:
         self, mail_address: str, payload: Payload, *, timeout_s: float | None = None, **options: Unpack[SendOptions]
     ) -> SyncTask:
         """Send a message that opens a task; see `Client.submit`."""
-        return SyncTask(self._run, self.run(lambda client: client.submit(mail_address, payload, timeout_s=timeout_s, **options)))
+        return SyncTask(self, self.run(lambda client: client.submit(mail_address, payload, timeout_s=timeout_s, **options)))
 
     def task(self, id: str) -> SyncTask:  # noqa: A002  # the name of the attribute
         """The task with this `id`; see `Client.task`."""
-        return SyncTask(self._run, self._client.task(id))
+        return SyncTask(self, self._client.task(id))
 
     def submit_many(
         self, mail_address: str, payloads: Iterable[Payload], *, timeout_s: float | None = None, **options: Unpack[SendOptions]
@@ -288,7 +288,7 @@ class SyncTaskGroup:
         return self._tasks(self._group.questions(follow=follow))
 
     def _tasks(self, tasks: AsyncIterator[Task]) -> Iterator[SyncTask]:
-        return (SyncTask(self._client._run, task) for task in self._client.iterate(tasks))  # noqa: SLF001  # for this module
+        return (SyncTask(self._client, task) for task in self._client.iterate(tasks))
 
     def results(self, *, timeout_s: float | None = None) -> list[Any]:
         """Wait until all tasks have ended, and return their results; see `TaskGroup.results`."""

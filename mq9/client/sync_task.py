@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from mq9.client.content import Content
 from mq9.client.live_output import Part
@@ -12,6 +12,9 @@ from mq9.client.task import Task, TaskEvent, TaskStatus
 from mq9.client.task_records import Attempt, Question, TaskNode
 from mq9.client.times import Duration, Moment
 from mq9.client.wire import Payload
+
+if TYPE_CHECKING:
+    from mq9.client.sync import SyncClient
 
 Result = TypeVar("Result")
 
@@ -25,11 +28,11 @@ class Wait(Protocol):
 class SyncTask:
     """A task; see `Task`."""
 
-    def __init__(self, wait: Wait, task: Task) -> None:
+    def __init__(self, client: SyncClient | Wait, task: Task) -> None:
         self.id = task.id
         self.index = task.index
         self.question = task.question
-        self._wait = wait
+        self._wait: Wait = client if callable(client) else client._run  # noqa: SLF001  # for this package
         self._task = task
 
     def status(self) -> TaskStatus:

@@ -34,13 +34,8 @@ WITHOUT_JSON = {
     "WAIT.END", "OBJECT.PUT", "AGENT.SEND", "ACCESS.GET", "WEBHOOK.GET", "WEBHOOK.REMOVE", "PEER.DATA", "PEER.STATUS",
     "INFO", "STREAM.DELETE",
 }  # fmt: skip
-FORBIDDEN = {
-    "TASK.FIND",
-    "TASK.FLOWS",
-    "ACCESS.SET",
-    "AUDIT.READ",
-    "PEER.HELLO",
-}  # without access control and peers, nobody reads their bodies
+# Without access control and peers, nobody reads their bodies.
+FORBIDDEN = {"ACCESS.SET", "AUDIT.READ", "PEER.HELLO", "TASK.FIND", "TASK.FLOWS"}
 STATUSES = {"CONSUMER.MSG.NEXT": "400 Bad Request", "DIRECT.GET": "408 Malformed Request"}
 
 
