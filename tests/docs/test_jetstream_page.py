@@ -1,4 +1,4 @@
-"""The programs and commands of docs/jetstream.md, with a real broker and a real nats-server."""
+"""The programs and commands of docs/connect/jetstream.md, with a real broker and a real nats-server."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.cli.conftest import Cli, environment
 from tests.conftest import MakeServer
 from tests.support.nats_server import NatsServer, binary
 
-PAGE = (Path(__file__).parents[2] / "docs" / "jetstream.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "connect" / "jetstream.md").read_text()
 FILE = bytes(range(256)) * 1200  # three chunks
 
 pytestmark = pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The commands and the table of topics in docs/mqtt.md."""
+"""The commands of the MQTT guide, and the table of topics in its reference."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from tests.cli.conftest import environment
 from tests.conftest import MakeServer
 from tests.deploy.composition import program_path
 
-PAGE = (Path(__file__).parents[3] / "docs" / "mqtt.md").read_text()
+DOCS = Path(__file__).parents[3] / "docs"
+PAGE = (DOCS / "connect" / "mqtt.md").read_text()
 
 
 def blocks(kind: str) -> list[str]:
@@ -22,7 +23,7 @@ def blocks(kind: str) -> list[str]:
 
 
 def test_topics_have_these_subjects() -> None:
-    rows = re.findall(r"^\| `(/?home[^`]*)` \| (.*?) \|", PAGE, re.MULTILINE)
+    rows = re.findall(r"^\| `(/?home[^`]*)` \| (.*?) \|", (DOCS / "reference" / "mqtt.md").read_text(), re.MULTILINE)
     assert len(rows) == 6
     for topic, subjects in rows:
         assert " and ".join(f"`{each.decode()}`" for each in to_subjects(topic)) == subjects
