@@ -20,7 +20,7 @@ export PYTHONDONTWRITEBYTECODE :=
 test slow: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test programs slow check lint types format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs lock clean
+.PHONY: help run hnsw models test programs slow check lint types format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site dist lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -45,6 +45,10 @@ $(VENV)/.compiled: $(VENV)/.installed-dev
 $(VENV)/.installed-slow: $(VENV)/.installed-dev models/pyproject.toml scripts/models
 	@scripts/venv $(VENV) hnsw || true
 	@scripts/models $(VENV) || true
+	@touch $@
+
+$(VENV)/.installed-site: pyproject.toml scripts/venv
+	@scripts/venv $(VENV) site
 	@touch $@
 
 run: $(VENV)/.installed ## install and start the broker; its data is in ./mq9-data
@@ -120,6 +124,12 @@ docs: $(VENV)/.installed-dev ## update the generated tables in docs/, and the li
 	$(BIN)/python -m scripts.docs_tables
 	$(BIN)/python -m scripts.surface
 	$(BIN)/python -m scripts.helm_files
+
+site: $(VENV)/.installed-site ## build the manual as a site with search, in build/site
+	$(BIN)/python -m scripts.docs_site
+
+dist: $(VENV)/.installed-dev ## build the packages of a release, in dist/
+	$(BIN)/python -m scripts.dist $(ARGS)
 
 lock: $(VENV)/.installed-dev ## update the versions and hashes of the packages in the image
 	$(BIN)/uv pip compile pyproject.toml --extra server --extra s3 --extra otel --universal --python-version 3.11 --generate-hashes --upgrade \

@@ -18,6 +18,7 @@ from typing import Any
 import click
 from prometheus_client.core import Metric
 
+import mq9
 from broker_node.installed import COMMANDS
 from broker_node.monitor.metrics import BrokerCollector
 from broker_node.server import Server
@@ -100,8 +101,8 @@ def _constants(source: str) -> dict[str, ast.expr]:
     return {node.target.id: node.value for node in nodes if isinstance(node.target, ast.Name) and node.value is not None}
 
 
-def _limit_lines() -> Iterator[tuple[str, str, str]]:
-    """(section, name, reason) of each constant in mq9/limits.py, in order."""
+def _limit_lines() -> Iterator[tuple[str, str, str, bool]]:
+    """(section, name, reason, whether users can meet it) of each constant in mq9/limits.py, in order."""
     section = ""
     source = Path(limits.__file__).read_text()
     names = _constants(source)
@@ -110,7 +111,7 @@ def _limit_lines() -> Iterator[tuple[str, str, str]]:
             section = match[1]
         name, _, comment = line.partition(": Final")
         if name in names:
-            yield section, name, comment.partition("#")[2].strip()
+            yield section, name, comment.partition("#")[2].lstrip(": "), "#:" in comment
 
 
 def _flags_of_limits() -> dict[str, str]:
@@ -125,14 +126,16 @@ def _flags_of_limits() -> dict[str, str]:
 
 
 def limit_values() -> str:
-    """All limits by section: value, reason, and the setting that changes the limit."""
+    """The limits that users can meet, by section: value, reason, and the setting that changes the limit."""
     flags = _flags_of_limits()
     sections: dict[str, list[tuple[str, ...]]] = {}
-    for section, name, reason in _limit_lines():
+    for section, name, reason, is_listed in _limit_lines():
+        if not is_listed:
+            continue
         row = (f"`{name}`", _readable(name, getattr(limits, name)), reason, flags.get(name, ""))
         sections.setdefault(section, []).append(row)
     head = ("limit", "value", "why", "setting")
-    return "".join(f"\n### {section}\n\n{_table(head, rows)}" for section, rows in sections.items()) + "\n"
+    return "".join(f"\n## {section}\n\n{_table(head, rows)}" for section, rows in sections.items()) + "\n"
 
 
 def metric_families() -> list[Metric]:
@@ -184,6 +187,10 @@ def _is_common(option: Any) -> bool:
     return isinstance(option, ConnectionOption) or option.hidden or option.name in {"help", "json"}
 
 
+def _first_sentence(text: str) -> str:
+    return re.split(r"(?<=[^.])\.(?:\s|$)", " ".join(text.split()), maxsplit=1)[0]
+
+
 def cli() -> str:
     """All `mq9` commands: arguments, specific options, and the first sentence of the help text."""
     rows = []
@@ -192,12 +199,18 @@ def cli() -> str:
         arguments = [each.make_metavar(context) for each in command.params if isinstance(each, click.Argument)]
         options = [each.opts[0] for each in command.params if isinstance(each, click.Option) and not _is_common(each)]
         shown = EVERY_SETTING.get(words) or " ".join(f"`{option}`" for option in options)
-        sentence = re.split(r"(?<=[^.])\.(?:\s|$)", " ".join(command.help.split()), maxsplit=1)[0]
-        rows.append((f"`mq9 {' '.join((words, *arguments))}`", sentence, shown))
+        rows.append((f"`mq9 {' '.join((words, *arguments))}`", _first_sentence(command.help), shown))
     return _table(("command", "what it does", "options"), rows)
 
 
+def python_api() -> str:
+    """The public names of the package, with the first sentence of each docstring. The site adds the rest."""
+    rows = [(f"`mq9.{name}`", _first_sentence(getattr(mq9, name).__doc__)) for name in mq9.__all__ if name != "__version__"]
+    return _table(("name", "what it is"), rows)
+
+
 TABLES: dict[str, Callable[[], str]] = {
+    "api": python_api,
     "cli": cli,
     "commands": commands,
     "errors": error_codes,

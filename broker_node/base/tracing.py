@@ -11,6 +11,7 @@ import re
 from threading import Thread
 from typing import TYPE_CHECKING, Final, Protocol
 
+from mq9.extras import install_command
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import header_dict
 
@@ -100,7 +101,7 @@ def open_tracing() -> Tracing | None:
         from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415
         from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
     except ImportError as failure:
-        log.warning("there are no traces, because packages are missing (pip install 'mq9[otel]'): %s", failure)
+        log.warning("there are no traces, because packages are missing (%s): %s", failure, install_command("otel"))
         return None
     given = OTELResourceDetector().detect().attributes  # of OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES
     resource = Resource.create({SERVICE_NAME: given.get(SERVICE_NAME, "mq9")})

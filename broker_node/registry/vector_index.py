@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from broker_node.registry.embedding import Vectors
+from mq9.extras import install_command
 
 log = logging.getLogger("mq9.registry")
 
@@ -143,7 +144,9 @@ class VectorIndex:
                     self._graph = _Graph(importlib.import_module("hnswlib"), self.dimensions)
                 except ImportError:
                     self._is_graph_available = False
-                    log.info("hnswlib is not installed (pip install 'mq9[hnsw]'): each search compares all %d vectors", len(self))
+                    log.info(
+                        "hnswlib is not installed (%s): each search compares all %d vectors", install_command("hnsw"), len(self)
+                    )
                     return False
             graph, start = self._graph, self._graph.rows
             stop = min(start + GRAPH_ROWS_PER_STEP, self._row_count)

@@ -23,6 +23,7 @@ from broker_node.storage.verify import verify_directory
 from mq9 import __version__, s3
 from mq9.disk import sync_file
 from mq9.errors import Forbidden, Mq9Error, error
+from mq9.extras import install_command
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 
 MANIFEST: Final = "backup.json"
@@ -109,7 +110,7 @@ class S3Target:
         try:
             self._client = s3.create_client()
         except ImportError:
-            raise error("INVALID_REQUEST", reason="s3:// needs more packages: pip install 'mq9[s3]'") from None
+            raise error("INVALID_REQUEST", reason=f"s3:// needs more packages: {install_command('s3')}") from None
         from boto3.exceptions import Boto3Error  # noqa: PLC0415  # of the extra `s3`
         from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
 

@@ -19,6 +19,7 @@ from typing import Any, Final
 from mq9 import s3
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
+from mq9.extras import install_command
 from mq9.limits import ARCHIVE_DOWNLOADS_MAX, ARCHIVE_RETRY_S_MAX, ARCHIVE_UPLOADS_WAITING_MAX
 
 log = logging.getLogger("mq9.archive")
@@ -98,7 +99,7 @@ class S3Objects:
     def __init__(self, url: str, clock: Clock, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
         """`url` is `s3://BUCKET/PREFIX`. Raises INVALID_REQUEST if boto3 is not installed."""
         if find_spec("boto3") is None:
-            raise error("INVALID_REQUEST", reason="--archive needs more packages: pip install 'mq9[s3]'")
+            raise error("INVALID_REQUEST", reason=f"--archive needs more packages: {install_command('s3')}")
         self.url = url.rstrip("/")
         self.problem = ""  # the last failure; empty while the store works
         self.uploads_waiting = 0

@@ -39,8 +39,10 @@ def main() -> None:
         package = (missing.name or "").partition(".")[0]
         if package in ("", *OWN_PACKAGES):
             raise
+        from mq9.extras import install_command  # noqa: PLC0415  # only this error needs it
+
         extra = EXTRAS.get(package, "server")
-        sys.exit(f"error: this command needs the {extra} packages ({missing.name} is missing): pip install 'mq9[{extra}]'")
+        sys.exit(f"error: this command needs the {extra} packages ({missing.name} is missing): {install_command(extra)}")
 
 
 if __name__ == "__main__":

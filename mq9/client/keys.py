@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import Final
 
 from mq9.errors import Mq9Error, error
+from mq9.extras import install_command
 from mq9.text_files import lines_of, read_text
 
 try:
     from cryptography.hazmat.primitives import hpke
     from cryptography.hazmat.primitives.asymmetric import ec
 except ImportError:
-    raise error("NO_KEY", reason="encryption needs the package cryptography 47 or newer: pip install 'mq9[sealed]'") from None
+    raise error("NO_KEY", reason=f"encryption needs the package cryptography 47 or newer: {install_command('sealed')}") from None
 
 log = logging.getLogger("mq9.client")
 

@@ -1,1 +1,1 @@
-"""mq9 for agent frameworks. Each integration is an optional extra, for example `pip install 'mq9[mcp]'`."""
+"""mq9 for agent frameworks. Each integration is an optional extra: see docs/start/install.md."""

@@ -21,6 +21,7 @@ from typing import Any, Final, Self, TypeVar
 
 from broker_node.installed import FullBroker
 from mq9.clock import Clock, SystemClock
+from mq9.extras import install_command
 from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
 
@@ -30,7 +31,7 @@ try:
     from broker_node.broker import Broker
     from broker_node.server import Server
 except ModuleNotFoundError as missing:
-    text = "mq9.testing.server runs a real server and needs its packages: pip install 'mq9[server]'"
+    text = f"mq9.testing.server runs a real server and needs its packages: {install_command('server')}"
     raise ImportError(text) from missing
 
 HOST: Final = "127.0.0.1"

@@ -1,4 +1,4 @@
-"""`pip install mq9` installs only the client and the command line.
+"""`pip install .` installs only the client and the command line.
 These tests block the import of all other packages."""
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from mq9.extras import install_command
 from tests.cli.conftest import ROOT, TIMEOUT_S, environment
 from tests.conftest import MakeServer
 from tests.support.server import ServerProcess
@@ -19,7 +20,7 @@ DEPENDENCIES = {"anyio", "click", "msgspec", "pyyaml", "websockets"}
 # The packages that these dependencies need are idna (anyio) and typing_extensions (anyio, up to Python 3.12).
 BLOCK = """
 import sys
-ALLOWED = {"mq9", "broker_node", "meta_service", "anyio", "click", "idna", "msgspec", "typing_extensions", "websockets", "yaml"}
+ALLOWED = {"pip", "mq9", "broker_node", "meta_service", "anyio", "click", "idna", "msgspec", "typing_extensions", "websockets", "yaml"}
 
 class Blocker:
     def find_spec(name, path=None, target=None):
@@ -87,7 +88,7 @@ def test_client_commands_need_no_server_package(shared_server: ServerProcess) ->
 
 def test_encryption_names_the_missing_package(tmp_path: Path) -> None:
     result = _python(RUN_COMMAND, "key", "new", str(tmp_path / "planner.key"))
-    assert (result.returncode, "pip install 'mq9[sealed]'" in result.stderr, "Traceback" in result.stderr) == (1, True, False)
+    assert (result.returncode, install_command("sealed") in result.stderr, "Traceback" in result.stderr) == (1, True, False)
 
 
 @pytest.mark.slow
@@ -96,7 +97,7 @@ def test_access_commands_need_no_server_package(start_server: MakeServer, tmp_pa
     assert _python(RUN_COMMAND, "user", "add", "anna", "--key", *options).stdout.startswith("mq9_")
     assert _python(RUN_COMMAND, "grant", "add", "anna may send a", *options).returncode == 0
     assert _python(RUN_COMMAND, "grant", "explain", "anna", "send", "a", *options).stdout == "permitted: anna may send a\n"
-    assert "pip install 'mq9[server]'" in _python(RUN_COMMAND, "user", "add", "anna", "--new-password", *options).stderr
+    assert install_command("server") in _python(RUN_COMMAND, "user", "add", "anna", "--new-password", *options).stderr
 
 
 @pytest.mark.parametrize(
@@ -110,15 +111,15 @@ def test_server_command_names_the_missing_packages(command: str, tmp_path: Path)
     result = _python(RUN_COMMAND, *command.split(), cwd=tmp_path)
     assert (result.returncode, result.stdout) == (1, "")
     assert result.stderr.startswith("error: this command needs the server packages (")
-    assert result.stderr.endswith(" is missing): pip install 'mq9[server]'\n")
+    assert result.stderr.endswith(f" is missing): {install_command('server')}\n")
     assert result.stderr.count("\n") == 1
 
 
 def test_mcp_command_names_the_missing_packages() -> None:
-    assert _python(RUN_COMMAND, "mcp").stderr.endswith(" is missing): pip install 'mq9[mcp]'\n")
+    assert _python(RUN_COMMAND, "mcp").stderr.endswith(f" is missing): {install_command('mcp')}\n")
 
 
 def test_testing_package_names_the_missing_packages() -> None:
     result = _python("import mq9.testing.clock, mq9.testing.broker")
-    expected = "ImportError: mq9.testing.broker runs a real broker and needs the server packages: pip install 'mq9[server]'"
+    expected = f"ImportError: mq9.testing.broker runs a real broker and needs the server packages: {install_command('server')}"
     assert result.stderr.splitlines()[-1] == expected

@@ -15,7 +15,7 @@ SKIPPED = {"__pycache__", "node_modules", "target", "build", "dist", "mq9-data"}
 GENERATED = ("_pb2.py", "_pb2_grpc.py")  # generated from proto/
 TEXT_SUFFIXES = {
     ".c", ".cfg", ".cs", ".csproj", ".go", ".html", ".java", ".js", ".json", ".lock", ".md", ".mjs", ".mod", ".props", ".proto",
-    ".py", ".rs", ".sh", ".sum", ".toml", ".ts", ".txt", ".xml", ".yaml", ".yml", "",
+    ".py", ".rs", ".sh", ".sum", ".toml", ".tpl", ".ts", ".txt", ".xml", ".yaml", ".yml", "",
 }  # fmt: skip
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -40,7 +40,7 @@ class Source:
 
 def _files(folder: Path) -> Iterator[Path]:
     for path in sorted(folder.iterdir()):
-        if path.name in SKIPPED:
+        if path.name in SKIPPED and path != ROOT / "docs" / "build":
             continue
         if path.is_dir():
             yield from _files(path)
@@ -69,7 +69,7 @@ def _python(folder: str) -> tuple[Source, ...]:
 @cache
 def texts() -> tuple[tuple[str, str], ...]:
     """(path, text) of every text file that is, or can be, committed."""
-    folders = [ROOT / name for name in (*CODE, *SUPPORT, "proto", "helm", ".ci") if (ROOT / name).is_dir()]
+    folders = [ROOT / name for name in (*CODE, *SUPPORT, "proto", "helm", "deploy", "models", ".ci") if (ROOT / name).is_dir()]
     paths = [path for folder in folders for path in _files(folder)]
     paths += [path for path in ROOT.iterdir() if path.is_file()]
     return tuple(

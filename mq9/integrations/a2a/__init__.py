@@ -1,4 +1,4 @@
-"""A2A agents on mq9, based on the official SDK. Needs `pip install 'mq9[a2a]'`.
+"""A2A agents on mq9, based on the official SDK. Needs the extra `a2a`.
 
 records.py       A2A tasks and events as records of mq9 tasks: no IO
 task_log.py      reads tasks, their events, and pages of tasks
