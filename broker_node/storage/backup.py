@@ -110,7 +110,7 @@ class S3Target:
         try:
             self._client = s3.create_client()
         except ImportError:
-            raise error("INVALID_REQUEST", reason=f"s3:// needs more packages: {install_command('s3')}") from None
+            raise error("INVALID_REQUEST", reason=f"s3:// needs more packages: `{install_command('s3')}`") from None
         from boto3.exceptions import Boto3Error  # noqa: PLC0415  # of the extra `s3`
         from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
 

@@ -99,7 +99,7 @@ class S3Objects:
     def __init__(self, url: str, clock: Clock, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
         """`url` is `s3://BUCKET/PREFIX`. Raises INVALID_REQUEST if boto3 is not installed."""
         if find_spec("boto3") is None:
-            raise error("INVALID_REQUEST", reason=f"--archive needs more packages: {install_command('s3')}")
+            raise error("INVALID_REQUEST", reason=f"--archive needs more packages: `{install_command('s3')}`")
         self.url = url.rstrip("/")
         self.problem = ""  # the last failure; empty while the store works
         self.uploads_waiting = 0

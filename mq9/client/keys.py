@@ -23,7 +23,7 @@ try:
     from cryptography.hazmat.primitives import hpke
     from cryptography.hazmat.primitives.asymmetric import ec
 except ImportError:
-    raise error("NO_KEY", reason=f"encryption needs the package cryptography 47 or newer: {install_command('sealed')}") from None
+    raise error("NO_KEY", reason=f"encryption needs cryptography 47 or newer: `{install_command('sealed')}`") from None
 
 log = logging.getLogger("mq9.client")
 

@@ -20,7 +20,8 @@ DEPENDENCIES = {"anyio", "click", "msgspec", "pyyaml", "websockets"}
 # The packages that these dependencies need are idna (anyio) and typing_extensions (anyio, up to Python 3.12).
 BLOCK = """
 import sys
-ALLOWED = {"pip", "mq9", "broker_node", "meta_service", "anyio", "click", "idna", "msgspec", "typing_extensions", "websockets", "yaml"}
+ALLOWED = {"mq9", "broker_node", "meta_service", "anyio", "click", "idna", "msgspec", "typing_extensions", "websockets", "yaml"}
+ALLOWED.add("pip")  # the error messages look for it
 
 class Blocker:
     def find_spec(name, path=None, target=None):
