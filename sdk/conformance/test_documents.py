@@ -27,7 +27,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 PAGES = {
     "README.md": ["js"],
     "docs/sdks.md": ["python", "js", "go", "java", "rust", "csharp"],
-    "docs/recipes.md": ["python", "js"],
     "sdk/js/README.md": ["js"],
     "sdk/go/README.md": ["go"],
     "sdk/java/README.md": ["java"],

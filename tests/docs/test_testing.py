@@ -1,4 +1,4 @@
-"""The examples of docs/testing.md, as the project of a user: each block is the file that its first line names."""
+"""The examples of docs/build/debugging.md, as the project of a user: each Python block is the file that its first line names."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
-PAGE = Path(__file__).parents[2] / "docs" / "testing.md"
+from tests.docs.test_quickstart import check_output, examples, run
+from tests.support.server import ServerProcess
+
+PAGE = Path(__file__).parents[2] / "docs" / "build" / "debugging.md"
 
 
 @pytest.mark.slow
@@ -26,3 +29,10 @@ def test_documented_tests_pass(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     tests = sum(text.count("def test_") for _, text in files)
     assert f"{tests} passed" in done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.server(monitor_port=0)
+def test_documented_commands_show_why_a_task_waits(server: ServerProcess, tmp_path: Path) -> None:
+    [example] = [each for each in examples(PAGE) if each.kind == "sh"]
+    check_output(example, run(example, server, tmp_path))

@@ -67,7 +67,7 @@ def test_receiver_of_the_manual(start_server: MakeServer, tmp_path: Path) -> Non
     """If the first call comes before the receiver listens, the broker repeats it."""
     server = start_server(webhook_networks="127.0.0.1")
     cli = Cli(server.url)
-    [example] = [each for each in examples(ROOT / "docs" / "webhooks.md") if each.kind == "python"]
+    [example] = [each for each in examples(ROOT / "docs" / "reference" / "scheduling.md") if each.kind == "python"]
     [port] = free_ports(1)
     env = environment(MQ9_URL=server.url, WEBHOOK_SECRET=SECRET, HOST="127.0.0.1", PORT=str(port))
     process = Process([sys.executable, "-c", example.text], tmp_path / "receiver.log", env)
