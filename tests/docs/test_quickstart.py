@@ -118,7 +118,20 @@ def test_quick_start_works_after_the_readme(server: ServerProcess, tmp_path: Pat
 @pytest.mark.slow
 @pytest.mark.server(monitor_port=0)
 @pytest.mark.parametrize(
-    "page", ["client", "reference/cli", "push", "encryption", "context", "live-output", "retries", "files", "subtasks"]
+    "page",
+    [
+        "build/scheduling",
+        "build/discovery",
+        "client",
+        "reference/cli",
+        "push",
+        "encryption",
+        "context",
+        "live-output",
+        "retries",
+        "files",
+        "subtasks",
+    ],
 )
 def test_code_blocks_print_the_documented_output(page: str, server: ServerProcess, tmp_path: Path) -> None:
     run_page(ROOT / "docs" / f"{page}.md", server, tmp_path)
