@@ -108,7 +108,7 @@ def _detach(data_dir: Path) -> int:
     with (data_dir / "up.log").open("ab") as log:
         start = log.tell()
         process = subprocess.Popen(  # noqa: S603  # this program with the same arguments
-            [sys.executable, "-m", "mq9.cli", *arguments],
+            [sys.executable, "-P", "-m", "mq9.cli", *arguments],
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, start_new_session=True, text=True,
         )  # fmt: skip
     assert process.stdout is not None

@@ -257,5 +257,5 @@ def _plan(
     files: ClusterFiles, name: str, module: str, secrets: dict[str, str], settings: dict[str, Any], flags: Iterable[str] = ()
 ) -> Plan:
     words = [word for setting, value in settings.items() for word in (f"--{setting}", str(value))]
-    command = [sys.executable, "-m", module, "--data-dir", str(files.root / name), *words, *flags]
+    command = [sys.executable, "-P", "-m", module, "--data-dir", str(files.root / name), *words, *flags]
     return Plan(name, command, {**os.environ, **secrets}, files.root / f"{name}.log")
