@@ -24,7 +24,7 @@ from tests.support.process import Process
 ROOT = Path(__file__).parents[2]
 ALERTS = ROOT / "deploy" / "alerts.yml"
 DASHBOARD = ROOT / "deploy" / "grafana-dashboard.json"
-DEPLOYMENT = ROOT / "docs" / "kubernetes.md"
+DEPLOYMENT = ROOT / "docs" / "run" / "deploy.md"
 FROM_PROMETHEUS = {"up"}
 needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 
