@@ -110,9 +110,10 @@ def check_output(example: Example, printed: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.server(monitor_port=0)
-def test_quick_start_works_after_the_readme(server: ServerProcess, tmp_path: Path) -> None:
+def test_start_pages_work_after_the_readme(server: ServerProcess, tmp_path: Path) -> None:
     run_page(ROOT / "README.md", server, tmp_path)
-    run_page(ROOT / "docs" / "quickstart.md", server, tmp_path)
+    for page in ("install", "concepts"):
+        run_page(ROOT / "docs" / "start" / f"{page}.md", server, tmp_path)
 
 
 @pytest.mark.slow

@@ -114,10 +114,10 @@ def test_cli_sends_all_ten_mq9_commands(cli: NatsCli) -> None:
     assert cli.request("AGENT.UNREGISTER", '{"name":"natscli.agent"}')["error"] == ""
 
 
-def test_cli_runs_the_commands_of_the_readme(cli: NatsCli) -> None:
+def test_cli_runs_the_commands_of_the_manual(cli: NatsCli) -> None:
     """Each reply contains no error."""
-    readme = (Path(__file__).parents[2] / "README.md").read_text()
-    lines = [line for block in re.findall(r"```console\n(.*?)```", readme, re.DOTALL) for line in block.splitlines()]
+    page = (Path(__file__).parents[2] / "docs/start/install.md").read_text()
+    lines = [line for block in re.findall(r"```console\n(.*?)```", page, re.DOTALL) for line in block.splitlines()]
     commands = [shlex.split(line)[1:] for line in lines if line.startswith("nats ")]
     assert len(commands) >= 4
     for command in commands:

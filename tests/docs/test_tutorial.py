@@ -1,0 +1,96 @@
+"""Follows the tutorial as its reader does. Only the ports differ, and the brokers load no search model.
+
+A Python block is a file, which its first line names. A shell block that begins with `# Terminal N` replaces the program in this
+terminal, and is ready when it has printed the documented line. The first block prepares each terminal.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import signal
+import socket
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pytest
+
+from tests.docs.test_quickstart import INTERPRETERS, ROOT, Example, check_output, examples
+from tests.support.ports import FIRST, free_ports
+from tests.support.process import Process
+from tests.support.server import environment
+
+TIMEOUT_S = 180  # only a failing test waits this long
+FORM = {'"customer"': "dora", '"subject"': "my bill", '"ref"': "1", '"attachment"; filename="bill.txt"': "12345"}
+
+
+def first_of_three_ports() -> int:
+    """The brokers need consecutive ports, which `free_ports` does not give. So these are below its range."""
+    while True:
+        first = random.randrange(FIRST - 900, FIRST - 3)
+        with suppress(OSError):
+            for port in range(first, first + 3):
+                socket.create_server(("127.0.0.1", port)).close()
+            return first
+
+
+def press_ctrl_c(process: Process) -> None:
+    if process.running:
+        os.killpg(process.pid, signal.SIGINT)
+    process.wait(TIMEOUT_S)
+
+
+def wait_until_ready(process: Process, step: Example) -> None:
+    assert step.output is not None
+    while not re.fullmatch(".*".join(map(re.escape, step.output.strip().split("..."))), process.read_line(TIMEOUT_S).strip()):
+        pass
+
+
+def send_form(url: str) -> str:
+    """Send a ticket as the web page does, and return its events."""
+    body = "".join(f"--b\r\nContent-Disposition: form-data; name={name}\r\n\r\n{value}\r\n" for name, value in FORM.items())
+    request = Request(url, f"{body}--b--\r\n".encode(), {"Content-Type": "multipart/form-data; boundary=b"})
+    with urlopen(request, timeout=TIMEOUT_S) as page, urlopen(page.url.replace("/?", "/live?"), timeout=TIMEOUT_S) as live:
+        return str(live.read().decode())
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_tutorial(tmp_path: Path) -> None:
+    port, (monitor, web) = first_of_three_ports(), free_ports(2)
+    ports = {"4222": port, "4223": port + 1, "8222": monitor, "8000": web}
+    text = re.sub("|".join(ports), lambda found: str(ports[found[0]]), (ROOT / "docs/start/tutorial.md").read_text())
+    (tmp_path / "page.md").write_text(text.replace("mq9 cluster up", f"mq9 cluster up --port {port}"))
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (tmp_path / "docs").symlink_to(ROOT / "docs")
+    env = environment({"port": port, "monitor_port": monitor, "embedding": "none", "disk_reserve": 0})
+    env |= {"HOME": str(tmp_path), "MQ9_URL": f"nats://127.0.0.1:{port}", "PORT": str(web), "PIP_NO_INDEX": "1"}
+    prepare, *steps = examples(tmp_path / "page.md")
+    terminals: dict[str, Process] = {}
+    with ExitStack() as stack:
+        for step in steps:
+            title = step.text.splitlines()[0].removeprefix("# ")
+            if step.kind == "python":
+                (tmp_path / "desk" / title).write_text(step.text)
+                continue
+            if title in terminals:
+                press_ctrl_c(terminals[title])
+            stays = title.startswith("Terminal")
+            script = f"cd {tmp_path}\n{'' if stays else 'exec > printed'}\n{prepare.text}{step.text}"
+            process = Process([*INTERPRETERS["sh"], script], tmp_path / f"line{step.line}.log", env)
+            process.spawn()
+            stack.callback(press_ctrl_c, process)
+            if stays:
+                terminals[title] = process
+                wait_until_ready(process, step)
+                continue
+            assert process.wait(TIMEOUT_S) == 0, f"line {step.line}: {process.log}"
+            if step.output is not None:
+                check_output(step, (tmp_path / "printed").read_text())
+        assert "We have read all 5 bytes." in send_form(f"http://127.0.0.1:{web}/")
+        assert "broker1 ended with -9" in terminals["Terminal 1"].log
+        for title in sorted(terminals, reverse=True):
+            press_ctrl_c(terminals[title])
