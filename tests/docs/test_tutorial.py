@@ -12,9 +12,9 @@ import re
 import signal
 import socket
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
-from urllib.request import Request, urlopen
 
 import pytest
 
@@ -49,12 +49,15 @@ def wait_until_ready(process: Process, step: Example) -> None:
         pass
 
 
-def send_form(url: str) -> str:
+def send_form(port: int) -> str:
     """Send a ticket as the web page does, and return its events."""
     body = "".join(f"--b\r\nContent-Disposition: form-data; name={name}\r\n\r\n{value}\r\n" for name, value in FORM.items())
-    request = Request(url, f"{body}--b--\r\n".encode(), {"Content-Type": "multipart/form-data; boundary=b"})
-    with urlopen(request, timeout=TIMEOUT_S) as page, urlopen(page.url.replace("/?", "/live?"), timeout=TIMEOUT_S) as live:
-        return str(live.read().decode())
+    with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as web:
+        web.request("POST", "/", f"{body}--b--\r\n", {"Content-Type": "multipart/form-data; boundary=b"})
+        reply = web.getresponse()
+        reply.read()
+        web.request("GET", reply.headers["Location"].replace("/?", "/live?"))
+        return web.getresponse().read().decode()
 
 
 @pytest.mark.slow
@@ -90,7 +93,7 @@ def test_tutorial(tmp_path: Path) -> None:
             assert process.wait(TIMEOUT_S) == 0, f"line {step.line}: {process.log}"
             if step.output is not None:
                 check_output(step, (tmp_path / "printed").read_text())
-        assert "We have read all 5 bytes." in send_form(f"http://127.0.0.1:{web}/")
+        assert "We have read all 5 bytes." in send_form(web)
         assert "broker1 ended with -9" in terminals["Terminal 1"].log
         for title in sorted(terminals, reverse=True):
             press_ctrl_c(terminals[title])
