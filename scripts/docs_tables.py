@@ -49,8 +49,8 @@ def commands() -> str:
         name = ".".join(token.decode() for token in noun_verb)
         if not re.match(rf"{re.escape(name)}(\.|$)", subject) or not sentence:
             raise SystemExit(f"{module.__file__}: the docstring must begin with `{name}...: DESCRIPTION`")
-        rows.append((f"`$mq9.AI.{subject}`", sentence.strip(), f"`{module.__name__.rpartition('.')[2]}.py`"))
-    return _table(("subject", "what it does", "handler"), rows)
+        rows.append((f"`$mq9.AI.{subject}`", sentence.strip()))
+    return _table(("subject", "what it does"), rows)
 
 
 def error_codes() -> str:

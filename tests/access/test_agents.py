@@ -16,7 +16,7 @@ from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio
 
-PAGE = Path(__file__).parents[2] / "docs" / "access.md"
+PAGE = Path(__file__).parents[2] / "docs" / "run" / "access.md"
 RECOMMENDED = re.findall(r"^mq9 grant add '(group:agents .*)'$", PAGE.read_text(), re.MULTILINE)
 GRANTS = ["owner may manage, receive translator", "other never send hr.>"]
 

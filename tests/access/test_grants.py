@@ -29,8 +29,8 @@ def decide(
     return grants.decide(client, operation, where.encode(), address=address, now_ms=now_ms)
 
 
-PAGE = (Path(__file__).parents[2] / "docs" / "access.md").read_text()
-BLOCKS = [re.findall(r"^\w.*", block, re.MULTILINE) for block in re.findall(r"```conf\n(.*?)```", PAGE, re.DOTALL)]
+PAGES = "".join((Path(__file__).parents[2] / "docs" / part / "access.md").read_text() for part in ("run", "reference"))
+BLOCKS = [re.findall(r"^\w.*", block, re.MULTILINE) for block in re.findall(r"```conf\n(.*?)```", PAGES, re.DOTALL)]
 GRANTS, LIMITS, SUBSCRIPTIONS = (read(*lines) for lines in BLOCKS[:3])
 
 

@@ -1,4 +1,4 @@
-"""Every line of docs/security.md has a command that checks it, and the command runs something."""
+"""Every line of docs/contributing/security.md has a command that checks it, and the command runs something."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _attacks() -> Iterator[str]:
 @needs("protocols.kafka")
 @needs("protocols.mqtt")
 def test_every_line_can_be_checked() -> None:
-    text = (ROOT / "docs" / "security.md").read_text()
+    text = (ROOT / "docs" / "contributing" / "security.md").read_text()
     lines = re.findall(r"^\| (?:cannot|can) .*", text, re.MULTILINE)
     commands = [_COMMAND.search(line) for line in lines]
     assert len(lines) > 10

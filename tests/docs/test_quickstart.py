@@ -125,8 +125,7 @@ def test_start_pages_work_after_the_readme(server: ServerProcess, tmp_path: Path
         "build/discovery",
         "client",
         "reference/cli",
-        "push",
-        "encryption",
+        "reference/protocol",
         "context",
         "live-output",
         "retries",
@@ -139,7 +138,7 @@ def test_code_blocks_print_the_documented_output(page: str, server: ServerProces
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["access", "policy"])
+@pytest.mark.parametrize("page", ["run/access", "run/security"])
 def test_code_blocks_about_access(page: str, start_server: MakeServer, tmp_path: Path) -> None:
     server = start_server(access_file=str(tmp_path / "access.txt"), token="the token of the operator", monitor_port=0)
     run_page(ROOT / "docs" / f"{page}.md", server, tmp_path)

@@ -70,7 +70,7 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
 
 @pytest.mark.slow
 def test_setup_of_the_manual(terminal: Terminal) -> None:
-    block = re.findall(r"```console\n(.*?)```", (ROOT / "docs" / "federation.md").read_text(), re.DOTALL)[0]
+    block = re.findall(r"```console\n(.*?)```", (ROOT / "docs" / "run" / "federation.md").read_text(), re.DOTALL)[0]
     ports = dict(zip(("4222", "4223", "8222", "8223"), map(str, free_ports(4)), strict=True))
     terminal.env |= {"MQ9_PORT": ports["4222"], "MQ9_MONITOR_PORT": ports["8222"], "MQ9_URL": f"nats://127.0.0.1:{ports['4222']}"}
     lines = re.sub(r"\b[48]22[23]\b", lambda found: ports[found[0]], block).splitlines()
