@@ -188,7 +188,7 @@ def _is_common(option: Any) -> bool:
 
 
 def _first_sentence(text: str) -> str:
-    return re.split(r"(?<=[^.])\.(?:\s|$)", " ".join(text.split()), maxsplit=1)[0]
+    return re.split(r"(?<=[^.])\.(?:\s|$)", " ".join(text.partition("\n\n")[0].rstrip(":").split()), maxsplit=1)[0]
 
 
 def cli() -> str:
