@@ -1,6 +1,6 @@
 # One image for all roles: `docker run mq9 server`, `mq9 meta`, `mq9 broker`. Environment variables contain
-# the settings (docs/settings.md, docs/meta.md). A secret can also be in a file: a variable with the suffix
-# _FILE contains its path.
+# the settings (docs/reference/settings.md, docs/reference/operations.md). A secret can also be in a file: a variable
+# with the suffix _FILE contains its path.
 ARG PYTHON=3.14
 
 FROM python:${PYTHON}-slim-bookworm AS build

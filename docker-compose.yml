@@ -14,7 +14,7 @@
 # All ports are published only on localhost. Therefore clients need credentials only if you set MQ9_TOKEN, or MQ9_USER and
 # MQ9_PASSWORD. The environment variables MQ9_CLUSTER_TOKEN and MQ9_META_SECRET
 # contain the secrets of the cluster. If they are not set, the first start generates the secrets and stores
-# them in the volume `keys`. See docs/deploy.md.
+# them in the volume `keys`. See docs/run/deploy.md.
 name: mq9
 
 x-image: &image

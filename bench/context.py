@@ -132,7 +132,7 @@ def tests_of(lines: list[Line], embedder: Embedder | None) -> Iterator[Test]:
     for line in lines:
         embedded = embed(embedder, line.text if line.needs else "", [line.text] * line.is_stored) if embedder else None
         if embedder and embedded is None:
-            raise SystemExit("the embedding model does not work: see docs/registry.md, or use --embedding none")
+            raise SystemExit("the embedding model does not work: see docs/start/install.md, or use --embedding none")
         if line.needs:
             yield Test(
                 words_of(line.text), embedded.query if embedded else b"", list(earlier), {positions[n] for n in line.needs}

@@ -1,7 +1,7 @@
 # docker compose -f docker-compose.yml -f deploy/compose-certificates.yml up
 #
 # Brokers and meta nodes encrypt the traffic between them, and authenticate each other with a certificate. The directory
-# `certificates` contains tls.crt, tls.key and ca.crt, which user 10001 can read. See docs/deploy.md.
+# `certificates` contains tls.crt, tls.key and ca.crt, which user 10001 can read. See docs/run/deploy.md.
 x-meta: &meta
   environment:
     MQ9_META_TLS_CERT: /run/tls/tls.crt

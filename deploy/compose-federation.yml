@@ -1,4 +1,4 @@
-# Two clusters, each of one server: `us` on nats://127.0.0.1:4222, and `eu` on :4223. See docs/federation.md.
+# Two clusters, each of one server: `us` on nats://127.0.0.1:4222, and `eu` on :4223. See docs/run/federation.md.
 #
 #     export MQ9_TOKEN=choose-a-secret
 #     docker compose -f deploy/compose-federation.yml up --detach --wait

@@ -1,4 +1,4 @@
-# Prometheus configuration for docker-compose.yml (profile prometheus). docs/operations.md describes the
+# Prometheus configuration for docker-compose.yml (profile prometheus). docs/reference/metrics.md describes the
 # metrics.
 global:
   scrape_interval: 15s

@@ -15,7 +15,7 @@ an acknowledged entry. So:
 - It waits for at least two election timeouts, so that every election in which it voted before has ended.
 
 So one node of three, or two of five, can be replaced while the others run. If no majority remembers its data,
-nothing is ever committed: docs/meta.md describes what an operator can do.
+nothing is ever committed: docs/reference/operations.md describes what an operator can do.
 """
 
 from __future__ import annotations

@@ -154,7 +154,7 @@ def holders(slot: meta.Slot) -> list[str]:
 
 
 def check(change: Change) -> None:
-    """Check the invariants of the slots that a command changed. Raises RuleBroken; docs/meta.md has the
+    """Check the invariants of the slots that a command changed. Raises RuleBroken; docs/contributing/meta-service.md has the
     numbers."""
     for number, after in sorted(change.slots.items()):
         before = change.before.slots.get(number) or meta.Slot()

@@ -188,7 +188,7 @@ class Settings:
         "", "Password that clients must send. Use MQ9_PASSWORD instead: the process list shows flags.", secret=True
     )
     token: str = setting("", "Token that clients must send. Use MQ9_TOKEN instead: the process list shows flags.", secret=True)
-    access_file: str = setting("", "File with the users and their grants, see docs/access.md. A cluster stores them itself.")
+    access_file: str = setting("", "File with the users and their grants, see docs/run/access.md. A cluster stores them itself.")
     oauth_issuer: str = setting("", "Issuer of OAuth access tokens that clients may send as their token, as in the claim `iss`.")
     oauth_audience: str = setting("", "Value that the claim `aud` of access tokens must contain.")
     oauth_keys: str = setting("", "Public keys of --oauth-issuer: a file or an https:// URL with a JWKS.")
@@ -232,7 +232,7 @@ class Settings:
         limits.PENDING_BYTES_MAX, "Unsent bytes of a connection above which it is closed as a slow consumer."
     )
     max_memory: int = setting(
-        0, "Memory from which the broker derives its limits, see docs/operations.md; 0: that of the machine or of its container."
+        0, "Memory from which the broker derives limits, see docs/reference/operations.md; 0: that of the machine or container."
     )
     write_deadline_s: float = setting(limits.WRITE_DEADLINE_S, "A connection that reads nothing for this long is closed.")
     ping_interval_s: float = setting(limits.PING_INTERVAL_S, "Idle time after which the server pings a client.")
@@ -252,7 +252,7 @@ class Settings:
     disk_reserve: int = setting(
         -1, "Free bytes on the disk below which SEND is rejected; -1: the larger of 5 % of the disk and 1 GiB."
     )
-    audit_retention_s: int = setting(0, "How long the audit log keeps its events; 0: there is no audit log. See docs/audit.md.")
+    audit_retention_s: int = setting(0, "How long the audit log keeps events; 0: there is no audit log. See docs/run/access.md.")
     audit_max_bytes: int = setting(limits.AUDIT_BYTES_MAX, "Size of the audit log above which the oldest events are deleted.")
     webhook_networks: str = setting(
         "", "Private networks that webhooks may call, comma-separated: 10.0.0.0/8,localhost. Empty: only public addresses."
@@ -294,7 +294,7 @@ class Settings:
     )
     cluster_tls_key: str = setting("", "Private key (PEM) of --cluster-tls-cert.")
     cluster_tls_ca: str = setting("", "Certificates (PEM) of the authorities that sign meta nodes and brokers.")
-    cluster_name: str = setting("", "Name of this cluster or single broker for other clusters, see docs/federation.md.")
+    cluster_name: str = setting("", "Name of this cluster or single broker for other clusters, see docs/run/federation.md.")
     peers: str = setting("", "Other clusters, comma-separated: NAME=tls://HOST:PORT, or only NAME if that one dials.")
     peer_key: str = setting(
         "",

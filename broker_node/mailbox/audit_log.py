@@ -54,7 +54,7 @@ class AuditEvent(msgspec.Struct, array_like=True, gc=False):
     """One event in an AUDIT row. Stored as a msgpack array: append fields with defaults."""
 
     actor: Actor
-    command: str  # such as MSG.SEND; docs/audit.md lists those that are no commands
+    command: str  # such as MSG.SEND; docs/reference/access.md lists those that are no commands
     target: bytes = b""  # public address of the mailbox, name of the agent, or subject
     size: int = 0  # bytes of the payloads
     msg_ids: Sequence[IdRange] = ()
@@ -94,7 +94,7 @@ class AuditRecord(NamedTuple):
     offset: int
     time_ms: int
     key: bytes  # the mailbox, agent or subject; empty if the event concerns none
-    value: bytes  # JSON, see docs/audit.md
+    value: bytes  # JSON, see docs/reference/access.md
 
 
 class Audited(Protocol):

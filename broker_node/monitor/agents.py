@@ -1,6 +1,6 @@
 """Agents for programs without a NATS client: `GET /agents` and `POST /search`, as in Agentic Resource Discovery (ARD) 0.91.
 
-docs/discovery.md describes the requests. A search is an AGENT.DISCOVER of the client that sent the HTTP request.
+docs/reference/registry.md describes the requests. A search is an AGENT.DISCOVER of the client that sent the HTTP request.
 """
 
 from __future__ import annotations

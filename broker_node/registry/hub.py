@@ -24,7 +24,7 @@ SHA256: Final = "afdb6f1a0e45b715d0bb9b11772f032c399babd23bfc31fed1c170afc848bdb
 
 ADVICE: Final = """\
 agents are found by keywords until the download works. Without internet access, copy the cache of another machine, and set \
-HF_HUB_CACHE to this folder and HF_HUB_OFFLINE to 1 (docs/registry.md)"""
+HF_HUB_CACHE to this folder and HF_HUB_OFFLINE to 1 (docs/start/install.md)"""
 
 
 def download() -> Path:

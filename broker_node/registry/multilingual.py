@@ -110,7 +110,7 @@ class LocalModel:
             model_file("model.onnx")
         except EmbeddingFailed as failure:
             self._others = None
-            self._advice = f"a text seems not to be English, but {failure}; see the models in docs/registry.md"
+            self._advice = f"a text seems not to be English, but {failure}; see the models in docs/start/install.md"
         self.model_id = "+".join(model.model_id for model in (self._english, self._others) if model is not None)
 
     def embed(self, texts: list[str], *, query: bool = False) -> Vectors:

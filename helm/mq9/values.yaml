@@ -2,8 +2,8 @@
 # An upgrade from single to cluster keeps all data; the other direction is refused.
 mode: cluster
 
-# Refuse an upgrade that would stop the service or lose data: docs/kubernetes.md lists the cases. Set this to false only to repair
-# a release.
+# Refuse an upgrade that would stop the service or lose data: docs/reference/operations.md lists the cases. Set this to false
+# only to repair a release.
 upgradeChecks: true
 
 # For the `condition` of a chart that has this one as a dependency. This chart does not read it.
@@ -55,11 +55,11 @@ tls:
     verify: false
   # Between brokers and meta nodes: a Secret with `tls.crt`, `tls.key` and `ca.crt`. The certificate is for servers and clients,
   # and contains *.FULLNAME-broker.NAMESPACE.svc.cluster.local and *.FULLNAME-meta.NAMESPACE.svc.cluster.local. FULLNAME is
-  # the name of the release if this contains `mq9`, and otherwise RELEASE-mq9. docs/kubernetes.md has an example for cert-manager.
+  # the name of the release if this contains `mq9`, and otherwise RELEASE-mq9. docs/reference/operations.md covers cert-manager.
   cluster:
     existingSecret: ""
 
-# Mailboxes and agents of other clusters, see docs/federation.md.
+# Mailboxes and agents of other clusters, see docs/run/federation.md.
 federation:
   name: ""  # of this cluster
   # By name: tls://HOST:PORT, or "" if that cluster dials this one. For example: { eu: "tls://mq9.eu.example.com:4222" }
@@ -74,7 +74,7 @@ broker:
   # The addresses that brokers tell NATS clients, also over WebSocket. pods: those of the pods, for clients in this Kubernetes
   # cluster. none: clients use only the address that they were given. HOST:PORT: the address of a load balancer.
   advertise: pods
-  # The settings of docs/settings.md by their names, for example ack_wait_ms: 60000, except those that the
+  # The settings of docs/reference/settings.md by their names, for example ack_wait_ms: 60000, except those that the
   # chart sets itself. Webhooks call only public addresses, and those in webhook_networks: "10.0.0.0/8"; they also need a
   # rule in networkPolicy.extraEgress.
   settings: {}
@@ -96,12 +96,12 @@ broker:
     enabled: false  # for web pages, also set settings.ws_allowed_origins
     port: 8080
   kafka:
-    enabled: false  # Kafka clients read mailboxes and the audit log (docs/kafka.md)
+    enabled: false  # Kafka clients read mailboxes and the audit log (docs/connect/kafka.md)
     port: 9092
     # The address that each broker tells Kafka clients: pods, HOST:PORT of a load balancer, or HOST:PORT with $(POD_NAME).
     advertise: pods
   mqtt:
-    enabled: false  # MQTT clients (docs/mqtt.md)
+    enabled: false  # MQTT clients (docs/connect/mqtt.md)
     port: 1883  # with tls.client, it uses TLS, for which devices expect 8883
   mqttWebsocket:
     enabled: false  # MQTT clients that use WebSocket; for web pages, also set settings.ws_allowed_origins
@@ -145,7 +145,7 @@ stateless:
 
 meta:
   replicas: 3  # 1, 3 or 5; this cannot change after the first installation
-  # The settings of docs/meta.md by their names, for example session_s: 6, except those that the chart sets
+  # The settings of docs/reference/operations.md by their names, for example session_s: 6, except those that the chart sets
   # itself. replication_factor and min_in_sync follow broker.replicas unless you set them here.
   settings: {}
   extraEnv: []
@@ -188,7 +188,7 @@ console:
     # The namespace of the Ingress controller. The NetworkPolicy lets it connect to the monitoring port.
     controllerNamespace: ingress-nginx
 
-# A scheduled backup of all pods to an S3-compatible store (docs/backup.md). The credentials of the store, and
+# A scheduled backup of all pods to an S3-compatible store (docs/run/operate.md). The credentials of the store, and
 # AWS_ENDPOINT_URL, are in broker.extraEnv and in meta.extraEnv.
 backup:
   enabled: false
@@ -198,7 +198,7 @@ backup:
   # the data. Another directory is a mount of broker.extraVolumes.
   directory: ""
 
-# Gives a new release the data of a backup (docs/backup.md). The credentials of the store are in broker.extraEnv.
+# Gives a new release the data of a backup (docs/run/operate.md). The credentials of the store are in broker.extraEnv.
 restore:
   from: ""  # s3://BUCKET/PREFIX/TIME, or a directory in broker.extraVolumeMounts
   loseData: false  # accept a backup with missing or damaged parts

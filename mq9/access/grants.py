@@ -1,4 +1,4 @@
-"""Grants: the lines that decide what a client may do. `docs/access.md` explains them to operators.
+"""Grants: the lines that decide what a client may do. `docs/run/access.md` explains them to operators.
 
 `parse_grant` reads one line, and `Grants.decide` applies all lines to one operation of a client. A session can keep the
 decision until its `valid_until_ms`, or until the lines change.

@@ -122,7 +122,7 @@ def _grants(name: str, permissions: Map) -> Iterator[tuple[str, str]]:
             where, _, queue = subject.partition(" ")
             rule = f"{name} {effect} {operation} {where}"
             if subject.startswith(_BROKER_SUBJECTS):
-                yield "", f"{rule}: the subject has no meaning in mq9; see docs/access.md for the grants of mailboxes"
+                yield "", f"{rule}: the subject has no meaning in mq9; see docs/run/access.md for the grants of mailboxes"
             elif queue and effect == "may":
                 yield "", f"{rule}: mq9 has no permissions for single queue groups ({queue.strip()})"
             else:

@@ -27,7 +27,7 @@ async def audit(
     since: FromTime = None,
     follow: Annotated[bool, option("--follow", "-f", help="Also print new events until Ctrl-C.")] = False,
 ) -> None:
-    """Print who did what, and when; see docs/audit.md. The order of events in different partitions is approximate."""
+    """Print who did what, and when; see docs/run/access.md. The order of events in different partitions is approximate."""
     import asyncio  # noqa: PLC0415  # --help does not need it
 
     start = {"since_ms": round((since or 0) * 1000)}

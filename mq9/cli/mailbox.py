@@ -65,7 +65,7 @@ async def create(
     private: Annotated[bool, option(help="Add an owner token to the name. Without it, clients can only send.")] = False,
     exist_ok: Annotated[bool, option(help="Succeed if the mailbox already exists.")] = False,
     storage: Annotated[
-        str | None, option(help="disk; memory: lost when the broker stops; archive: for years, see docs/archive.md.")
+        str | None, option(help="disk; memory: lost when the broker stops; archive: for years, see docs/run/operate.md.")
     ] = None,
     max_deliver: Annotated[int | None, option(type=click.IntRange(1), help="Maximum deliveries of a message.")] = None,
     dead_letter: DeadLetter = None,

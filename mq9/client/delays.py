@@ -1,4 +1,4 @@
-"""The commands for messages that are not due yet. docs/delays.md has the rules."""
+"""The commands for messages that are not due yet. docs/reference/scheduling.md has the rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands for schedules: the broker sends a message to a mailbox at given times. docs/schedules.md has the rules."""
+"""The commands for schedules: the broker sends a message to a mailbox at given times. See docs/reference/scheduling.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands for webhooks: the broker calls a URL when a mailbox has work. docs/webhooks.md has the rules."""
+"""The commands for webhooks: the broker calls a URL when a mailbox has work. docs/reference/scheduling.md has the rules."""
 
 from __future__ import annotations
 

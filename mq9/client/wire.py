@@ -124,7 +124,7 @@ class MailboxSettings(TypedDict, total=False):
 
 
 class MailboxOptions(MailboxSettings, total=False):
-    """The options of a CREATE other than its name, as in docs/protocol.md."""
+    """The options of a CREATE other than its name, as in docs/reference/protocol.md."""
 
     ttl_s: Duration
     desc: str | None
@@ -162,7 +162,7 @@ class FetchOptions(StartOptions, total=False):
 
 
 class AckOptions(TypedDict, total=False):
-    """What happened to the messages of an ACK, as in docs/protocol.md. `ack_wait_s` is the new lease of `working`.
+    """What happened to the messages of an ACK, as in docs/reference/protocol.md. `ack_wait_s` is the new lease of `working`.
     `at` replaces `delay_s` by a point in time. `sends` are messages that the broker stores in the same commit."""
 
     outcome: str
@@ -182,7 +182,7 @@ class DiscoverFilters(TypedDict, total=False):
     status: str | None
     min_score: float | None
     explain: bool  # each agent has `match`: the skill, the sentence and the words that match
-    clusters: bool  # also the agents of other clusters, see docs/federation.md
+    clusters: bool  # also the agents of other clusters, see docs/run/federation.md
 
 
 class TaskFilters(TypedDict, total=False):

@@ -1,4 +1,4 @@
-"""The lines of the content policy, and what they find in a message. docs/policy.md explains them to operators.
+"""The lines of the content policy, and what they find in a message. docs/run/security.md explains them to operators.
 
 check    >          card=reject secret=quarantine  into=review.in
 check    hr.>       staff-id=tag                   unless=group:recruiters
@@ -39,7 +39,7 @@ _TECHNICAL_LINES: Final = re.compile(
 )
 _has_sealed_header: Final = re.compile(rb"(?i)\r\nmq9-sealed[ \t]*:").search
 _is_sealed_value: Final = re.compile(rb'\{\s*"\$sealed"\s*:\s*"[\w +/=]+"\s*\}').fullmatch
-_SEALED_START: Final = b"\4"  # a point of the curve, see docs/encryption.md
+_SEALED_START: Final = b"\4"  # a point of the curve, see docs/decisions/0040-sealed-messages.md
 
 
 class Action(IntEnum):

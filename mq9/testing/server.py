@@ -101,7 +101,7 @@ class MemoryServer:
     """One server. It has started when the constructor returns, and listens on a free port of 127.0.0.1."""
 
     def __init__(self, **settings: Any) -> None:
-        """`settings` replace those of docs/settings.md, for example `access_file` or `max_payload`.
+        """`settings` replace those of docs/reference/settings.md, for example `access_file` or `max_payload`.
 
         Agents are found by keywords, so that no test downloads a language model; `embedding="minilm"` changes that.
         """

@@ -144,7 +144,7 @@ func (c *commands) Command(ctx context.Context, name string, body map[string]any
 
 // --- Mailboxes ------------------------------------------------------------------------------------------------------
 
-// MailboxOptions are the options of a CREATE, as in docs/protocol.md.
+// MailboxOptions are the options of a CREATE, as in docs/reference/protocol.md.
 type MailboxOptions struct {
 	// TTL is the lifetime of the mailbox and its messages; unlimited by default.
 	TTL    time.Duration
@@ -534,7 +534,7 @@ func fetchedMessages(last *nats.Msg, parts []*nats.Msg) ([]*Message, error) {
 	return messages, nil
 }
 
-// AckOptions say what happened to the messages of an ACK, as in docs/protocol.md.
+// AckOptions say what happened to the messages of an ACK, as in docs/reference/protocol.md.
 type AckOptions struct {
 	// Outcome is "done" (the default), "retry", "release", "dead" or "working".
 	Outcome string

@@ -43,7 +43,7 @@ type ScheduleOptions struct {
 	RetryDelay     []time.Duration
 }
 
-// Schedule sends a message to a mailbox at given times. It has one of Cron, Every and At. docs/schedules.md has the rules.
+// Schedule sends a message to a mailbox at given times. It has one of Cron, Every and At. See docs/reference/scheduling.md.
 type Schedule struct {
 	Name     string
 	Cron     string

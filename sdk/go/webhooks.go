@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// Webhook is a URL that the broker calls when a mailbox has work. docs/webhooks.md has the rules.
+// Webhook is a URL that the broker calls when a mailbox has work. docs/reference/scheduling.md has the rules.
 type Webhook struct {
 	URL string
 	// Secret is the key with which the broker signs its calls.

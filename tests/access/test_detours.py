@@ -77,7 +77,7 @@ AGENT = (
     "may manage $agents.>",
     "may receive $agents",
     "may send >",
-)  # docs/access.md, "What an agent needs"
+)  # docs/run/access.md, "What an agent needs"
 
 
 def test_dead_letters_give_no_access_to_their_mailbox(connect: Connect) -> None:

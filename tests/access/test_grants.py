@@ -1,4 +1,4 @@
-"""Who may do what: the examples of docs/access.md, conditions, and errors in a line."""
+"""Who may do what: the examples of docs/run/access.md, conditions, and errors in a line."""
 
 from __future__ import annotations
 

@@ -119,7 +119,7 @@ NOTES = {
         ["user a password=...", "a may subscribe y"],
         [
             "user a: mq9 has no allowed_connection_types",
-            "a may publish $JS.API.>: the subject has no meaning in mq9; see docs/access.md for the grants of mailboxes",
+            "a may publish $JS.API.>: the subject has no meaning in mq9; see docs/run/access.md for the grants of mailboxes",
         ],
     ),
 }

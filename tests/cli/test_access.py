@@ -121,7 +121,7 @@ def test_errors_say_what_to_do(operator: Cli, document: Path) -> None:
 def test_operator_learns_that_access_control_is_off(cli: Cli) -> None:
     done = cli("user", "list")
     assert (done.code, done.err) == (
-        4, "error: not allowed: access control is off; docs/access.md explains how to turn it on (FORBIDDEN)\n"
+        4, "error: not allowed: access control is off; docs/run/access.md explains how to turn it on (FORBIDDEN)\n"
     )  # fmt: skip
 
 

@@ -1,4 +1,4 @@
-"""The compose file, as docs/deploy.md uses it."""
+"""The compose file, as docs/run/deploy.md uses it."""
 
 from __future__ import annotations
 

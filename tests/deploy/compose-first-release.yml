@@ -3,7 +3,7 @@
 # docker compose --profile single up         one broker without a cluster: nats://127.0.0.1:4222
 #
 # Everything is published on localhost alone. The cluster's secrets are MQ9_CLUSTER_TOKEN and MQ9_META_SECRET of the
-# environment, or, where those are not set, made at the first start and kept in the volume `keys`. See docs/deploy.md.
+# environment, or, where those are not set, made at the first start and kept in the volume `keys`. See docs/run/deploy.md.
 name: mq9
 
 x-image: &image

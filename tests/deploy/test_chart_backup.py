@@ -191,7 +191,7 @@ def test_backup_of_a_single_broker_can_be_restored(composition: Composition, tmp
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_backup_of_a_cluster_can_be_restored(composition: Composition, tmp_path: Path) -> None:
-    """As docs/backup.md describes: each broker gets its own data, and all meta nodes get those of the one with the newest log."""
+    """Each broker gets its own data, and all meta nodes get those of the one with the newest log."""
     composition.up()
     with s3_server() as store:
         environments = _environments(composition, tmp_path, store, *composition.processes)

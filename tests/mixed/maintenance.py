@@ -139,7 +139,7 @@ async def _mq9(scene: Scene, *arguments: str | Path) -> str:
 
 
 async def _back_up(scene: Scene, backup: Path) -> float:
-    """As docs/backup.md describes it for several machines. Returns when the successful attempt began."""
+    """As docs/run/operate.md describes it for several machines. Returns when the successful attempt began."""
     cluster, begins_s = scene.cluster, []
     commands = [shlex.join([*MQ9, "backup", str(cluster.data(name)), str(_part(backup, name))]) for name in cluster.everything]
 

@@ -1,4 +1,4 @@
-"""The detectors stay as good as docs/policy.md says, on the data of `python -m bench.policy`."""
+"""The detectors stay as good as docs/run/security.md says, on the data of `python -m bench.policy`."""
 
 from __future__ import annotations
 

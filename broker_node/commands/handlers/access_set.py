@@ -14,7 +14,7 @@ from mq9.protocol.requests import AccessRequest, access_decoder, decode
 def handle(request: Request) -> None:
     """Reply: `{error}`, once the document is stored. `previous` is the document that the client has changed."""
     if request.broker.access.policy is None and not request.broker.access.can_begin:
-        raise error("FORBIDDEN", reason="access control is off; docs/access.md explains how to turn it on")
+        raise error("FORBIDDEN", reason="access control is off; docs/run/access.md explains how to turn it on")
     body = decode(access_decoder, request.payload)
     Policy(body.document)  # raises an error for a wrong line
     change = partial(_change, request, body)

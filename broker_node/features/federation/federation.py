@@ -209,7 +209,7 @@ class Federation:
             raise error("INVALID_REQUEST", reason=f"this is the cluster {own}, and not {one_line(hello.to)}")
         if policy is None:
             raise error(
-                "FORBIDDEN", reason=f"the cluster {own} has no users: each of its peers must be one, see docs/federation.md"
+                "FORBIDDEN", reason=f"the cluster {own} has no users: each of its peers must be one, see docs/run/federation.md"
             )
         if user != hello.name or client.actor.method == "token":  # the issuer of access tokens does not choose the peers
             raise error("FORBIDDEN", reason=f"the key must be that of the user {one_line(hello.name)}, not of {user}")

@@ -1,4 +1,4 @@
-"""Schedules: a mailbox stores a message at given times. docs/schedules.md has the rules.
+"""Schedules: a mailbox stores a message at given times. docs/reference/scheduling.md has the rules.
 
 A run stages the message and the next time of its schedule in one atomic block. So each time runs once, whichever broker leads the
 slot. The partition has one timer, for the earliest entry of all its queues (store.py). When it fires, a *round* runs

@@ -6,7 +6,7 @@
     which message of the tier?      that of the key whose turn it is: turns.py
     may the group get it now?       `key_limit`: key_places.py
 
-A tier in which no message with a key waits is read by the fetcher, in the usual way. docs/fairness.md has the rules.
+A tier in which no message with a key waits is read by the fetcher, in the usual way. docs/reference/scheduling.md has the rules.
 """
 
 from __future__ import annotations

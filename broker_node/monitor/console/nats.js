@@ -5,7 +5,7 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder();
 const STORED = "mq9.credentials"; // in the storage of this tab, which the browser deletes with the tab
 
-/** An error reply of the broker. `code` is stable, see docs/errors.md. */
+/** An error reply of the broker. `code` is stable, see docs/reference/errors.md. */
 export class BrokerError extends Error {
   constructor(text, code) {
     super(text);

@@ -1,1 +1,1 @@
-"""Kafka clients: they read mailboxes and the audit log as topics. See docs/kafka.md."""
+"""Kafka clients: they read mailboxes and the audit log as topics. See docs/connect/kafka.md."""

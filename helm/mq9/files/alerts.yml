@@ -1,4 +1,4 @@
-# Alerts for Prometheus. docs/operations.md describes the metrics, and what to do.
+# Alerts for Prometheus. docs/run/operate.md describes the metrics, and what to do.
 groups:
   - name: mq9
     rules:

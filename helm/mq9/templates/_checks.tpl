@@ -42,7 +42,7 @@
 {{- $meta := include "mq9.meta" . }}
 {{- $metas := 0 }}
 {{- $copies := 0 }}
-{{- $remedy := "For another size, restore a backup into a new release (docs/backup.md)" }}
+{{- $remedy := "For another size, restore a backup into a new release (docs/run/operate.md)" }}
 {{- with lookup "apps/v1" "StatefulSet" $namespace $meta }}
 {{- $env := (first .spec.template.spec.containers).env }}
 {{- $metas = len (splitList "," (include "mq9.variable" (dict "env" $env "name" "MQ9_META_MEMBERS"))) }}

@@ -244,7 +244,7 @@ class Router:
             await asyncio.wait_for(self._link.nats.flush(), self._target.timeout_s)
         count, text = self._link.server_errors()
         if count > errors:
-            log.warning("mq9: the queue %r gets no messages: %s; see the grants in docs/celery.md", queue, text)
+            log.warning("mq9: the queue %r gets no messages: %s; see the grants in docs/reference/celery.md", queue, text)
 
     async def unbind(self, binding: Binding) -> None:
         self._bindings.pop(binding.exchange, None)

@@ -83,7 +83,7 @@ export interface FetchOptions extends StartOptions, CallOptions {
   worker?: string;
 }
 
-/** What happened to the messages of an ACK, as in docs/protocol.md. */
+/** What happened to the messages of an ACK, as in docs/reference/protocol.md. */
 export interface AckOptions extends CallOptions {
   outcome?: "done" | "retry" | "release" | "dead" | "working";
   reason?: string;

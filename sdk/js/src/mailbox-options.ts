@@ -24,7 +24,7 @@ export interface MailboxSettings extends CallOptions {
   overtakeLimit?: number;
 }
 
-/** The options of a CREATE, as in docs/protocol.md. */
+/** The options of a CREATE, as in docs/reference/protocol.md. */
 export interface MailboxOptions extends MailboxSettings {
   /** The lifetime of the mailbox and its messages; unlimited by default. */
   ttlMs?: number;

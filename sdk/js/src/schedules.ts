@@ -1,4 +1,4 @@
-/** Schedules: the broker sends a message to a mailbox at given times. docs/schedules.md has the rules. No IO. */
+/** Schedules: the broker sends a message to a mailbox at given times. docs/reference/scheduling.md has the rules. No IO. */
 
 import { invalidRequest } from "./errors.js";
 import type { Payload } from "./message.js";

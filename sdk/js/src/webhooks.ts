@@ -1,4 +1,4 @@
-/** Webhooks: the broker calls a URL when a mailbox has work. docs/webhooks.md has the rules. No IO. */
+/** Webhooks: the broker calls a URL when a mailbox has work. docs/reference/scheduling.md has the rules. No IO. */
 
 import type { Fields } from "./wire.js";
 

@@ -1,4 +1,4 @@
-//! The commands for schedules: the broker sends a message to a mailbox at given times. docs/schedules.md has the rules.
+//! The commands for schedules: the broker sends a message to a mailbox at given times. See docs/reference/scheduling.md.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-"""The rules of docs/schedules.md with one broker, whose clock the tests move."""
+"""The rules of docs/build/scheduling.md with one broker, whose clock the tests move."""
 
 from __future__ import annotations
 

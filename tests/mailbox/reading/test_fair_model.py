@@ -1,4 +1,4 @@
-"""Fair keys and limits with random messages, workers and changes of leader: the rules of docs/fairness.md always hold."""
+"""Fair keys and limits with random messages, workers and changes of leader: the rules of docs/build/scheduling.md always hold."""
 
 from __future__ import annotations
 

@@ -111,7 +111,7 @@ class Decoder:
         """The records that are complete now, and None for each frame. Raises 10062."""
         frames, content, expected = self._frames, self._content, self._expected
         if not expected.startswith(data[: len(expected)]):
-            raise restore_failed("mq9 restores only its own archives; to move data from nats-server, see docs/jetstream.md")
+            raise restore_failed("mq9 restores only its own archives; for data of nats-server, see docs/connect/jetstream.md")
         self._expected = expected[len(data) :]
         frames += data[len(expected) :]
         while len(frames) >= (end := 4 + min(int.from_bytes(frames[1:4], "little"), 4 + _FRAME_BYTES_MAX)):

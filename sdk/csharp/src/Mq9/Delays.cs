@@ -4,7 +4,7 @@ namespace Mq9;
 
 internal sealed record DueReply(long DueMs) : Reply;
 
-// The commands for messages that are not due yet. docs/delays.md has the rules.
+// The commands for messages that are not due yet. docs/reference/scheduling.md has the rules.
 public sealed partial class Mq9Client
 {
     /// <summary>Deletes a delayed message. The id is <see cref="Receipt.DelayId"/>.</summary>

@@ -100,7 +100,7 @@ public record MailboxSettings
     public int? OvertakeLimit { get; init; }
 }
 
-/// <summary>The settings of a new mailbox, as in docs/protocol.md.</summary>
+/// <summary>The settings of a new mailbox, as in docs/reference/protocol.md.</summary>
 public sealed record MailboxOptions : MailboxSettings
 {
     /// <summary>The lifetime of the mailbox and its messages; unlimited by default.</summary>
@@ -324,7 +324,7 @@ public enum Outcome
     Working,
 }
 
-/// <summary>The options of an ACK, as in docs/protocol.md.</summary>
+/// <summary>The options of an ACK, as in docs/reference/protocol.md.</summary>
 public sealed record AckOptions
 {
     /// <summary>What has happened to the messages.</summary>

@@ -78,7 +78,7 @@ internal sealed record WireSchedule(
 
 internal sealed record SchedulesReply(WireSchedule? Schedule, WireSchedule[]? Schedules, string? Next) : Reply;
 
-// The commands for schedules. They need the address of the owner of the mailbox. docs/schedules.md has the rules.
+// The commands for schedules. They need the address of the owner of the mailbox. docs/reference/scheduling.md has the rules.
 public sealed partial class Mq9Client
 {
     /// <summary>Lets the broker send a message at the times of a cron text, for example <c>0 9 * * MON</c>.</summary>

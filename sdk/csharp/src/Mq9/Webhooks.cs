@@ -18,7 +18,7 @@ internal sealed record WireWebhook(string? Url, string? Secret, long Calls, long
 
 internal sealed record WebhookReply(WireWebhook? Webhook) : Reply;
 
-// The commands for webhooks. They need the address of the owner of the mailbox. docs/webhooks.md has the rules.
+// The commands for webhooks. They need the address of the owner of the mailbox. docs/reference/scheduling.md has the rules.
 public sealed partial class Mq9Client
 {
     /// <summary>Sets or replaces the webhook of a mailbox.</summary>

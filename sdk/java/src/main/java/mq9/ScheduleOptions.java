@@ -5,7 +5,7 @@ import java.time.ZoneOffset;
 import java.util.LinkedHashMap;
 import java.util.Map;
 
-/** The options of a schedule, as in docs/schedules.md. */
+/** The options of a schedule, as in docs/reference/scheduling.md. */
 public final class ScheduleOptions extends Options<ScheduleOptions> {
     private SendOptions message = new SendOptions();
     private boolean opensTask;
