@@ -71,8 +71,47 @@ CLUSTER: Final = {
     "slots_followed": ("mq9_cluster_slots_followed", "Slots this broker is a follower of."),
 }
 
-# histogram in `Counters` -> description
-DURATIONS: Final = {
+# field of `Counters` -> description
+COUNTERS: Final = {
+    "acks": "Acknowledgements that were processed.",
+    "agents_registered": "Successful registrations of agents.",
+    "archive_uploads": "Uploads of archived messages to the S3-compatible store.",
+    "archived": "Messages that were compressed into blocks of the archive.",
+    "attempts_timed_out": "Attempts that took longer than their time limit.",
+    "audit_events": "Events that were written to the audit log.",
+    "commands": "Requests that the broker has received as commands.",
+    "damaged_records": "Times that a stored record could not be read.",
+    "dead_letters": "Messages that became dead letters.",
+    "delayed_promoted": "Delayed messages that became due and entered their mailbox.",
+    "deletes": "Messages that clients have deleted.",
+    "discovers": "Searches for agents.",
+    "duplicates": "Messages that were not stored again, because their idempotency id was known.",
+    "errors": "Requests that failed because of a bug in the broker; see its log.",
+    "fetched_messages": "Messages that were delivered to readers of mailboxes.",
+    "fetches": "FETCH requests, also those that got no message.",
+    "key_limit_waits": "Times that key_limit held messages back from a reader.",
+    "leases_expired": "Leases that expired without an acknowledgement.",
+    "nacks": "Requests that returned messages for another attempt.",
+    "output_parts": "Parts of live output that workers have sent.",
+    "outputs_dropped": "Live outputs whose content was dropped to free memory.",
+    "queries": "QUERY requests.",
+    "rate_limit_waits": "Times that a rate limit held messages back from a reader.",
+    "reclaimed": "Expired, removed or acknowledged items that were cleaned up in the background.",
+    "redeliveries": "Deliveries of a message to a consumer group after the first one.",
+    "refused": "Requests that were rejected, or left to another broker.",
+    "replaced_by_key": "Messages that a newer one with the same message key has replaced.",
+    "schedule_failures": "Runs of schedules that could not send their message.",
+    "schedule_runs": "Runs of schedules that have sent their message.",
+    "schedule_skips": "Times that a schedule left out one or more runs.",
+    "sends": "Messages that were accepted for mailboxes and JetStream streams.",
+    "tasks_canceled": "Tasks that have ended because they were canceled.",
+    "tasks_completed": "Tasks that have ended with success.",
+    "tasks_failed": "Tasks that have ended with a failure.",
+    "tasks_rejected": "Tasks that have ended because they were rejected.",
+    "transfers_dropped": "Messages lost on their way to another mailbox, for example because it was removed.",
+    "waits": "FETCH requests that had to wait for messages.",
+    "webhook_calls": "HTTP calls of webhooks, failed ones included.",
+    "webhook_failures": "HTTP calls of webhooks that failed.",
     "send_seconds": "Time from a SEND to its reply, when the message is durable.",
     "fetch_seconds": "Time from a FETCH to its reply, with the time that it waited for messages.",
     "ack_seconds": "Time from the delivery of a message to a consumer group until its acknowledgement.",
@@ -123,9 +162,9 @@ class BrokerCollector(Collector):
         for name in counters.__slots__:
             value = getattr(counters, name)
             if isinstance(value, Durations):
-                yield _histogram(f"mq9_{name}", DURATIONS[name], BUCKETS_S, value.counts, value.sum_s)
+                yield _histogram(f"mq9_{name}", COUNTERS[name], BUCKETS_S, value.counts, value.sum_s)
             else:
-                yield CounterMetricFamily(f"mq9_{name}", f"{name.replace('_', ' ').capitalize()}, since start.", value)
+                yield CounterMetricFamily(f"mq9_{name}", COUNTERS[name], value)
 
     def _findings(self) -> Metric:
         """The access document limits the number of kinds."""

@@ -20,6 +20,7 @@ def handle(request: Request) -> None:
     partition = request.partition
     mailbox = request.mailbox()
     encoding = query_encoding(body, request.payload, request.client.name, partition.settings.encoding)
+    partition.mailboxes.counters.queries += 1
 
     def scan() -> Scan:
         messages: list[Fetched] = []
