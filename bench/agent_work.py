@@ -51,15 +51,16 @@ def measure_all(system: Cluster, load: Load, agents: int, size: int, seconds: fl
     yield "SEND to one", send("m.0", seconds)
     system.add_mailboxes("task", WORKERS, "push")
     system.add_mailboxes("result", len(system.ports), "push")
-    yield "task", asyncio.run(_measure_tasks(system, seconds))
+    yield "task", asyncio.run(measure_tasks(system.ports, system.pids(), seconds, is_mq9=isinstance(system, Mq9Cluster)))
     system.add_mailboxes("agent", agents, "pull")
     yield AT_REST, {"percent": 100 * ask(0)["server_s"] / seconds}
     for pairs in (10, agents // 2):
         yield f"exchange, {pairs} pairs", ask(pairs)
 
 
-async def _measure_tasks(system: Cluster, seconds: float) -> Result:
-    urls, numbers = [f"nats://{HOST}:{port}" for port in system.ports], itertools.count()
+async def measure_tasks(ports: list[int], pids: list[int], seconds: float, *, is_mq9: bool) -> Result:
+    """Needs the mailboxes `task.N` for the workers, and `result.N` for the caller at each port."""
+    urls, numbers = [f"nats://{HOST}:{port}" for port in ports], itertools.count()
 
     async def call(run_task: RunTask, caller: int, until_s: float) -> list[float]:
         times_s = []
@@ -74,15 +75,15 @@ async def _measure_tasks(system: Cluster, seconds: float) -> Result:
         return sorted(itertools.chain(*await asyncio.gather(*calls)))
 
     async with AsyncExitStack() as stack, asyncio.timeout(seconds + SETTLE_S):
-        run_task = await (_mq9_workers if isinstance(system, Mq9Cluster) else _jetstream_workers)(stack, urls)
+        run_task = await (_mq9_workers if is_mq9 else _jetstream_workers)(stack, urls)
         await call_all(run_task, time.monotonic() + WARM_S)
-        before_s, started_s = used_s(system.pids()), time.monotonic()
+        before_s, started_s = used_s(pids), time.monotonic()
         times_s = await call_all(run_task, started_s + seconds)
         return {
             "messages": len(times_s),
             "rate": len(times_s) / (time.monotonic() - started_s),
             "p99_us": 1e6 * times_s[len(times_s) * 99 // 100],
-            "server_s": used_s(system.pids()) - before_s,
+            "server_s": used_s(pids) - before_s,
         }
 
 

@@ -23,6 +23,24 @@ cluster {{ name: bench, listen: "{host}:{port}", routes: [{routes}] }}
 """
 
 
+def _add_stream(ports: list[int], name: str, subject: str) -> None:
+    stream = {"name": name, "subjects": [subject], "storage": "file", "retention": "limits", "num_replicas": len(ports)}
+    create_all(ports[0], [(f"$JS.API.STREAM.CREATE.{name}", stream)])
+
+
+def add_subjects(ports: list[int], name: str, count: int, readers: str) -> None:
+    """One stream for load.NAME.0, load.NAME.1, ... With `readers` "pull" or "push", each subject has a consumer."""
+    _add_stream(ports, name, f"load.{name}.*")
+    requests = []
+    for number in range(count if readers else 0):
+        config = {"durable_name": str(number), "ack_policy": "explicit", "filter_subject": f"load.{name}.{number}"}
+        if readers == "push":
+            config["deliver_subject"] = f"push.{name}.{number}"
+        requests.append((f"$JS.API.CONSUMER.DURABLE.CREATE.{name}.{number}", {"stream_name": name, "config": config}))
+    create_all(ports[0], requests)
+    time.sleep(1)  # nothing reports when the other servers know the subjects of the new consumers
+
+
 class JetStreamCluster:
     """JetStream as a `System`. The leader of a stream also leads its consumer, as in mq9."""
 
@@ -53,7 +71,7 @@ class JetStreamCluster:
         for number in range(count):
             self._made += 1
             name, leader = f"box{self._made}", NODES[(self._made if count == 1 else number) % len(NODES)]
-            self._make(name, f"load.{name}")
+            _add_stream(self.ports, name, f"load.{name}")
             self._lead(f"STREAM.INFO.{name}", f"STREAM.LEADER.STEPDOWN.{name}", leader)
             made.append(Box(name, self._ports(leader)))
         return made
@@ -66,20 +84,11 @@ class JetStreamCluster:
     def many(self, count: int, *, is_one_stream: bool) -> str:
         """Store the subjects load.NAME.0, load.NAME.1, ... in one stream, or each in its own. Returns the name."""
         for token in "*" if is_one_stream else map(str, range(count)):
-            self._make(f"many{token.strip('*')}", f"load.many.{token}")
+            _add_stream(self.ports, f"many{token.strip('*')}", f"load.many.{token}")
         return "many"
 
     def add_mailboxes(self, name: str, count: int, readers: str = "") -> None:
-        """One stream for load.NAME.0, load.NAME.1, ... With `readers` "pull" or "push", each subject has a consumer."""
-        self._make(name, f"load.{name}.*")
-        requests = []
-        for number in range(count if readers else 0):
-            config = {"durable_name": str(number), "ack_policy": "explicit", "filter_subject": f"load.{name}.{number}"}
-            if readers == "push":
-                config["deliver_subject"] = f"push.{name}.{number}"
-            requests.append((f"$JS.API.CONSUMER.DURABLE.CREATE.{name}.{number}", {"stream_name": name, "config": config}))
-        create_all(self.ports[0], requests)
-        time.sleep(1)  # nothing reports when the other servers know the subjects of the new consumers
+        add_subjects(self.ports, name, count, readers)
 
     def add_readers(self, boxes: list[Box]) -> list[Box]:
         for box in boxes:
@@ -105,12 +114,6 @@ class JetStreamCluster:
     def _ports(self, leader: str) -> dict[str, int]:
         other = NODES[(NODES.index(leader) + 1) % len(NODES)]
         return dict(zip(PLACES, (self._servers[leader].port, self._servers[other].port), strict=True))
-
-    def _make(self, name: str, subject: str) -> None:
-        stream = {"name": name, "subjects": [subject], "storage": "file", "retention": "limits", "num_replicas": 3}
-        for _ in attempts(f"the stream {name}"):
-            if self._ask(f"STREAM.CREATE.{name}", stream) is not None:
-                return
 
     def _lead(self, info: str, step_down: str, leader: str) -> None:
         """Have `leader` lead, and wait until its followers have what it has."""

@@ -28,6 +28,10 @@ PLACED_S: Final = 300.0
 VALUES: Final = {"embedding": "none", "lame_duck_grace_s": "0.05", "lame_duck_close_s": "0.05"}
 
 
+def add_mailboxes(ports: list[int], name: str, count: int) -> None:
+    create_all(ports[0], (("$mq9.AI.MAILBOX.CREATE", {"name": f"{name}.{number}"}) for number in range(count)))
+
+
 class Mq9Cluster:
     """mq9 as a `System`."""
 
@@ -70,7 +74,7 @@ class Mq9Cluster:
 
     def add_mailboxes(self, name: str, count: int, readers: str = "") -> None:
         """NAME.0, NAME.1, ... Their readers need no preparation."""
-        create_all(self.ports[0], (("$mq9.AI.MAILBOX.CREATE", {"name": f"{name}.{number}"}) for number in range(count)))
+        add_mailboxes(self.ports, name, count)
 
     def add_readers(self, boxes: list[Box]) -> list[Box]:
         """A consumer group needs no preparation. The leaders may have changed."""
