@@ -25,8 +25,7 @@ from tests.support.server import ServerProcess
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
 PAGES = {
-    "README.md": ["js"],
-    "docs/sdks.md": ["python", "js", "go", "java", "rust", "csharp"],
+    "docs/reference/clients.md": ["python", "js", "go", "java", "rust", "csharp"],
     "sdk/js/README.md": ["js"],
     "sdk/go/README.md": ["go"],
     "sdk/java/README.md": ["java"],
