@@ -113,7 +113,7 @@ class ConnectionManager:
         """The first client is rejected because others have the places that it could get."""
         if not self._has_rejected:
             self._has_rejected = True
-            text = "rejecting clients: %d are connected, of at most %d, and one user gets nine tenths: see docs/scaling.md"
+            text = "rejecting clients: %d are connected, of at most %d; one user gets 90%%: see docs/reference/benchmarks.md"
             log.warning(text, len(self.sessions), self.max_connections)
 
     def _make_room(self, network: str) -> bool:
