@@ -15,7 +15,7 @@ GUIDES = ("start", "build", "connect", "run")
 WORDS_MAX = 30_000  # with code; about two hours of reading
 UNPUBLISHED = re.compile(
     r"""\b(?:(?:pip3?|pipx|npm|pnpm|yarn|bun|uv|uv\ tool|poetry|cargo)\ (?:install|add|i|run)|uvx|npx|docker\ pull)
-    (?:[\s",]+(?:-[\w-]+|args":))* [\s"',\[]+ mq9 (?![\w./-]|(?:\[[\w,]+\])?\ @|\ --(?:path|git))""",
+    (?:[\s",\[]+(?:-[\w-]+|args":))* [\s"',\[]+ mq9 (?![\w./-]|(?:\[[\w,]+\])?\ @|\ --(?:path|git))""",
     re.VERBOSE,
 )
 
