@@ -168,7 +168,7 @@ def metrics() -> str:
 EVERY_SETTING = {
     "server": "every [setting](settings.md)",
     "broker": "every [setting](settings.md)",
-    "meta": "every [setting of the meta service](meta.md#settings)",
+    "meta": "every [setting of the meta service](operations.md#meta-nodes)",
 }
 
 
