@@ -1,4 +1,4 @@
-"""Files on the command line: `--file` sends one, and `--save` stores what has arrived. docs/files.md is the manual."""
+"""Files on the command line: `--file` sends one, and `--save` stores what has arrived. docs/build/web.md is the manual."""
 
 from __future__ import annotations
 

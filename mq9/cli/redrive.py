@@ -1,4 +1,4 @@
-"""Returns dead letters to their mailboxes, with the options of their senders. docs/retries.md has the rules.
+"""Returns dead letters to their mailboxes, with the options of their senders. docs/build/tasks.md has the rules.
 
 One request acknowledges a dead letter and sends the message to its original mailbox, so this happens exactly once, also if the
 command is repeated after a failure. The console does the same in letters.js.

@@ -1,4 +1,4 @@
-"""A file as a field of an input or a result. objects.py uploads it; docs/files.md is the manual.
+"""A file as a field of an input or a result. objects.py uploads it; docs/build/web.md is the manual.
 
 In the JSON, a reference stands for each file. A value of a program can look the same, so a reader looks for references only if
 the header `mq9-files`, `result_files` of a task, or the head of an envelope says that there are some.

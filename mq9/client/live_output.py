@@ -1,4 +1,4 @@
-"""Live output: the parts that a function emits, and how the client sends them. docs/live-output.md has the rules.
+"""Live output: the parts that a function emits, and how the client sends them. docs/build/web.md has the rules.
 
 The function never waits for its parts. One request is in flight, and the parts that collect meanwhile share the next one. The
 requests run on the background thread, so parts also leave while the function blocks its event loop.

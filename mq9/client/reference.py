@@ -1,4 +1,4 @@
-"""The reference that stands for a large payload or result, and the checks of its parts: no IO. docs/files.md is the manual.
+"""The reference that stands for a large payload or result, and the checks of its parts: no IO. docs/build/web.md is the manual.
 
 The content is an *object* in the store of the mailbox. The message or the result contains only this JSON:
 

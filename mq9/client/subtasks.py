@@ -1,4 +1,4 @@
-"""Submits the children of one run. docs/subtasks.md is the manual.
+"""Submits the children of one run. docs/build/tasks.md is the manual.
 
 The broker knows a child by its address and a *key*, so a later run finds it again. The key is `msg_id`, or a hash of the payload
 with a count of equal calls. The position of a call would not do: a run that continues from a snapshot skips calls, and would get

@@ -1,4 +1,4 @@
-"""Task groups: many tasks of one mailbox that a caller submits and follows together. docs/task-groups.md has the rules.
+"""Task groups: many tasks of one mailbox that a caller submits and follows together. docs/build/tasks.md has the rules.
 
 The broker knows each task of a group by its index. So a caller can send all tasks again, and only the missing ones are new.
 

@@ -1,4 +1,4 @@
-"""Files and large results, which travel by reference: docs/files.md."""
+"""Files and large results, which travel by reference: docs/build/web.md."""
 
 from __future__ import annotations
 

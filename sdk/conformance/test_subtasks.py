@@ -1,4 +1,4 @@
-"""Agents pass work on: subtasks, values with files, and questions with choices. docs/subtasks.md is the manual."""
+"""Agents pass work on: subtasks, values with files, and questions with choices. docs/build/tasks.md is the manual."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 package mq9
 
-// Live output: the parts that a function emits, and how a caller reads them. docs/live-output.md has the rules.
+// Live output: the parts that a function emits, and how a caller reads them. docs/build/web.md has the rules.
 
 import (
 	"context"

@@ -1,6 +1,6 @@
 package mq9
 
-// The time limit of an attempt. docs/retries.md has the rules.
+// The time limit of an attempt. docs/build/tasks.md has the rules.
 //
 // The broker enforces the limit, and names it in a header of the message. The client counts it from the arrival of the message.
 // workers.go stops the function at the limit, and reports nothing for it. inflight.go fetches only for free workers once it has

@@ -123,14 +123,11 @@ def test_start_pages_work_after_the_readme(server: ServerProcess, tmp_path: Path
     [
         "build/scheduling",
         "build/discovery",
-        "client",
+        "build/tasks",
+        "build/web",
+        "build/messages",
         "reference/cli",
         "reference/protocol",
-        "context",
-        "live-output",
-        "retries",
-        "files",
-        "subtasks",
     ],
 )
 def test_code_blocks_print_the_documented_output(page: str, server: ServerProcess, tmp_path: Path) -> None:

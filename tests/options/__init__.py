@@ -1,1 +1,1 @@
-"""The table of docs/options.md: each option of a message, with each event of its life."""
+"""The table of docs/reference/options.md: each option of a message, with each event of its life."""

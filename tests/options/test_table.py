@@ -1,4 +1,4 @@
-"""One test for each cell of the table in docs/options.md, for a message and for a task. The page explains its words."""
+"""One test for each cell of the table in docs/reference/options.md, for a message and for a task. The page explains its words."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.options.columns import EVENTS
 from tests.options.rows import OPTIONS
 from tests.options.scene import PLAIN, TASK, Scene, opened
 
-DOCS: Final = Path(__file__).parents[2] / "docs"
+DOCS: Final = Path(__file__).parents[2] / "docs" / "reference"
 PAGE: Final = (DOCS / "options.md").read_text()
 DECISIONS: Final = ("yes", "reset", "over", "refused", "lost")
 

@@ -1,4 +1,4 @@
-"""Task groups: tasks of one mailbox with one status and one cancellation. docs/task-groups.md has the rules.
+"""Task groups: tasks of one mailbox with one status and one cancellation. docs/build/tasks.md has the rules.
 
     TASK_GROUP  mailbox, group, HEAD            GroupHead
                 mailbox, group, MEMBER, index   Member

@@ -1,5 +1,5 @@
 /**
- * Live output: how the client sends the parts that a function emits. docs/live-output.md has the rules.
+ * Live output: how the client sends the parts that a function emits. docs/build/web.md has the rules.
  *
  * The function never waits for its parts. One request is in flight, and the parts that collect meanwhile share the next one.
  *

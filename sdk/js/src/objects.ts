@@ -1,5 +1,5 @@
 /**
- * Content that is too large for one message. docs/files.md has the rules.
+ * Content that is too large for one message. docs/build/web.md has the rules.
  *
  * The client stores it in parts, as an *object* of the mailbox, and the message or the result contains only a *reference*. The id
  * of an object is the permission to read it, so no error and no log contains it.

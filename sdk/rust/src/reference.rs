@@ -1,4 +1,4 @@
-//! The reference that stands for a large payload or result, and the checks of its parts. docs/files.md is the manual.
+//! The reference that stands for a large payload or result, and the checks of its parts. docs/build/web.md is the manual.
 //!
 //! A value of a program can look the same. So only the headers `mq9-object` and `mq9-files`, or `result_object` and
 //! `result_files` of a task, make it a reference.

@@ -1,4 +1,4 @@
-//! The time limit of an attempt. docs/retries.md has the rules.
+//! The time limit of an attempt. docs/build/tasks.md has the rules.
 //!
 //! The broker enforces the limit, and names it in a header of the message. The client counts it from the arrival of the
 //! message. workers.rs stops the function at the limit, and reports nothing for it. inflight.rs fetches only for free workers

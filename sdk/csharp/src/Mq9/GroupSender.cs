@@ -2,7 +2,7 @@ using Mq9.Sealing;
 
 namespace Mq9;
 
-/// <summary>Creates one task group, and sends its tasks. docs/task-groups.md has the rules.</summary>
+/// <summary>Creates one task group, and sends its tasks. docs/build/tasks.md has the rules.</summary>
 /// <remarks>The broker knows each task by its index. So a caller can send all again, and only the missing ones are new.</remarks>
 internal sealed class GroupSender
 {

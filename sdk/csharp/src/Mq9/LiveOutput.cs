@@ -58,7 +58,7 @@ internal sealed record WirePart(string? Kind, JsonElement? Value, long? Omitted,
 
 internal sealed record PartsReply(WirePart[]? Parts, string? Next, bool Ended, string? MovedTo) : Reply;
 
-/// <summary>Sends the parts of one attempt in their order. docs/live-output.md has the rules.</summary>
+/// <summary>Sends the parts of one attempt in their order. docs/build/web.md has the rules.</summary>
 /// <remarks>
 /// The function never waits for its parts. One request is in flight, and the parts that collect meanwhile share the next one.
 /// Parts are a preview of the result, and must not cost the work. So if the broker rejects parts, or is not available at the end

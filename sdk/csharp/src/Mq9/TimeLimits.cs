@@ -2,7 +2,7 @@ using System.Globalization;
 
 namespace Mq9;
 
-/// <summary>The time limit of an attempt. docs/retries.md has the rules.</summary>
+/// <summary>The time limit of an attempt. docs/build/tasks.md has the rules.</summary>
 /// <remarks>
 /// The broker enforces the limit, and names it in a header of the message. The client counts it from the arrival of the message.
 /// <see cref="Workers"/> stops the function at the limit, and reports nothing for it. <see cref="InflightMessages"/> fetches only

@@ -11,7 +11,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.locks.ReentrantLock;
 
 /**
- * Sends the live output of one attempt in its order. docs/live-output.md has the rules.
+ * Sends the live output of one attempt in its order. docs/build/web.md has the rules.
  *
  * <p>The function never waits for its parts. One request is in flight, and the parts that collect meanwhile share the next one.
  * Parts are a preview of the result, and must not cost the work. So if the broker rejects parts, or is not available at the end of

@@ -14,7 +14,7 @@ import java.util.function.Supplier;
 
 /**
  * Tasks of one mailbox that a caller follows together. {@link Commands#submitMany} creates it, and any client can continue with
- * the {@link #id}. The id is a secret, as that of a task. docs/task-groups.md has the rules.
+ * the {@link #id}. The id is a secret, as that of a task. docs/build/tasks.md has the rules.
  */
 public final class TaskGroup {
     static final int BATCH_REQUESTS_MAX = 100; // requests in flight; they share a commit

@@ -4,7 +4,7 @@ import java.math.BigDecimal;
 import java.time.Duration;
 
 /**
- * The time limit of an attempt. docs/retries.md has the rules.
+ * The time limit of an attempt. docs/build/tasks.md has the rules.
  *
  * <p>The broker enforces the limit, and names it in a header of the message. The client counts it from the arrival of the
  * message: {@link Workers} stops the function at the limit, and {@link InflightMessages} fetches only for free workers, because
