@@ -1,0 +1,52 @@
+"""Tenants in the access document: a name, which is a prefix, and ordinary lines for a user group. Decision 0089 has the reasons.
+
+tenant acme
+user acme groups=tenant:acme key=...
+group:tenant:acme may send, receive, manage, publish, subscribe acme.>
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from mq9.errors import error
+
+GROUP_PREFIX: Final = "tenant:"
+INBOXES: Final = "_INBOX_TENANT."  # not under `_INBOX.`, which each client may name without a grant
+
+is_tenant_name: Final = re.compile(r"[a-z0-9]{1,32}").fullmatch  # without `.` and `_`, so that no prefix contains another
+
+
+def check_name(name: str) -> str:
+    """Return the name if a tenant can have it; else raise INVALID_REQUEST."""
+    if not is_tenant_name(name):
+        raise error("INVALID_REQUEST", reason=f"the name of a tenant has 1 to 32 of a-z and 0-9, and {name!r} has not")
+    return name
+
+
+def inbox_prefix(name: str) -> str:
+    """What begins the reply subjects of a tenant. Raises INVALID_REQUEST."""
+    return INBOXES + check_name(name)
+
+
+def tenant_in(line: str) -> str:
+    """The tenant that a line of the document declares; empty for other lines. A user can have the name `tenant` too."""
+    words = line.split()
+    return words[1] if len(words) == 2 and words[0] == "tenant" and is_tenant_name(words[1]) else ""
+
+
+def stream_prefixes(name: str) -> tuple[str, ...]:
+    """What begins the names of the streams of a tenant, and of those behind its buckets and object stores."""
+    return f"{name}_", f"KV_{name}_", f"OBJ_{name}_"
+
+
+def grants_of(name: str) -> list[str]:
+    """The grants that a new tenant gets."""
+    rights = (
+        f"send, receive, manage, publish, subscribe {name}.>",
+        f"receive, manage $agents.{name}.>",
+        *(f"receive, manage $js.{prefix}*" for prefix in stream_prefixes(name)),
+        *(f"publish, subscribe {start}.>" for start in (inbox_prefix(name), f"$KV.{name}_*", f"$O.{name}_*")),
+    )
+    return [f"group:{GROUP_PREFIX}{name} may {right}" for right in rights]
