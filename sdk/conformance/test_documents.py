@@ -14,6 +14,7 @@ from zipfile import ZipFile
 
 import pytest
 
+from bench.systems import attempts
 from sdk.conformance.sdks import DOTNET, JAVA_PACKAGE, PROGRAMS, RUST_PACKAGE, SEALED, driver_command
 from sdk.conformance.sealed import AGENTS, PLANNER, TRANSLATOR
 from tests.conftest import MakeServer
@@ -137,6 +138,12 @@ def working(example: Example, server: ServerProcess, folder: Path, tmp_path: Pat
         command = [str(tmp_path / "worker")]
     with subprocess.Popen(command, cwd=folder, env={**os.environ, "MQ9_URL": server.url}) as worker:
         try:
+            with server.raw() as client:
+                for _ in attempts("the agent of the program to register", 120):
+                    if any(
+                        f'"{agent["name"]}"' in example.text for agent in client.call(b"$mq9.AI.AGENT.DISCOVER", {})["agents"]
+                    ):
+                        break
             yield
         finally:
             worker.terminate()
