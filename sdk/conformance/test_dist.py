@@ -59,9 +59,8 @@ def first_program(readme: str, language: str, url: str) -> str:
     return (ROOT / readme).read_text().split(f"```{language}\n")[1].partition("```")[0].replace("nats://127.0.0.1:4222", url)
 
 
-@pytest.mark.parametrize(
-    "language", ["js", *(pytest.param(each, marks=pytest.mark.long) for each in ("go", "java", "rust", "csharp"))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("language", INSTALL_AND_RUN)
 def test_package_of_a_client(language: str, start_server: MakeServer, tmp_path: Path) -> None:
     if missing := [tool for tool in (PARTS[language].tool, *PROGRAMS[language].tools) if not shutil.which(tool)]:
         pytest.skip(f"{missing[0]} is not installed")

@@ -117,6 +117,14 @@ def with_key_files(program: str, folder: Path) -> str:
     return program
 
 
+def wait_for_agent(example: Example, server: ServerProcess) -> None:
+    """The next program of the page calls it."""
+    with server.raw() as client:
+        for _ in attempts("the agent of the program to register", 120):
+            if any(f'"{agent["name"]}"' in example.text for agent in client.call(b"$mq9.AI.AGENT.DISCOVER", {})["agents"]):
+                break
+
+
 @contextmanager
 def working(example: Example, server: ServerProcess, folder: Path, tmp_path: Path) -> Iterator[None]:
     """Run a program that works until it is stopped. After SIGTERM, it must end without an error."""
@@ -138,12 +146,7 @@ def working(example: Example, server: ServerProcess, folder: Path, tmp_path: Pat
         command = [str(tmp_path / "worker")]
     with subprocess.Popen(command, cwd=folder, env={**os.environ, "MQ9_URL": server.url}) as worker:
         try:
-            with server.raw() as client:
-                for _ in attempts("the agent of the program to register", 120):
-                    if any(
-                        f'"{agent["name"]}"' in example.text for agent in client.call(b"$mq9.AI.AGENT.DISCOVER", {})["agents"]
-                    ):
-                        break
+            wait_for_agent(example, server)
             yield
         finally:
             worker.terminate()
