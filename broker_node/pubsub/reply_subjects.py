@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from broker_node.access.control import ClientAccess, Need
 from broker_node.base.subjects import (
@@ -18,6 +19,8 @@ from mq9.protocol.address import split_token
 
 # By prefix: what a publication to a subject needs, if it is more than a message for subscribers. None: an answer may not do it.
 ReplyNeeds = dict[bytes, Callable[[bytes], Need | None]]
+
+_OTHER_SIDE: Final = {"send": "receive", "subscribe": "publish"}
 
 
 def core_needs() -> ReplyNeeds:
@@ -48,4 +51,5 @@ def may_name(access: ClientAccess, subject: bytes, needs: ReplyNeeds) -> bool:
         need = Need("publish", subject, is_unconditional=True)
     if need is None:
         return False
-    return access.refusal((need,)) is None or (need.operation == "send" and access.decide("receive", need.where).is_permitted)
+    other = _OTHER_SIDE.get(need.operation)
+    return access.refusal((need,)) is None or (other is not None and access.decide(other, need.where).is_permitted)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
+from broker_node.access.control import Need
 from broker_node.broker import Broker
 from broker_node.cluster.extension import ClusterExtension
 from broker_node.monitor.pages import Page, Server
@@ -42,6 +43,7 @@ class MqttExtension(ClusterExtension, ServerExtension):
         self._sessions = broker.parts.add(MqttSessions(broker))
         self._server: MqttServer | None = None
         broker.publisher.reply_needs[b"$mq9."] = need_of_reply
+        broker.publisher.reply_needs[b"$a2a.v1.reply."] = lambda subject: Need("subscribe", subject)
 
     def open(self, partition: Partition) -> ShardSessions:
         return ShardSessions(partition, self._sessions.host)

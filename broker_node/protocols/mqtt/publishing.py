@@ -41,7 +41,7 @@ def checked_message(broker: Broker, packet: Publish) -> Message:
     else:
         message = message_of(packet, now_ms)
         if packet.topic[0] == "$" and is_reserved(packet.topic):
-            raise error("INVALID_ADDRESS", reason="of the topics that begin with $, clients publish only to $mq9/ADDRESS")
+            raise error("INVALID_ADDRESS", reason="of the topics that begin with $, clients publish only below $mq9/ and $a2a/")
         if packet.retain and len(message.subject) > STREAM_SUBJECT_BYTES_MAX:
             raise error("INVALID_ADDRESS", reason=f"the topic of a retained message may have {STREAM_SUBJECT_BYTES_MAX} bytes")
     if (size := len(message.header) + len(message.payload)) > broker.settings.max_payload:

@@ -19,6 +19,7 @@ from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_SUBJECT_BYTES_MAX
 
 MAILBOX_PREFIX: Final = "$mq9/"
 SHARE_PREFIX: Final = "$share/"
+A2A_PREFIX: Final = "$a2a/"  # of the profile A2A over MQTT
 BRIDGE_PREFIX: Final = "$SYS/broker/connection/"  # a bridge of mosquitto publishes its state here
 
 _INBOX: Final = "_INBOX"
@@ -100,7 +101,7 @@ def has_wildcard(pattern: str) -> bool:
 
 def is_reserved(topic: str) -> bool:
     """Whether no client may publish to this topic."""
-    return topic.startswith("$") and not topic.startswith((MAILBOX_PREFIX, BRIDGE_PREFIX))
+    return topic.startswith("$") and not topic.startswith((MAILBOX_PREFIX, A2A_PREFIX, BRIDGE_PREFIX))
 
 
 def starts_with_wildcard(pattern: str) -> bool:
