@@ -88,8 +88,10 @@ def _collect(file: Path, pages: dict[Path, str]) -> None:
 
 
 def _for_generator(file: Path, text: str) -> str:
-    # Unlike GitHub, the generator needs empty lines around a table.
+    # Unlike GitHub, the generator needs empty lines around a table, and before a list.
     text = re.sub(r"^<!-- .* -->$", "", text, flags=re.MULTILINE)
+    before_list = rf"(?ms){FENCE}|^(?!- |\d+\. )(\S[^\n]*\n)(?=- |1\. )"
+    text = re.sub(before_list, lambda match: f"{match[1]}\n" if match[1] else match[0], text)
     if file.name == "python-api.md":
         row = re.compile(r"^\| `(mq9[\w.]+)`", re.MULTILINE)
         return row.sub(r"| [`\1`](#\1)", text) + "".join(f"\n::: {name}\n" for name in row.findall(text))
