@@ -130,6 +130,7 @@ class Server:
                 tasks.start_soon(self._reload)
                 for extension in self.extensions:
                     tasks.start_soon(extension.run)
+                tasks.start_soon(self.broker.access.trust.run)
                 if self.broker.access.tokens is not None:
                     tasks.start_soon(self.broker.access.tokens.run)
                 await self._stop_requested.wait()
@@ -356,6 +357,7 @@ class Server:
                 log.warning("the previous access document stays in force: %s", failure.text)
             for certificates in self._all_certificates():
                 certificates.reload()
+            self.broker.access.trust.request_download()
             if self.broker.access.tokens is not None:
                 await self.broker.access.tokens.refresh()
 

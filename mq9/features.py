@@ -53,6 +53,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
 6. AGENT_NAMES, TASK_FLOWS: a broker asks another one what has a name, or for its flows. Brokers of level 5 know neither request.
    SHARDS: neighbouring slots share a log, and rows of idempotency ids. Brokers of level 5 expect both for each slot.
    Also, SENDs to several mailboxes share a row between brokers, and a broker announces that it returns requests.
+   SIGNED_CARDS: the access document can have `trust` and `require` lines. Brokers of level 5 would reject the document.
    OPEN_WINDOWS: the window of a client of another broker stays open at the leader. Brokers of level 5 reply once.
    SUBTASKS: tasks have relatives, several files, forms of questions and a kept input, which brokers of level 5 would drop.
    MAILBOXES_HAVING: a search for mailboxes has the field `having`. Brokers of level 5 would ignore it.
@@ -108,5 +109,6 @@ AGENT_NAMES: Final = 6
 TASK_FLOWS: Final = 6
 SHARDS: Final = 6
 MAILBOXES_HAVING: Final = 6
+SIGNED_CARDS: Final = 6
 OPEN_WINDOWS: Final = 6
 SUBTASKS: Final = 6

@@ -70,6 +70,16 @@ ISSUER_KEYS_BYTES_MAX: Final = 256 * 1024  # the key set of an issuer; the sets 
 ISSUER_KEYS_TIMEOUT_S: Final = 5.0  # time for one download of the key set
 ISSUER_KEYS_REFRESH_S: Final = 300.0  # time between two downloads; a key that the issuer withdraws stays valid this long
 ISSUER_KEYS_RETRY_S: Final = 10.0  # the same if a token names an unknown key, so that clients cannot cause many requests
+SIGNER_LINES_MAX: Final = 256  #: `trust` and `require` lines; each registration is compared with all of them
+SIGNER_KEYS_PAUSE_S: Final = (
+    1.0  # between two downloads of the keys of signers; a card with an unknown key waits for the next one
+)
+SIGNER_KEYS_WAITING_MAX: Final = 100  # registrations that wait for this; `mq9 agent load` sends 64 at the same time
+SIGNED_CARD_BYTES_MAX: Final = 128 * 1024  #: a larger card is not verified, because each attempt reads all of it
+SIGNED_CARD_VALUES_MAX: Final = 5000  #: the same for its commas and brackets: about 300 skills
+CARD_SIGNATURES_MAX: Final = 8  #: of one card: an old and a new key of four signers
+CARD_VERIFICATIONS_MAX: Final = 64  #: attempts for one card, first with the keys that its `kid` names; each takes about 0.1 ms
+CARD_TEXTS_SCORED_MAX: Final = 8  #: parts of a card that the model reads, each like one message. A longer card is `unchecked`
 GRANTS_MAX: Final = 10_000  #: same as for credentials; the broker reads all of them in 0.1 s
 GRANT_CHARS_MAX: Final = 2048  #: the longest subject, the longest name, and all conditions
 

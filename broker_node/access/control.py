@@ -18,6 +18,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from broker_node.access.trust import TrustedKeys
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.access.grants import Decision
 from mq9.access.passwords import IsWaiting, OnVerified, PasswordCheck, PasswordVerifier
@@ -177,6 +178,8 @@ class AccessControl:
             self.tokens = TokenVerifier(settings, clock, lambda: self.on_changed())  # noqa: PLW0108  # `on_changed` is set later
         self.policy = Policy("", self.tokens) if self.tokens is not None else None  # None: there is no document
         self.checks: Checks | None = None  # the content policy; None: the document has no `check` line
+        self.trust = TrustedKeys()
+        self.signer_of, self.signer_of_item = self.trust.signer_of, self.trust.signer_of_item
         self.findings: Counter[tuple[str, Action]] = Counter()  # how often it has found each kind, and what it did
         self.on_changed: Callable[[], None] = lambda: None  # the connection manager checks its clients again
         self.watchers: set[Callable[[], None]] = set()  # these are called too; each must be quick
@@ -237,6 +240,7 @@ class AccessControl:
         self.checks = self.policy.checks if self.policy is not None and self.policy.checks else None
         if self.checks is not None:
             self.checks.names = self.names
+        self.trust.use(self.policy)
         log.info("the access document has changed")
         self._on_new_policy()
 

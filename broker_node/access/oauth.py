@@ -11,17 +11,17 @@ import hashlib
 import logging
 from collections.abc import Callable
 from itertools import chain, islice
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final
 from urllib.parse import urlsplit
 
 import aiohttp
 import anyio
 import jwt
 import msgspec
-from jwt.algorithms import OKPAlgorithm, get_default_algorithms
 from jwt.types import Options
 
 from mq9.access.principal import Identity, Principal, is_name
+from mq9.access.public_keys import TOKEN_ALGORITHMS, PublicKey, keys_in_set
 from mq9.clock import Clock
 from mq9.errors import error
 from mq9.json_depth import shallow
@@ -38,15 +38,6 @@ from mq9.text_files import utf8
 
 log = logging.getLogger("mq9.access")
 
-# The algorithms that a key can have (RFC 7518, 8037 and 9864), by its type and its curve. Never one with a shared secret: a
-# client could sign with the public key, which everyone knows. The key decides which ones the header of a token may name.
-ALGORITHMS: Final[dict[tuple[Any, Any], tuple[str, ...]]] = {
-    ("RSA", None): ("RS256", "PS256"),
-    ("EC", "P-256"): ("ES256",),
-    ("OKP", "Ed25519"): ("EdDSA", "Ed25519"),
-}
-_ED25519: Final = frozenset(("EdDSA", "Ed25519"))  # two names of one algorithm
-_THUMBPRINT: Final = ("crv", "e", "kty", "n", "x", "y")  # RFC 7638
 _TRIED_MAX: Final = 8  # keys for one token. An issuer has two or three, and each takes 0.1 ms
 _TYPES: Final = ("jwt", "at+jwt", "application/at+jwt")
 # `_decode` checks the times, because PyJWT does not use the clock of the broker.
@@ -56,10 +47,6 @@ _OPTIONS: Final[Options] = {
     "verify_iat": False,
     "enforce_minimum_key_length": True,
 }
-
-
-if "Ed25519" not in get_default_algorithms():
-    jwt.register_algorithm("Ed25519", OKPAlgorithm())
 
 
 class _Header(msgspec.Struct):
@@ -74,18 +61,6 @@ _Time = Annotated[float, msgspec.Meta(ge=0, le=1e11)]  # seconds since 1970
 class _Times(msgspec.Struct):
     exp: _Time
     nbf: _Time = 0
-
-
-class _KeySet(msgspec.Struct):
-    keys: list[dict[str, Any]]
-
-
-class _Key(NamedTuple):
-    """A public key of the issuer."""
-
-    kid: str  # empty if it has none
-    algorithms: frozenset[str]
-    public: Any
 
 
 class TokenVerifier:
@@ -104,7 +79,7 @@ class TokenVerifier:
         self._is_remote = url.scheme in {"http", "https"}
         self._name_claim = settings.oauth_name_claim
         self._groups_claim = settings.oauth_groups_claim
-        self._keys: dict[str, _Key] = {}  # by thumbprint, because several keys can have the same id or none
+        self._keys: dict[str, PublicKey] = {}  # by thumbprint
         self._document = b""  # that contained the keys
         self._verified: dict[bytes, Identity] = {}  # by the hash of the token, oldest first
         self._refreshed_s = 0.0
@@ -187,7 +162,7 @@ class TokenVerifier:
         """Load the keys now. If that fails, log a warning and keep the previous keys."""
         self._refreshed_s = self._clock.monotonic_s()
         try:
-            document = await (self._download() if self._is_remote else anyio.Path(self._key_set).read_bytes())
+            document = await (download_keys(self._key_set) if self._is_remote else anyio.Path(self._key_set).read_bytes())
             if document == self._document:
                 return
             keys = _read_keys(document)
@@ -202,49 +177,27 @@ class TokenVerifier:
             if withdrawn:
                 self._on_withdrawn()
 
-    async def _download(self) -> bytes:
-        """The document at the URL. Redirects are not followed, because they could lead to a host without TLS."""
-        timeout = aiohttp.ClientTimeout(total=ISSUER_KEYS_TIMEOUT_S)
-        document = b""
-        async with (
-            aiohttp.ClientSession(timeout=timeout, auto_decompress=False) as http,
-            http.get(self._key_set, headers={"Accept-Encoding": "identity"}, allow_redirects=False) as response,
-        ):
-            if response.status != 200:
-                raise ValueError(f"status {response.status}")
-            async for chunk in response.content.iter_any():
-                document += chunk
-                if len(document) > ISSUER_KEYS_BYTES_MAX:
-                    raise ValueError(f"more than {ISSUER_KEYS_BYTES_MAX} bytes")
-        return document
+
+async def download_keys(url: str) -> bytes:
+    """The document at the URL. Redirects are not followed, because they could lead to a host without TLS."""
+    timeout = aiohttp.ClientTimeout(total=ISSUER_KEYS_TIMEOUT_S)
+    document = b""
+    async with (
+        aiohttp.ClientSession(timeout=timeout, auto_decompress=False) as http,
+        http.get(url, headers={"Accept-Encoding": "identity"}, allow_redirects=False) as response,
+    ):
+        if response.status != 200:
+            raise ValueError(f"status {response.status}")
+        async for chunk in response.content.iter_any():
+            document += chunk
+            if len(document) > ISSUER_KEYS_BYTES_MAX:
+                raise ValueError(f"more than {ISSUER_KEYS_BYTES_MAX} bytes")
+    return document
 
 
-def _read_keys(document: bytes) -> dict[str, _Key]:
+def _read_keys(document: bytes) -> dict[str, PublicKey]:
     """The keys that can sign tokens, by thumbprint. Raises an exception if there is none."""
-    usable: dict[str, _Key] = {}
-    for fields in msgspec.json.decode(shallow(utf8(document)), type=_KeySet).keys:
-        key = _read_key(fields)
-        if key is not None:
-            members = {name: fields[name] for name in _THUMBPRINT if name in fields}
-            usable[hashlib.sha256(msgspec.json.encode(members)).hexdigest()] = key
+    usable = {key.thumbprint: key for key in keys_in_set(document, TOKEN_ALGORITHMS)}
     if not usable:
-        raise ValueError(f"no key for {', '.join(chain.from_iterable(ALGORITHMS.values()))}")
+        raise ValueError(f"no key for {', '.join(chain.from_iterable(TOKEN_ALGORITHMS.values()))}")
     return usable
-
-
-def _read_key(fields: dict[str, Any]) -> _Key | None:
-    """A key (RFC 7517); None if it is for another purpose, or of an unknown kind. The other keys of the issuer stay usable."""
-    kind, purposes, kid = (fields.get("kty"), fields.get("crv")), fields.get("key_ops"), fields.get("kid")
-    if fields.get("use", "sig") != "sig" or (purposes is not None and "verify" not in purposes):
-        return None
-    try:
-        algorithms = frozenset(ALGORITHMS.get(kind, ()))
-        alg = fields.get("alg")
-        if alg is not None:
-            algorithms &= _ED25519 if alg in _ED25519 else {alg}
-        if not algorithms:
-            return None
-        public = get_default_algorithms()[ALGORITHMS[kind][0]].from_jwk(fields)
-    except (jwt.PyJWTError, TypeError, ValueError):
-        return None
-    return _Key(kid if isinstance(kid, str) else "", algorithms, public)

@@ -56,6 +56,7 @@ class Registrant(NamedTuple):
     account: str = ""
     may_create: bool = True
     is_granted: bool = False  # a grant for the address in the body, or for the one made from the name, replaces the owner token
+    signing_keys: tuple[str, ...] = ()  # the proofs of access/trust.py
 
 
 NOBODY: Final = Registrant()

@@ -128,7 +128,7 @@ def _items(part: Part) -> Iterator[_Item]:
 def _with_members(item: _Item) -> Iterator[_Item]:
     """An agent and its subagents, or the members of a team without the team."""
     value = item.value
-    if not isinstance(value, dict) or value.keys() & _A2A_FIELDS or "agent_info" in value:
+    if not isinstance(value, dict) or value.keys() & {*_A2A_FIELDS, "agent_info", "signatures"}:
         yield item
         return
     if _is_single(inner := value.get("agent")):
@@ -263,7 +263,7 @@ def _definition(item: _Item, *, is_json: bool) -> Definition | None:
     is_named = value.get("name") is None and isinstance(value.get("mailbox"), str)  # the broker uses the address as the name
     own_name = next((text for key in _NAMES if (text := _text(value.get(key)))), "")
     name = "" if is_named else clean_name(own_name or item.name or _text(value.get("role")))
-    is_card = bool(value.keys() & _A2A_FIELDS)
+    is_card = bool(value.keys() & _A2A_FIELDS or (value.get("signatures") and not is_registered))
     is_whole = is_registered or ((is_card or (is_json and value.keys() & _REGISTER_FIELDS)) and not has_settings(value))
     for key in () if is_whole else ("name", "description"):
         if isinstance(value.get(key), (dict, list)):

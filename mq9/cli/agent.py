@@ -59,6 +59,23 @@ async def register(
     output.result({"registered": name, "mailbox": address}, address, as_json=session.json)
 
 
+@command(app, "sign")
+def sign(
+    card: Annotated[str, argument("File with the card, as JSON; '-' is standard input.")],
+    key: Annotated[Path, option(metavar="FILE", required=True, help="Private key, as PEM or JWK.")],
+    new_key: Annotated[bool, option(help="Create the file of --key.")] = False,
+    kid: Annotated[str, option(metavar="ID", help="Id of the key in your key set; default: its did:key.")] = "",
+    name: Annotated[str, option(help="Sign for the agent with this name; default: the name on the card.")] = "",
+    mailbox: Annotated[str, option(metavar="ADDRESS", help="Sign for this mailbox; default: that of the card or the name.")] = "",
+) -> None:
+    """Print a card with a signature. This needs no broker."""
+    from mq9.cards.signatures import Binding  # noqa: PLC0415  # --help needs none of these
+    from mq9.cli.signing import print_signed  # noqa: PLC0415
+    from mq9.protocol.address import public_address  # noqa: PLC0415
+
+    print_signed(card, key, Binding(name, public_address(mailbox)), kid, is_new_key=new_key)
+
+
 @command(app, "report")
 async def report(
     session: Session,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -18,32 +19,50 @@ from mq9.text_files import lines_of, read_text
 if TYPE_CHECKING:
     from mq9.policy.checks import Check, Finding
 
-app = Verbs(help="Add, remove, list and test the lines that decide what messages may contain.")
+app = Verbs(help="Add, remove, list and test the lines that decide what messages may contain, and who signs cards.")
 
+_FROM = re.compile(r"\sfrom ?=")
 _QUOTES = "Write it in single quotes. Otherwise the shell changes `*` and `>`."
 
 
 def _policy_lines(lines: Lines) -> Lines:
-    from mq9.policy.checks import is_policy_line  # noqa: PLC0415  # --help does not need it
+    from mq9.access.signers import is_signer_line  # noqa: PLC0415  # --help needs none of these
+    from mq9.policy.checks import is_policy_line  # noqa: PLC0415
 
-    return [line.strip() for line in lines if is_policy_line(line)]
+    return [line.strip() for line in lines if is_policy_line(line) or is_signer_line(line)]
 
 
 def _subject(line: str) -> list[str]:
-    """What a line of the policy is about: `check` and the address, or `pattern` and the name. Empty for other lines."""
-    return line.split()[:2] if _policy_lines([line]) else []
+    """What a line of the policy is about: its first two words and, because a signer can have several, its keys. Else empty."""
+    words = _FROM.split(line)[0].split() if _policy_lines([line]) else []
+    return words if words[:1] == ["trust"] else words[:2]
+
+
+def _with_key(line: str) -> str:
+    """If a `trust` line names a file, the line with the public key in its place: brokers cannot read the file."""
+    words = line.split()
+    if words[:1] != ["trust"] or len(words) < 3 or words[2].startswith("{") or not Path(words[2][:255]).is_file():
+        return line
+    from mq9.cli.signing import source_in_file  # noqa: PLC0415  # its libraries take long to import
+
+    return " ".join((*words[:2], source_in_file(Path(words[2])), *words[3:]))
 
 
 @command(app, "add")
 async def add(
     session: Session,
-    line: Annotated[tuple[str, ...], argument("check WHERE KIND=ACTION ..., or pattern NAME EXPRESSION, in single quotes.")],
+    line: Annotated[
+        tuple[str, ...],
+        argument("check WHERE KIND=ACTION ..., pattern NAME EXPRESSION, trust SIGNER KEYS, or require NAMES signed, in quotes."),
+    ],
 ) -> None:
     """Add a line, or several ones. It replaces the line with the same address, or the pattern with the same name."""
     texts = line if all(" " in word for word in line) else (" ".join(line),)  # several lines, or the words of one
-    added = [each.strip() for text in texts for each in lines_of(text) if each.strip()]
+    added = [_with_key(each.strip()) for text in texts for each in lines_of(text) if each.strip()]
     if not added or _policy_lines(added) != added or any(len(each.split()) < 2 for each in added):
-        raise click.UsageError(f"a line begins with check or pattern, for example 'check orders.> card=reject'. {_QUOTES}")
+        raise click.UsageError(
+            f"a line begins with check or pattern, or with trust or require, for example 'check orders.> card=reject'. {_QUOTES}"
+        )
     replaced: Lines = []
 
     def edit(lines: Lines) -> Lines:
@@ -64,13 +83,16 @@ async def add(
 
 @command(app, "remove")
 async def remove(
-    session: Session, line: Annotated[tuple[str, ...], argument("check WHERE, or pattern NAME, in single quotes.")]
+    session: Session,
+    line: Annotated[
+        tuple[str, ...], argument("check WHERE, pattern NAME, trust SIGNER [KEYS], or require NAMES, in single quotes.")
+    ],
 ) -> None:
     """Remove a line."""
-    subject = " ".join(line).split()[:2]
+    subject = _subject(_with_key(" ".join(line)))
 
     def edit(lines: Lines) -> Lines:
-        kept = [each for each in lines if not subject or _subject(each) != subject]
+        kept = [each for each in lines if len(subject) < 2 or _subject(each)[: len(subject)] != subject]
         if kept == lines:
             raise error("INVALID_REQUEST", reason=f"there is no such line; `mq9 policy list` shows all. {_QUOTES}")
         return kept
@@ -81,7 +103,7 @@ async def remove(
 
 @command(app, "list")
 async def list_lines(session: Session) -> None:
-    """List the lines of the content policy."""
+    """List the lines of the content policy, and those about signed cards."""
     lines = _policy_lines(await read_lines(session))
     output.result({"lines": lines}, "\n".join(lines) or None, as_json=session.json)
 

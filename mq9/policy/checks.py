@@ -184,6 +184,14 @@ class Checks:
             if check is not None and check.unless.isdisjoint(grantees):
                 yield check
 
+    def lines_for_agent(self, name: bytes, *, is_any: bool = False) -> list[Check]:
+        """The line for a card: that for `$agents.NAME`, or else that for the name. `is_any`: also those of all other agents."""
+        own = [check for check in self._by_exactness if check.where[0] == b"$agents"]
+        tokens = [b"$agents", *name.split(b".")]
+        check = next((each for each in own if matches(each.where, tokens)), None)
+        check = check or self._checks.get((b"$agents",)) or self._most_exact(name)
+        return [each for each in dict.fromkeys([check, *(own if is_any else ())]) if each is not None]
+
     def _line_for(self, address: bytes) -> Check | None:
         if self.names is not None and self.names.peer_of(address):  # a line for its cluster, else as if it were in this one
             check = self._most_exact(self.names.in_grants(address))
@@ -192,7 +200,7 @@ class Checks:
 
     def _most_exact(self, address: bytes) -> Check | None:
         tokens = address.split(b".")
-        return next((check for check in self._by_exactness if _matches(check.where, tokens)), None)
+        return next((check for check in self._by_exactness if matches(check.where, tokens)), None)
 
     def _add_pattern(self, line: str) -> None:
         _, name, pattern = (*line.split(None, 2), "", "")[:3]
@@ -213,9 +221,8 @@ class Checks:
         text = " ".join(("check", where, *words)).rstrip()
         if len(self._checks) == CHECK_LINES_MAX or len(text) > GRANT_CHARS_MAX or not text.isprintable():
             raise ValueError(f"at most {CHECK_LINES_MAX} check lines of {GRANT_CHARS_MAX} characters, without control characters")
-        tokens = tuple(where.encode().split(b"."))
-        names = b"".join(token for token in tokens if token not in _EXACTNESS)
-        if not where or not is_valid_subscription(where.encode()) or set(b"*>,=~").intersection(names):
+        tokens = tokens_of(where)
+        if not tokens:
             raise ValueError("write check WHERE KIND=ACTION with one address or pattern, for example: check orders.> card=reject")
         if tokens in self._checks:
             raise ValueError(f"there is another check line for {where}: write all kinds in one line")
@@ -246,7 +253,15 @@ class Checks:
 _EXACTNESS: Final = {b"*": 1, b">": 2}  # a word comes before both
 
 
-def _matches(pattern: tuple[bytes, ...], tokens: list[bytes]) -> bool:
+def tokens_of(where: str) -> tuple[bytes, ...]:
+    """The tokens of one address or pattern; empty if it is neither."""
+    tokens = tuple(where.encode().split(b"."))
+    names = b"".join(token for token in tokens if token not in _EXACTNESS)
+    return tokens if where and is_valid_subscription(where.encode()) and set(b"*>,=~").isdisjoint(names) else ()
+
+
+def matches(pattern: tuple[bytes, ...], tokens: list[bytes]) -> bool:
+    """Whether the pattern selects the address with these tokens."""
     if len(tokens) < len(pattern) or (len(tokens) > len(pattern) and pattern[-1] != b">"):
         return False
     return all(wanted in (token, b"*", b">") for wanted, token in zip(pattern, tokens, strict=False))

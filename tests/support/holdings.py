@@ -36,6 +36,7 @@ OF_REQUESTS: Final[Holdings] = {
     "Fetcher": "deferred to_wake",
     "Histories": "waiting _with_query _without_query",
     "InjectionScores": "_jobs _waiting",
+    "TrustedKeys": "_waiters waiting",
     "Mailbox": "staged_ops staged_acks staged_keys staged_deletions staged_openings staged_rows tasks",
     "Mailboxes": "retired",
     "PushDispatcher": "staged",

@@ -18,10 +18,10 @@ from tests.tidy.sources import CODE, ROOT, Source, imports, python
 # folders, so each has its own place.
 LAYERS: Final = {
     "mq9.* mq9.protocol mq9.nats mq9.v1 mq9.lmdb_format": "boto3 botocore cryptography idna opentelemetry",
-    "mq9.access mq9.policy": "cryptography re2",
+    "mq9.access mq9.policy": "cryptography jwt re2",
     "mq9.monitor": "aiohttp prometheus_client",
     "mq9.meta": "google grpc",
-    "mq9.cards": "yaml",
+    "mq9.cards": "jwt yaml",
     "mq9.client mq9.__init__": "anyio cryptography opentelemetry pydantic pydantic_core websockets",
     "mq9.integrations": "a2a amqp celery google kombu langchain_core langgraph mcp pydantic_core starlette uvicorn",
     "meta_service": "aiohttp anyio google grpc lmdb prometheus_client pysyncobj",
@@ -45,7 +45,7 @@ LAYERS: Final = {
     "broker_node.installed broker_node.restoration": "lmdb",
     "broker_node.server broker_node.growing_server broker_node.ready broker_node.__main__": "anyio",
     "mq9.testing mq9.storage mq9.registry": "pytest",
-    "mq9.cli": "anyio click",
+    "mq9.cli": "anyio click cryptography jwt",
 }
 RANKS: Final = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}
 LIBRARIES: Final = [{"msgspec", *names.split()} for names in LAYERS.values()]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from broker_node.commands.cards import screened
 from broker_node.commands.request import Request
 from broker_node.registry.clients import Registrant
 
@@ -9,4 +10,4 @@ from broker_node.registry.clients import Registrant
 def handle(request: Request) -> None:
     """Reply: `{error:""}`, once the report is durable. It renews the agent's TTL."""
     client = Registrant(request.client.presence, is_granted=request.owner_hash is None)
-    request.broker.agents.report(request.payload, request.finish, client=client)
+    request.broker.agents.report(screened(request, is_report=True), request.finish, client=client)

@@ -17,7 +17,7 @@ from mq9.protocol.agent_names import owner_token
 
 CARDS: Final = "a2a.cards"  # the latest registration of each agent, for the time when the agent is not registered
 
-RECORDED: Final = ("name", "mailbox", "description", "tags", "agent_card")
+RECORDED: Final = ("name", "mailbox", "description", "tags", "agent_card", "protocolBinding")
 
 
 class FoundAgent(NamedTuple):
@@ -66,7 +66,7 @@ def _read(record: dict[str, Any]) -> FoundAgent:
         parse_lenient(record.get("agent_card") or {}, card)
     except ParseError:
         card = AgentCard()
-    is_plain = all(interface.protocol_binding != BINDING for interface in card.supported_interfaces)
+    is_plain = BINDING not in (record.get("protocolBinding"), *(each.protocol_binding for each in card.supported_interfaces))
     del card.supported_interfaces[:]
     card.supported_interfaces.append(
         AgentInterface(url=f"mq9://broker/{mail_address}", protocol_binding=BINDING, protocol_version=PROTOCOL_VERSION_1_0)

@@ -53,7 +53,10 @@ CANCEL_TIMEOUT_S: Final = 10.0  # for the method `cancel` of the executor
 async def serve(
     client: Client, executor: AgentExecutor, card: AgentCard, mail_address: str, *, concurrency: int = 10
 ) -> AsyncIterator[Consumer]:
-    """Register the agent, and process its requests in the background, up to `concurrency` at the same time."""
+    """Register the agent, and process its requests in the background, up to `concurrency` at the same time.
+
+    A card with signatures is registered unchanged. Any other one gets an interface for the mailbox.
+    """
     interface = AgentInterface(
         url=f"mq9://broker/{public_address(mail_address)}", protocol_binding=BINDING, protocol_version=PROTOCOL_VERSION_1_0
     )
@@ -62,7 +65,7 @@ async def serve(
     registered.supported_interfaces.insert(0, interface)
     registered.capabilities.streaming = True
     registered.capabilities.push_notifications = False
-    fields = {"agent_card": MessageToDict(registered)}
+    fields = {"agent_card": MessageToDict(card if card.signatures else registered), "protocolBinding": BINDING}
     runner = _Runner(client, executor)
     async with (
         client.agent(card.name, card.description, mailbox=mail_address, card=fields) as me,

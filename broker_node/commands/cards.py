@@ -1,0 +1,86 @@
+"""Checks what an agent publishes in AGENT.REGISTER and AGENT.REPORT: the addresses of its card, and the content policy.
+
+A card cannot wait for a review, so the action `quarantine` rejects it. The action `tag` adds the field `policy_tags`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.commands.request import Request
+from broker_node.mailbox.writing.screening import grantees_of, record, rejection
+from broker_node.registry.flatten import STRINGS_MAX, cards_of, parse_object
+from broker_node.registry.requests import parse_agent
+from mq9.cards.addresses import check_urls
+from mq9.limits import CARD_TEXTS_SCORED_MAX, INJECTION_CHARS_MAX
+from mq9.policy.checks import INJECTION, UNCHECKED, Action, Check, Finding, summary
+
+_A2A_FIELDS: Final = frozenset(("protocolVersion", "supportedInterfaces", "preferredTransport", "defaultInputModes", "skills"))
+_INSTANCE_CHARS: Final = 16
+_OVERLAP_CHARS: Final = 200  # of two texts for the model, so that a sentence is complete in one of them
+
+
+def check_addresses(fields: dict[str, Any]) -> None:
+    """Raise INVALID_REQUEST if an endpoint of a card cannot work. In other objects, `url` can mean anything."""
+    for card in (fields, *cards_of(fields)):
+        if card is fields.get("agent_card") or not _A2A_FIELDS.isdisjoint(card):
+            check_urls(card)
+
+
+def screened(request: Request, *, is_report: bool = False) -> bytes:
+    """The payload of the request, with the tags of the content policy. Raises POLICY_VIOLATION or NotLoaded."""
+    checks = request.broker.access.checks
+    if checks is None:
+        return request.payload
+    body, place = parse_agent(request.payload), "the report" if is_report else "the card"
+    # A report without a name can be for any agent that has this mailbox.
+    lines = checks.lines_for_agent(body.name.encode(), is_any=is_report and not body.has_name)
+    lines = [check for check in lines if check.unless.isdisjoint(grantees_of(request.author))]
+    fields = dict(body.fields)  # without the owner token
+    if isinstance(instance := fields.get("instance"), str) and len(instance) == _INSTANCE_CHARS:
+        del fields["instance"]  # the random id of a client can look like the number of a credit card
+    if is_report:
+        fields.pop("name", None)  # it has passed, and a heartbeat must not wait for the model
+    findings = [finding for check in lines for finding in check.find_in_text(msgspec.json.encode(fields), place)]
+    if all(each.action is Action.TAG for each in findings):
+        findings += _scores(request, [check for check in lines if INJECTION in check.actions], fields, place)
+    if rejected := [each for each in findings if each.action is not Action.TAG]:
+        raise rejection(request, rejected)
+    if not findings:
+        return request.payload
+    record(request, findings)
+    tags = [f"policy:{kind}" for kind in summary(findings)]
+    return msgspec.json.encode({**msgspec.json.decode(request.payload), "policy_tags": tags})
+
+
+def _scores(request: Request, lines: list[Check], fields: dict[str, Any], place: str) -> list[Finding]:
+    """The findings of the model."""
+    if not lines:
+        return []
+    prose, is_complete = _prose(fields)
+    starts = range(0, len(prose), INJECTION_CHARS_MAX - _OVERLAP_CHARS)
+    texts = [prose[start : start + INJECTION_CHARS_MAX] for start in starts[:CARD_TEXTS_SCORED_MAX]]
+    user = request.author.name if request.author is not None else ""
+    verdicts = request.broker.injection_scores.verdicts(user, texts) if texts else {}
+    is_read = is_complete and len(texts) == len(starts) and all(text in verdicts for text in texts)
+    kinds = [INJECTION] if any(verdicts.values()) else [] if is_read else [UNCHECKED]
+    return [finding for check in lines for kind in kinds for finding in check.found(kind, place)]
+
+
+def _prose(fields: dict[str, Any]) -> tuple[str, bool]:
+    """The texts with several words, also in the schemas of tools and in JSON text; and whether these are all."""
+    texts: dict[str, None] = {}
+    stack: list[object] = [fields]
+    for _ in range(STRINGS_MAX):
+        if not stack:
+            break
+        value = stack.pop()
+        if isinstance(value, str):
+            value = parse_object(value) or value
+        if isinstance(value, (dict, list)):
+            stack.extend(reversed(value.values() if isinstance(value, dict) else value))
+        elif isinstance(value, str) and (len(value.split(None, 1)) > 1 or not value.isascii()):
+            texts[value] = None
+    return "\n".join(texts), not stack

@@ -1,0 +1,105 @@
+"""The bytes of a card that a signature covers: canonical JSON (RFC 8785), as in section 8.4.1 of A2A.
+
+The specification keeps required fields that are empty, and the official SDKs remove all empty values. Their servers also add
+fields for protocol 0.3 after the card is signed. So a card has up to three forms, and a signature of any of them counts.
+"""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from typing import Any, Final
+
+import msgspec
+
+_EMPTY: Final[tuple[object, ...]] = (None, "", [], {})
+_INTEGER_MAX: Final = 2**53  # above it, different integers have the same canonical form
+_SCHEME_TYPES: Final = {
+    "apiKeySecurityScheme": "apiKey",
+    "httpAuthSecurityScheme": "http",
+    "oauth2SecurityScheme": "oauth2",
+    "openIdConnectSecurityScheme": "openIdConnect",
+    "mtlsSecurityScheme": "mutualTLS",
+}
+
+
+def signed_forms(card: dict[str, Any]) -> list[bytes]:
+    """All different forms, first that of the SDKs. Raises ValueError if the card has none."""
+    content = {key: value for key, value in card.items() if key != "signatures"}
+    short = _without_empty(content)
+    for extension in _objects(_object(short.get("capabilities")).get("extensions")):
+        if extension.get("required") is False:  # protocol buffers omit this default
+            del extension["required"]
+    forms = [_without_legacy(short), short, content]
+    return [canonical(form) for number, form in enumerate(forms) if form not in forms[:number]]
+
+
+def canonical(value: object) -> bytes:
+    """RFC 8785. msgspec writes texts as it demands, so only the order of fields and the numbers need work."""
+    return msgspec.json.encode(_ordered(value))
+
+
+def _ordered(value: object) -> object:
+    if isinstance(value, dict):
+        return {key: _ordered(value[key]) for key in sorted(value, key=lambda key: key.encode("utf-16-be"))}
+    if isinstance(value, list):
+        return [_ordered(each) for each in value]
+    if isinstance(value, int) and abs(value) > _INTEGER_MAX:
+        raise ValueError("an integer of the card is too large for a signature; write it as a text")
+    return msgspec.Raw(_number(value).encode()) if isinstance(value, float) else value
+
+
+def _number(value: float) -> str:
+    """As JavaScript prints it."""
+    return format(Decimal(repr(value)).normalize(), "f" if 1e-6 <= abs(value) < 1e21 else "e") if value else "0"
+
+
+def _without_empty(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: kept for key, each in value.items() if (kept := _without_empty(each)) not in _EMPTY}
+    if isinstance(value, list):
+        return [kept for each in value if (kept := _without_empty(each)) not in _EMPTY]
+    return value
+
+
+def _without_legacy(card: dict[str, Any]) -> dict[str, Any]:
+    """Without the fields of protocol 0.3, as far as they only repeat others. Another `url` stays, and breaks the signature."""
+    old = [each for each in _objects(card.get("supportedInterfaces")) if str(each.get("protocolVersion", "0."))[:2] == "0."]
+    if not old:
+        return card
+    repeated = {
+        "url": old[0].get("url"),
+        "preferredTransport": old[0].get("protocolBinding"),
+        "protocolVersion": old[0].get("protocolVersion", "0.3"),
+        "additionalInterfaces": [{"url": each.get("url"), "transport": each.get("protocolBinding")} for each in old[1:]],
+        "supportsAuthenticatedExtendedCard": _object(card.get("capabilities")).get("extendedAgentCard"),
+    }
+    kept = _without_security(_without(card, repeated))
+    if isinstance(skills := kept.get("skills"), list):
+        kept["skills"] = [_without_security(each) for each in skills]
+    if schemes := _object(kept.get("securitySchemes")):
+        kept["securitySchemes"] = {name: _without_flat_scheme(each) for name, each in schemes.items()}
+    return _object(_without_empty(kept))
+
+
+def _without_security(owner: Any) -> Any:
+    """`security` of a card or a skill repeats `securityRequirements`."""
+    schemes = (_object(each.get("schemes")) for each in _objects(_object(owner).get("securityRequirements")))
+    return _without(owner, {"security": [{name: _object(each[name]).get("list") for name in each} for each in schemes]})
+
+
+def _without_flat_scheme(scheme: Any) -> Any:
+    kind = next((key for key in _SCHEME_TYPES if key in _object(scheme)), "mtlsSecurityScheme")  # only this one can be empty
+    inner = _object(_object(scheme).get(kind))
+    return _without(scheme, {**inner, "type": _SCHEME_TYPES[kind], "in": inner.get("location")})
+
+
+def _without(value: Any, repeated: dict[str, Any]) -> Any:
+    return {key: each for key, each in value.items() if each != repeated.get(key)} if isinstance(value, dict) else value
+
+
+def _object(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def _objects(value: object) -> list[dict[str, Any]]:
+    return [each for each in value if isinstance(each, dict)] if isinstance(value, list) else []

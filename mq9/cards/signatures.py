@@ -1,0 +1,141 @@
+"""Signs and verifies cards, as in section 8.4 of A2A: each entry of `signatures` is a JWS without its payload.
+
+Everybody who finds a card can copy it. So a signature counts only for the name and the mailboxes of the card, or for those in the
+field `mq9` of its protected header. Keys and URLs in a header (`jwk`, `jku`, `x5c`, `x5u`) are never used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+import jwt
+import msgspec
+from jwt.utils import base64url_decode, base64url_encode
+
+from mq9.access.public_keys import PublicKey, keys_in_line, source_of
+from mq9.cards.addresses import mailboxes_of
+from mq9.cards.canonical import signed_forms
+from mq9.json_depth import shallow
+from mq9.limits import CARD_SIGNATURES_MAX, CARD_VERIFICATIONS_MAX, SIGNED_CARD_BYTES_MAX, SIGNED_CARD_VALUES_MAX
+from mq9.protocol.agent_names import clean_name
+
+# If a card is the whole body of a registration, clients and the broker add these fields to it.
+_ADDED: Final = frozenset(("ttl", "heartbeat", "instance", "program", "source_url", "policy_tags"))
+
+
+class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The name and the mailbox of an agent. In a signature, an empty one means that of the card."""
+
+    name: str = ""
+    mailbox: str = ""
+
+
+class _Header(msgspec.Struct):
+    alg: str
+    kid: str = ""
+    crit: list[str] | None = None  # extensions that a verifier must know (RFC 7515, 4.1.11). This one knows none
+    mq9: Binding = Binding()
+
+
+class _Signature(NamedTuple):
+    header: _Header
+    protected: bytes
+    value: bytes
+
+    def names(self, key: PublicKey) -> bool:
+        """A DID can be in front of the id of a key."""
+        return bool(key.kid) and self.header.kid.rpartition("#")[2] == key.kid.rpartition("#")[2]
+
+    def is_valid(self, key: PublicKey, payload: bytes) -> bool:
+        return jwt.get_algorithm_by_name(self.header.alg).verify(self.protected + b"." + payload, key.public, self.value)
+
+
+class Verdict(NamedTuple):
+    """The result of a verification."""
+
+    thumbprints: tuple[str, ...] = ()  # of the keys that have signed the card for this agent
+    problem: str = ""  # why a signature does not count
+    may_need_key: bool = False  # a signature is from none of the keys
+
+
+def sign(card: dict[str, Any], private_key: Any, binding: Binding, kid: str = "") -> dict[str, Any]:
+    """The card with a new signature, which replaces one with the same header. Raises ValueError."""
+    source = source_of(private_key.public_key())
+    [key] = keys_in_line(source)
+    header: dict[str, Any] = {"typ": "JOSE", "kid": kid or (f"{source}#{key.kid}" if key.kid else key.thumbprint)}
+    if binding != Binding():
+        header["mq9"] = msgspec.to_builtins(binding)
+    algorithm = "RS256" if "RS256" in key.algorithms else max(key.algorithms)  # of its two names, all libraries know EdDSA
+    protected, _, value = jwt.api_jws.encode(signed_forms(card)[0], private_key, algorithm, header).split(".")
+    earlier = msgspec.convert(card.get("signatures") or [], list[dict[str, Any]])
+    others = [each for each in earlier if each.get("protected") != protected]
+    signed = {**card, "signatures": [*others, {"protected": protected, "signature": value}]}
+    _check_size(signed)
+    return signed
+
+
+def verify(
+    card: dict[str, Any], agent: Binding, keys: Iterable[PublicKey], *, is_body: bool = False, prefix: str = ""
+) -> Verdict:
+    """Which of the keys have signed the card for this agent.
+
+    `is_body`: the card is the whole body of the registration. `prefix`: what the broker has added to the names of a tenant.
+    """
+    try:
+        _check_size(card)
+        variants = _variants(card, prefix) if is_body else [card]
+        forms = {base64url_encode(form): each for each in variants for form in signed_forms(each)}
+    except ValueError as failure:
+        return Verdict(problem=str(failure))
+    signatures = [signature for each in card["signatures"] if (signature := _read(each)) is not None]
+    pairs = [(signature, key) for key in keys for signature in signatures if signature.header.alg in key.algorithms]
+    pairs.sort(key=lambda pair: not pair[0].names(pair[1]))  # the id is only a hint (RFC 7515, 4.1.4)
+    attempts = ((signature, key, payload) for signature, key in pairs for payload in forms if signature in signatures)
+    thumbprints, problem = [], "the card was changed after it was signed, or its key is not trusted"
+    for signature, key, payload in islice(attempts, CARD_VERIFICATIONS_MAX):
+        if signature.is_valid(key, payload):
+            signatures.remove(signature)
+            if mismatch := _mismatch(forms[payload], signature.header.mq9, agent, prefix):
+                problem = mismatch
+            else:
+                thumbprints.append(key.thumbprint)
+    return Verdict(tuple(thumbprints), problem, bool(signatures))
+
+
+def _check_size(card: dict[str, Any]) -> None:
+    if not isinstance(card["signatures"], list) or len(card["signatures"]) > CARD_SIGNATURES_MAX:
+        raise ValueError(f"signatures must be a list of up to {CARD_SIGNATURES_MAX} objects")
+    encoded = msgspec.json.encode(card)
+    if len(encoded) > SIGNED_CARD_BYTES_MAX or sum(map(encoded.count, b",[{")) > SIGNED_CARD_VALUES_MAX:
+        raise ValueError(f"a signed card can have {SIGNED_CARD_BYTES_MAX} bytes and {SIGNED_CARD_VALUES_MAX} values")
+
+
+def _variants(body: dict[str, Any], prefix: str) -> list[dict[str, Any]]:
+    """The cards that this body may have been when it was signed."""
+    card = body | {key: text.removeprefix(prefix) for key in ("name", "mailbox") if isinstance(text := body.get(key), str)}
+    added = dict.fromkeys(each.intersection(card) for each in (frozenset[str](), _ADDED, _ADDED | {"mailbox"}))
+    return [{key: value for key, value in card.items() if key not in each} for each in added]
+
+
+def _read(entry: Any) -> _Signature | None:
+    """None if the entry is no JWS. Base 64 has several spellings of the same bytes, and only the usual one counts."""
+    with suppress(AttributeError, KeyError, TypeError, ValueError):
+        protected, value = entry["protected"].encode(), base64url_decode(entry["signature"])
+        header = msgspec.json.decode(shallow(base64url_decode(protected)), type=_Header)
+        if header.crit is None and base64url_encode(value).decode() == entry["signature"].rstrip("="):
+            return _Signature(header, protected, value)
+    return None
+
+
+def _mismatch(card: dict[str, Any], binding: Binding, agent: Binding, prefix: str) -> str:
+    """Why a valid signature is not for this agent; empty if it is."""
+    name = clean_name(binding.name or str(card.get("name") or ""))
+    mailboxes = {binding.mailbox} if binding.mailbox else mailboxes_of(card, name) | mailboxes_of(card, prefix + name)
+    if not name or clean_name(agent.name) not in (name, prefix + name):
+        return f"the card is signed for the name {name!r}; see `mq9 agent sign --name`"
+    if mailboxes.isdisjoint((agent.mailbox, agent.mailbox.removeprefix(prefix))):
+        return f"the card is not signed for the mailbox {agent.mailbox}; see `mq9 agent sign --mailbox`"
+    return ""
