@@ -22,6 +22,7 @@
     python -m bench.context              how many of the needed earlier messages a context contains, and what it costs
     python -m bench.discovery            how well agents are found
     python -m bench.discovery_scale      how fast, with many of them
+    python -m bench.discovery_grants     the same for a user who may find only a few
 
 Each has --help.
 """

@@ -31,6 +31,10 @@ class Cluster(Protocol):
         """Stores runs in the mailboxes of all partitions."""
 
     @property
+    def feature_level(self) -> int:
+        """See mq9/features.py."""
+
+    @property
     def agents(self) -> Agents:
         """The commands about agents."""
 

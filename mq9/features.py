@@ -56,6 +56,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    SIGNED_CARDS: the access document can have `trust` and `require` lines. Brokers of level 5 would reject the document.
    OPEN_WINDOWS: the window of a client of another broker stays open at the leader. Brokers of level 5 reply once.
    SUBTASKS: tasks have relatives, several files, forms of questions and a kept input, which brokers of level 5 would drop.
+   RESTRICTED_FIELDS: an agent has fields for certain users. Brokers of level 5 would register them for everybody.
    MAILBOXES_HAVING: a search for mailboxes has the field `having`. Brokers of level 5 would ignore it.
 """
 
@@ -108,6 +109,7 @@ MQTT_FILTER_COPIES: Final = 5
 AGENT_NAMES: Final = 6
 TASK_FLOWS: Final = 6
 SHARDS: Final = 6
+RESTRICTED_FIELDS: Final = 6
 MAILBOXES_HAVING: Final = 6
 SIGNED_CARDS: Final = 6
 OPEN_WINDOWS: Final = 6

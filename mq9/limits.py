@@ -430,6 +430,7 @@ PARCELS_BYTES_MAX: Final = 4 * 1024 * 1024  # on their way from one broker to on
 PEER_CALLS_BYTES_MAX: Final = 24 * 1024 * 1024  # requests for tasks and agents that wait for one peer; below PENDING_BYTES_MAX
 PEER_CALL_BYTES: Final = 4096  # what each of them counts besides its size, so that about 6,000 can wait
 PEER_CALL_S_MAX: Final = 120.0  # for the answer of a peer: twice the longest wait of TASK.GET
+PEER_PATTERNS_MAX: Final = 16  #: wildcard grants of its client that the search of a peer applies here; each can read all names
 PEER_DISCOVER_S: Final = 4.5  # DISCOVER omits a peer that is slower; the SDKs stop waiting after 5 s
 PEER_FRAME_BYTES_MAX: Final = PAYLOAD_BYTES_HARD_MAX + 4 * 1024 * 1024  # a call or an answer: the largest message, or reply
 PEER_CHUNK_BYTES: Final = 64 * 1024  # of a link in one NATS message, so that also a slow network shows that it works

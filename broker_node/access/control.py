@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker_node.access.trust import TrustedKeys
 from broker_node.base.loop_hooks import LoopHooks
-from mq9.access.grants import Decision
+from mq9.access.grants import Decision, Grant
 from mq9.access.passwords import IsWaiting, OnVerified, PasswordCheck, PasswordVerifier
 from mq9.access.policy import ANONYMOUS, LOCAL_OPERATOR, OPERATOR, Policy
 from mq9.access.principal import NO_ACCOUNT, Author, Credentials, Identity, Principal
@@ -104,6 +104,12 @@ class ClientAccess:
                 self._by_shape[key] = decision
         return decision
 
+    def lines(self, operation: str) -> list[Grant]:
+        """The `may` and `never` lines for an operation that apply to the client now."""
+        now_ms, address = self._clock.real_ms(), self.author.address
+        lines = (line for who in self._grantees for line in self._policy.grants.by_grantee.get(who, ()))
+        return [line for line in lines if operation in line.operations and now_ms < line.until_ms and line.includes(address)]
+
     def remember(self, subject: bytes, route: Any) -> None:
         """The client may use this command as long as this object is in use."""
         self.make_room(1)
@@ -157,6 +163,9 @@ class _RemovedUser(ClientAccess):
 
     def decide(self, operation: str, where: bytes, *, is_owner: bool = False) -> Decision:
         return Decision(False, None)
+
+    def lines(self, operation: str) -> list[Grant]:
+        return []
 
     def refusal(self, needs: Iterable[Need]) -> Refusal:
         return Refusal(self.reason("", b""))

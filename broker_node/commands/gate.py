@@ -20,11 +20,13 @@ from broker_node.access.control import ClientAccess
 from broker_node.client import Client
 from broker_node.commands.request import Permission, Request, Route, Scope, address_in
 from broker_node.commands.sends import headers_block, payload_bytes
+from broker_node.commands.sight import AGENTS, sight_of
 from broker_node.mailbox.model import QUEUE_PREFIX
 from broker_node.mailbox.writing.admission import check_item, check_send, needs_grants, priority_in
-from broker_node.registry.requests import parse_agent
+from broker_node.registry.requests import RESTRICTED, parse_agent
 from mq9.access.grants import Decision
-from mq9.errors import Mq9Error
+from mq9.errors import Mq9Error, error
+from mq9.features import RESTRICTED_FIELDS
 from mq9.protocol.address import public_address, split_token
 from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.priority import NAMES, WORDS, tier_of
@@ -64,6 +66,9 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
     if command.scope is Scope.IN_BODY:
         _admit_create(request, access)
         return
+    if command.scope is Scope.BROKER and command.grant_object == AGENTS:
+        sight_of(access)  # a grant for some agents is enough
+        return
     where = request.argument if command.scope is Scope.ADDRESS else _object(request)
     decision = access.decide(command.permission, where, is_owner=bool(request.owner_hash))
     is_permitted = decision.is_permitted
@@ -81,6 +86,7 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
         request.may_reply = partial(_is_still_permitted, request.client, permission, where, is_owner=bool(request.owner_hash))
     request.owner_hash = request.owner_hash or None  # a grant replaces the owner token
     if command.scope is Scope.AGENT:
+        _check_level(request)
         request.owner_hash = None if _manages_mailbox(request, access) else b""
     is_unique = command.is_long_poll or command.scope in (Scope.AGENT, Scope.ADDRESS_AND_ID)  # the decision, or the subject
     if _is_final(decision) and not is_unique:
@@ -126,6 +132,12 @@ def _admit_create(request: Request, access: ClientAccess) -> None:
         request.owner_hash = None  # a grant replaces the owner token
     elif not (body.name and body.agent and _is_own_address(access, where.decode(), body.agent)):
         raise access.forbidden(Permission.MANAGE, where)
+
+
+def _check_level(request: Request) -> None:
+    """Restricted fields must not reach an older leader, which would show them to everybody."""
+    if request.broker.feature_level < RESTRICTED_FIELDS and RESTRICTED in parse_agent(request.payload, name_only=True).fields:
+        raise error("UNAVAILABLE", reason=f"{RESTRICTED} needs an upgrade of all brokers")
 
 
 def _manages_mailbox(request: Request, access: ClientAccess) -> bool:

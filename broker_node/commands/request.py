@@ -37,6 +37,7 @@ from broker_node.registry.clients import OnMailboxOwner, Registrant
 from broker_node.registry.discovery import OnReply
 from broker_node.registry.registry import Done, OnRegistered
 from broker_node.registry.requests import parse_agent
+from broker_node.registry.sight import Sight
 from broker_node.storage.layout import owner_of_ids
 from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
 from mq9.clock import Clock
@@ -143,7 +144,7 @@ class Agents(Protocol):
 
     def unregister(self, payload: bytes, done: Done, *, client: Registrant) -> None: ...
 
-    def discover(self, payload: bytes, owner: int, done: OnReply, account: str = "") -> None:
+    def discover(self, payload: bytes, owner: int, done: OnReply, account: str, sight: Sight) -> None:
         """Find agents of all brokers: `done(None, reply)` or `done(error, b"")`, at once or later. Raises for wrong requests.
 
         To select an agent for a task, send `{"semantic": text, "limit": 5}`. `agents` in the reply then contains only
@@ -174,6 +175,9 @@ class Broker(Protocol):
 
     @property
     def agents(self) -> Agents: ...
+
+    @property
+    def feature_level(self) -> int: ...
 
     def route(self, subject: bytes) -> Route:
         """Resolve a subject."""

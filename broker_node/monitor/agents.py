@@ -34,12 +34,14 @@ _CARD: Final = "application/a2a-agent-card+json"
 _MCP: Final = "application/mcp-server-card+json"
 _AGENT: Final = "application/vnd.mq9.agent+json"
 # The fields of DISCOVER that are parameters of `GET /agents`.
-_FILTERS: Final = ("name", "status", "state", "version")
-_PARAMETERS: Final = frozenset(("query", "keywords", "tag", "pageSize", "pageToken", *_FILTERS))
+_FILTERS: Final = ("name", "prefix", "owner", "status", "state", "version")
+_PARAMETERS: Final = frozenset(("query", "keywords", "verified", "tag", "pageSize", "pageToken", *_FILTERS))
 # The fields that the broker adds to a registered body.
 _ADDED: Final = frozenset(
     ("agent_id", "agent_info", "mailbox_uri", "last_seen", "last_seen_ms", "registered_at", "revision", "score", "report")
 )
+_TRUST: Final = ("verified", "signer", "restricted_fields")
+_METADATA: Final = ("mailbox", "status", "state", *_TRUST)
 
 Answer = Callable[[web.Request], Awaitable[dict[str, Any]]]
 
@@ -64,6 +66,7 @@ def routes(server: Server) -> list[web.RouteDef]:
         filters = {name: value for name, value in request.query.items() if name in _FILTERS}
         tags = [value for name, value in request.query.items() if name == "tag"]
         fields = {**filters, text: request.query.get("query", ""), "tags": tags, "page": page, "limit": size}
+        fields["verified"] = request.query.get("verified", "0").lower() not in ("0", "false")
         reply = await discover(request, fields)
         items = [_entry(request, agent) for agent in reply["agents"]]
         partial = {"partial": True} if reply.get("partial") else {}
@@ -181,8 +184,10 @@ def _entry(request: web.Request, agent: dict[str, Any]) -> dict[str, Any]:
         "capabilities": [name for name in names if isinstance(name, str)],
         "version": source.get("version"),
         "updatedAt": datetime.fromtimestamp(agent["registered_at"], UTC).isoformat().replace("+00:00", "Z"),
-        "metadata": {name: agent[name] for name in ("mailbox", "status", "state")},
-        "data": card if source is card else {name: value for name, value in agent.items() if name not in _ADDED},
+        "metadata": {name: agent[name] for name in _METADATA if agent.get(name)},
+        "data": card
+        if source is card
+        else {name: value for name, value in agent.items() if name not in _ADDED and name not in _TRUST},
     }
     return {name: value for name, value in entry.items() if value}
 

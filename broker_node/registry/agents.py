@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count, takewhile
 from sys import intern
@@ -19,6 +19,7 @@ from typing import Final
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.records import ACTIVE, REVOKED, Registration, Report
 from broker_node.registry.requests import DiscoverParams, status_matches
+from broker_node.registry.sight import Rule, Sight
 from mq9.shares import Shares
 
 HEARTBEATS_MISSED_MAX: Final = 3  # one lost or late report must not make an agent unavailable
@@ -29,6 +30,8 @@ OFFLINE: Final = "offline"
 # An agent reports one of these statuses if nobody can use it at the moment.
 UNAVAILABLE: Final = frozenset((OFFLINE, "unavailable", "down", "stopped"))
 DEADLINES_MIN: Final = 1024
+SELECTIONS_MAX: Final = 32  # sets of visible agents that the table keeps up to date; each costs about 1 µs for each REGISTER
+SELECTION_KEPT_MIN: Final = 500  # it keeps only the sets for which it had to examine so many agents
 ORDER_BITS: Final = 20  # the low bits of `Agent.order`, which distinguish agents of the same millisecond
 _NEVER: Final = 1 << 62
 
@@ -57,6 +60,7 @@ class Agent:
     state: str = ACTIVE
     status: str = ONLINE
     tags: tuple[str, ...] = ()
+    signing_keys: tuple[str, ...] = ()  # see Registration
     gone: bool = False  # unregistered, expired, or moved to another broker
     is_unregistering: bool = False  # an UNREGISTER is accepted, but not durable yet
     presence: Presence = DISCONNECTED  # of the client that registered or reported the agent
@@ -69,6 +73,7 @@ class Agent:
         self.owner_hash = registration.owner_hash
         self.account = intern(registration.account)
         self.revision = registration.revision
+        self.signing_keys = tuple(map(intern, registration.signing_keys))
         self.created_ms = registration.created_ms
         mailbox_order = registration.mailbox_order or order_at(self.created_ms)
         self.mailbox_order = mailbox_order if registration.may_create else _NEVER
@@ -176,6 +181,7 @@ class AgentTable:
     def __init__(self, agents_max: int) -> None:
         self.shares = Shares(agents_max)
         self.on_size: OnSize = lambda _account, _difference: None
+        self.signer_of: Callable[[tuple[str, ...]], str] = lambda _keys: ""  # who is trusted with one of the keys now
         self.by_name: dict[str, Agent] = {}
         self.by_doc: dict[int, Agent] = {}
         self._is_in_order = True  # by_name is sorted by the order of registration
@@ -185,6 +191,7 @@ class AgentTable:
         self._shared: dict[str, dict[str, Agent]] = {}  # mailboxes that several of these agents share, the newest agent last
         self._names: list[str] | None = []  # sorted; None until a search by prefix needs it after a load
         self._unavailable: set[str] = set()  # names of existing agents that are not available
+        self._selections: dict[tuple[Rule, ...], tuple[Sight, dict[str, int]]] = {}  # see `visible`; the last used one is last
         self._expiry = Deadlines(lambda agent: agent.expires_ms)
         self._offline = Deadlines(lambda agent: agent.offline_ms)
 
@@ -234,6 +241,9 @@ class AgentTable:
             self._by_mailbox[agent.mailbox] = agent
         for tag in agent.tags:
             self._by_tag.setdefault(tag, {})[agent.name] = agent
+        for sight, docs in self._selections.values():
+            if sight.includes(agent.name, agent.mailbox):
+                docs[agent.name] = agent.doc
 
     def refresh(self, agent: Agent, now_ms: int) -> None:
         """Read the deadlines, the state and the status of the agent again."""
@@ -261,6 +271,8 @@ class AgentTable:
         self._offline.drop_gone(len(self))
 
     def _unindex(self, agent: Agent) -> None:
+        for _, docs in self._selections.values():
+            docs.pop(agent.name, None)
         shared = self._shared.get(agent.mailbox, {})
         shared.pop(agent.name, None)
         if self._by_mailbox.get(agent.mailbox) is agent:
@@ -292,6 +304,32 @@ class AgentTable:
         """Number of available agents at the time of the last `expire`."""
         return len(self.by_name) - len(self._unavailable)
 
+    def visible(self, sight: Sight) -> dict[str, int] | None:
+        """The names and document numbers of the agents in a sight, until the table changes. None: it hides no agent."""
+        if not sight.rules:
+            return None
+        if kept := self._selections.pop(sight.rules, None):
+            self._selections[sight.rules] = kept
+            return kept[1]
+        candidates = self._candidates(sight)
+        docs = {agent.name: agent.doc for agent in candidates if sight.includes(agent.name, agent.mailbox)}
+        if len(candidates) >= SELECTION_KEPT_MIN:
+            self._selections[sight.rules] = (sight, docs)
+            if len(self._selections) > SELECTIONS_MAX:
+                del self._selections[next(iter(self._selections))]
+        return docs
+
+    def _candidates(self, sight: Sight) -> Collection[Agent]:
+        for rule in sight.rules:
+            if not rule.is_for_mailboxes and "" not in (beginnings := rule.may.beginnings()):
+                named = [self.by_name[name] for name in rule.may.exact if name in self.by_name]
+                return named + [agent for prefix in beginnings for agent in self._with_prefix(prefix)]
+        return self.by_name.values()
+
+    def available_among(self, visible: dict[str, int] | None) -> int:
+        """`available` for a result of `visible`."""
+        return self.available if visible is None else len(visible) - len(visible.keys() & self._unavailable)
+
     @property
     def newest_order(self) -> int:
         """The `order` of the newest agent; 0 if there is none."""
@@ -308,11 +346,13 @@ class AgentTable:
             self._is_in_order = True
         return reversed(self.by_name.values())
 
-    def matching(self, params: DiscoverParams, now_ms: int) -> Iterator[Agent]:
-        """The agents that pass the filters of a DISCOVER, newest first."""
+    def matching(self, params: DiscoverParams, now_ms: int, visible: dict[str, int] | None) -> Iterator[Agent]:
+        """The agents that pass the filters of a DISCOVER, newest first. `visible` is for its sight."""
         if params.name:
             agent = self.by_name.get(params.name)
             candidates: Iterable[Agent] = (agent,) if agent is not None else ()
+        elif visible is not None and 8 * len(visible) < len(self):  # more are found sooner without sorting
+            candidates = sorted(map(self.by_name.__getitem__, visible), key=lambda each: -each.order)
         elif params.tags:
             tagged = min((self._by_tag.get(tag, {}) for tag in params.tags), key=len)
             candidates = sorted(tagged.values(), key=lambda each: -each.order)
@@ -324,13 +364,15 @@ class AgentTable:
 
     def matches(self, agent: Agent, params: DiscoverParams, now_ms: int) -> bool:
         """Whether an agent passes the filters. Without a filter for status or state, it must be available."""
-        if agent.gone or now_ms >= agent.expires_ms:
+        is_hidden = params.sight.rules and not params.sight.includes(agent.name, agent.mailbox)
+        if is_hidden or agent.gone or now_ms >= agent.expires_ms:
             return False
         if not params.has_filter:
             return agent.is_available(now_ms)
         if (params.name and agent.name != params.name) or not agent.name.startswith(params.prefix):
             return False
-        if not params.tags.issubset(agent.tags):
+        is_trusted = not params.verified or (agent.signing_keys and self.signer_of(agent.signing_keys))
+        if not (is_trusted and params.owner in ("", agent.account) and params.tags.issubset(agent.tags)):
             return False
         if params.state != agent.state and (params.state or agent.state == REVOKED):
             return False

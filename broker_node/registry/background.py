@@ -24,6 +24,7 @@ from broker_node.registry.jobs import (
     SearchResult,
     TextsJob,
     TextVectors,
+    WeighJob,
 )
 from broker_node.registry.worker import Worker
 from broker_node.storage.interface import Store
@@ -84,7 +85,7 @@ class Background:
         self._embedder_lock = threading.Lock()
         self.texts: Worker[TextsJob] = Worker("mq9-context", self._embed_texts, self._texts_failed, group_max=1)
         self.jobs: Worker[Job] = Worker("mq9-index", self._index, self._index_failed, group_max=JOBS_PER_GROUP, idle=self._idle)
-        self.searches: Worker[SearchJob | EmbedJob] = Worker(
+        self.searches: Worker[SearchJob | EmbedJob | WeighJob] = Worker(
             "mq9-rank", self._search, self._search_failed, group_max=SEARCHES_PER_GROUP
         )
 
@@ -183,7 +184,7 @@ class Background:
 
     # --- The ranking thread -----------------------------------------------------------------------------------
 
-    def _search(self, jobs: list[SearchJob | EmbedJob]) -> None:
+    def _search(self, jobs: list[SearchJob | EmbedJob | WeighJob]) -> None:
         self._has_engine.wait(LOADING_WAIT_S)
         engine = self.engine
         if engine is None:
@@ -192,6 +193,8 @@ class Background:
         for job in jobs:
             if isinstance(job, EmbedJob):
                 self._complete([(job.done, engine.embed_query(job.text))])
+            elif isinstance(job, WeighJob):
+                self._complete([(job.done, engine.text.frequencies_among(job.visible, job.text))])
         searches = [job for job in jobs if isinstance(job, SearchJob)]
         if not searches:
             return
@@ -203,7 +206,7 @@ class Background:
             self.jobs.wake()  # the agents have no vectors of the current model; the indexer must embed them
         self._complete([(job.done, result) for job, result in zip(searches, results, strict=True)])
 
-    def _search_failed(self, jobs: list[SearchJob | EmbedJob]) -> None:
+    def _search_failed(self, jobs: list[SearchJob | EmbedJob | WeighJob]) -> None:
         self._fail([job.done for job in jobs])
 
     # --- The thread for the messages of sessions --------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 The search engine ranks document numbers. This module maps them to agents, and drops the agents that do not
 exist any more or do not pass the filters at that moment. It replies to keyword queries and lists immediately.
-Queries that need the embedding model run on the ranking thread.
+Queries that need the embedding model, or that see only a part of the agents, run on the ranking thread.
 """
 
 from __future__ import annotations
@@ -88,26 +88,28 @@ class Discovery:
 
         Calls one of the callbacks, either immediately or after the search.
         """
+        visible = self._table.visible(request.params.sight)
         if request.params.mode == "list":
-            on_ranked(self._list(request.params, request.depth))
-        elif not len(self._table):
+            on_ranked(self._list(request.params, request.depth, visible))
+        elif not len(self._table if visible is None else visible):
             on_ranked(self._ranking([], request.params.mode, 0, complete=True))
         else:
-            self._search(request, on_ranked, on_failure)
+            self._search(request, visible, on_ranked, on_failure)
 
-    def _list(self, params: DiscoverParams, depth: int) -> Ranking[Agent]:
-        matching = self._table.matching(params, self._clock.wall_ms())
+    def _list(self, params: DiscoverParams, depth: int, visible: dict[str, int] | None) -> Ranking[Agent]:
+        matching = self._table.matching(params, self._clock.wall_ms(), visible)
         hits = [(agent, 0.0) for agent in islice(matching, depth)]
-        more = sum(1 for _ in matching) if params.has_filter else self._table.available - len(hits)
+        more = sum(1 for _ in matching) if params.has_filter else self._table.available_among(visible) - len(hits)
         return self._ranking(hits, "list", len(hits) + max(0, more), complete=len(hits) < depth)
 
-    def _search(self, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
+    def _search(self, request: RankRequest, visible: dict[str, int] | None, on_ranked: OnRanked, on_failure: OnFailure) -> None:
         params, only = request.params, None
-        if params.has_filter or 2 * self._table.available < len(self._table):
-            only = [agent.doc for agent in self._table.matching(params, self._clock.wall_ms())]
+        if params.has_filter or 2 * self._table.available_among(visible) < len(self._table if visible is None else visible):
+            only = [agent.doc for agent in self._table.matching(params, self._clock.wall_ms(), visible)]
         query = SearchQuery(
             params.query, params.mode, request.depth, only, request.frequencies, request.vectors, params.min_score, params.explain
         )
+        query.visible = None if visible is None else list(visible.values())
         self._submit(query, request, on_ranked, on_failure)
 
     def _on_result(
@@ -122,15 +124,18 @@ class Discovery:
             query.depth *= DEPTH_FACTOR
             self._submit(query, request, on_ranked, on_failure)
             return
-        known = self._table.available if query.only is None else len(query.only)
-        total = len(hits) if result.complete else min(result.matches, known)
+        total = len(hits) if result.complete else min(result.matches, self._count(query, request.params))
         on_ranked(self._ranking(hits, result.mode, total, complete=result.complete, partial=result.loading))
+
+    def _count(self, query: SearchQuery, params: DiscoverParams) -> int:
+        """The number of agents that pass the filters."""
+        return self._table.available_among(self._table.visible(params.sight)) if query.only is None else len(query.only)
 
     def _submit(self, query: SearchQuery, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
         on_result = partial(self._on_result, query, request, on_ranked, on_failure)
         searches = self._background.searches
         others = len(searches) - searches.waiting(request.user)
-        if query.mode == "keyword" and self._background.is_ready:
+        if query.mode == "keyword" and query.visible is None and self._background.is_ready:
             on_result(self._background.search_keywords(query))
         elif searches.waiting(request.user) >= share_of_one(SEARCHES_WAITING_MAX, others):
             on_failure(error("LIMIT_EXCEEDED", reason=f"{SEARCHES_WAITING_MAX} queries are waiting"))
@@ -153,7 +158,7 @@ class Discovery:
     def _reply(self, params: DiscoverParams, ranking: Ranking[Agent]) -> bytes:
         now_ms = self._clock.wall_ms()
         hits = [hit for hit in ranking.page(params) if self._table.matches(hit[0], params, now_ms)]
-        views = [view for agent, score in hits if (view := self.view(agent, score, params.version)) is not None]
+        views = [view for agent, score in hits if (view := self.view(agent, score, params)) is not None]
         for view in views[:EXPLAINED_MAX]:
             self.explain(view, params)
         return discover_reply(views, now_ms, total=ranking.total, page=params.page + 1, limit=params.limit, mode=ranking.mode)
@@ -165,13 +170,17 @@ class Discovery:
             card = flatten(view.agent.name, msgspec.json.decode(view.registration.body))
             view.match = engine.explain(params.query, view.agent.doc, card)
 
-    def view(self, agent: Agent, score: float, version: str = "") -> AgentView | None:
+    def view(self, agent: Agent, score: float, params: DiscoverParams) -> AgentView | None:
         """Load the registration of an agent.
 
-        None if it is gone or damaged, or if the agent never had this version.
+        None if it is gone or damaged, or if the agent never had the requested version.
         """
-        key = agent.key
+        key, version = agent.key, params.version
         registration = read_version(self._store, key, version) if version else read_registration(self._store, key)
         if registration is None:
             return None
-        return AgentView(agent, registration, read_report(self._store, key), score, shift_ms=self._clock.shift_ms)
+        signer = self._table.signer_of(registration.signing_keys) if registration.signing_keys else ""
+        if params.verified and not signer:  # an earlier version
+            return None
+        report = read_report(self._store, key)
+        return AgentView(agent, registration, report, score, params.sight, signer, shift_ms=self._clock.shift_ms)

@@ -17,7 +17,7 @@ from broker_node.registry.embedding import EmbeddingFailed, Vectors
 from broker_node.registry.flatten import CardText
 from broker_node.registry.jobs import QueryVectors, SearchQuery, SearchResult
 from broker_node.registry.ranking import MEANING_SHARE, QUERY_CHARS_MAX, meaning, meaning_texts, query_texts
-from broker_node.registry.text_index import TextIndex, strength
+from broker_node.registry.text_index import Hit, TextIndex, strength
 from broker_node.registry.vector_index import Docs, VectorIndex
 
 log = logging.getLogger("mq9.registry")
@@ -60,7 +60,7 @@ class SearchEngine:
     def search_keywords(self, query: SearchQuery) -> SearchResult:
         """Rank by keywords only."""
         limit = query.depth if query.only is None else max(query.depth, 10 * KEYWORD_HITS)
-        hits, matches = self.text.search(query.text, limit, query.frequencies, prefixes=True)
+        hits, matches = self._keyword_hits(query, limit, prefixes=True)
         population = self._population(query)
         only = set(query.only) if query.only is not None else None
         ranked = [(round(strength(bm25, population), SCORE_DIGITS), -doc) for doc, bm25 in hits if only is None or doc in only]
@@ -101,7 +101,15 @@ class SearchEngine:
         return match
 
     def _population(self, query: SearchQuery) -> int:
-        return query.frequencies.documents if query.frequencies is not None else self.text.documents
+        if query.frequencies is not None:
+            return query.frequencies.documents
+        return self.text.documents if query.visible is None else len(query.visible)
+
+    def _keyword_hits(self, query: SearchQuery, limit: int, *, prefixes: bool) -> tuple[list[Hit], int]:
+        if query.visible is None:
+            return self.text.search(query.text, limit, query.frequencies, prefixes=prefixes)
+        hits = self.text.search_among(query.visible, query.text, query.frequencies, prefixes=prefixes)
+        return hits[:limit], len(hits)
 
     def _embed(self, queries: list[SearchQuery]) -> dict[int, Vectors]:
         """The vectors of the queries and their clauses, by id of the query.
@@ -139,10 +147,11 @@ class SearchEngine:
                 del self._explained[next(iter(self._explained))]
         by_keyword = {}
         if query.mode == "hybrid":
-            hits, _ = self.text.search(query.text, KEYWORD_HITS, query.frequencies)
+            hits, _ = self._keyword_hits(query, KEYWORD_HITS, prefixes=False)
             population = self._population(query)
             by_keyword = {doc: strength(bm25, population) for doc, bm25 in hits}
-        only = np.asarray(query.only, np.int64) if query.only is not None else None
+        candidates = query.visible if query.only is None else query.only
+        only = np.asarray(candidates, np.int64) if candidates is not None else None
         similar = index.scores(vectors, tuple(by_keyword), only, query.depth)
         docs, scores = similar.docs, meaning(similar.best)
         if query.mode == "hybrid":

@@ -90,6 +90,7 @@ class Frequencies:
 
     documents: int
     with_term: tuple[int, ...]
+    lengths: tuple[int, ...] = ()  # the number of terms in each field; only counted for a client that does not see all agents
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +122,7 @@ class SearchQuery:
     vectors: QueryVectors | None = None
     min_score: float | None = None  # None: the default of the mode
     explain: bool = False  # keep the vectors of the query for `SearchEngine.explain`
+    visible: list[int] | None = None  # the result is as if the engine had only these documents; they include `only`
 
 
 @dataclass(slots=True)
@@ -141,6 +143,15 @@ class SearchJob:
 
     query: SearchQuery
     done: Callable[[SearchResult | None], None]
+
+
+@dataclass(slots=True)
+class WeighJob:
+    """Count the terms of a query in some documents. `done` receives None if that was not possible."""
+
+    text: str
+    visible: list[int]
+    done: Callable[[Frequencies | None], None]
 
 
 @dataclass(slots=True)

@@ -57,6 +57,13 @@ class Registration(msgspec.Struct, array_like=True, frozen=True):
     account: str = ""  # whose quotas apply if the broker creates the mailbox
     may_create: bool = True  # whether the client was allowed to create the mailbox
     mailbox_order: int = 0  # grows with the time at which the agent got this mailbox, see `order_at`; 0: when it was created
+    signing_keys: tuple[str, ...] = ()  # thumbprints of the keys whose signatures cover the registration
+    restricted: bytes = b""  # the JSON of `restricted_fields`, which are not in `body`
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of what the client has registered."""
+        return len(self.body) + len(self.restricted)
 
 
 class Report(msgspec.Struct, array_like=True, frozen=True):

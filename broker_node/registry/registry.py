@@ -48,6 +48,7 @@ from broker_node.registry.rows import (
     stage_registration,
     stage_removal,
 )
+from broker_node.registry.sight import PUBLIC, Sight
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import agent_key, slot_of
 from mq9 import limits
@@ -302,7 +303,7 @@ class Registry:
             self._check_owner(body, current, client)
         self._check_space(client.account)
         claim = self._claim(body, current, client, now_ms)
-        registration = make_registration(body, claim, current, self._state(body.name), client.account, now_ms)
+        registration = make_registration(body, claim, current, self._state(body.name), client, now_ms)
         agent = self._agent_for(body.name, now_ms)
         agent.presence = client.presence
         stage_registration(commit.batch, agent.key, registration, current)
@@ -310,7 +311,7 @@ class Registry:
         self._staged[body.name] = pending
         self._in_progress.add(pending)
         self._pending.add(registration.account)
-        self._pending_bytes.add(registration.account, len(registration.body))
+        self._pending_bytes.add(registration.account, registration.size_bytes)
         if staged is None and current is not None and current.body == registration.body and self.background.is_ready:
             pending.doc = agent.doc  # the body has not changed, so its document in the indexes is still valid
             pending.is_indexed = True
@@ -360,9 +361,9 @@ class Registry:
         self._staged[agent.name] = None
         commit.then(self._on_unregistered, agent, done)
 
-    def discover(self, payload: bytes, connection_id: int, done: OnReply, account: str = "") -> None:
+    def discover(self, payload: bytes, connection_id: int, done: OnReply, account: str = "", sight: Sight = PUBLIC) -> None:
         """Find agents: `done(None, reply)`. Later pages on the same connection continue its first page."""
-        params = parse_discover(payload)
+        params = parse_discover(payload, sight)
         self.expire()
         self.discovery.discover(params, connection_id, done, account or f"#{connection_id}")
 
@@ -551,13 +552,12 @@ class Registry:
 
     def _activate(self, pending: _Pending) -> None:
         agent = pending.agent
-        is_new = agent.revision != pending.registration.revision or not agent.size_bytes
         replaced = self.table.put(agent, pending.doc, pending.registration)
         if replaced is not None and replaced != pending.doc:
             self.background.submit(RemoveJob([replaced]))
         if pending.report is not None:
             agent.apply_report(pending.report)
-        size_bytes = size_of(self._store, agent.key) if is_new and not self._is_closed else agent.size_bytes
+        size_bytes = size_of(self._store, agent.key) if not self._is_closed else agent.size_bytes
         self.table.resize(agent, size_bytes, len(pending.report.body) if pending.report is not None else 0)
         self._refresh(agent)
         self._finish(pending)
@@ -567,7 +567,7 @@ class Registry:
     def _finish(self, pending: _Pending) -> None:
         self._in_progress.discard(pending)
         self._pending.add(pending.registration.account, -1)
-        self._pending_bytes.add(pending.registration.account, -len(pending.registration.body))
+        self._pending_bytes.add(pending.registration.account, -pending.registration.size_bytes)
         if self._staged.get(pending.agent.name) is pending:
             del self._staged[pending.agent.name]
 

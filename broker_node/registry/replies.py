@@ -11,6 +11,8 @@ import msgspec
 from broker_node.registry.agents import Agent
 from broker_node.registry.flatten import card_of
 from broker_node.registry.records import Registration, Report
+from broker_node.registry.requests import RESTRICTED
+from broker_node.registry.sight import Sight
 from mq9.limits import FETCH_BYTES_MAX
 
 REPLY_BYTES_MAX: Final = FETCH_BYTES_MAX  # bodies in one reply; a reply contains further agents without their bodies
@@ -27,13 +29,15 @@ class AgentView:
     registration: Registration
     report: Report | None
     score: float
+    sight: Sight
+    signer: str  # empty: not verified
     match: dict[str, Any] | None = None  # why the agent matches the query
     shift_ms: int = 0  # for the times that clients see, see mq9/clock.py
 
     @property
     def body_bytes(self) -> int:
         """Size of the registered body and the report."""
-        return len(self.registration.body) + (len(self.report.body) if self.report is not None else 0)
+        return self.registration.size_bytes + (len(self.report.body) if self.report is not None else 0)
 
 
 def discover_reply(views: Iterable[AgentView], now_ms: int, **fields: Any) -> bytes:
@@ -56,6 +60,10 @@ def full_item(view: AgentView, now_ms: int) -> dict[str, Any]:
     item["agent_info"] = view.registration.body.decode()
     if view.report is not None:
         item["report"] = msgspec.json.decode(view.report.body)
+    if view.registration.restricted:
+        entries, owner = msgspec.json.decode(view.registration.restricted), view.registration.account
+        if shown := {who: fields for who, fields in entries.items() if view.sight.may_read(who, owner)}:
+            item[RESTRICTED] = shown
     return item
 
 
@@ -84,6 +92,8 @@ def _common(view: AgentView, now_ms: int) -> dict[str, Any]:
         "state": agent.state,
         "revision": registration.revision,
         "score": view.score,
+        "verified": bool(view.signer),
+        "signer": view.signer,
     }
     if view.match is not None:
         item["match"] = view.match

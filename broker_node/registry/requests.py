@@ -16,7 +16,9 @@ import msgspec
 
 from broker_node.registry.flatten import card_of, cards_of, tags_of
 from broker_node.registry.records import STATES
+from broker_node.registry.sight import PUBLIC, Sight
 from mq9 import limits
+from mq9.access.principal import is_name
 from mq9.errors import RequestError, error
 from mq9.json_depth import shallow
 from mq9.protocol.address import check_address, check_public_address, check_token, hash_token
@@ -30,6 +32,7 @@ MAILBOX_BYTES_MAX: Final = 512
 HEARTBEAT_S_MAX: Final = 86_400
 ANY_STATUS: Final = frozenset(("any", "all", "*"))
 MODES: Final = ("auto", "keyword", "semantic", "hybrid")
+RESTRICTED: Final = "restricted_fields"
 URI_PREFIX: Final = "mq9://"
 
 _LINES: Final = re.compile("[\t-\r\x85\u2028\u2029]+")
@@ -69,6 +72,7 @@ class AgentBody:
     status: str | None = None
     label: str = ""
     tags: tuple[str, ...] = ()
+    restricted: bytes = b""  # the JSON of `restricted_fields`, which are not in `fields`
 
     def address(self, naming: str, registered: str = "") -> str:
         """The mailbox of the agent. `registered` is its address so far, which it keeps if this body names none.
@@ -107,6 +111,9 @@ class DiscoverRequest(msgspec.Struct):
     mode: str | None = None
     min_score: float | None = None
     explain: bool | None = None
+    owner: str | None = None
+    verified: bool | None = None
+    check_grant: bool | None = None  # for a client that keeps cards, and must tell a hidden name from an absent agent
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,11 +135,16 @@ class DiscoverParams:
     version: str
     min_score: float | None = None  # None: the default of the mode that the broker uses
     explain: bool = False
+    owner: str = ""
+    verified: bool = False
+    sight: Sight = PUBLIC
 
     @property
     def has_filter(self) -> bool:
         """Whether the request has any filter."""
-        return bool(self.tags or self.statuses or self.name or self.prefix or self.state or self.version)
+        return bool(
+            self.tags or self.statuses or self.name or self.prefix or self.state or self.version or self.owner or self.verified
+        )
 
     @property
     def depth(self) -> int:
@@ -170,6 +182,7 @@ def parse_agent(payload: bytes, *, name_only: bool = False) -> AgentBody:
     if name_only:
         return AgentBody(name, mailbox, uri, bool(given_name), fields, owner_hash)
     _check_name("mailbox", mailbox, MAILBOX_BYTES_MAX)
+    restricted = _take_restricted(fields)
     state, status = _string(fields, "state").lower(), fields.get("status")
     return AgentBody(
         name=name,
@@ -184,7 +197,20 @@ def parse_agent(payload: bytes, *, name_only: bool = False) -> AgentBody:
         status=status if isinstance(status, str) and 0 < len(status) <= STATUS_CHARS_MAX else None,
         label=_label(fields),
         tags=tags_of(fields),
+        restricted=restricted,
     )
+
+
+def _take_restricted(fields: dict[str, Any]) -> bytes:
+    """Remove the restricted fields from a body. A wrong form or place is an error, because everybody would see them."""
+    restricted = fields.pop(RESTRICTED, None) or {}
+    is_valid = isinstance(restricted, dict) and all(
+        (who == "anyone" or is_name(who.removeprefix("group:"))) and isinstance(each, dict) for who, each in restricted.items()
+    )
+    if not is_valid or any(RESTRICTED in card for card in cards_of(fields)):
+        example = '{"alice": {"price": 3}, "group:finance": {"cost": 2}}'
+        raise error("INVALID_REQUEST", reason=f"write {RESTRICTED} beside the card, not in it, and like {example}")
+    return _encode(restricted) if restricted else b""
 
 
 def _read_address(uri: str) -> _Address:
@@ -221,7 +247,7 @@ def _decode_object(payload: bytes) -> dict[str, Any]:
         raise error("INVALID_REQUEST", reason=f"the body is not JSON: {failure}"[:300]) from None
 
 
-def parse_discover(payload: bytes) -> DiscoverParams:
+def parse_discover(payload: bytes, sight: Sight = PUBLIC) -> DiscoverParams:
     """Parse the body of a DISCOVER; an empty body means `{}`.
 
     Raises INVALID_REQUEST with the name of the wrong field.
@@ -234,6 +260,8 @@ def parse_discover(payload: bytes) -> DiscoverParams:
     name, prefix = (body.name or "").strip(), (body.prefix or "").strip()
     if name.endswith("*"):
         name, prefix = "", name[:-1]
+    if body.check_grant and not all(rule.is_for_mailboxes or rule.permits(name) for rule in sight.rules):
+        raise error("AGENT_NOT_FOUND")
     limit = bounded("limit", body.limit, limits.DISCOVER_LIMIT_DEFAULT, 1, limits.DISCOVER_LIMIT_MAX)
     page = bounded("page", body.page, 1, 1, limits.DISCOVER_DEPTH_MAX + 1) - 1
     if page * limit >= limits.DISCOVER_DEPTH_MAX:
@@ -255,6 +283,9 @@ def parse_discover(payload: bytes) -> DiscoverParams:
         version=str(body.version).strip() if body.version is not None else "",
         min_score=body.min_score,
         explain=bool(body.explain),
+        owner=(body.owner or "").strip(),
+        verified=bool(body.verified),
+        sight=sight,
     )
 
 

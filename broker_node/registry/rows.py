@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker_node.registry.agents import Agent, order_at
+from broker_node.registry.clients import Registrant
 from broker_node.registry.records import (
     VERSIONS_KEPT,
     Record,
@@ -120,7 +121,7 @@ class Claim(NamedTuple):
 
 
 def make_registration(
-    body: AgentBody, claim: Claim, current: Registration | None, state: str, account: str, now_ms: int
+    body: AgentBody, claim: Claim, current: Registration | None, state: str, client: Registrant, now_ms: int
 ) -> Registration:
     """The record of a REGISTER.
 
@@ -145,17 +146,19 @@ def make_registration(
         tags=body.tags,
         body=encoded,
         owner_hash=body.owner_hash or (current.owner_hash if current is not None else b""),
-        account=account,
+        account=client.account,
         may_create=claim.may_create,
         mailbox_order=claim.order,
+        signing_keys=client.signing_keys,
+        restricted=body.restricted,
     )
 
 
 def stage_registration(batch: Batch, key: bytes, new: Registration, current: Registration | None) -> None:
-    """Add the rows of a registration to a batch. `current` is the one that it replaces."""
+    """Add the rows of a registration to a batch. `current` is the one that it replaces, whose restricted fields end."""
     if current is not None and current.revision != new.revision:
         previous = version_key(key, current.revision)
-        batch.put(Table.AGENT, previous, pack(previous, current))
+        batch.put(Table.AGENT, previous, pack(previous, msgspec.structs.replace(current, restricted=b"")))
         batch.delete(Table.AGENT, version_key(key, max(0, current.revision - VERSIONS_KEPT)))
     batch.put(Table.AGENT, key, pack(key, new))
     batch.delete(Table.AGENT, report_key(key))

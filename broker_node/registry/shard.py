@@ -19,7 +19,7 @@ import msgspec
 
 from broker_node.registry.agents import Agent
 from broker_node.registry.discovery import EXPLAINED_MAX, OnFailure, RankRequest
-from broker_node.registry.jobs import Frequencies
+from broker_node.registry.jobs import Frequencies, WeighJob
 from broker_node.registry.paging import Ranking
 from broker_node.registry.registry import Registry
 from broker_node.registry.replies import full_item, short_item
@@ -72,6 +72,16 @@ class RegistryShard:
         engine = self._registry.background.engine
         return engine.text.frequencies(query) if engine is not None else Frequencies(0, ())
 
+    def weigh(self, params: DiscoverParams, user: str, done: Callable[[Frequencies | None], None]) -> None:
+        """`term_frequencies` of the agents that the client sees, at once or later. None: there are none to count."""
+        visible, background = self._registry.table.visible(params.sight), self._registry.background
+        if visible is None:
+            done(self.term_frequencies(params.query))
+        elif visible and background.engine is not None:
+            background.searches.submit(WeighJob(params.query, list(visible.values()), done), user)
+        else:
+            done(None)
+
     def rank(self, request: RankRequest, done: Callable[[ShardRanking], None], on_failure: OnFailure) -> None:
         """Rank the agents of this broker.
 
@@ -105,7 +115,7 @@ class RegistryShard:
             agent = registry.table.by_name.get(name)
             view = None
             if agent is not None and registry.table.matches(agent, params, now_ms):
-                view = registry.discovery.view(agent, score, params.version)
+                view = registry.discovery.view(agent, score, params)
             if view is None:
                 items.append(Item(b"", 0))
                 continue
@@ -162,7 +172,9 @@ def merge_frequencies(parts: Collection[Frequencies]) -> Frequencies | None:
     if len({len(part.with_term) for part in parts}) != 1:
         return None
     return Frequencies(
-        sum(part.documents for part in parts), tuple(map(sum, zip(*(part.with_term for part in parts), strict=True)))
+        sum(part.documents for part in parts),
+        tuple(map(sum, zip(*(part.with_term for part in parts), strict=True))),
+        tuple(map(sum, zip(*(part.lengths for part in parts), strict=False))),
     )
 
 

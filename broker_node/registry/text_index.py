@@ -13,11 +13,13 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
+import numpy as np
 import tantivy
 
 from broker_node.registry.analysis import PLAIN_FILTERS, TERMS_MAX, WORD_FILTERS, make_analyzer, widen, widen_name
 from broker_node.registry.flatten import CardText, first_sentence
 from broker_node.registry.jobs import Frequencies
+from broker_node.registry.term_lists import Occurrences, TermList, term_list
 
 NAME_BOOST: Final = 0.7  # added to the score of the name in `text`; the quality is the same from 0.5 to 1 (bench/discovery.py)
 DETAILS_BOOST: Final = 0.3  # for the text after the first sentence of a skill, usually arguments; same quality from 0.2 to 0.5
@@ -73,6 +75,7 @@ class TextIndex:
         self._index.register_tokenizer("plain", self._plain)
         self._index.config_reader(reload_policy="manual")
         self._writer = self._index.writer(heap_size=WRITER_HEAP_BYTES, num_threads=1)
+        self._lists: dict[int, TermList] = {}
 
     def change(self, add: Iterable[tuple[int, CardText]], remove: Iterable[int]) -> None:
         """Add and remove documents.
@@ -81,6 +84,7 @@ class TextIndex:
         """
         for number in remove:
             self._writer.delete_documents_by_term("key", str(number))
+            self._lists.pop(number, None)
         for number, card in add:
             names = " ".join(filter(None, (card.title, card.name)))
             name = widen_name(names)
@@ -95,6 +99,8 @@ class TextIndex:
             document = tantivy.Document(**fields)
             document.add_unsigned("doc", number)
             self._writer.add_document(document)
+            terms = [self._analyzer.analyze(fields[field][0]) for field, _ in _FIELDS]
+            self._lists[number] = term_list(terms, self._plain.analyze(names))
         self._writer.commit()
         self._index.reload()
 
@@ -125,6 +131,28 @@ class TextIndex:
             int(searcher.num_docs), tuple(int(searcher.doc_freq(field, term)) for field, _ in _FIELDS for term in terms)
         )
 
+    def search_among(self, visible: list[int], query: str, frequencies: Frequencies | None, *, prefixes: bool) -> list[Hit]:
+        """All hits of `search` in an index that has only these documents."""
+        docs, found = self._occurrences(visible, query)
+        totals = found.frequencies
+        if frequencies is not None and frequencies.lengths and len(frequencies.with_term) == len(totals.with_term):
+            totals = frequencies
+        boosts = [boost for _, boost in _FIELDS for _ in range(len(totals.with_term) // len(_FIELDS))]
+        weights = [boost * rarity(count, totals.documents) for boost, count in zip(boosts, totals.with_term, strict=True)]
+        scores = found.scores(weights, totals)
+        if prefixes:
+            scores += PREFIX_BOOST * found.prefix_counts(self._prefix_words(query))
+        best = np.lexsort((docs, -scores))[: np.count_nonzero(scores)]
+        return list(zip(np.asarray(docs)[best].tolist(), scores[best].tolist(), strict=True))
+
+    def frequencies_among(self, visible: list[int], query: str) -> Frequencies:
+        """`frequencies` of only these documents."""
+        return self._occurrences(visible, query)[1].frequencies
+
+    def _occurrences(self, visible: list[int], query: str) -> tuple[list[int], Occurrences]:
+        lists = {doc: terms for doc in visible if (terms := self._lists.get(doc))}
+        return list(lists), Occurrences(list(lists.values()), self._terms(query), len(_FIELDS))
+
     def common_words(self, query: str, text: str) -> list[str]:
         """The words of the query that the text contains, in any form."""
         stems = set(self._analyzer.analyze(widen(text)))
@@ -139,6 +167,10 @@ class TextIndex:
     def _terms(self, query: str) -> list[str]:
         return list(dict.fromkeys(self._analyzer.analyze(widen(query[:QUERY_CHARS_MAX]))))[:TERMS_MAX]
 
+    def _prefix_words(self, query: str) -> list[str]:
+        words = dict.fromkeys(word for word in self._plain.analyze(query[:QUERY_CHARS_MAX]) if len(word) >= PREFIX_CHARS_MIN)
+        return list(words)[:TERMS_MAX]
+
     def _build(
         self, query: str, searcher: tantivy.Searcher, frequencies: Frequencies | None, *, prefixes: bool
     ) -> tantivy.Query | None:
@@ -152,8 +184,7 @@ class TextIndex:
                 weighted[index] = (field, term, boost * weight / rarity(searcher.doc_freq(field, term), searcher.num_docs))
         parts = [self._term(*each) for each in weighted]
         if prefixes:
-            words = dict.fromkeys(word for word in self._plain.analyze(query[:QUERY_CHARS_MAX]) if len(word) >= PREFIX_CHARS_MIN)
-            parts += [self._prefix(word) for word in list(words)[:TERMS_MAX]]
+            parts += [self._prefix(word) for word in self._prefix_words(query)]
         return tantivy.Query.boolean_query([(tantivy.Occur.Should, part) for part in parts]) if parts else None
 
     def _term(self, field: str, term: str, boost: float) -> tantivy.Query:

@@ -34,13 +34,14 @@ GRAPH_EF_SEARCH: Final = 256  # finds 97 % of the ten nearest vectors among 100,
 GRAPH_CANDIDATES: Final = 256  # rows that the graph proposes; a page that needs more agents uses exact search
 GRAPH_ROWS_PER_STEP: Final = 512  # rows added to the graph in one step, about 0.2 s
 PRODUCT_ROWS: Final = 1024  # 1.5 MB for 384 dimensions
+COPIED_BLOCKS_MAX: Final = 256  # and a quarter of all. For more, it is faster to compare all rows than to copy theirs
 _REMOVED: Final = -1
 
 
 class Scores(NamedTuple):
     """The similarities of agents: `best[i, j]` is the highest similarity of agent `docs[i]` to query j.
 
-    `docs[i]` is -1 if the agent was removed. `positions` maps the requested documents to i. `complete` is
+    `docs[i]` is -1 if the agent was removed or excluded. `positions` maps the requested documents to i. `complete` is
     False if the search examined only the candidates of the graph.
     """
 
@@ -110,8 +111,10 @@ class VectorIndex:
         """
         with self._lock:
             blocks = self._blocks(queries, include, only, limit)
-            if blocks is None:
-                docs = self._docs[: self._block_count].copy()
+            if blocks is None or (only is not None and len(blocks) > COPIED_BLOCKS_MAX + self._block_count // 4):
+                chosen = slice(self._block_count) if blocks is None else blocks
+                docs = np.full(self._block_count, _REMOVED, np.int64)
+                docs[chosen] = self._docs[chosen]
                 rows, starts = self._rows[: self._row_count], self._starts[: self._block_count]
                 positions = {doc: self._block_of[doc] for doc in include if doc in self._block_of}
             else:

@@ -242,11 +242,13 @@ class Grants:
 
     def __init__(self, lines: Iterable[Grant]) -> None:
         self._rates = _Rates()
+        self.by_grantee: dict[str, list[Grant]] = {}
         self._trees: defaultdict[tuple[str, bool, bool], _Node] = defaultdict(_Node)
         self._tokens: dict[str, dict[bytes, bytes]] = {}  # of the patterns of each grantee; keys and values are the same
         for number, line in enumerate(lines):
             if number == GRANTS_MAX:
                 raise error("LIMIT_EXCEEDED", reason=f"at most {GRANTS_MAX} grants")
+            self.by_grantee.setdefault(line.who, []).append(line)
             # Subjects that begin with `$` have their own trees, so that no wildcard matches their first token.
             self._trees[line.who, line.is_never, line.where.startswith(b"$")].add(number, line)
             self._tokens.setdefault(line.who, dict(_WILDCARDS)).update((token, token) for token in line.where.split(b"."))

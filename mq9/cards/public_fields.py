@@ -15,7 +15,7 @@ _FIELDS: Final = (
     "labels categories category skills capabilities abilities examples version author provider language languages url homepage",
     "license metadata",
     # AGENT.REGISTER
-    "mailbox payload agent_card ttl heartbeat state status",
+    "mailbox payload agent_card ttl heartbeat state status restricted_fields",
     # A2A
     "protocolVersion supportedInterfaces additionalInterfaces preferredTransport protocolBinding organization iconUrl",
     "documentationUrl defaultInputModes defaultOutputModes inputModes outputModes",
@@ -29,7 +29,7 @@ _FIELDS: Final = (
 )
 PUBLIC: Final = frozenset(" ".join(_FIELDS).split())
 # The author chooses the names inside these fields, so the list cannot apply there.
-_FREE: Final = frozenset(("labels", "examples", "payload", "runtimeArguments", "packageArguments"))
+_FREE: Final = frozenset(("labels", "examples", "payload", "runtimeArguments", "packageArguments", "restricted_fields"))
 _SCHEMAS: Final = frozenset(("inputSchema", "input_schema", "outputSchema", "parameters"))
 # These fields name prompts and keys that a caller must bring.
 _DECLARATIONS: Final = _FREE | _SCHEMAS | {"agent_card", "capabilities", "securitySchemes", "security", "authentication"}

@@ -286,7 +286,7 @@ class PushCredit(_message.Message):
     def __init__(self, sub: _Optional[int] = ..., received: _Optional[int] = ..., flushed: _Optional[int] = ..., ready: _Optional[bool] = ...) -> None: ...
 
 class Discover(_message.Message):
-    __slots__ = ("request", "kind", "body", "mode", "depth", "newest", "documents", "frequencies", "space", "vectors", "names", "scores", "brief", "needed", "user")
+    __slots__ = ("request", "kind", "body", "mode", "depth", "newest", "documents", "frequencies", "space", "vectors", "names", "scores", "brief", "needed", "user", "sight", "lengths")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         WEIGH: _ClassVar[Discover.Kind]
@@ -318,6 +318,8 @@ class Discover(_message.Message):
     BRIEF_FIELD_NUMBER: _ClassVar[int]
     NEEDED_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
+    SIGHT_FIELD_NUMBER: _ClassVar[int]
+    LENGTHS_FIELD_NUMBER: _ClassVar[int]
     request: int
     kind: Discover.Kind
     body: bytes
@@ -333,10 +335,12 @@ class Discover(_message.Message):
     brief: bool
     needed: int
     user: str
-    def __init__(self, request: _Optional[int] = ..., kind: _Optional[_Union[Discover.Kind, str]] = ..., body: _Optional[bytes] = ..., mode: _Optional[str] = ..., depth: _Optional[int] = ..., newest: _Optional[int] = ..., documents: _Optional[int] = ..., frequencies: _Optional[_Iterable[int]] = ..., space: _Optional[str] = ..., vectors: _Optional[bytes] = ..., names: _Optional[_Iterable[str]] = ..., scores: _Optional[_Iterable[float]] = ..., brief: _Optional[bool] = ..., needed: _Optional[int] = ..., user: _Optional[str] = ...) -> None: ...
+    sight: bytes
+    lengths: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, request: _Optional[int] = ..., kind: _Optional[_Union[Discover.Kind, str]] = ..., body: _Optional[bytes] = ..., mode: _Optional[str] = ..., depth: _Optional[int] = ..., newest: _Optional[int] = ..., documents: _Optional[int] = ..., frequencies: _Optional[_Iterable[int]] = ..., space: _Optional[str] = ..., vectors: _Optional[bytes] = ..., names: _Optional[_Iterable[str]] = ..., scores: _Optional[_Iterable[float]] = ..., brief: _Optional[bool] = ..., needed: _Optional[int] = ..., user: _Optional[str] = ..., sight: _Optional[bytes] = ..., lengths: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Discovered(_message.Message):
-    __slots__ = ("request", "error", "text", "slots", "documents", "frequencies", "names", "scores", "orders", "complete", "total", "mode", "newest", "loading", "items", "sizes")
+    __slots__ = ("request", "error", "text", "slots", "documents", "frequencies", "names", "scores", "orders", "complete", "total", "mode", "newest", "loading", "items", "sizes", "lengths", "knows_sight")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -353,6 +357,8 @@ class Discovered(_message.Message):
     LOADING_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     SIZES_FIELD_NUMBER: _ClassVar[int]
+    LENGTHS_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_SIGHT_FIELD_NUMBER: _ClassVar[int]
     request: int
     error: str
     text: str
@@ -369,4 +375,6 @@ class Discovered(_message.Message):
     loading: bool
     items: _containers.RepeatedScalarFieldContainer[bytes]
     sizes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, request: _Optional[int] = ..., error: _Optional[str] = ..., text: _Optional[str] = ..., slots: _Optional[bytes] = ..., documents: _Optional[int] = ..., frequencies: _Optional[_Iterable[int]] = ..., names: _Optional[_Iterable[str]] = ..., scores: _Optional[_Iterable[float]] = ..., orders: _Optional[_Iterable[int]] = ..., complete: _Optional[bool] = ..., total: _Optional[int] = ..., mode: _Optional[str] = ..., newest: _Optional[int] = ..., loading: _Optional[bool] = ..., items: _Optional[_Iterable[bytes]] = ..., sizes: _Optional[_Iterable[int]] = ...) -> None: ...
+    lengths: _containers.RepeatedScalarFieldContainer[int]
+    knows_sight: bool
+    def __init__(self, request: _Optional[int] = ..., error: _Optional[str] = ..., text: _Optional[str] = ..., slots: _Optional[bytes] = ..., documents: _Optional[int] = ..., frequencies: _Optional[_Iterable[int]] = ..., names: _Optional[_Iterable[str]] = ..., scores: _Optional[_Iterable[float]] = ..., orders: _Optional[_Iterable[int]] = ..., complete: _Optional[bool] = ..., total: _Optional[int] = ..., mode: _Optional[str] = ..., newest: _Optional[int] = ..., loading: _Optional[bool] = ..., items: _Optional[_Iterable[bytes]] = ..., sizes: _Optional[_Iterable[int]] = ..., lengths: _Optional[_Iterable[int]] = ..., knows_sight: _Optional[bool] = ...) -> None: ...

@@ -229,7 +229,12 @@ def test_commands_need_their_grant(broker: InProcessBroker) -> None:
     }
     body: dict[str, Any] = {"name": "target", "mailbox": "target", "group_name": "g", "msg_id": 1, "document": "", "previous": ""}
     everything = "eve may send, receive, manage"
-    others = (f"{everything} other", f"{everything} target.urgent", f"{everything} $agents.other", "eve may publish, subscribe >")
+    others = (
+        f"{everything} other",
+        f"{everything} target.urgent",
+        "eve may manage $agents.other",
+        "eve may publish, subscribe >",
+    )
     commands = [command for command in COMMANDS.values() if command.name not in ("OBJECT.GET", "WAIT.END", "AGENT.RESOLVE")]
     for grants in ((), others):
         eve = _eve(broker, *grants)

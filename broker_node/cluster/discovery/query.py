@@ -15,6 +15,7 @@ from broker_node.registry.paging import KEPT_DEPTH, Ranking
 from broker_node.registry.replies import REPLY_BYTES_MAX
 from broker_node.registry.requests import DiscoverParams
 from broker_node.registry.shard import AgentRef, Item, ShardRanking, merge, merge_frequencies
+from broker_node.registry.sight import PUBLIC, Sight
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.limits import DISCOVER_SHOW_S
 from mq9.v1 import peer_pb2 as wire
@@ -25,6 +26,20 @@ if TYPE_CHECKING:
 KEYWORD: Final = "keyword"
 
 _encoder: Final = msgspec.json.Encoder()
+
+
+def _packed(sight: Sight) -> bytes:
+    return b"" if sight is PUBLIC else msgspec.msgpack.encode(sight)
+
+
+def _is_usable(reply: wire.Discovered, params: DiscoverParams) -> bool:
+    """An older broker replies with all its agents, also with those that the client must not get."""
+    return reply.knows_sight or not (params.sight.rules or params.owner or params.verified)
+
+
+def _unverified(item: bytes) -> bytes:
+    """An older broker returns these fields as the agent itself has written them."""
+    return item and _encoder.encode({**msgspec.json.decode(item), "verified": False, "signer": ""})
 
 
 class DiscoverQuery:
@@ -64,11 +79,13 @@ class DiscoverQuery:
         if self._mode != KEYWORD and background.engine is not None:
             self._preparations = 2
             background.searches.submit(EmbedJob(self._params.query, self._on_embedded), self._user)
-        coordinator.request_from_all(wire.Discover(kind=wire.Discover.WEIGH, body=self._body), self._on_frequencies)
+        request = wire.Discover(kind=wire.Discover.WEIGH, body=self._body, sight=_packed(self._params.sight), user=self._user)
+        coordinator.request_from_all(request, self._on_frequencies)
 
     def _on_frequencies(self, replies: Replies) -> None:
+        usable = [reply for reply in replies if reply is not None and _is_usable(reply, self._params)]
         self._frequencies = merge_frequencies(
-            [Frequencies(reply.documents, tuple(reply.frequencies)) for reply in replies if reply is not None]
+            [Frequencies(reply.documents, tuple(reply.frequencies), tuple(reply.lengths)) for reply in usable]
         )
         self._on_prepared()
 
@@ -90,6 +107,7 @@ class DiscoverQuery:
             kind=wire.Discover.RANK,
             body=self._body,
             mode=self._mode,
+            sight=_packed(self._params.sight),
             needed=needed,
             user=self._user,
             depth=max(needed, KEPT_DEPTH) if self._params.page or self._mode == "list" else needed + FIRST_PAGE_SPARE,
@@ -98,6 +116,7 @@ class DiscoverQuery:
         if self._frequencies is not None:
             request.documents = self._frequencies.documents
             request.frequencies.extend(self._frequencies.with_term)
+            request.lengths.extend(self._frequencies.lengths)
         if self._vectors is not None:
             request.space, request.vectors = self._vectors.space, self._vectors.data
         self._coordinator.request_all([(node, request) for node in nodes], self._deadline_s, partial(self._on_ranked, nodes))
@@ -108,8 +127,10 @@ class DiscoverQuery:
                 continue
             if reply.error:
                 self._failure = from_reply(reply.error, reply.text)
-            else:
+            elif _is_usable(reply, self._params):
                 self._shares[node] = unpack_share(reply)
+            else:
+                self._shares[node] = ShardRanking(loading=True, slots=unpack_slots(reply.slots))  # the result is partial
         is_late = self._coordinator.is_closed or self._coordinator.clock.monotonic_s() >= self._deadline_s
         if self._missing_slots() and not is_late:
             self._coordinator.retry_later(self._rank_missing)
@@ -166,7 +187,7 @@ class DiscoverQuery:
                 reply["partial"] = True
             self._finish(None, _encoder.encode(reply))
 
-        PageLoader(self._coordinator, self._body, ranking.page(self._params), on_loaded).load()
+        PageLoader(self._coordinator, self._body, self._params, ranking.page(self._params), on_loaded).load()
 
     def _finish(self, failure: Mq9Error | None, reply: bytes) -> None:
         self._coordinator.queries_in_progress -= 1
@@ -184,12 +205,14 @@ class PageLoader:
         self,
         coordinator: DiscoveryCoordinator,
         body: bytes,
+        params: DiscoverParams,
         hits: Sequence[tuple[AgentRef, float]],
         done: Callable[[list[bytes], bool], None],
     ) -> None:
         """`done` gets the agents as JSON, and whether none is missing because its broker did not reply."""
         self._coordinator = coordinator
         self._body = body
+        self._params = params
         self._hits = hits
         self._done = done
         self._full: dict[str, Item] = {}
@@ -208,6 +231,7 @@ class PageLoader:
         for (node, brief), hits in groups:
             names, scores = [name for name, _ in hits], [score for _, score in hits]
             request = wire.Discover(kind=wire.Discover.SHOW, body=self._body, names=names, scores=scores, brief=brief)
+            request.sight = _packed(self._params.sight)
             requests.append((node, request))
         self._coordinator.request_all(requests, self._deadline_s, partial(self._on_items, groups))
 
@@ -229,7 +253,7 @@ class PageLoader:
 
     def _on_items(self, groups: Sequence[tuple[tuple[str, bool], list[tuple[str, float]]]], replies: Replies) -> None:
         for ((_, brief), hits), reply in zip(groups, replies, strict=True):
-            if reply is None or reply.error or not reply.items:
+            if reply is None or reply.error or not reply.items or not _is_usable(reply, self._params):
                 self._lost.update(name for name, _ in hits)
                 continue
             loaded = self._brief if brief else self._full
@@ -238,5 +262,5 @@ class PageLoader:
                 if not item and self._coordinator.slot_of(name) not in slots:
                     self._lost.add(name)  # the agent exists, but its slot has moved since it was ranked
                 else:
-                    loaded[name] = Item(item, size)
+                    loaded[name] = Item(item if reply.knows_sight else _unverified(item), size)
         self.load()

@@ -6,12 +6,15 @@ import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 
+import msgspec
+
 from broker_node.registry.clients import MailboxOwner
 from broker_node.registry.discovery import RankRequest
 from broker_node.registry.jobs import Frequencies, QueryVectors
 from broker_node.registry.registry import Registry
-from broker_node.registry.requests import parse_discover
+from broker_node.registry.requests import DiscoverParams, parse_discover
 from broker_node.registry.shard import AgentRef, RegistryShard, ShardRanking, with_mode
+from broker_node.registry.sight import PUBLIC, Sight
 from mq9.errors import Mq9Error, error
 from mq9.v1 import peer_pb2 as wire
 
@@ -47,20 +50,18 @@ class DiscoveryResponder:
             raise _no_lease()
         if request.kind == wire.Discover.RANK:
             self._rank(request, reply)
+        elif request.kind == wire.Discover.WEIGH:
+            self._shard.weigh(_params(request), request.user, lambda terms: reply(_weighed(request, terms or Frequencies(0, ()))))
         elif request.kind in (wire.Discover.REPORT, wire.Discover.UNREGISTER):
             self._change(request, reply)
         else:
             reply(self._read(request))
 
     def _read(self, request: wire.Discover) -> wire.Discovered:
-        reply = wire.Discovered(request=request.request, slots=pack_slots(self._registry.slots))
-        if request.kind == wire.Discover.WEIGH:
-            terms = self._shard.term_frequencies(parse_discover(request.body).query)
-            reply.documents = terms.documents
-            reply.frequencies.extend(terms.with_term)
-        elif request.kind == wire.Discover.SHOW:
+        reply = wire.Discovered(request=request.request, slots=pack_slots(self._registry.slots), knows_sight=True)
+        if request.kind == wire.Discover.SHOW:
             hits = list(zip(request.names, request.scores, strict=True))
-            for item in self._shard.items(parse_discover(request.body), hits, brief=request.brief):
+            for item in self._shard.items(_params(request), hits, brief=request.brief):
                 reply.items.append(item.json)
                 reply.sizes.append(item.size)
         elif request.kind == wire.Discover.FIND:
@@ -73,8 +74,10 @@ class DiscoveryResponder:
         return reply
 
     def _rank(self, request: wire.Discover, reply: Reply) -> None:
-        query = with_mode(parse_discover(request.body), request.mode)
-        frequencies = Frequencies(request.documents, tuple(request.frequencies)) if request.documents else None
+        query = with_mode(_params(request), request.mode)
+        frequencies = (
+            Frequencies(request.documents, tuple(request.frequencies), tuple(request.lengths)) if request.documents else None
+        )
 
         def on_ranked(share: ShardRanking) -> None:
             reply(pack_share(request.request, share) if self._may_serve() else _failed(request, _no_lease()))
@@ -91,6 +94,16 @@ class DiscoveryResponder:
 
         change = self._registry.report if request.kind == wire.Discover.REPORT else self._registry.unregister
         change(request.body, on_changed, request.names[0])
+
+
+def _params(request: wire.Discover) -> DiscoverParams:
+    return parse_discover(request.body, msgspec.msgpack.decode(request.sight, type=Sight) if request.sight else PUBLIC)
+
+
+def _weighed(request: wire.Discover, terms: Frequencies) -> wire.Discovered:
+    return wire.Discovered(
+        request=request.request, documents=terms.documents, frequencies=terms.with_term, lengths=terms.lengths, knows_sight=True
+    )
 
 
 def _add_owner(reply: wire.Discovered, owner: MailboxOwner | None) -> None:
@@ -129,6 +142,7 @@ def pack_share(number: int, share: ShardRanking) -> wire.Discovered:
         mode=share.mode,
         newest=share.newest,
         loading=share.loading,
+        knows_sight=True,
     )
 
 

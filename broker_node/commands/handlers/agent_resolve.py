@@ -8,6 +8,7 @@ import msgspec
 
 from broker_node.commands.names import resolve
 from broker_node.commands.request import Permission, Request
+from broker_node.commands.sight import may_find
 from mq9.errors import error
 from mq9.limits import AGENT_NAME_BYTES_MAX
 from mq9.protocol.replies import success
@@ -43,5 +44,7 @@ def _may_know(request: Request, name: str, address: str) -> bool:
     access = request.client.access
     rights = [(each, address) for each in Permission]
     if address != name:
-        rights += [(Permission.RECEIVE, "$agents"), (Permission.MANAGE, f"$agents.{name}")]
+        if may_find(access, name):
+            return True
+        rights.append((Permission.MANAGE, f"$agents.{name}"))
     return access is None or any(access.decide(each, where.encode()).is_permitted for each, where in rights)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import Final
 
@@ -9,13 +10,24 @@ import msgspec
 
 from broker_node.commands.gate import authorize
 from broker_node.commands.request import Permission, Request
+from broker_node.commands.sight import sight_of
 from broker_node.mailbox.writing.admission import TO_AGENT
 from mq9.errors import Mq9Error, error
 from mq9.limits import ALTERNATIVES_MAX, CAPABILITY_BYTES_MAX
-from mq9.protocol.headers import NEW_TASK, with_lines
+from mq9.protocol.headers import NEW_TASK, with_lines, without_lines
 from mq9.protocol.replies import success
 
 _SUBJECT: Final = b"$mq9.AI.MSG.SEND."
+_FILTER_LINES: Final = re.compile(rb"(?i)\r\nmq9-agent-filter[ \t]*:([^\r\n]*)")
+
+
+class AgentFilter(msgspec.Struct, forbid_unknown_fields=True):
+    """The header mq9-agent-filter, with fields of DISCOVER. A wrong name must not send the message to just any agent."""
+
+    prefix: str | None = None
+    owner: str | None = None
+    verified: bool | None = None
+    tags: list[str] | str | None = None
 
 
 class Candidate(msgspec.Struct):
@@ -40,8 +52,19 @@ def handle(request: Request) -> None:
     if not 0 < len(capability) <= CAPABILITY_BYTES_MAX:
         raise error("INVALID_HEADER", name="mq9-capability", reason=f"needs a text of up to {CAPABILITY_BYTES_MAX} bytes")
     query = {"semantic": capability.decode("utf-8", "replace"), "limit": ALTERNATIVES_MAX + 1}
+    if line := _FILTER_LINES.search(request.header):
+        try:
+            query |= msgspec.structs.asdict(msgspec.json.decode(line[1], type=AgentFilter))
+        except (msgspec.MsgspecError, UnicodeError):
+            reason = 'needs JSON with prefix, owner, verified or tags, such as {"verified": true}'
+            raise error("INVALID_HEADER", name="mq9-agent-filter", reason=reason) from None
+        request.header = without_lines(request.header, _FILTER_LINES)
     request.broker.agents.discover(
-        msgspec.json.encode(query), request.client.id, partial(_on_found, request), request.account.name
+        msgspec.json.encode(query),
+        request.client.id,
+        partial(_on_found, request),
+        request.account.name,
+        sight_of(request.client.access),
     )
 
 

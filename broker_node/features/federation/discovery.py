@@ -11,14 +11,18 @@ import msgspec
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.commands.handlers import agent_discover
 from broker_node.commands.request import Request
+from broker_node.commands.sight import only_recipients, sight_of
 from broker_node.features.federation.addresses import check_name
 from broker_node.features.federation.commands import sender_of
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.wire import Call, read
+from broker_node.port import Port
 from broker_node.registry.replies import REPLY_BYTES_MAX
 from broker_node.registry.requests import parse_discover
+from broker_node.registry.sight import Rule
 from mq9.errors import Mq9Error, error
-from mq9.limits import DISCOVER_LIMIT_MAX, PEER_DISCOVER_S
+from mq9.limits import DISCOVER_LIMIT_MAX, PEER_DISCOVER_S, PEER_PATTERNS_MAX
+from mq9.peers import GRANT_PREFIX
 from mq9.protocol.requests import decode
 
 DISCOVER: Final = "AGENT.DISCOVER"
@@ -32,12 +36,18 @@ _SHORT_FIELDS: Final[tuple[str, ...]] = (
     "status",
     "state",
     "score",
+    "verified",
+    "signer",
     "last_seen_ms",
 )
 
 
 class _Where(msgspec.Struct):
     clusters: bool | None = None
+
+
+class _FromPeer(msgspec.Struct):
+    within: tuple[Rule, ...] | None = None  # what the client of the peer may find. visitor.py always sets it
 
 
 class _Agent(msgspec.Struct):
@@ -54,19 +64,38 @@ class _Reply(msgspec.Struct):
     total: int
     error: str = ""
     partial: bool = False
+    within: bool = False  # the peer has applied the rules of the request
 
 
 _wheres: Final = msgspec.json.Decoder(_Where)
+_from_peers: Final = msgspec.json.Decoder(_FromPeer)
 _objects: Final = msgspec.json.Decoder(dict[str, Any])
 _replies: Final = msgspec.json.Decoder(_Reply)
 
 
 def handle(hooks: LoopHooks, peers: Collection[Peer], request: Request) -> None:
     """Reply: that of DISCOVER. Agents of peers have `cluster`, and `partial` is true if a peer is missing."""
-    if not decode(_wheres, request.payload).clusters:
+    if isinstance(request.client, Port) and (rules := decode(_from_peers, request.payload).within) is not None:
+        _reply_to_peer(request, rules)
+    elif decode(_wheres, request.payload).clusters:
+        _Search(request, hooks, peers).begin()
+    else:
         agent_discover.handle(request)
-        return
-    _Search(request, hooks, peers).begin()
+
+
+def _reply_to_peer(request: Request, rules: tuple[Rule, ...]) -> None:
+    """The peer sees only the agents to which it may send."""
+    access = request.client.access
+    sight = only_recipients(sight_of(access), access)
+    wildcards = sum(len(each.prefixes) + len(each.starred) for rule in rules for each in (rule.may, rule.never))
+    is_within = len(rules) <= 2 and wildcards <= PEER_PATTERNS_MAX  # one rule for names, and one for mailboxes
+
+    def on_found(failure: Mq9Error | None, reply: bytes) -> None:
+        request.finish(failure, reply[:-1] + b',"within":true}' if is_within else reply)
+
+    request.broker.counters.discovers += 1
+    sight = sight.within(*rules) if is_within else sight
+    request.broker.agents.discover(request.payload, request.client.id, on_found, request.account.name, sight)
 
 
 class _Search:
@@ -75,10 +104,12 @@ class _Search:
     def __init__(self, request: Request, hooks: LoopHooks, peers: Collection[Peer]) -> None:
         self._request = request
         self._hooks = hooks
-        self._params = parse_discover(request.payload)
+        self._params = parse_discover(request.payload, sight_of(request.client.access))
         if self._params.depth > DISCOVER_LIMIT_MAX:
             raise error("INVALID_REQUEST", reason=f"with `clusters`, pages contain the first {DISCOVER_LIMIT_MAX} agents")
-        self._waiting = set(peers)
+        self._waiting = set(() if self._params.owner else peers)  # an owner is a user of this cluster
+        sight, access = self._params.sight, request.client.access
+        self._sights = {peer: only_recipients(sight, access, GRANT_PREFIX + peer.name.encode()) for peer in self._waiting}
         self._found: list[dict[str, Any]] = []  # of the peers
         self._total = 0
         self._is_partial = False
@@ -89,9 +120,10 @@ class _Search:
         query = {**_objects.decode(request.payload), "limit": self._params.depth, "page": 1, "clusters": None}
         body = msgspec.json.encode(query)
         request.broker.counters.discovers += 1
-        request.broker.agents.discover(body, request.client.id, self._on_own, request.account.name)
+        request.broker.agents.discover(body, request.client.id, self._on_own, request.account.name, self._params.sight)
         timer = self._hooks.call_later(PEER_DISCOVER_S, self._on_late)
         for peer in list(self._waiting):
+            body = msgspec.json.encode({**query, "verified": None, "within": self._sights[peer].rules})
             peer.call_for(
                 request.account.name, Call(0, DISCOVER, b"", body, sender=sender_of(request)), partial(self._on_peer, peer)
             )
@@ -113,25 +145,39 @@ class _Search:
             if failure is not None:
                 raise failure
             reply = read(_replies, body)
-            self._found += [agent for each in reply.agents[: self._params.depth] if (agent := self._remote(peer, each))]
-            self._total += reply.total
+            offered = reply.agents[: self._params.depth]
+            found = [agent for each in offered if (agent := self._remote(peer, each))]
+            self._found += found
+            has_hidden = self._params.verified or (self._sights[peer].rules and not reply.within)
+            self._total += len(found) if has_hidden else reply.total - len(offered) + len(found)
             self._is_partial |= reply.partial or bool(reply.error)
         except Mq9Error:
             self._is_partial = True
         self._reply_if_complete()
 
     def _remote(self, peer: Peer, fields: dict[str, Any]) -> dict[str, Any] | None:
-        """An agent of a peer with its address here; None if the client could not send to it."""
+        """An agent of a peer with its address here; None if the client may not find it, or could not send to it."""
         try:
-            mailbox = msgspec.convert(fields, _Agent).mailbox
-            check_name(mailbox.encode())
+            agent = msgspec.convert(fields, _Agent)
+            check_name(agent.mailbox.encode())
         except (msgspec.ValidationError, Mq9Error):
             return None
-        address, access = f"{mailbox}@{peer.name}", self._request.client.access
+        address, access = f"{agent.mailbox}@{peer.name}", self._request.client.access
         if access is not None and not access.decide("send", address.encode()).is_permitted:
-            self._total -= 1
             return None
-        return {**fields, "mailbox": address, "mailbox_uri": address, "cluster": peer.name}
+        if not self._params.sight.includes(agent.name, agent.mailbox):
+            return None
+        signer = self._request.broker.access.signer_of_item(fields, peer.name)  # the peer trusts other keys
+        if self._params.verified and not signer:
+            return None
+        return {
+            **fields,
+            "mailbox": address,
+            "mailbox_uri": address,
+            "cluster": peer.name,
+            "verified": bool(signer),
+            "signer": signer,
+        }
 
     def _on_late(self) -> None:
         if self._waiting:

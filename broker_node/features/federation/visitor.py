@@ -21,12 +21,10 @@ from broker_node.features.federation.wire import STORE, Answered, Call, one_line
 from broker_node.port import Port
 from broker_node.registry.requests import parse_discover
 from mq9.access.principal import Actor, Author, Identity, Principal
-from mq9.errors import Mq9Error, error
-from mq9.limits import DISCOVER_LIMIT_MAX
+from mq9.errors import error
 from mq9.peers import ClusterNames
 from mq9.protocol.headers import with_lines, without_idempotency_id
 
-_MORE_AGENTS: Final = 10  # a search finds so many times the limit, because the peer sees only a part of the agents
 _ids: Final = count(1 << 47)  # between those of this broker's clients and those of other brokers
 _objects: Final = msgspec.json.Decoder(dict[str, Any])
 
@@ -99,18 +97,8 @@ class Visitor:
         return with_lines(without_idempotency_id(header), f"mq9-msg-id: {owned}\r\n".encode())
 
     def _discover(self, call: Call, done: Answered) -> None:
-        limit = parse_discover(call.body).limit
-        query = {**read(_objects, call.body), "clusters": None, "page": 1, "limit": min(limit * _MORE_AGENTS, DISCOVER_LIMIT_MAX)}
-        body = msgspec.json.encode(query)
+        parse_discover(call.body)
+        query = {**read(_objects, call.body), "clusters": None, "page": 1}
+        body = msgspec.json.encode({**query, "within": query.get("within") or []})
         self._check_size(len(body))
-        self._port.call(DISCOVER.encode(), msgspec.Raw(body), dict[str, Any], partial(self._on_found, limit, done))
-
-    def _on_found(self, limit: int, done: Answered, found: dict[str, Any] | Mq9Error) -> None:
-        """The peer sees only the agents to which it may send."""
-        self.update_access()
-        access = self._port.access
-        reply = {"error": found.text, "code": found.code, **found.fields} if isinstance(found, Mq9Error) else found
-        agents = [
-            each for each in reply["agents"] if access is None or access.decide("send", each["mailbox"].encode()).is_permitted
-        ]
-        done(None, msgspec.json.encode({**reply, "agents": agents[:limit], "total": len(agents)}))
+        self._port.relay(DISCOVER.encode(), b"", body, partial(self._on_reply, done))

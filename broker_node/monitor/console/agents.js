@@ -30,6 +30,7 @@ function agentView(agent, text) {
     "li",
     h("h2", agent.name, " ", badge(agent.status), text && h("span.score", meter, `${count(Math.round(agent.score * 100))} %`)),
     h("p", String(agent.description || "No description.").slice(0, 600)),
+    agent.verified === true && h("p.signer", "Signed by ", h("b", agent.signer)),
     sentence && h("p.match", "Found because of ", skill && h("b", skill, ": "), h("q", sentence)),
     words.length > 0 && h("p.match", "Words in common: ", words.join(", ")),
     h(

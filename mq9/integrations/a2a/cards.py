@@ -34,7 +34,7 @@ async def find_agent(client: CommandClient, name: str, *, is_published: bool = F
 
     With `is_published`, the client also finds agents that have unregistered: it keeps the latest registration in `a2a.cards`.
     """
-    fields = {"name": name.rstrip("*"), "status": "any", "limit": 1}
+    fields = {"name": name.rstrip("*"), "status": "any", "limit": 1, "check_grant": True}
     agents = (await client.command("AGENT.DISCOVER", fields=fields))["agents"]
     if not is_published:
         if not agents:

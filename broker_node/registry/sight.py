@@ -1,0 +1,94 @@
+"""Which agents one client may find. The broker of the client reads this from the grants, and sends it with each search."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from mq9.access.principal import OPERATOR_NAME
+
+
+class Patterns(msgspec.Struct, frozen=True, array_like=True):
+    """Patterns as in grants, sorted by how they are compared."""
+
+    exact: frozenset[str] = frozenset()
+    prefixes: tuple[str, ...] = ()  # of the patterns whose only wildcard is `>`
+    starred: tuple[tuple[str, ...], ...] = ()  # the tokens of the others
+
+    @classmethod
+    def of(cls, patterns: Iterable[str]) -> Patterns:
+        different = set(patterns)
+        if ">" in different:
+            return cls(prefixes=("",))
+        starred = {each for each in different if "*" in each}
+        open_ended = {each for each in different - starred if each.endswith(">")}
+        return cls(
+            frozenset(different - starred - open_ended),
+            tuple(sorted(each[:-1] for each in open_ended)),
+            tuple(sorted(tuple(each.split(".")) for each in starred)),
+        )
+
+    def __len__(self) -> int:
+        return len(self.exact) + len(self.prefixes) + len(self.starred)
+
+    def __contains__(self, name: str) -> bool:
+        if name in self.exact or name.startswith(self.prefixes):
+            return True
+        return bool(self.starred) and _any_matches(self.starred, name.split("."))
+
+    def beginnings(self) -> set[str]:
+        """A name that matches, and is not in `exact`, begins with one of these."""
+        return {*self.prefixes, *(".".join(tokens).partition("*")[0] for tokens in self.starred)}
+
+
+def _any_matches(patterns: Iterable[tuple[str, ...]], tokens: list[str]) -> bool:
+    for pattern in patterns:
+        if len(tokens) == len(pattern) or (len(tokens) > len(pattern) and pattern[-1:] == (">",)):
+            for wanted, token in zip(pattern, tokens, strict=False):
+                if wanted not in (token, "*", ">"):
+                    break
+            else:
+                return True
+    return False
+
+
+class Rule(msgspec.Struct, frozen=True, array_like=True):
+    """The grants of one operation, for the names of agents or for their mailboxes."""
+
+    may: Patterns
+    never: Patterns
+    is_for_mailboxes: bool = False
+
+    @property
+    def hides(self) -> bool:
+        """Whether an agent can fail the rule."""
+        return bool(self.never) or "" not in self.may.prefixes
+
+    def permits(self, text: str) -> bool:
+        return text in self.may and text not in self.never
+
+
+class Sight(msgspec.Struct, frozen=True, array_like=True):
+    """Brokers send it: append fields with defaults."""
+
+    rules: tuple[Rule, ...] = ()  # a visible agent passes all of them
+    grantees: frozenset[str] = frozenset(("anyone",))  # of the client
+
+    def within(self, *rules: Rule) -> Sight:
+        """The sight with further rules."""
+        return Sight((*self.rules, *(rule for rule in rules if rule.hides)), self.grantees)
+
+    def includes(self, name: str, mailbox: str) -> bool:
+        for rule in self.rules:  # noqa: SIM110  a generator takes twice as long, and this runs for each agent
+            if not rule.permits(mailbox if rule.is_for_mailboxes else name):
+                return False
+        return True
+
+    def may_read(self, grantee: str, owner: str) -> bool:
+        """Whether the client sees the restricted fields that the user `owner` has registered for `grantee`."""
+        return not self.grantees.isdisjoint((grantee, owner, OPERATOR_NAME))
+
+
+PUBLIC: Final = Sight()  # without access control: all agents, and no fields for certain users

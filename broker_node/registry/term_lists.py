@@ -1,0 +1,68 @@
+"""BM25 for a part of the documents, with the scores of an index that has only this part.
+
+Tantivy takes the average length of a field from all its documents, so its scores would reveal hidden agents. Here each
+document has a list of its terms, and a search reads the lists of the visible ones. One thread writes, and any thread may search.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from broker_node.registry.jobs import Frequencies
+
+K1: Final = 1.2  # both as in tantivy
+B: Final = 0.75
+_LOW_BITS: Final = (1 << 16) - 1
+# Tantivy stores the length of a field in one byte, and so rounds it down to one of these.
+_LENGTHS: Final = np.asarray([*range(40), *(24 + (digits << shift) for shift in range(1, 28) for digits in range(8, 16))])
+
+TermList = tuple[bytes, bytes, str]  # the length of each field; the hashes of their terms; the words of the name, each after NUL
+
+
+def term_list(fields: Sequence[list[str]], name_words: Iterable[str]) -> TermList:
+    """The list for a document with these terms in its fields."""
+    hashes = array("q", [hash(term) for terms in fields for term in terms])
+    return array("q", map(len, fields)).tobytes(), hashes.tobytes(), "\0".join(("", *name_words))
+
+
+class Occurrences:
+    """Where some documents have the terms of a query. A *column* is one term in one field, in the order of `Frequencies`."""
+
+    def __init__(self, lists: Sequence[TermList], terms: Sequence[str], field_count: int) -> None:
+        self._lists = lists
+        lengths = np.frombuffer(b"".join([each[0] for each in lists]), np.int64)
+        hashes = np.frombuffer(b"".join([each[1] for each in lists]), np.int64)
+        wanted = np.asarray([hash(term) for term in terms], np.int64)
+        is_possible = np.zeros(_LOW_BITS + 1, np.bool_)  # excludes most terms in one pass
+        is_possible[wanted & _LOW_BITS] = True
+        places = np.flatnonzero(is_possible[hashes.astype(np.uint16)])
+        found, term = np.nonzero(hashes[places, None] == wanted)
+        text = np.searchsorted(lengths.cumsum(), places[found], side="right")  # a text is one field of one document
+        pairs, self._counts = np.unique(text * len(terms) + term, return_counts=True)
+        text, term = np.divmod(pairs, max(len(terms), 1))
+        self._documents, self._fields = np.divmod(text, field_count)
+        self._columns = self._fields * len(terms) + term
+        self._lengths = _LENGTHS[np.searchsorted(_LENGTHS, lengths[text], side="right") - 1]
+        with_term = np.bincount(self._columns, minlength=field_count * len(terms))
+        sums = lengths.reshape(-1, field_count).sum(axis=0)
+        self.frequencies = Frequencies(len(lists), tuple(with_term.tolist()), tuple(sums.tolist()))
+
+    def scores(self, weights: Sequence[float], totals: Frequencies) -> npt.NDArray[np.float64]:
+        """The score of each document, with a weight for each column."""
+        average = np.maximum(totals.lengths, 1)[self._fields] / max(totals.documents, 1)
+        saturated = self._counts * (K1 + 1) / (self._counts + K1 * (1 - B + B * self._lengths / average))
+        return np.bincount(self._documents, np.asarray(weights)[self._columns] * saturated, len(self._lists)).astype(np.float64)
+
+    def prefix_counts(self, words: Iterable[str]) -> npt.NDArray[np.float64]:
+        """For each document, how many of the words begin a word of its name."""
+        names = [each[2] for each in self._lists]
+        all_names, counts = "".join(names), np.zeros(len(names))
+        for word in words:
+            if (start := f"\0{word}") in all_names:
+                counts += [start in name for name in names]
+        return counts

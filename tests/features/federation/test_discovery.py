@@ -1,0 +1,33 @@
+"""The grants of both clusters select the agents that a search finds."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+from mq9.limits import PEER_PATTERNS_MAX
+from tests.features.federation.world import Site, Wire
+from tests.registry.test_agent_mailboxes import register
+
+
+def test_hidden_agents_of_a_peer_are_not_counted() -> None:
+    with closing(Site("us", "eu")) as us, closing(Site("eu", "us")) as eu:
+        for name in ("shop.a", "shop.b", "shop.secret", "shop.closed", "hr.a"):
+            register(eu.nodes[0], eu.operator, name=name, verified=True)
+        eu.load("us may receive $agents", "us never receive $agents.*.secret", "us may send >", "us never send shop.closed")
+        wire = Wire(us, eu)
+        wire.run(2)
+
+        def found(*grants: str, **body: Any) -> tuple[list[str], int]:
+            us.load(*(f"ann may {grant}" for grant in grants))
+            reply = wire.command(us.user("ann"), "AGENT.DISCOVER", {"clusters": True, "limit": 1, **body})
+            assert "partial" not in reply
+            return [agent["mailbox"] for agent in reply["agents"]], reply["total"]
+
+        assert found("receive $agents", "send $peers.>") == (["hr.a@eu"], 3)
+        assert found("receive $agents.shop.>", "send $peers.eu.>") == (["shop.b@eu"], 2)
+        assert found("receive $agents", "send $peers.*.shop.a") == (["shop.a@eu"], 1)
+        assert found("receive $agents", "send >") == ([], 0)
+        assert found("receive $agents", "send $peers.>", verified=True) == ([], 0)
+        too_many = [f"receive $agents.team{number}.>" for number in range(PEER_PATTERNS_MAX + 1)]
+        assert found(*too_many, "send $peers.>") == ([], 0)
