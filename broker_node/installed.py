@@ -17,6 +17,8 @@ FOLDERS: Final = (
     "features.schedules",
     "features.webhooks",
     "features.federation",
+    "features.agent_protocols",
+    "features.agent_protocols.nats_agents",
 )
 
 EXTENSIONS: Final[list[type[Extension]]] = [import_module(f"broker_node.{each}.extension").EXTENSION for each in FOLDERS]

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
+from broker_node.access.control import ClientAccess
 from broker_node.base.loops import RunReplies, run_replies
 from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX
 from broker_node.client import Client
@@ -124,7 +125,7 @@ class Port(NullClient):
             command,
             b"",
             msgspec.json.encode(body),
-            lambda _, reply: done(_failure_in(reply) or msgspec.json.decode(reply, type=kind)),
+            lambda _, reply: done(failure_in(reply) or msgspec.json.decode(reply, type=kind)),
         )
 
     def relay(self, command: bytes, header: bytes, payload: bytes, done: Replied) -> None:
@@ -225,6 +226,23 @@ class Port(NullClient):
         return True
 
 
+class ClientPort(Port):
+    """It has the rights that another client has at each moment."""
+
+    def __init__(self, broker: Broker, protocol: str, client: Client, number: int = 0) -> None:
+        self._client = client
+        super().__init__(broker, protocol, number)
+        self.actor, self.account = client.actor, client.account
+
+    @property
+    def access(self) -> ClientAccess | None:
+        return self._client.access
+
+    @access.setter
+    def access(self, _: ClientAccess | None) -> None:
+        """Only the client logs in."""
+
+
 class Reader:
     """One mailbox that a client reads. With a group, each message is leased until `report` or `release`, or the port closes."""
 
@@ -255,7 +273,7 @@ class Reader:
 
     def _on_fetched(self, found: list[Fetched], done: Result[list[Fetched]], header: bytes, payload: bytes) -> None:
         if header != FOUND:
-            done(_failure_in(payload) or error("INTERNAL"))
+            done(failure_in(payload) or error("INTERNAL"))
             return
         messages, failure = _messages.decode(payload) if payload else found, None
         if messages and self._unreleased:
@@ -294,7 +312,7 @@ class Reader:
 
     def _request(self, command: bytes, body: object, done: Done | None) -> Request:
         route = self._broker.route(b"%b%b.%b" % (FEED_PREFIX, command, self._address))
-        reply_to = b"" if done is None else self._port.expect(lambda _, reply: done(_failure_in(reply)))
+        reply_to = b"" if done is None else self._port.expect(lambda _, reply: done(failure_in(reply)))
         return Request(self._broker, self._port, route, reply_to, b"", msgspec.json.encode(body))
 
     def _admit(self, request: Request) -> Mq9Error | None:
@@ -336,10 +354,11 @@ class _Detached(NullClient):
 
 
 def _on_sent(done: Result[Sent], _: bytes, reply: bytes) -> None:
-    done(_failure_in(reply) or _sent.decode(reply))
+    done(failure_in(reply) or _sent.decode(reply))
 
 
-def _failure_in(reply: bytes) -> Mq9Error | None:
+def failure_in(reply: bytes) -> Mq9Error | None:
+    """The error in a reply that `relay` has got."""
     if reply.startswith(_SUCCESS) or not (fields := msgspec.json.decode(reply)).get("error"):
         return None
     failure = from_reply(fields.pop("code", None), fields.pop("error"))

@@ -295,6 +295,14 @@ WEBHOOK_GAP_S: Final = 1.0  # minimum time between two calls of a mailbox, howev
 WEBHOOK_PAUSE_S: Final = 5.0  # before a call is repeated; a function needs some seconds to start. The pause then doubles
 WEBHOOK_PAUSE_S_MAX: Final = 300.0  # the longest of these pauses: a repaired receiver gets its call within this time
 
+# --- Agents of other protocols --------------------------------------------------------------------------------
+AGENT_PROTOCOL_PLACES_MAX: Final = 10_000  #: their connected agents and open calls on one broker; one user gets its share
+AGENT_PROTOCOL_BYTES_MAX: Final = 256 * 1024 * 1024  #: inputs and replies of these calls in memory; one user gets its share
+FOREIGN_AGENT_TASKS_MAX: Final = 8  #: that one instance has at once; neither protocol lets an agent say how many it wants
+FOREIGN_AGENT_ATTEMPTS_MAX: Final = 5  #: `max_deliver` of its new mailbox, because each attempt can cost a call of a model
+FOREIGN_AGENT_KEEP_S: Final = 7 * 86_400  #: an agent that stays offline leaves the registry; many have a new name at each start
+FOREIGN_RESULT_BYTES_MAX: Final = 4 * 1024 * 1024  #: text of one result, which the broker joins or splits in memory
+
 # --- Conversations and their context --------------------------------------------------------------------------
 SESSION_RESULT_BYTES_MAX: Final = 64 * 1024  #: of a task result that is copied to its conversation; the same as an event
 CONTEXT_BYTES_MIN: Final = 1024  #: of the header mq9-context: room for a few short messages

@@ -254,6 +254,7 @@ class Settings:
     )
     audit_retention_s: int = setting(0, "How long the audit log keeps events; 0: there is no audit log. See docs/run/access.md.")
     audit_max_bytes: int = setting(limits.AUDIT_BYTES_MAX, "Size of the audit log above which the oldest events are deleted.")
+    agent_protocols: bool = setting(True, "Connect the registry with the NATS agent protocol and with A2A over MQTT.")
     webhook_networks: str = setting(
         "", "Private networks that webhooks may call, comma-separated: 10.0.0.0/8,localhost. Empty: only public addresses."
     )

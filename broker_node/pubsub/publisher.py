@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 from zlib import crc32
 
 import msgspec
@@ -13,11 +13,13 @@ from broker_node.access.control import ClientAccess
 from broker_node.client import Client
 from broker_node.pubsub import reply_subjects
 from broker_node.pubsub.router import CoreRouter
+from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error, RequestError
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines
 
 Done = Callable[[Mq9Error | None], None]
+TAP_BYTES: Final = 7  # this beginning of a subject selects its `Tap`
 
 
 class Terms(msgspec.Struct):
@@ -82,14 +84,27 @@ class Sink(Protocol):
         """`take` without a reply to the client. It calls `done` also if it does not want the message."""
 
 
+class Tap(Protocol):
+    """Sees what the NATS clients of this broker do with some subjects. Unlike a sink, it costs other subjects no call."""
+
+    subjects: tuple[bytes, ...]  # the beginnings of those whose publications it needs
+
+    def on_publication(self, client: Client, message: Publish) -> bool:
+        """Returns whether it counts as a subscriber. Never raises."""
+
+    def on_subscription(self, client: Client, sub: Subscription) -> None:
+        """A subscription has begun or ended, see `is_active`. Never raises."""
+
+
 class Publisher:
     """`sinks` has only those with subjects, so an extension that is not in use costs a publication nothing."""
 
-    __slots__ = ("_core", "barrier", "reply_needs", "sinks", "slowed")
+    __slots__ = ("_core", "barrier", "reply_needs", "sinks", "slowed", "taps")
 
     def __init__(self, core: CoreRouter) -> None:
         self._core = core
         self.sinks: tuple[Sink, ...] = ()
+        self.taps: dict[bytes, Tap] = {}
         self.barrier: Barrier | None = None
         # By id: clients for which a sink has much work left. They read nothing until it calls these functions.
         self.slowed: dict[int, list[Callable[[], None]]] = {}
@@ -111,6 +126,8 @@ class Publisher:
         count = self._core.publish(message.subject, message.reply, message.header, message.payload, exclude)
         has_reply = False
         if terms is None:
+            if message.subject[:TAP_BYTES] in self.taps and count >= 0:
+                count += self.taps[message.subject[:TAP_BYTES]].on_publication(client, message)
             for sink in self.sinks:
                 if sink.take(client, message):
                     has_reply = sink.has_replies
@@ -134,8 +151,15 @@ class Publisher:
         for sink in self.sinks:
             sink.store(client, message, terms, done)
 
+    def on_subscription(self, client: Client, sub: Subscription) -> None:
+        """See `Tap`."""
+        if sub.subject[:TAP_BYTES] in self.taps:
+            self.taps[sub.subject[:TAP_BYTES]].on_subscription(client, sub)
+
     def takes_run(self, subject: bytes) -> bool:
         """Whether `publish_run` can pass on consecutive messages with this subject."""
+        if subject[:TAP_BYTES] in self.taps and subject.startswith(self.taps[subject[:TAP_BYTES]].subjects):
+            return False
         if self.sinks and self.has_reply(subject) and not self._core.has_subscribers(subject):
             return True
         return self._core.takes_run(subject)

@@ -182,6 +182,8 @@ class AgentTable:
         self.shares = Shares(agents_max)
         self.on_size: OnSize = lambda _account, _difference: None
         self.signer_of: Callable[[tuple[str, ...]], str] = lambda _keys: ""  # who is trusted with one of the keys now
+        # By tag: gets each agent with it that may have changed, lost the tag, or gone. It must not use the table at once.
+        self.watchers: dict[str, Callable[[Agent], None]] = {}
         self.by_name: dict[str, Agent] = {}
         self.by_doc: dict[int, Agent] = {}
         self._is_in_order = True  # by_name is sorted by the order of registration
@@ -249,6 +251,7 @@ class AgentTable:
         """Read the deadlines, the state and the status of the agent again."""
         self._expiry.update(agent)
         self._offline.update(agent)
+        self._tell_watchers(agent)
         if agent.is_available(now_ms):
             self._unavailable.discard(agent.name)
         else:
@@ -270,7 +273,13 @@ class AgentTable:
         self._expiry.drop_gone(len(self))
         self._offline.drop_gone(len(self))
 
+    def _tell_watchers(self, agent: Agent) -> None:
+        for tag in self.watchers:
+            if tag in agent.tags:
+                self.watchers[tag](agent)
+
     def _unindex(self, agent: Agent) -> None:
+        self._tell_watchers(agent)
         for _, docs in self._selections.values():
             docs.pop(agent.name, None)
         shared = self._shared.get(agent.mailbox, {})
@@ -296,7 +305,9 @@ class AgentTable:
         expired = list(self._expiry.pop_due(now_ms))
         for agent in expired:
             self.remove(agent)
-        self._unavailable.update(agent.name for agent in self._offline.pop_due(now_ms))
+        for agent in self._offline.pop_due(now_ms):
+            self._unavailable.add(agent.name)
+            self._tell_watchers(agent)
         return expired
 
     @property

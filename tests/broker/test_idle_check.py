@@ -71,7 +71,8 @@ def test_a_process_closes_its_clients_for_the_check(server: ServerProcess) -> No
 
 
 @pytest.mark.skipif(
-    not {"protocols.kafka", "protocols.mqtt", "features.webhooks"}.issubset(FOLDERS), reason="the lists name classes of these"
+    not {"protocols.kafka", "protocols.mqtt", "features.webhooks", "features.agent_protocols"}.issubset(FOLDERS),
+    reason="the lists name classes of these",
 )
 def test_the_lists_name_attributes_that_exist() -> None:
     """Otherwise, a new name would end the check of its counter."""

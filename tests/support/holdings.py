@@ -114,6 +114,8 @@ OF_CLIENTS: Final[Holdings] = {
     "Federation": "_accepted",
     "Link": "_waiting _serving_bytes",
     "Peer": "_calls",
+    "Deputies": "of_client places memory",
+    "NatsAgents": "_instances",
     "Port": "_expected _sends _subscriptions",
 }
 

@@ -122,7 +122,7 @@ def test_rules_refuse(source: str, target: str) -> None:
 
 def test_only_the_list_names_extensions() -> None:
     """The server is above them, but imports none."""
-    folders = {".".join(path.parts[-3:-1]) for path in ROOT.glob("broker_node/*/*/extension.py")}
+    folders = {".".join(path.relative_to(ROOT).parts[1:-1]) for path in ROOT.glob("broker_node/*/*/**/extension.py")}
     assert folders == set(FOLDERS)
     top = [(source, module) for source, module in _imports() if source.rpartition(".")[0] == "broker_node"]
     assert not [(source, module) for source, module in top if _is_within(module, *EXTENSIONS)]

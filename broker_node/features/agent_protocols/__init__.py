@@ -1,0 +1,1 @@
+"""Agents of other protocols are in the registry and get tasks, and their clients call agents of mq9 (decision 0086)."""

@@ -1,0 +1,200 @@
+"""`Attempt`: one call of an agent of another protocol, with its lease, live output, questions and outcome.
+
+A question ends the lease, and its answer is a new message. The call stays open meanwhile. If it is lost, the next attempt begins
+with the input again, and gives the same questions the same answers. The snapshot of the task has what it needs for this.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from broker_node.features.agent_protocols.deputy import Deputy, Json, Queue, once
+from mq9.errors import Mq9Error
+
+if TYPE_CHECKING:
+    from broker_node.features.agent_protocols.worker import Worker
+
+GROUP: Final = "default"  # as in the clients, so that an agent that moves to mq9 continues where it was
+LEASE_MS: Final = 15_000
+WAIT_MS: Final = 60_000
+ENDED: Final = ("completed", "failed", "rejected", "canceled")
+_PART_CHARS: Final = 10_000  # fits into a part of live output also if JSON needs six bytes for each
+_PARTS_PER_REQUEST: Final = 100
+_PASS_ON_S: Final = 0.25
+_NOT_TEXT: Final = frozenset(("mq9-object", "mq9-files", "mq9-sealed"))
+
+
+class Failure(Exception):
+    """The agent has no result. With a `state`, such as `rejected`, the task ends; otherwise it is repeated."""
+
+    def __init__(self, reason: str, state: str = "", delay_s: float | None = None) -> None:
+        super().__init__(reason)
+        self.reason, self.state, self.delay_s = reason, state, delay_s
+
+
+class _Snapshot(msgspec.Struct):
+    text: str
+    answers: list[tuple[str, str]]
+    question: str
+    holder: str  # a subject that has a subscriber while the call is open
+
+
+class Attempt(Deputy):
+    """What `Worker.perform` gets. When it closes, `perform` ends at its `await`."""
+
+    def __init__(self, worker: Worker, message: Json) -> None:
+        super().__init__(worker.broker, worker.client)
+        self.task: str = message.get("task", "")  # a secret; empty for a plain message
+        self.text: str = message["payload"]  # the input of the task
+        self.headers = {name.lower(): value for name, value in (message.get("headers") or {}).items()}
+        self.answers: list[tuple[str, str]] = []  # the questions so far, also of earlier attempts, with their answers
+        self.fence: str = message["fence"]  # empty while a question is open
+        self.is_canceled = False
+        self.message = message
+        self._worker = worker
+        self._path = f"{worker.address}.{self.task}"
+        self._answers: Queue[str] = Queue(self.broker)
+        self._asked = self._parts = self._generation = 0
+        self._holder = ""
+        self._is_asking = False
+        self._wants_answers = True
+        self.spawn(self._run())
+        self.spawn(self._renew())
+
+    async def output(self, *texts: str) -> None:
+        """Add to the live output."""
+        parts = [text[start : start + _PART_CHARS] for text in texts for start in range(0, len(text), _PART_CHARS)]
+        while parts and self.task and self.fence:
+            some, parts = parts[:_PARTS_PER_REQUEST], parts[_PARTS_PER_REQUEST:]
+            number, self._parts = self._parts + 1, self._parts + len(some)
+            with suppress(Mq9Error):  # the parts count as omitted; `_renew` notices a lost lease
+                await self.call(f"TASK.EMIT.{self._path}", {"fence": self.fence, "number": number, "parts": some})
+
+    async def ask(self, question: str, state: str = "input-required") -> str | None:
+        """The answer of the caller; None after `stop_asking`."""
+        if not self.task:
+            raise Failure("the agent has asked a question, which needs a task", "rejected")
+        index, self._asked = self._asked, self._asked + 1
+        if index < len(self.answers) and self.answers[index][0] == question:
+            return self.answers[index][1]
+        if not self._wants_answers:
+            return None
+        del self.answers[index:]
+        self._holder = self._holder or self.listen(lambda _: None).decode()
+        snapshot = _Snapshot(self.text, self.answers, question, self._holder)
+        fence, self.fence, self._is_asking = self.fence, "", True  # the answer can overtake the reply
+        try:
+            self._generation = (await self._update(fence=fence, state=state, event=question, snapshot=snapshot))["generation"]
+        except Mq9Error:
+            self.fence, self._is_asking = fence, False
+            raise
+        self._worker.room.wake()
+        answer = await self._answers.get() if self._wants_answers else None
+        if answer is not None:
+            _check_text(self.message)
+            self.answers.append((question, answer))
+        return answer
+
+    def stop_asking(self) -> None:
+        """The agent has ended its call without an answer."""
+        self._wants_answers = False
+        self._answers.wake()
+
+    def take_answer(self, message: Json) -> bool:
+        """Continue with the next message of the task, if a question is open."""
+        if not self._is_asking:
+            return False
+        self.message, self.fence, self._parts, self._is_asking = message, message["fence"], 0, False
+        self._answers.put(message["payload"])
+        return True
+
+    def on_closing(self) -> None:
+        if self.fence and not self.is_canceled:
+            self.tell(f"MSG.ACK.{self._worker.address}", self._outcome("retry", reason="the agent has gone offline"))
+        del self._worker.attempts[self]
+        self._worker.room.wake()
+
+    async def _run(self) -> None:
+        try:
+            _check_text(self.message)
+            if not self.hold(len(self.text)):
+                self._worker.release(self.message, LEASE_MS / 1000)
+            elif self.task and not await self._load():
+                self._worker.release(self.message, _PASS_ON_S)
+            else:
+                await self._complete(await self._worker.perform(self))
+        except Failure as failure:
+            await self._fail(failure)
+        except Mq9Error as failure:
+            await self._fail(Failure(failure.text, "failed" if failure.code in ("POLICY_VIOLATION", "PAYLOAD_TOO_LARGE") else ""))
+        self.fence = ""
+        self.close()
+
+    async def _load(self) -> bool:
+        """False: the message is an answer for which another instance of the agent waits."""
+        task = await self.call(f"TASK.GET.{self._path}", {"fence": self.fence, "limit": 1})
+        with suppress(msgspec.ValidationError):  # there is no snapshot, or another kind of worker has written it
+            saved = msgspec.convert(task.get("snapshot"), _Snapshot)
+            if self.broker.core.has_subscribers(saved.holder.encode()):
+                return False
+            self.text, self.answers = saved.text, [*saved.answers, (saved.question, self.text)]
+        self.spawn(self._watch(task))
+        return True
+
+    async def _watch(self, task: Json) -> None:
+        while task["state"] not in ENDED:
+            task = await self.call(f"TASK.GET.{self._path}", {"after": task["generation"], "limit": 1, "max_wait_ms": WAIT_MS})
+        self.is_canceled = True
+        self.close()
+
+    async def _renew(self) -> None:
+        while True:
+            await self.sleep(LEASE_MS / 3000)  # so that one renewal can be late
+            if fence := self.fence:
+                try:
+                    await self.call(f"MSG.ACK.{self._worker.address}", self._outcome("working", ack_wait_ms=LEASE_MS))
+                except Mq9Error:
+                    if fence == self.fence:
+                        self.is_canceled = True
+                        raise
+
+    async def _complete(self, result: object) -> None:
+        if not self.task:
+            await self._acknowledge("done")
+            return
+        if not self.fence:
+            try:
+                await self._update(if_generation=self._generation, state="completed", result=result)
+            except Mq9Error as failure:
+                if failure.code != "TASK_CHANGED":
+                    raise
+                await self._answers.get()  # it is on its way, with a new lease
+        if self.fence:
+            await self._update(fence=self.fence, state="completed", result=result)
+
+    async def _fail(self, failure: Failure) -> None:
+        if not self.fence:
+            return  # the question stays open, and its answer begins the next attempt
+        if not failure.state:
+            await self._acknowledge("retry", reason=failure.reason, delay=failure.delay_s)
+        elif self.task:
+            await self._update(fence=self.fence, state=failure.state, reason=failure.reason)
+        else:
+            await self._acknowledge("dead", reason=failure.reason)
+
+    async def _update(self, **fields: object) -> Json:
+        return await self.call(f"TASK.UPDATE.{self._path}", fields, once())
+
+    async def _acknowledge(self, outcome: str, **fields: object) -> None:
+        await self.call(f"MSG.ACK.{self._worker.address}", self._outcome(outcome, **fields), once())
+
+    def _outcome(self, outcome: str, **fields: object) -> Json:
+        return {"group_name": GROUP, "msg_id": self.message["msg_id"], "fence": self.fence, "outcome": outcome, **fields}
+
+
+def _check_text(message: Json) -> None:
+    if message["payload_encoding"] == "base64" or not _NOT_TEXT.isdisjoint(map(str.lower, message.get("headers") or ())):
+        raise Failure("this agent takes only text and JSON: no bytes, files or sealed messages", "rejected")

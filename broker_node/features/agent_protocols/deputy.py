@@ -1,0 +1,231 @@
+"""`Deputy`: acts in the broker for one connected client, with its present rights, and no longer than it is connected.
+
+A deputy does what the library of an mq9 client would do, so it is written as coroutines. They run on `LoopHooks`, and can await
+only the methods of this file.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import secrets
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+
+from broker_node.base.subjects import INBOX_PREFIX
+from broker_node.broker import Broker
+from broker_node.client import Client
+from broker_node.port import ClientPort, failure_in
+from broker_node.pubsub.sublist import NO_MATCH, Subscription
+from mq9.errors import Mq9Error, error
+from mq9.limits import AGENT_PROTOCOL_BYTES_MAX, AGENT_PROTOCOL_PLACES_MAX
+from mq9.nats.frames import Publish
+from mq9.protocol.headers import with_lines
+from mq9.shares import Shares
+
+log = logging.getLogger("mq9.agents")
+
+T = TypeVar("T")
+Json = dict[str, Any]
+Steps = Coroutine[Any, None, None]
+
+PROTOCOL: Final = "agents"
+_TRIES_MAX: Final = 30  # one each second: longer than the election of a leader
+_ids: Final = itertools.count(1 << 46)  # above those of connections, and below those of other clusters and brokers
+
+
+class Queue(Generic[T]):
+    """Values for one coroutine."""
+
+    def __init__(self, broker: Broker) -> None:
+        self.items: deque[T] = deque()
+        self.resume: Callable[[], None] | None = None
+        self._hooks = broker.hooks
+
+    def put(self, item: T) -> None:
+        self.items.append(item)
+        self.wake()
+
+    def wake(self) -> None:
+        """End the wait of `get`. The coroutine continues later, so that it never runs inside the core."""
+        if self.resume is not None:
+            self._hooks.call_soon(self.resume)
+            self.resume = None
+
+    def __await__(self) -> Generator[Queue[T], None, None]:
+        yield self
+
+    async def get(self, timeout_s: float | None = None) -> T | None:
+        """The next value; None after the time, or after `wake`. Other work of the broker has its turn first."""
+        timer = None if timeout_s is None or self.items else self._hooks.call_later(timeout_s, self.wake)
+        try:
+            await self
+        finally:
+            self.resume = None
+            if timer is not None:
+                timer.cancel()
+        return self.items.popleft() if self.items else None
+
+
+class Deputies:
+    """All deputies of a broker, and what they share."""
+
+    def __init__(self) -> None:
+        self.of_client: dict[int, dict[Deputy, None]] = {}
+        self.places = Shares(AGENT_PROTOCOL_PLACES_MAX)
+        self.memory = Shares(AGENT_PROTOCOL_BYTES_MAX)
+
+    def close(self, client_id: int) -> None:
+        for deputy in list(self.of_client.get(client_id, ())):
+            deputy.close()
+
+
+class Deputy:
+    """`close` ends its coroutines, subscriptions and waiting requests."""
+
+    def __init__(self, broker: Broker, client: Client) -> None:
+        """Raises LIMIT_EXCEEDED."""
+        self._all = broker.parts[Deputies]
+        if not self._all.places.has_room(client.account.name):
+            raise error("LIMIT_EXCEEDED", reason="agents and calls of other agent protocols")
+        self.broker, self.client = broker, client
+        self.port = ClientPort(broker, PROTOCOL, client, next(_ids))
+        self.is_closed = False
+        self._running: set[Steps] = set()
+        self._current: Steps | None = None
+        self._listeners: dict[Subscription, Callable[[Publish], None]] = {}
+        self._held_bytes = 0
+        self._all.places.add(self.port.account.name)
+        self._all.of_client.setdefault(client.id, {})[self] = None
+
+    def close(self) -> None:
+        if self.is_closed:
+            return
+        self.is_closed = True
+        for steps in self._running:
+            if steps is not self._current:
+                steps.close()
+        self._running.clear()
+        for sub in self._listeners:
+            self.broker.core.unsubscribe(sub)
+        self._listeners.clear()
+        if not self.broker.is_closed:
+            self.on_closing()
+            self.port.close()
+        self._all.places.add(self.port.account.name, -1)
+        self._all.memory.add(self.port.account.name, -self._held_bytes)
+        del self._all.of_client[self.client.id][self]
+        if not self._all.of_client[self.client.id]:
+            del self._all.of_client[self.client.id]
+
+    def on_closing(self) -> None:
+        """The last moment for `tell`."""
+
+    def hold(self, size_bytes: int) -> bool:
+        """Count memory until `close`, or return some with a negative size. False: the user has its share."""
+        if self.is_closed or (size_bytes > 0 and not self._all.memory.has_room(self.port.account.name, size_bytes)):
+            return False
+        self._all.memory.add(self.port.account.name, size_bytes)
+        self._held_bytes += size_bytes
+        return True
+
+    # --- Coroutines -----------------------------------------------------------------------------------------------
+
+    def spawn(self, steps: Steps) -> None:
+        """Run a coroutine soon. If it raises an error, the deputy closes."""
+        if self.is_closed:
+            steps.close()
+        else:
+            self._running.add(steps)
+            self.broker.hooks.call_soon(partial(self._step, steps))
+
+    def _step(self, steps: Steps) -> None:
+        if self.is_closed:
+            return
+        self._current = steps
+        try:
+            queue = steps.send(None)
+        except StopIteration:
+            self._running.discard(steps)
+        except Mq9Error as failure:
+            log.debug("work for a client of an agent protocol has ended with %s", failure.code)
+            self.close()
+        except Exception:  # a bug must not leave a lease that is renewed for ever
+            log.exception("a bug in an agent protocol")
+            self.close()
+        else:
+            queue.resume = partial(self._step, steps)
+            if steps not in self._running:
+                steps.close()
+            elif queue.items:
+                queue.wake()
+        self._current = None
+
+    async def sleep(self, seconds: float) -> None:
+        await Queue[None](self.broker).get(seconds)
+
+    # --- Commands -------------------------------------------------------------------------------------------------
+
+    async def call(self, command: str, body: Json | bytes, header: bytes = b"") -> Json:
+        """The reply to a command, which is repeated while its mailbox has no leader. Raises an Mq9Error."""
+        payload = body if isinstance(body, bytes) else msgspec.json.encode(body)
+        replies: Queue[bytes] = Queue(self.broker)
+        for tries in itertools.count(1):
+            self.port.relay(command.encode(), header, payload, lambda _, reply: replies.put(reply))
+            reply = await replies.get() or b""
+            if (failure := failure_in(reply)) is None:
+                break
+            if failure.code != "UNAVAILABLE" or tries == _TRIES_MAX:
+                raise failure
+            await self.sleep(1)  # for the election
+        return msgspec.json.decode(reply, type=Json)
+
+    def tell(self, command: str, body: Json) -> None:
+        """Send a command whose result changes nothing for the deputy."""
+        tell(self.broker, self.client, command, body)
+
+    # --- Subjects -------------------------------------------------------------------------------------------------
+
+    def listen(self, on_message: Callable[[Publish], None], prefix: bytes = INBOX_PREFIX) -> bytes:
+        """Subscribe to a new subject that nobody can guess, and return it. So this needs no grant."""
+        sub = Subscription(self, prefix + secrets.token_hex(16).encode(), b"", b"")
+        self._listeners[sub] = on_message
+        self.broker.core.subscribe(sub)
+        return sub.subject
+
+    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+        if sub in self._listeners:
+            self._listeners[sub](Publish(subject, reply, header, payload))
+
+
+def once(once_id: str = "") -> bytes:
+    """The header with which a repeated command has no second effect."""
+    return with_lines(b"", b"mq9-msg-id: %b\r\n" % (once_id or secrets.token_hex(12)).encode())
+
+
+def tell(broker: Broker, client: Client, command: str, body: Json) -> None:
+    """Send a command with the rights of a client. It continues after the end of the connection."""
+    ClientPort(broker, PROTOCOL, client).relay(command.encode(), once(), msgspec.json.encode(body), lambda _header, _reply: None)
+
+
+def subscription_of(broker: Broker, client: Client, subject: bytes) -> Subscription | None:
+    """The most exact subscription with which this client gets the subject."""
+    subs = (sub for sub in (broker.core.sublist.match(subject) or NO_MATCH).candidates() if sub.client is client)
+    return max(subs, key=lambda sub: (len(sub.subject), sub.queue), default=None)
+
+
+def hand_to(broker: Broker, client: Client, message: Publish) -> bool:
+    """Deliver a message only to this client: other subscribers have no right for the mailbox. False: it does not listen."""
+    sub = subscription_of(broker, client, message.subject)
+    if sub is not None:
+        client.receive(sub, message.subject, message.reply, message.header, message.payload)
+    return sub is not None
+
+
+def as_text(value: object) -> str:
+    """Both protocols carry text, so other values travel as JSON."""
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()

@@ -1,0 +1,129 @@
+"""The subjects and messages of the protocol. Numbers of sections are those of its specification."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any, Final, TypeVar
+from urllib.parse import unquote
+
+import msgspec
+
+from mq9.errors import error
+from mq9.json_depth import shallow
+from mq9.protocol.headers import with_lines
+
+T = TypeVar("T")
+
+SERVICE: Final = b"agents"  # also the queue group of the endpoints
+INFO_PREFIX: Final = b"$SRV.INFO.agents."
+HEARTBEAT_PREFIX: Final = b"agents.hb."
+INBOXES: Final = b"_INBOX.agents."  # as in the SDKs, so that one grant covers both
+INTERVAL_S: Final = 30  # 8.2
+BEATS_MISSED_MAX: Final = 3
+SILENCE_S: Final = 60  # 6.6
+ERROR_CODE: Final = "Nats-Service-Error-Code"
+ERROR_TEXT: Final = "Nats-Service-Error"
+
+_SIZE: Final = re.compile(r"([0-9]{1,12}) ?([KMG]?)B", re.IGNORECASE | re.ASCII)
+_ESCAPED: Final = re.compile(rb"[^A-Za-z0-9.-]")
+
+
+class Endpoint(msgspec.Struct):
+    """Of a service."""
+
+    name: str
+    subject: str
+    metadata: dict[str, Any] | None = None
+
+
+class Info(msgspec.Struct):
+    """The reply to $SRV.INFO."""
+
+    metadata: dict[str, str]
+    endpoints: list[Endpoint]
+    description: str | None = None
+    version: str = ""
+
+
+class Heartbeat(msgspec.Struct):
+    """8.3."""
+
+    instance_id: str
+    interval_s: Annotated[float, msgspec.Meta(gt=0)]
+
+
+class Content(msgspec.Struct):
+    """The data of a response (6.3), or of a query (7.1)."""
+
+    text: str = ""
+    attachments: list[Any] | None = None
+    prompt: str = ""
+    reply_subject: str = ""
+
+
+class Chunk(msgspec.Struct):
+    """6.2."""
+
+    type: str
+    data: str | Content
+
+
+class ErrorBody(msgspec.Struct):
+    """9.1."""
+
+    message: str = ""
+    retry_after_s: Annotated[float, msgspec.Meta(ge=0, le=86_400)] | None = None
+
+
+def decode(payload: bytes, kind: type[T]) -> T | None:
+    """None if the payload is something else."""
+    try:
+        return msgspec.json.decode(shallow(payload), type=kind)
+    except ValueError:
+        return None
+
+
+def chunk(kind: str, data: object) -> bytes:
+    """One message of a reply."""
+    return msgspec.json.encode({"type": kind, "data": data})
+
+
+def error_header(code: int, text: str) -> bytes:
+    """9.1."""
+    return with_lines(b"", f"{ERROR_CODE}: {code}\r\n{ERROR_TEXT}: {' '.join(text.split())}\r\n".encode())
+
+
+def envelope_of(text: str) -> dict[str, Any]:
+    """The request for an input or an answer. A JSON object with `prompt` is one already, and can have attachments."""
+    fields = decode(text.encode(), dict[str, Any])
+    return fields if fields and isinstance(fields.get("prompt"), str) else {"prompt": text}
+
+
+def prompt_in(payload: bytes) -> str:
+    """The text of a request (5.3). Raises INVALID_REQUEST."""
+    try:
+        is_json = payload.lstrip(b"\t\n\r ").startswith(b"{")
+        content = decode(payload, Content) if is_json else Content(prompt=payload.decode())
+    except UnicodeDecodeError:
+        content = None
+    if content is None or not content.prompt:
+        raise error("INVALID_REQUEST", reason="send text, or a JSON object with the text in `prompt`")
+    if content.attachments:
+        raise error("INVALID_REQUEST", reason="this agent takes no attachments")
+    return content.prompt
+
+
+def size_of(text: object) -> int | None:
+    """The bytes of a `max_payload` (2.1)."""
+    found = _SIZE.fullmatch(str(text).strip())
+    return int(found[1]) << 10 * ("", "K", "M", "G").index(found[2].upper()) if found else None
+
+
+def token_of(name: str) -> str:
+    """The name of an agent as one token of a subject. `name_of` reverses it, so no broker needs a table."""
+    return _ESCAPED.sub(lambda found: b"=%02x" % found[0][0], name.encode()).decode().replace(".", "_")
+
+
+def name_of(token: bytes) -> str:
+    """See `token_of`."""
+    return unquote(token.replace(b"_", b".").replace(b"=", b"%"))

@@ -1,0 +1,92 @@
+"""Agents of mq9 that offer themselves to the clients of another protocol, with a tag. A call of such a client is a task."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from typing import Final
+
+import msgspec
+
+from broker_node.broker import Broker
+from broker_node.features.agent_protocols.deputy import PROTOCOL, Deputy, Json, as_text, once
+from broker_node.port import Port
+from broker_node.registry.agents import Agent
+from mq9.access.principal import Author, Principal
+from mq9.errors import Mq9Error, error
+from mq9.json_depth import shallow
+from mq9.limits import FOREIGN_RESULT_BYTES_MAX
+from mq9.protocol.headers import with_lines
+
+READ_WAIT_MS: Final = 10_000  # so often, a protocol can tell its client that the task is alive
+_LAST_EVENT: Final = 1 << 31
+
+
+class Caller(Deputy):
+    """One call. All methods raise an Mq9Error. Set `address` and `task` to continue with an earlier task."""
+
+    address = task = ""
+    has_ended = False
+    _cursor: str | None = None
+
+    async def find(self, tag: str, name: str) -> Json:
+        """The agent as DISCOVER returns it, also if it is offline."""
+        reply = await self.call("AGENT.DISCOVER", {"tags": [tag], "prefix": name, "name": name, "status": "any"})
+        found: list[Json] = [each for each in reply["agents"] if each["name"] == name]
+        if not found:
+            raise error("UNAVAILABLE", reason="a broker does not reply") if reply.get("partial") else error("AGENT_NOT_FOUND")
+        return found[0]
+
+    async def submit(self, address: str, value: object, once_id: str = "") -> None:
+        """Open the task. The same `once_id`, which must be valid in a header, finds the same task."""
+        lines = b"mq9-task: new\r\nmq9-type: %b\r\n" % (b"text" if isinstance(value, str) else b"json")
+        reply = await self.call(f"MSG.SEND.{address}", as_text(value).encode(), with_lines(once(once_id), lines))
+        if not reply.get("task"):
+            raise error("FORBIDDEN", reason="the content policy has put the message in quarantine")
+        self.address, self.task = address, reply["task"]
+
+    async def read(self) -> list[Json]:
+        """The next items of TASK.STREAM, with questions; none after some seconds. Call it until `has_ended`."""
+        body = {"after": self._cursor, "questions": True, "max_wait_ms": READ_WAIT_MS}
+        reply = await self.call(f"TASK.STREAM.{self.address}.{self.task}", body)
+        self._cursor, self.has_ended = reply["next"], reply["ended"]
+        return list(reply["parts"])
+
+    async def outcome(self) -> Json:
+        """The reply of TASK.GET without events. A result that is an object is in it as text."""
+        task = await self.call(f"TASK.GET.{self.address}.{self.task}", {"after": _LAST_EVENT})
+        if task.get("result_object"):
+            file = task["result"]["$object"]
+            if file.get("type") == "bytes" or file["size"] > FOREIGN_RESULT_BYTES_MAX or not self.hold(file["size"]):
+                raise error("LIMIT_EXCEEDED", reason=f"the result must be text or JSON of up to {FOREIGN_RESULT_BYTES_MAX} bytes")
+            data = bytearray()
+            for part in range(file["parts"]):
+                data += b64decode((await self.call(f"OBJECT.GET.{self.address}", {"id": file["id"], "part": part}))["data"])
+            task["result"] = data.decode(errors="replace")
+        return task
+
+    async def answer(self, text: str, question_id: str | None = None) -> None:
+        """Answer a question, by default the oldest one. If it takes no text, the text is read as JSON."""
+        command = f"TASK.ANSWER.{self.address}.{self.task}"
+        try:
+            await self.call(command, {"id": question_id, "answer": text}, once())
+        except Mq9Error as failure:
+            if failure.code != "INVALID_REQUEST":
+                raise
+            try:
+                value = msgspec.json.decode(shallow({"yes": "true", "no": "false"}.get(text.strip().lower(), text)))
+            except msgspec.DecodeError:
+                raise failure from None
+            await self.call(command, {"id": question_id, "answer": value}, once())
+
+    def cancel(self, reason: str) -> None:
+        if self.task and not self.has_ended:
+            self.tell(f"TASK.CANCEL.{self.address}.{self.task}", {"reason": reason})
+
+
+def port_of(broker: Broker, agent: Agent) -> Port:
+    """For one publication about an agent, with the rights that the access document gives its user now."""
+    port = Port(broker, PROTOCOL)
+    if agent.account:  # the operator has none
+        port.access = broker.access.access_of_author(Author(agent.account, frozenset(), "::"))  # in no named network
+        port.account = Principal(agent.account)
+    return port

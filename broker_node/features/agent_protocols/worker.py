@@ -1,0 +1,146 @@
+"""`Worker`: registers one connected agent of another protocol, and fetches its messages. attempt.py processes each."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from contextlib import suppress
+from typing import Final
+
+from broker_node.broker import Broker
+from broker_node.client import Client
+from broker_node.features.agent_protocols.attempt import GROUP, LEASE_MS, WAIT_MS, Attempt
+from broker_node.features.agent_protocols.deputy import Deputy, Json, Queue, log, tell
+from mq9.errors import Mq9Error
+from mq9.limits import FOREIGN_AGENT_ATTEMPTS_MAX, FOREIGN_AGENT_KEEP_S, FOREIGN_AGENT_TASKS_MAX
+from mq9.protocol.agent_names import address_of, dead_letter_address
+
+REPORT_S: Final = 10
+
+
+class Worker(Deputy, ABC):
+    """A protocol adds how it calls the agent. After `close`, the agent is offline, and its messages wait."""
+
+    def __init__(self, broker: Broker, client: Client) -> None:
+        super().__init__(broker, client)
+        self.name = self.address = ""
+        self.attempts: dict[Attempt, None] = {}
+        self.room: Queue[None] = Queue(broker)  # wakes when an attempt ends, or asks
+        self._changes: Queue[None] = Queue(broker)
+        self._body: Json = {}
+        self._registered: Json | None = None
+        self._is_online = False
+        self._problem = ""
+
+    @abstractmethod
+    async def perform(self, attempt: Attempt) -> object:
+        """Call the agent, and return its result. Raises Failure."""
+
+    @abstractmethod
+    def is_listening(self) -> bool:
+        """Whether a call would reach the agent now."""
+
+    def has_other_instances(self) -> bool:
+        """Whether the agent stays online without this connection."""
+        return False
+
+    def announce(self, name: str, fields: Json) -> None:
+        """Register the agent with these fields of AGENT.REGISTER. A later call has the same name, and replaces the fields."""
+        if not self.name:
+            self.name, self.address = name, address_of(name)
+            self.spawn(self._stay_registered())
+            self.spawn(self._fetch())
+        self._body = {"ttl": FOREIGN_AGENT_KEEP_S, **fields, "name": self.name, "mailbox": self.address, "heartbeat": REPORT_S}
+        self.check()
+
+    def check(self) -> None:
+        """The result of `is_listening` may have changed."""
+        if not self._changes.items:
+            self._changes.put(None)
+
+    def on_closing(self) -> None:
+        self._go_offline()
+
+    def _go_offline(self) -> None:
+        for attempt in list(self.attempts):
+            attempt.close()
+        if self._is_online and not self.has_other_instances():
+            self.tell("AGENT.REPORT", {"name": self.name, "status": "offline"})
+        self._is_online = False
+
+    async def _stay_registered(self) -> None:
+        while True:
+            await self._changes.get(REPORT_S)
+            try:
+                await self._report()
+            except Mq9Error as failure:
+                self._on_problem(failure)
+                if failure.code == "FORBIDDEN":
+                    self._go_offline()
+
+    async def _report(self) -> None:
+        if (access := self.client.access) is not None:
+            access.check("manage", f"$agents.{self.name}".encode())
+            access.check("receive", self.address.encode())
+        if not self.is_listening():
+            self._go_offline()
+            return
+        if (body := self._body) == self._registered:
+            await self.call("AGENT.REPORT", {"name": self.name})
+        else:
+            await self.call("AGENT.REGISTER", body)
+            await self._create_mailbox()
+        self._registered, self._is_online = body, True
+        self.room.wake()
+
+    async def _create_mailbox(self) -> None:
+        body = {"name": self.address, "agent": self.name, "exist_ok": True, "max_deliver": FOREIGN_AGENT_ATTEMPTS_MAX}
+        access, dead = self.client.access, dead_letter_address(self.address)
+        if access is None or access.decide("send", dead.encode()).is_permitted:
+            body["dead_letter"] = dead
+        with suppress(Mq9Error):  # an operator may have created it; otherwise the FETCH fails
+            await self.call("MAILBOX.CREATE", body)
+
+    def _on_problem(self, failure: Mq9Error) -> None:
+        """Neither protocol can tell the agent. The text of the error can contain addresses."""
+        if failure.code != self._problem:
+            text = "the agent on connection %d gets no tasks: %s, see docs/connect/other-agents.md"
+            log.warning(text, self.client.id, failure.code)
+        self._problem, self._registered = failure.code, None
+
+    async def _fetch(self) -> None:
+        config = {"num_msgs": 1, "max_wait_ms": WAIT_MS, "ack_wait_ms": LEASE_MS, "fence": True, "hold": True}
+        body = {"group_name": GROUP, "encoding": "text", "config": {**config, "worker": f"connection {self.client.id}"}}
+        while True:
+            while not self._is_online or sum(bool(each.fence) for each in self.attempts) >= FOREIGN_AGENT_TASKS_MAX:
+                await self.room.get()
+            try:
+                for message in (await self.call(f"MSG.FETCH.{self.address}", body))["messages"]:
+                    self._begin(message)
+            except Mq9Error as failure:
+                self._on_problem(failure)
+                await self.sleep(REPORT_S)  # until the agent is registered again
+
+    def _begin(self, message: Json) -> None:
+        if not (self._is_online and self.is_listening()):
+            self._go_offline()
+            self.release(message)
+            return
+        for earlier in [each for each in self.attempts if each.task and each.task == message.get("task")]:
+            if earlier.take_answer(message):
+                return
+            earlier.close()
+        try:
+            self.attempts[Attempt(self, message)] = None
+        except Mq9Error:
+            self.release(message)
+            raise
+
+    def release(self, message: Json, delay_s: float = 0) -> None:
+        """Return a message that the agent has not got. The attempt does not count."""
+        body = {"group_name": GROUP, "msg_id": message["msg_id"], "fence": message["fence"]}
+        self.tell(f"MSG.ACK.{self.address}", {**body, "outcome": "release", "delay": delay_s})
+
+
+def unregister(broker: Broker, client: Client, name: str) -> None:
+    """Remove an agent, if this client may. Close its worker first. Its mailbox stays."""
+    tell(broker, client, "AGENT.UNREGISTER", {"name": name})
