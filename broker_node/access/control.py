@@ -65,11 +65,12 @@ class Refusal(NamedTuple):
 class ClientAccess:
     """What one client may do. It keeps the decisions, so that a line is evaluated once and not for each message."""
 
-    __slots__ = ("_by_shape", "_clock", "_decisions", "_grantees", "_policy", "author", "identity", "names", "routes")
+    __slots__ = ("_by_shape", "_clock", "_decisions", "_grantees", "_policy", "author", "identity", "names", "routes", "tenant")
 
     def __init__(self, policy: Policy, clock: Clock, identity: Identity, address: str, names: ClusterNames | None = None) -> None:
         self.identity = identity
         self.names = names
+        self.tenant = policy.grants.tenant_of(identity.principal)
         name, groups = identity.principal
         has_line = identity.method != "token" and policy.identities.groups_of(name) is not None
         self.author = Author(name, groups | {_IN_DOCUMENT} if has_line else groups, address)
@@ -108,6 +109,8 @@ class ClientAccess:
         """The `may` and `never` lines for an operation that apply to the client now."""
         now_ms, address = self._clock.real_ms(), self.author.address
         lines = (line for who in self._grantees for line in self._policy.grants.by_grantee.get(who, ()))
+        if self.tenant:  # as in `Grants.decide`
+            lines = (line for line in lines if line.is_never or line.who != "anyone")
         return [line for line in lines if operation in line.operations and now_ms < line.until_ms and line.includes(address)]
 
     def remember(self, subject: bytes, route: Any) -> None:

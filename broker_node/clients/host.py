@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
 
 from broker_node.access.control import AccessControl
@@ -12,6 +12,7 @@ from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.connection import ConnectionHost
 from broker_node.clients.turns import Turns
 from broker_node.commands.audit import Audit
+from broker_node.commands.request import Request
 from broker_node.extension import Api
 from broker_node.pubsub.fanout import Fanout
 from broker_node.pubsub.publisher import Publisher
@@ -39,7 +40,15 @@ class Commands(Protocol):
     apis: list[Api]
     request_prefixes: tuple[bytes, ...]
 
-    def on_command(self, client: Client, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None: ...
+    def on_command(
+        self,
+        client: Client,
+        subject: bytes,
+        reply: bytes,
+        header: bytes,
+        payload: bytes,
+        new_request: Callable[..., Request] = ...,
+    ) -> None: ...
 
     def on_run(self, client: Client, run: list[Publish]) -> None: ...
 

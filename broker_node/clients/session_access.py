@@ -15,6 +15,7 @@ from broker_node.base.timers import Timer, TimerHeap
 from broker_node.pubsub.sublist import Subscription
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity
+from mq9.access.tenants import tenant_of_inbox
 from mq9.clock import Clock
 from mq9.nats import encoder
 from mq9.nats.frames import Publish
@@ -103,7 +104,7 @@ class SessionAccess:
             if decision.is_conditional:
                 sub.may_receive = lambda subject: access.decide("subscribe", subject).is_permitted
         self._limit(decision.valid_until_ms)
-        if not decision.is_permitted and sub.subject.startswith(INBOX_PREFIX):
+        if not decision.is_permitted and (sub.subject.startswith(INBOX_PREFIX) or tenant_of_inbox(sub.subject)):
             sub.may_receive = lambda _: False  # the client gets only the replies to its own mq9 requests, which need no grant
             return True
         return decision.is_permitted

@@ -36,9 +36,11 @@ from broker_node.cluster.transport.peers import VERSION, VERSION_MIN, PeerLinks
 from broker_node.cluster.view import ReplicaState
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.pause import Pauses
+from mq9.access.grants import has_name_prefix
 from mq9.access.signers import is_signer_line
+from mq9.access.tenants import tenant_in
 from mq9.errors import Mq9Error, error
-from mq9.features import ACCESS_DOCUMENT, CONTENT_POLICY, SIGNED_CARDS
+from mq9.features import ACCESS_DOCUMENT, CONTENT_POLICY, SIGNED_CARDS, TENANTS
 from mq9.policy.checks import is_policy_line
 from mq9.settings import WILDCARDS, check_cluster, host_port
 from mq9.text_files import lines_of
@@ -292,6 +294,8 @@ class ClusterNode:
             raise error("UNAVAILABLE", reason="the content policy needs the newest release on all brokers")
         if self.feature_level < SIGNED_CARDS and any(map(is_signer_line, lines_of(document))):
             raise error("UNAVAILABLE", reason="signed cards need the newest release on all brokers")
+        if self.feature_level < TENANTS and any(tenant_in(line) or has_name_prefix(line) for line in lines_of(document)):
+            raise error("UNAVAILABLE", reason="tenants, and grants such as $js.acme_*, need the newest release on all brokers")
         change = meta.AccessChange(document=document, previous=previous)
         self.session.configure(meta.Configure(access=change), done)
 

@@ -69,6 +69,9 @@ def _admit_command(request: Request, access: ClientAccess) -> None:
     if command.scope is Scope.BROKER and command.grant_object == AGENTS:
         sight_of(access)  # a grant for some agents is enough
         return
+    if request.prefix and command.name == "MAILBOX.LS":  # it lists only addresses with this prefix
+        access.check(Permission.RECEIVE, f"{request.prefix}>".encode())
+        return
     where = request.argument if command.scope is Scope.ADDRESS else _object(request)
     decision = access.decide(command.permission, where, is_owner=bool(request.owner_hash))
     is_permitted = decision.is_permitted

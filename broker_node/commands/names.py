@@ -11,6 +11,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.registry.agents import order_at
 from broker_node.registry.clients import MailboxOwner
 from broker_node.registry.registry import Registry
+from mq9.access.tenants import with_prefix
 from mq9.errors import Mq9Error
 from mq9.protocol.agent_names import clean_name, hashed_address
 
@@ -42,13 +43,13 @@ def uses_of(text: str, mailboxes: Mailboxes, registry: Registry) -> Uses:
     return Uses(order_at(definition.created_ms), is_implicit, definition.agent, registered)
 
 
-def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callable[[Mq9Error], None]) -> None:
+def resolve(broker: Broker, name: str, done: Callable[[str], None], fail: Callable[[Mq9Error], None], prefix: str = "") -> None:
     """`done` gets the address; empty if there is none. A mailbox that a client has created with this address wins.
 
-    Otherwise the oldest claim does, so that no later client can divert the mail.
+    Otherwise the oldest claim does, so that no later client can divert the mail. The hash is without the `prefix` of a tenant.
     """
     claims: list[tuple[int, str]] = []
-    hashed = hashed_address(name)
+    hashed = with_prefix(prefix, hashed_address(name.removeprefix(prefix)))
 
     def on_name(uses: Uses | Mq9Error) -> None:
         if isinstance(uses, Mq9Error):

@@ -20,6 +20,7 @@ from broker_node.mailbox.tasks.tasks import TaskUpdate
 from broker_node.mailbox.writing.admission import Offer, attach, attach_files
 from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.storage.object_rows import Link, object_digest
+from mq9.access.principal import OPERATOR_NAME
 from mq9.errors import Mq9Error, error
 from mq9.features import OBJECTS, SNAPSHOT_OBJECTS, SUBTASKS
 from mq9.json_depth import shallow
@@ -70,6 +71,16 @@ def parse_named(request: Request, value: bytes) -> Named:
     return Named(found[1], int(found[2]))
 
 
+def _full_address(request: Request, address: bytes, link: Link) -> bytes:
+    """The references of a tenant lack its prefix. Other users could name another object so than the content policy has read."""
+    name, _, short = link.address.partition(b".")
+    if short != address:
+        return address
+    access = request.broker.access.access_of_author(request.author)
+    is_short = access is None or access.author.name == OPERATOR_NAME or access.tenant.encode() == name
+    return link.address if is_short and not short.startswith(name + b".") else address
+
+
 def _check_reference(request: Request, named: Named, link: Link, value: bytes) -> None:
     """Raise INVALID_REQUEST unless this JSON is a reference to the object."""
     try:
@@ -79,10 +90,11 @@ def _check_reference(request: Request, named: Named, link: Link, value: bytes) -
         raise error("INVALID_REQUEST", reason=reason) from None
     names = request.broker.access.names
     addresses = (link.address, link.address + b"@" + names.own) if names is not None else (link.address,)
+    mailbox = _full_address(request, reference.mailbox.encode(), link)
     problems = {
         "id and parts must be those in mq9-object": (reference.id.encode(), reference.parts) != named
         or named.parts != link.parts,
-        "mailbox must be the address with the object, without an owner token": reference.mailbox.encode() not in addresses,
+        "mailbox must be the address with the object, without an owner token": mailbox not in addresses,
         f"size must be {link.size}, the bytes of all parts": reference.size != link.size,
         "sha256 must have 64 digits from 0-9 and a-f": not _is_sha256(reference.sha256),
     }
@@ -196,7 +208,7 @@ def find_input_files(request: Request, offer: Offer, then: Callable[[], None]) -
     def on_found(links: tuple[Link, ...], beginnings: tuple[bytes, ...]) -> None:
         offer.is_owner = bool(request.owner_hash) and offer.address == request.argument
         if request.broker.access.checks is not None:
-            _check_listed(offer.beginning or offer.payload, links)
+            _check_listed(request, offer.beginning or offer.payload, links)
         attach_files(request.partition.mailboxes, offer, links, beginnings)
         then()
 
@@ -221,12 +233,12 @@ def screen_with_files(
 ) -> None:
     """`screen_result` for a result, its object and its files."""
     if update.files:
-        _check_listed(beginning or update.result, update.files)
+        _check_listed(request, beginning or update.result, update.files)
     for each in (beginning, *beginnings):
         screen_result(request, mailbox, update.result, each)
 
 
-def _check_listed(value: bytes, links: tuple[Link, ...]) -> None:
+def _check_listed(request: Request, value: bytes, links: tuple[Link, ...]) -> None:
     """The content policy reads only the files in mq9-files: raise INVALID_REQUEST if this JSON refers to another one."""
     digests = {link.digest for link in links}
 
@@ -234,7 +246,8 @@ def _check_listed(value: bytes, links: tuple[Link, ...]) -> None:
         for name, reference in pairs:
             if name == "$object" and isinstance(reference, dict):
                 address, object_id = (str(reference.get(each)).encode(errors="replace") for each in ("mailbox", "id"))
-                if digests.isdisjoint(object_digest(each, object_id) for each in (address, address.partition(b"@")[0])):
+                addresses = {address.partition(b"@")[0], *(_full_address(request, address, link) for link in links)}
+                if digests.isdisjoint(object_digest(each, object_id) for each in addresses):
                     raise error("INVALID_REQUEST", reason="mq9-files must name each file to which the value refers")
         return dict(pairs)
 

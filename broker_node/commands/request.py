@@ -220,6 +220,7 @@ class Request:
                  "subject")  # fmt: skip
 
     partition: Partition  # set before the handler runs; commands of Scope.BROKER have none
+    prefix: str = ""  # of the tenant, on the broker of the client: see tenants.py
     is_remote: ClassVar = False  # the client is connected to another broker
 
     def __init__(self, broker: Broker, client: Client, route: Route, reply_to: bytes, header: bytes, payload: bytes) -> None:

@@ -23,6 +23,7 @@ from broker_node.commands.handlers import (
     mailbox_info,
     mailbox_list,
     mailbox_ls,
+    mailbox_match,
     mailbox_msg,
     mailbox_purge,
     mailbox_remove,
@@ -72,6 +73,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"MAILBOX", b"INFO"): Command(mailbox_info.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"MAILBOX", b"UPDATE"): Command(mailbox_update.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"MAILBOX", b"LS"): Command(mailbox_ls.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS),
+    (b"MAILBOX", b"MATCH"): Command(mailbox_match.handle, _S.BROKER, None, repeat=_R.ALWAYS),  # grants select its results
     (b"MAILBOX", b"REMOVE"): Command(mailbox_remove.handle, _S.ADDRESS, _P.MANAGE),
     (b"MAILBOX", b"PURGE"): Command(mailbox_purge.handle, _S.ADDRESS, _P.MANAGE),
     (b"GROUP", b"REMOVE"): Command(group_remove.handle, _S.ADDRESS, _P.RECEIVE),

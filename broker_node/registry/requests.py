@@ -174,7 +174,7 @@ def parse_agent(payload: bytes, *, name_only: bool = False) -> AgentBody:
         raise error("AGENT_NAME_EMPTY")
     _check_name("name", name, limits.AGENT_NAME_BYTES_MAX)
     if not (address.mailbox or name_only):
-        address = _address_in_card(fields)
+        address = address_in_card(fields)
     uri, mailbox, token = address
     if token:  # DISCOVER returns all fields to everybody
         fields = _decode_object(_encode(fields).replace(f"~{token}".encode(), b""))
@@ -218,7 +218,7 @@ def _read_address(uri: str) -> _Address:
     return _Address(public, public[len(URI_PREFIX) :].partition("/")[2] if public.startswith(URI_PREFIX) else public, token)
 
 
-def _address_in_card(fields: dict[str, Any]) -> _Address:
+def address_in_card(fields: dict[str, Any]) -> _Address:
     """The `mailbox` of a card in the body. If it is no address, for example of an e-mail, the card has none."""
     for card in cards_of(fields):
         uri = card.get("mailbox")

@@ -9,6 +9,7 @@ a `may` line permits what is within all its limits, and a `never` line forbids w
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
@@ -19,13 +20,19 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from mq9.access.principal import OPERATOR_NAME, Principal, is_name
+from mq9.access.tenants import GROUP_PREFIX
 from mq9.errors import error
 from mq9.limits import GRANT_CHARS_MAX, GRANTS_MAX
 from mq9.nats.subjects import has_wildcard, is_valid_subscription
 
 OPERATIONS: Final = ("send", "receive", "manage", "publish", "subscribe")
 PRIORITIES: Final = frozenset(("critical", "urgent", "normal", "low"))
+_DOLLAR: Final = ord("$")
 _WILDCARDS: Final = {b"*": b"*", b">": b">"}
+# The name of a stream or a bucket is one token, so `acme_*` stands for all names that begin with `acme_`.
+_PREFIX_WORDS_MAX: Final = 4
+_NAME_PREFIX: Final = re.compile(rf"(?<!\S)(\$(?:js|KV|O)\.(?:[^\s.*>_]++_){{1,{_PREFIX_WORDS_MAX}}})\*(?![^\s.])")
+has_name_prefix: Final = _NAME_PREFIX.search
 
 _invalid: Final = partial(error, "INVALID_REQUEST")
 
@@ -118,7 +125,7 @@ def parse_grant(line: str) -> Grant:
     operations = frozenset(what.split(","))
     if not operations <= set(OPERATIONS):
         raise _invalid(reason=f"{what}: the operations are {', '.join(OPERATIONS)}")
-    names = [token for token in where.split(".") if token not in ("*", ">")]
+    names = [token for token in _NAME_PREFIX.sub(r"\1", where).split(".") if token not in ("*", ">")]
     if not is_valid_subscription(where.encode()) or set("*>,").intersection("".join(names)):
         raise _invalid(reason=f"{where}: write one address or pattern; * is one whole token, and > is one or more at the end")
     fields = _parse_conditions(conditions, operations)
@@ -201,6 +208,12 @@ class Decision:
         return True
 
 
+def _name_prefixes(token: bytes) -> list[bytes]:
+    """`KV_*` and `KV_acme_*` for `KV_acme_prices`."""
+    words = token.split(b"_", _PREFIX_WORDS_MAX)
+    return [b"_".join((*words[:count], b"*")) for count in range(1, len(words))]
+
+
 @dataclass(slots=True, eq=False)
 class _Node:
     """A token in a tree of patterns. The number of a line is its position in the file."""
@@ -231,7 +244,8 @@ class _Node:
             if token == b"*" and is_part_enough:
                 level = [child for node in level for child in node.children.values()]
             else:
-                level = [node.children[key] for node in level if node.children for key in {token, b"*"} if key in node.children]
+                keys = {token, b"*", *_name_prefixes(token)} if where[0] == _DOLLAR else {token, b"*"}
+                level = [node.children[key] for node in level if node.children for key in keys if key in node.children]
             if not level:
                 return found
         return found + [line for node in level for line in node.lines]
@@ -240,7 +254,8 @@ class _Node:
 class Grants:
     """All lines. What no line permits is rejected, and `never` overrides `may`."""
 
-    def __init__(self, lines: Iterable[Grant]) -> None:
+    def __init__(self, lines: Iterable[Grant], tenants: Iterable[str] = ()) -> None:
+        self._tenants = {GROUP_PREFIX + name: name for name in tenants}
         self._rates = _Rates()
         self.by_grantee: dict[str, list[Grant]] = {}
         self._trees: defaultdict[tuple[str, bool, bool], _Node] = defaultdict(_Node)
@@ -253,11 +268,17 @@ class Grants:
             self._trees[line.who, line.is_never, line.where.startswith(b"$")].add(number, line)
             self._tokens.setdefault(line.who, dict(_WILDCARDS)).update((token, token) for token in line.where.split(b"."))
 
+    def tenant_of(self, principal: Principal) -> str:
+        """Empty if the user belongs to no tenant."""
+        return min((self._tenants[group] for group in principal.groups if group in self._tenants), default="")
+
     def shape(self, grantees: Iterable[str], where: bytes) -> Hashable:
         """Addresses have the same shape if they differ only in tokens that no line of these grantees contains, such as
         `orders.17` and `orders.18`. `decide` has the same result for all of them."""
         tokens = where.split(b".")
         shape: list[object] = [where[:1] if where.startswith((b"$", b"*", b">")) else None]
+        if shape[0] == b"$" and len(tokens) > 1:
+            shape.append(tuple(_name_prefixes(tokens[1])))
         for name in grantees:
             if known := self._tokens.get(name):
                 shape += (name, *map(known.get, tokens))
@@ -268,16 +289,18 @@ class Grants:
     ) -> Decision:
         """Whether the client at the IP address `address` may execute `operation`. `where` has wildcards only in subscriptions.
 
-        The owner of a mailbox needs no `may` line. No line applies to the operator, who may do everything.
+        The owner of a mailbox needs no `may` line. No line applies to the operator, who may do everything. Neither owner tokens
+        nor lines for `anyone` permit anything to the user of a tenant.
         """
         if principal.name == OPERATOR_NAME:
             return Decision(True, _OPERATOR, _may=(_OPERATOR,))
         who, is_special = principal.grantees, where.startswith(b"$")
+        is_of_tenant = bool(self._tenants and self.tenant_of(principal))
 
         def find(*, is_never: bool, is_part_enough: bool = False) -> list[Grant]:
             """The lines that apply, in the order of the file."""
             found: list[tuple[int, Grant]] = []
-            for name in who:
+            for name in who - {"anyone"} if is_of_tenant and not is_never else who:
                 if tree := self._trees.get((name, is_never, is_special)):
                     found += tree.find(where, is_part_enough=is_part_enough)
             if not found:
@@ -290,7 +313,7 @@ class Grants:
         never = find(is_never=True)
         if never and (reason := next((line for line in never if line.is_for_all_messages), None)):
             return Decision(False, reason, reason.until_ms)
-        may = [OWNER] if is_owner else find(is_never=False)
+        may = [OWNER] if is_owner and not is_of_tenant else find(is_never=False)
         if not may:
             return Decision(False, None)
         if has_wildcard(where):

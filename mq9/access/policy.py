@@ -23,6 +23,7 @@ from mq9.access.identities import AccessTokens, Identities, is_user_line
 from mq9.access.principal import OPERATOR_NAME, Identity, Principal
 from mq9.access.quotas import Quotas, is_limit_line
 from mq9.access.signers import Signers, is_signer_line
+from mq9.access.tenants import tenant_in
 from mq9.errors import Mq9Error, error
 from mq9.limits import ACCESS_DOCUMENT_BYTES_MAX
 from mq9.policy.checks import Checks, is_policy_line
@@ -43,7 +44,7 @@ _CHANGE_CHARS_MAX: Final = 8192
 def is_grant(line: str) -> bool:
     """Whether a line of the document is a grant. Others are users, quotas, the content policy, comments, or empty."""
     is_other = line.lstrip().startswith("#") or is_user_line(line) or is_limit_line(line) or is_policy_line(line)
-    return bool(line.strip()) and not (is_other or is_signer_line(line))
+    return bool(line.strip()) and not (is_other or is_signer_line(line) or tenant_in(line))
 
 
 def describe_change(old: str, new: str) -> str:
@@ -67,7 +68,8 @@ class Policy:
         self.quotas = Quotas(lines)
         self.checks = Checks(lines)
         self.signers = Signers(lines)
-        self.grants = Grants(_grants(lines))
+        self.tenants = frozenset(filter(None, map(tenant_in, lines)))
+        self.grants = Grants(_grants(lines), self.tenants)
 
 
 def _grants(lines: list[str]) -> Iterator[Grant]:

@@ -15,7 +15,9 @@ from mq9.errors import error
 GROUP_PREFIX: Final = "tenant:"
 INBOXES: Final = "_INBOX_TENANT."  # not under `_INBOX.`, which each client may name without a grant
 
-is_tenant_name: Final = re.compile(r"[a-z0-9]{1,32}").fullmatch  # without `.` and `_`, so that no prefix contains another
+_NAME: Final = "[a-z0-9]{1,32}"  # without `.` and `_`, so that no prefix contains another
+is_tenant_name: Final = re.compile(_NAME).fullmatch
+tenant_of_inbox: Final = re.compile(rf"{re.escape(INBOXES)}({_NAME})\.[^*>]".encode()).match
 
 
 def check_name(name: str) -> str:
@@ -41,7 +43,7 @@ def stream_prefixes(name: str) -> tuple[str, ...]:
     return f"{name}_", f"KV_{name}_", f"OBJ_{name}_"
 
 
-def grants_of(name: str) -> list[str]:
+def grants_of(name: str, effect: str = "may") -> list[str]:
     """The grants that a new tenant gets."""
     rights = (
         f"send, receive, manage, publish, subscribe {name}.>",
@@ -49,4 +51,15 @@ def grants_of(name: str) -> list[str]:
         *(f"receive, manage $js.{prefix}*" for prefix in stream_prefixes(name)),
         *(f"publish, subscribe {start}.>" for start in (inbox_prefix(name), f"$KV.{name}_*", f"$O.{name}_*")),
     )
-    return [f"group:{GROUP_PREFIX}{name} may {right}" for right in rights]
+    return [f"group:{GROUP_PREFIX}{name} {effect} {right}" for right in rights]
+
+
+def with_prefix(prefix: str, text: str) -> str:
+    """The full form of an address or a name. An empty text stays empty."""
+    return text if not text or text.startswith(prefix) else prefix + text
+
+
+def without_prefix(prefix: str, text: str) -> str:
+    """The shortest text that has this full form."""
+    short = text.removeprefix(prefix)
+    return short if with_prefix(prefix, short) == text else text

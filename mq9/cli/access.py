@@ -129,7 +129,7 @@ async def add_user(
         credential = line.split()[-1]
 
     def edit(lines: Lines) -> Lines:
-        groups = ",".join(sorted(_principal(name, _users(lines)).groups.union(group)))
+        groups = ",".join(sorted(_principal(name, users_in(lines)).groups.union(group)))
         added = " ".join(filter(None, ("user", name, groups and f"groups={groups}", credential)))
         same = (number for number, line in enumerate(lines) if _credential(line, name) == _credential(added, name))
         position = next(same, len(lines))
@@ -138,7 +138,7 @@ async def add_user(
     lines = await change_document(session, edit)
     output.result({"added": name, "key": api_key}, api_key, as_json=session.json)
     for who in caller:
-        _check_name(who, _users(lines))
+        _check_name(who, users_in(lines))
 
 
 def _public_key(word: str) -> str:
@@ -169,7 +169,7 @@ def _hash_of_new_password() -> str:
 
 def _credential(line: str, name: str) -> str:
     """The credential of the user that a line defines, as `mq9 user list` shows it; empty if there is none."""
-    return next((credentials[0] for user, credentials in _users([line]).items() if user.name == name), "")
+    return next((credentials[0] for user, credentials in users_in([line]).items() if user.name == name), "")
 
 
 @command(user, "remove")
@@ -188,17 +188,22 @@ async def remove_user(
 
     lines = await change_document(session, edit)
     output.result({"removed": name}, None, as_json=session.json)
-    users = _users(lines)
-    if not users:
-        output.note("There are no users any more. Without OAuth, everybody can now connect, and may do what `anyone` may do.")
+    users = users_in(lines)
+    note_if_open(lines)
     if _principal(name, users) not in users and any(each.who == name for each in _grants(lines)):
         output.note(f"The grants of {name} are still there: mq9 grant list {name}")
+
+
+def note_if_open(lines: Lines) -> None:
+    """Tell the operator if the last user is removed."""
+    if not users_in(lines):
+        output.note("There are no users any more. Without OAuth, everybody can now connect, and may do what `anyone` may do.")
 
 
 @command(user, "list")
 async def list_users(session: Session) -> None:
     """List the users with their groups and credentials."""
-    users = _users(await read_lines(session))
+    users = users_in(await read_lines(session))
     if session.json:
         rows = [
             {"name": name, "groups": sorted(groups), "credentials": credentials} for (name, groups), credentials in users.items()
@@ -211,7 +216,8 @@ async def list_users(session: Session) -> None:
     )
 
 
-def _users(lines: Lines) -> Users:
+def users_in(lines: Lines) -> Users:
+    """The users of the document, with their credentials."""
     from mq9.access.identities import Identities  # noqa: PLC0415  # --help does not need it
 
     return Identities(lines).users()
@@ -228,7 +234,7 @@ async def add_grant(session: Session, line: GrantLine) -> None:
     lines = await change_document(session, lambda lines: _with_grants(lines, added))
     output.result({"added": "\n".join(map(str, added))}, None, as_json=session.json)
     for each in added:
-        _check_name(each.who, _users(lines))
+        _check_name(each.who, users_in(lines))
         _check_subject(each.where.decode())
 
 
@@ -248,7 +254,7 @@ async def grant_agent(
     text = "\n".join(map(str, added))
     output.result({"added": text}, text, as_json=session.json)
     for each in (who, *caller):
-        _check_name(each, _users(lines))
+        _check_name(each, users_in(lines))
 
 
 def _with_grants(lines: Lines, added: list[Grant]) -> Lines:
@@ -279,7 +285,7 @@ async def list_grants(
     lines = await read_lines(session)
     grants = _grants(lines)
     if name is not None:
-        users = _users(lines)
+        users = users_in(lines)
         _check_name(name, users)
         grantees = _principal(name, users).grantees
         grants = [each for each in grants if each.who in grantees]

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 
+from mq9.access.tenants import inbox_prefix
 from mq9.cli import exits, output
 from mq9.cli.arguments import duration
 from mq9.cli.connection import connection_values, context_option
@@ -45,6 +46,7 @@ class Session:
     password: Annotated[str, connection_option(env="MQ9_PASSWORD", help="Password.")] = ""
     token: Annotated[str, connection_option(env="MQ9_TOKEN", help="Token.")] = ""
     creds: Annotated[str, connection_option(env=["MQ9_CREDS", "NATS_CREDS"], help="File with the key of a NATS user.")] = ""
+    tenant: Annotated[str, connection_option(env="MQ9_TENANT", help="Work in this tenant, see `mq9 tenant`.")] = ""
     tls_ca: Annotated[str, connection_option(env="MQ9_TLS_CA", help="Trusted certificates (PEM); enables TLS.")] = ""
     tls_cert: Annotated[str, connection_option(env="MQ9_TLS_CERT", help="Client certificate (PEM).")] = ""
     tls_key: Annotated[str, connection_option(env="MQ9_TLS_KEY", help="Private key (PEM) of --tls-cert.")] = ""
@@ -68,6 +70,7 @@ class Session:
             "password": self.password or None,
             "token": self.token or None,
             "credentials": self.creds or None,
+            "inbox_prefix": inbox_prefix(self.tenant) if self.tenant else "_INBOX",
             "key": self.key_file or None,
             "agents": self.agents_file or None,
             "connect_timeout_s": self.timeout,

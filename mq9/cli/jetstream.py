@@ -26,7 +26,7 @@ _KINDS: Final = {"KV": "key-value", "OBJ": "objects"}  # by the start of the nam
 _CODES: Final = {403: "FORBIDDEN", 404: "MAILBOX_NOT_FOUND", 503: "UNAVAILABLE"}  # by the code of a JetStream error
 
 
-async def _call(client: Client, call: str, name: str = "", offset: int = 0) -> dict[str, Any]:
+async def call_api(client: Client, call: str, name: str = "", **fields: object) -> dict[str, Any]:
     """The reply to a request of the JetStream API. `name` is that of a stream."""
 
     def decode(payload: bytes) -> dict[str, Any]:
@@ -37,7 +37,7 @@ async def _call(client: Client, call: str, name: str = "", offset: int = 0) -> d
         return reply
 
     subject = f"$JS.API.{call}.{name}" if name else f"$JS.API.{call}"
-    body = json.dumps({"offset": offset}).encode() if offset else b""
+    body = json.dumps(fields).encode() if fields else b""
     return await client._connection.call(client._attempts(None), subject, body, decode)  # noqa: SLF001  # no mailbox
 
 
@@ -55,12 +55,12 @@ def _checked(text: str) -> str:
     return name
 
 
-async def _all(client: Client, call: str, field: str, name: str = "") -> list[dict[str, Any]]:
+async def all_items(client: Client, call: str, field: str, name: str = "") -> list[Any]:
     """The items of all pages of a list."""
-    items: list[dict[str, Any]] = []
+    items: list[Any] = []
     offset = 0
     while True:
-        reply = await _call(client, call, name, offset)
+        reply = await call_api(client, call, name, offset=offset)
         page, missing = reply[field] or [], reply.get("missing") or []
         if missing:
             output.note(f"the list lacks {', '.join(missing)}, whose broker does not answer")
@@ -78,7 +78,7 @@ def _numbers(state: dict[str, Any]) -> tuple[int, str, int]:
 async def ls(session: Session) -> None:
     """List the streams that you may read or manage, also those of buckets."""
     async with session.client() as client:
-        streams = await _all(client, "STREAM.LIST", "streams")
+        streams = await all_items(client, "STREAM.LIST", "streams")
     if session.json:
         output.json_line({"streams": streams})
         return
@@ -91,9 +91,9 @@ async def info(session: Session, name: Name) -> None:
     """Print the state of a stream, and how far its consumers have read."""
     name = _checked(name)
     async with session.client() as client:
-        found = await _call(client, "STREAM.INFO", name)
+        found = await call_api(client, "STREAM.INFO", name)
         try:
-            consumers = await _all(client, "CONSUMER.LIST", "consumers", name)
+            consumers = await all_items(client, "CONSUMER.LIST", "consumers", name)
         except Mq9Error as failure:
             if failure.code != "FORBIDDEN":
                 raise
@@ -126,7 +126,7 @@ async def rm(
     if not yes and sys.stdin.isatty() and sys.stdout.isatty():
         click.confirm(f"Remove {name} with all messages?", abort=True)
     async with session.client() as client:
-        await _call(client, "STREAM.DELETE", name)
+        await call_api(client, "STREAM.DELETE", name)
     output.result({"removed": name}, None, as_json=session.json)
 
 
@@ -134,7 +134,7 @@ async def rm(
 async def bucket_ls(session: Session) -> None:
     """List the buckets that you may read or manage. `mq9 stream` shows and removes their streams."""
     async with session.client() as client:
-        streams = await _all(client, "STREAM.LIST", "streams")
+        streams = await all_items(client, "STREAM.LIST", "streams")
     buckets = []
     for each in streams:
         prefix, _, name = each["config"]["name"].partition("_")

@@ -26,7 +26,10 @@ SECTIONS: Final = {
         "delete": "ack", "dlq": "dlq", "schedule": "schedule", "delayed": "delayed", "webhook": "webhook",
     },
     "Agents": {"agent": "agent", "mcp": "coding_agent", "inbox": "coding_agent", "a2a": "a2a"},
-    "Access": {"context": "context", "user": "access", "grant": "access", "policy": "policy", "key": "key", "audit": "audit"},
+    "Access": {
+        "context": "context", "user": "access", "grant": "access", "policy": "policy", "key": "key", "audit": "audit",
+        "tenant": "tenant",
+    },
     "Diagnosis": {"top": "top", "check": "check", "errors": "errors", "bench": "bench", "version": "version"},
     "Clusters": {"cluster": "cluster", "broker": "server", "meta": "server", "peers": "peers"},
     "Data directories": {"backup": "backup", "restore": "backup", "verify": "verify", "repair": "verify"},

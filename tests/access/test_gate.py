@@ -72,6 +72,7 @@ GRANTS: Final = {
     "AGENT.UNREGISTER": "manage $agents",
     "AGENT.DISCOVER": "receive $agents",
     "AGENT.RESOLVE": "no grant",  # it finds only what the client has a right for
+    "MAILBOX.MATCH": "no grant",  # the same
     "AGENT.SEND": "receive $agents",
     "WAIT.END": "no grant",  # it ends only requests of its own connection
     "WEBHOOK.SET": "manage ADDRESS",
@@ -235,7 +236,11 @@ def test_commands_need_their_grant(broker: InProcessBroker) -> None:
         "eve may manage $agents.other",
         "eve may publish, subscribe >",
     )
-    commands = [command for command in COMMANDS.values() if command.name not in ("OBJECT.GET", "WAIT.END", "AGENT.RESOLVE")]
+    commands = [
+        command
+        for command in COMMANDS.values()
+        if command.name not in ("OBJECT.GET", "WAIT.END", "AGENT.RESOLVE", "MAILBOX.MATCH")
+    ]
     for grants in ((), others):
         eve = _eve(broker, *grants)
         for command in commands:

@@ -24,7 +24,7 @@ from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.reports.listing import Listed, Page, Search
 from broker_node.mailbox.reports.search import find_mailboxes
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import MAILBOX_SEARCH, MAILBOXES_HAVING
+from mq9.features import MAILBOX_PATTERNS, MAILBOX_SEARCH, MAILBOXES_HAVING
 
 LIST_PUBLIC: Final = b"$mq9.IN.PUBLIC.LIST"
 MISSED_PUBLIC: Final = b"$mq9.IN.PUBLIC.MISSED"
@@ -57,6 +57,10 @@ _request: Final = msgspec.msgpack.Decoder(_PageRequest)
 _reply: Final = msgspec.msgpack.Decoder(_PageReply)
 
 
+def _level_of(search: Search) -> int:
+    return MAILBOX_PATTERNS if search.pattern else MAILBOXES_HAVING if search.having else MAILBOX_SEARCH
+
+
 class PublicMailboxLists:
     """Collects pages from all brokers, and replies to their requests."""
 
@@ -71,7 +75,7 @@ class PublicMailboxLists:
         if page.after and len(page.after) < _SLOT.size:
             done(error("INVALID_REQUEST", reason="after is not a `next` of this command"), [], b"")
             return
-        if page.search is not None and self._view.feature_level < (MAILBOXES_HAVING if page.search.having else MAILBOX_SEARCH):
+        if page.search is not None and self._view.feature_level < _level_of(page.search):
             done(error("INVALID_REQUEST", reason="a search for mailboxes needs an upgrade of all brokers"), [], b"")
             return
         first = _SLOT.unpack_from(page.after)[0] if page.after else 0

@@ -36,7 +36,7 @@ def handle(request: Request) -> None:
         else:
             request.fail(error("MAILBOX_NOT_FOUND", name=name))
 
-    resolve(request.broker, name, on_resolved, request.fail)
+    resolve(request.broker, name, on_resolved, request.fail, request.prefix)
 
 
 def _may_know(request: Request, name: str, address: str) -> bool:

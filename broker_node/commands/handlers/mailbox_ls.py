@@ -13,6 +13,7 @@ from broker_node.commands.handlers.task_list import parse_states
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.reports.having import TABLES
 from broker_node.mailbox.reports.listing import Page, Search
+from mq9.access.tenants import with_prefix
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import ListRequest, bounded, decode, list_decoder
@@ -27,7 +28,7 @@ def handle(request: Request) -> None:
     body = decode(list_decoder, request.payload)
     limit = bounded("limit", body.limit, _PAGE_DEFAULT, 1, _PAGE_MAX)
     limit = min(limit, _HAVING_PAGE_MAX) if body.having else limit
-    prefix = (body.prefix or "").encode()
+    prefix = (with_prefix(request.prefix, body.prefix or "") or request.prefix).encode()
     try:
         after = base64.urlsafe_b64decode(body.after) if body.after else b""
     except (binascii.Error, ValueError):

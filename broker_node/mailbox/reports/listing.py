@@ -22,6 +22,7 @@ class Search(msgspec.Struct, array_like=True):
     task_states: frozenset[str] = frozenset()  # of all mailboxes, those with a task in one of these states
     rows_left: int = QUERY_SCAN_MAX  # that this broker may still read for the page
     having: str = ""  # of all mailboxes, those that have this: see having.py
+    pattern: bytes = b""  # of the addresses: see patterns.py
 
     def has_text(self, address: bytes) -> bool:
         """Whether the address contains the text."""

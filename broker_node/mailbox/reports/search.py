@@ -17,6 +17,7 @@ from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.having import DEAD_LETTERS, look_for
 from broker_node.mailbox.reports.listing import Page, Search
+from broker_node.mailbox.reports.patterns import find_matches
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import slot_range, unpack_u64
 from broker_node.storage.records import unpack_state, unseal
@@ -50,8 +51,14 @@ def find_mailboxes(partition: Partition, page: Page, found: Found) -> Generator[
     Its result is the position after which the next page begins; empty at the end.
     """
     search = page.search
+    if search is not None and search.pattern:
+        return (yield from find_matches(partition.mailboxes, partition.check_open, page, search, found))
     if search is None or not search.is_of_all:
         return (yield from partition.find_public(page, found))
+    return (yield from _find_among_all(partition, page, search, found))
+
+
+def _find_among_all(partition: Partition, page: Page, search: Search, found: Found) -> Generator[int, None, bytes]:
     mailboxes = partition.mailboxes
     is_of_queues = page.prefix == QUEUE_PREFIX and not search.task_states
     first, after = (page.after[0], page.after[1:_POSITION_BYTES_MAX]) if page.after else (0, b"")

@@ -11,6 +11,7 @@ import pytest
 
 from broker_node.protocols.mqtt.wire.packets import V3, Ack, Filter, Publish, Reason, SubAck, Subscribe
 from mq9.access.identities import new_api_key
+from tests.conftest import MakeServer
 from tests.policy.samples import CARD
 from tests.protocols.mqtt.raw import Dial, RawDevice
 from tests.support.server import ServerProcess
@@ -189,3 +190,16 @@ def test_the_quota_of_a_user_survives_a_crash(site: ServerProcess, dial: Dial) -
     assert [each.topic for each in retained(ben, "home/large/+", "home/end/x")] == topics[:1]
     ben.publish(topics[0], b"", retain=True)
     assert reason_of(ben.publish(topics[1], bytes(6000), retain=True)) == 0
+
+
+@pytest.mark.slow
+def test_a_purge_frees_the_quota(start_server: MakeServer, tmp_path: Path, dial: Dial) -> None:
+    """As `mq9 tenant rm` does it."""
+    (tmp_path / "access").write_text("\n".join([*LINES, "eve may publish home.>"]))
+    server = start_server(mqtt_port=0, access_file=str(tmp_path / "access"))
+    ben, eve = log_in(dial(server), "ben"), server.raw(auth_token=KEYS["eve"][0])
+    for number in range(2):  # first all messages of the stream, then a part
+        assert reason_of(ben.publish(f"home/{number}", bytes(6000), retain=True)) == 0
+        assert eve.call(b"$JS.API.STREAM.PURGE.$mqtt", {"filter": "home.>"})["purged"] == 1
+        retain_all(log_in(dial(server), "anna"), ["office/x"], b"stays")
+    assert eve.call(b"$JS.API.STREAM.PURGE.$mqtt", {"filter": "office.>"})["error"]["code"] == 403

@@ -6,9 +6,10 @@ from typing import Final
 
 import msgspec
 
-from broker_node.access.control import ClientAccess
+from broker_node.access.control import ClientAccess, Need
 from broker_node.base.subjects import COMMAND_PREFIX, JS_PREFIX, STREAM_PREFIX
 from broker_node.commands.request import Permission, Request
+from broker_node.mailbox.model import RETAINED_ADDRESS
 from broker_node.protocols.jetstream.api.calls import ACK_AND_PULL, RETAINED_STREAM, name_of, parse
 from broker_node.protocols.jetstream.consumers.rights import delivery_needs
 from broker_node.protocols.jetstream.streams.config import StreamConfig, decoded, read_config, restored_config
@@ -24,6 +25,10 @@ class _Target(msgspec.Struct):
     deliver_subject: str | None = None
 
 
+class _Purge(msgspec.Struct):
+    filter: str | None = None
+
+
 class _NewConsumer(msgspec.Struct):
     config: _Target | None = None
 
@@ -31,7 +36,8 @@ class _NewConsumer(msgspec.Struct):
 def admit(request: Request) -> None:
     """Raise an error if the client may not do this. The session has checked the grant `publish` of a publication."""
     access, permission, name = request.client.access, request.command.permission, name_of(request)
-    _check_name(request.argument.removeprefix(STREAM_PREFIX).decode())
+    if not (name == "STREAM.PURGE" and _may_clear_topics(request)):
+        _check_name(request.argument.removeprefix(STREAM_PREFIX).decode())
     if access is not None and permission is not None:
         is_visible = name in _ALSO_FOR_MANAGERS and _may_see(access, request.argument)
         if not (is_visible or access.decide(permission, request.argument).is_permitted):
@@ -53,6 +59,15 @@ def admit(request: Request) -> None:
 def may_see(access: ClientAccess | None, stream: str) -> bool:
     """Whether lists show the stream to a client."""
     return stream != RETAINED_STREAM and (access is None or _may_see(access, STREAM_PREFIX + stream.encode()))
+
+
+def _may_clear_topics(request: Request) -> bool:
+    """Whether the filter of a purge has only retained messages that the user could also remove with MQTT, one by one."""
+    access = request.client.access
+    if access is None or request.argument != RETAINED_ADDRESS:
+        return False
+    topics = decoded(request.payload, _Purge).filter or ""
+    return bool(topics) and access.refusal([Need("publish", topics.encode(), is_unconditional=True)]) is None
 
 
 def _check_name(stream: str) -> None:

@@ -1,0 +1,174 @@
+"""Adds the prefix of a tenant to the addresses and names in its commands, and removes it from the replies.
+
+This happens before the gate, on the broker of the client, and decides nothing: only grants keep tenants apart. A text that has
+the prefix keeps it, so a client can use the full addresses in headers. A body that is not valid stays as it is, for its handler.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from broker_node.client import Client
+from broker_node.commands.request import Broker, Request, Route
+from broker_node.registry.requests import URI_PREFIX, address_in_card
+from mq9.access.tenants import inbox_prefix, with_prefix, without_prefix
+from mq9.errors import Mq9Error
+from mq9.json_depth import shallow
+from mq9.limits import AGENT_RECORD_BYTES_MAX, HEADERS_BYTES_MAX
+from mq9.nats.frames import Publish
+from mq9.protocol.address import check_address, new_secret
+from mq9.protocol.requests import sends_decoder
+
+Fields = dict[str, Raw]  # the values that have no address keep their bytes
+
+_HEADERS: Final = ("mq9-session", "mq9-alternatives", "mq9-files")
+_HEADER_LINES: Final = re.compile(rf"(?i)(\r\n(?:{'|'.join(_HEADERS)})[ \t]*+:)([^\r\n]*+)")
+# In replies: the fields with addresses or names, and those that contain such fields. Others can have data of users.
+_SHOWN: Final = frozenset((
+    "mail_address", "mail_id", "mailbox", "agent", "dead_letter", "session", "moved_to", "addresses",
+    "agents", "mailboxes", "tasks", "nodes", "parent", "questions", "parts",
+))  # fmt: skip
+_SHOWN_OF_AGENT: Final = frozenset(("name", "mailbox", "mailbox_uri", "agent_id"))
+
+_objects: Final = msgspec.json.Decoder(Fields)
+_lists: Final = msgspec.json.Decoder(list[Raw])
+_texts: Final = msgspec.json.Decoder(str | None)
+_encode: Final = msgspec.json.encode
+
+
+class Tenant:
+    """Translates the commands of one connection."""
+
+    def __init__(self, name: str, naming: str) -> None:
+        self.name = name
+        self.prefix = f"{name}."
+        self.inboxes = f"{inbox_prefix(name)}.".encode()
+        self._naming = naming
+
+    def command(self, message: Publish) -> Publish:
+        """The command with full addresses."""
+        return self._command(message, self.subject(message.subject))
+
+    def run(self, messages: list[Publish]) -> list[Publish]:
+        """`command` for a run. Only if all have the same subject, the first and the last one share its object."""
+        subject = cache(self.subject) if messages[0].subject is messages[-1].subject else self.subject
+        return [self._command(each, subject(each.subject)) for each in messages]
+
+    def request(self, broker: Broker, client: Client, route: Route, *message: bytes) -> Request:
+        """Like `Request`, for the result of `command`."""
+        request = _TenantRequest(broker, client, route, *message)
+        request.prefix = self.prefix
+        return request
+
+    def subject(self, subject: bytes) -> bytes:
+        """The subject of a command, or of a subscription to a mailbox, with the full address."""
+        tokens = subject.decode("latin-1").split(".", 4)
+        if len(tokens) == 5 and tokens[2] != "AUDIT":  # which names a partition
+            tokens[4] = self._address(tokens[4])
+        return ".".join(tokens).encode("latin-1")
+
+    def _command(self, message: Publish, subject: bytes) -> Publish:
+        header, payload = message.header, message.payload
+        if 0 < len(header) <= HEADERS_BYTES_MAX:
+            header = _HEADER_LINES.sub(lambda line: line[1] + self._list(line[2]), header.decode("latin-1")).encode("latin-1")
+        translate = _BODIES.get(b".".join(subject.split(b".", 4)[2:4]))
+        if translate is not None:
+            with suppress(msgspec.MsgspecError, UnicodeError):
+                fields = _objects.decode(shallow(payload.strip() or b"{}"))
+                if changes := {name: value for name, value in translate(self, fields).items() if value}:
+                    payload = _encode(fields | changes)
+        return Publish(subject, message.reply, header, payload)
+
+    def _address(self, text: str) -> str:
+        """Addresses of the broker and of other clusters have no prefix."""
+        return text if text.startswith("$") or "@" in text else with_prefix(self.prefix, text)
+
+    def _list(self, text: str) -> str:
+        """The value of a header: the last word of each entry is an address."""
+        entries = (entry.replace("\t", " ").rstrip(" ").rpartition(" ") for entry in text.split(","))
+        return ",".join(before + space + self._address(address) for before, space, address in entries)
+
+    # --- Bodies: each function returns the new values; an empty one changes nothing ---------------------------------
+
+    def in_addresses(self, fields: Fields) -> dict[str, Any]:
+        return {name: self._address(_text(fields, name)) for name in ("dead_letter", "session", "pattern")}
+
+    def in_name(self, fields: Fields) -> dict[str, Any]:
+        return {"name": with_prefix(self.prefix, _text(fields, "name").strip())}
+
+    def in_search(self, fields: Fields) -> dict[str, Any]:
+        return self.in_name(fields) | {"prefix": with_prefix(self.prefix, _text(fields, "prefix").strip()) or self.prefix}
+
+    def in_create(self, fields: Fields) -> dict[str, Any]:
+        changes = self.in_addresses(fields) | {"agent": with_prefix(self.prefix, _text(fields, "agent").strip())}
+        if _texts.decode(fields.get("name", b"null")) is None:
+            return changes | {"name": self.prefix + new_secret().decode(), "private": True}
+        return changes | {"name": self._address(_text(fields, "name"))}
+
+    def in_agent(self, fields: Fields) -> dict[str, Any]:
+        mailbox = _text(fields, "mailbox").strip() or self._mailbox_in_card(_encode(fields))
+        address = mailbox.removeprefix(URI_PREFIX).partition("/")[2] if mailbox.startswith(URI_PREFIX) else mailbox
+        return self.in_name(fields) | {"mailbox": mailbox.removesuffix(address) + with_prefix(self.prefix, address)}
+
+    def _mailbox_in_card(self, body: bytes) -> str:
+        """A card can be signed, and must not change. So `mailbox` of the body replaces its address."""
+        with suppress(Mq9Error):  # the registry ignores such an address too
+            _, address, token = address_in_card(msgspec.json.decode(body) if len(body) <= AGENT_RECORD_BYTES_MAX else {})
+            check_address(address.encode(), self._naming)
+            return f"{address}~{token}" if token else address
+        return ""
+
+    def in_sends(self, fields: Fields) -> dict[str, Any]:
+        items = sends_decoder.decode(_encode({"sends": fields.get("sends")})).sends or []
+        for item in items:
+            item.to = self._address(item.to)
+            if item.headers:
+                item.headers |= {name: self._list(text) for name, text in item.headers.items() if name.lower() in _HEADERS}
+        return {"sends": items}
+
+
+_BODIES: Final[dict[bytes, Callable[[Tenant, Fields], dict[str, Any]]]] = {
+    b"MAILBOX.CREATE": Tenant.in_create,
+    b"AGENT.DISCOVER": Tenant.in_search,
+    b"AGENT.RESOLVE": Tenant.in_name,
+    **dict.fromkeys((b"MAILBOX.UPDATE", b"MAILBOX.MATCH", b"TASK.LIST"), Tenant.in_addresses),
+    **dict.fromkeys((b"AGENT.REGISTER", b"AGENT.REPORT", b"AGENT.UNREGISTER"), Tenant.in_agent),
+    **dict.fromkeys((b"MSG.ACK", b"TASK.UPDATE", b"TASK.SUBMIT"), Tenant.in_sends),
+}
+
+
+def _text(fields: Fields, name: str) -> str:
+    return _texts.decode(fields.get(name, b"null")) or ""
+
+
+class _TenantRequest(Request):
+    """A request whose reply has short addresses."""
+
+    __slots__ = ("prefix",)
+
+    def respond(self, payload: bytes, header: bytes = b"") -> None:
+        if not header and self.command.name != "MSG.FETCH":  # its replies can be the payloads of messages
+            payload = bytes(self._shown(Raw(payload), _SHOWN))
+        super().respond(payload, header)
+
+    def _shown(self, value: Raw, names: frozenset[str]) -> Raw:
+        text = bytes(value)
+        if b'"%b' % self.prefix.encode() not in text:
+            return value
+        if text.startswith(b'"'):
+            return Raw(_encode(without_prefix(self.prefix, _texts.decode(text) or "")))
+        if text.startswith(b"["):
+            return Raw(_encode([self._shown(each, names) for each in _lists.decode(text)]))
+        fields = _objects.decode(text)
+        if bytes(fields.get("kind", b"")) == b'"question"' and "value" in fields:  # an item of TASK.STREAM
+            fields["value"] = self._shown(fields["value"], names)
+        for name in names.intersection(fields):
+            fields[name] = self._shown(fields[name], _SHOWN_OF_AGENT if name == "agents" else names)
+        return Raw(_encode(fields))

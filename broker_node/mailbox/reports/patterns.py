@@ -1,0 +1,67 @@
+"""Finds the mailboxes of a partition whose addresses match a pattern.
+
+The rows of a slot are in the order of their addresses, so the search reads only those that begin as the pattern does. It loads no
+mailbox. Its positions contain addresses, and must not reach a client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Definition
+from broker_node.mailbox.reports.listing import Page, Search
+from broker_node.storage.interface import Row, Store, Table
+from broker_node.storage.layout import slot_range
+from broker_node.storage.records import unseal
+
+_CHUNK: Final = 128
+_SLOT_BYTES: Final = 2
+_definitions: Final = msgspec.msgpack.Decoder(Definition)
+
+
+def find_matches(
+    mailboxes: Mailboxes, check_open: Callable[[], None], page: Page, search: Search, found: list[tuple[bytes, dict[str, Any]]]
+) -> Generator[int, None, bytes]:
+    """As `find_mailboxes`, but there is only one page. A result that is not empty says that it is not complete."""
+    pattern = search.pattern.split(b".")
+    for backend in (mailboxes.durable, mailboxes.memory):
+        for rows in _chunks(backend.store, page):
+            for key, row in rows:
+                address = key[_SLOT_BYTES:]
+                if _matches(pattern, address.split(b".")) and address not in mailboxes.retired:
+                    definition = _definitions.decode(unseal(key, row))
+                    if _is_listed(definition, address, search) and not 0 < definition.expires_ms <= mailboxes.clock.wall_ms():
+                        found.append((key, {"mail_address": address.decode()}))
+            search.rows_left -= len(rows)
+            if len(found) >= page.limit or search.rows_left <= 0:
+                return b"\xff"
+            yield len(rows) + 1
+            check_open()
+    return b""
+
+
+def _chunks(store: Store, page: Page) -> Iterator[list[Row]]:
+    """The rows whose address has the prefix, slot after slot."""
+    start, stop = slot_range(page.slot)
+    while keys := store.keys(Table.MAILBOX, start, stop, 1):
+        slot = keys[0][:_SLOT_BYTES]
+        rows = store.scan(Table.MAILBOX, max(start, slot + page.prefix), slot + page.prefix + b"\xff", _CHUNK)
+        yield rows
+        start = rows[-1][0] + b"\0" if len(rows) == _CHUNK else slot_range(int.from_bytes(slot))[1]
+
+
+def _matches(pattern: list[bytes], tokens: list[bytes]) -> bool:
+    fits = len(tokens) >= len(pattern) if pattern[-1] == b">" else len(tokens) == len(pattern)
+    return fits and all(wanted in (token, b"*", b">") for wanted, token in zip(pattern, tokens, strict=False))
+
+
+def _is_listed(definition: Definition, address: bytes, search: Search) -> bool:
+    if address.startswith(b"$"):  # streams, and the queues of MQTT
+        return False
+    if definition.desc == "dead letters" and search.pattern.endswith((b"*", b">")):  # a consumer would get its failures again
+        return False
+    return definition.public or (search.is_of_all and bool(definition.agent or not definition.owner_hash))

@@ -1,0 +1,100 @@
+"""mq9 tenant, and one program for two tenants."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mq9
+from tests.cli.conftest import Cli
+from tests.support.server import ServerProcess
+
+TOKEN = "the token of the operator"
+DOCUMENT = "# people\nuser anna certificate=anna.example.org\n"
+pytestmark = [pytest.mark.slow, pytest.mark.server(token=TOKEN)]
+
+
+@pytest.fixture
+def operator(server: ServerProcess) -> Cli:
+    cli = Cli(server.url)
+    cli.env["MQ9_TOKEN"] = TOKEN
+    return cli
+
+
+async def program(url: str, tenant: str, key: str) -> None:
+    large = tenant.encode() * 300_000
+
+    async def translate(order: dict[str, Any], task: mq9.RunningTask) -> Any:
+        return await task.call("Spell Checker", order) if order else tenant
+
+    async def check(order: dict[str, Any], task: mq9.RunningTask) -> Any:
+        return {"answer": await task.ask("Go on?", type=bool), "copy": mq9.File(await order["file"].aread())}
+
+    async with (
+        mq9.connect(url, token=key, inbox_prefix="_INBOX_TENANT." + tenant) as client,
+        client.agent("translator", "Translates letters") as translator,
+        client.agent("Spell Checker") as checker,
+        translator.work(translate),
+        checker.work(check),
+    ):
+        assert {each["name"] for each in await client.agent_discover()} == {"translator", "Spell Checker"}
+        talk = await client.mailbox_create()
+        for target in ("translator", mq9.Capability("translates letters")):
+            assert await (await client.submit(target, {}, session=talk, context=2048)).result() == tenant
+        assert await client.query(talk)
+        task = await client.submit("translator", {"file": mq9.File(large)})
+        async for part in task.stream(questions=True):
+            if part.kind == "question":
+                assert part.value.agent == "Spell Checker"
+                await task.answer(True, question=part.value.id)
+        assert await (await task.result())["copy"].aread() == large
+        assert [node.agent for node in await task.tree()] == ["translator", "Spell Checker"]
+        assert await (await client.submit_many("translator", [{}, {}])).results() == [tenant] * 2
+        assert await client.mailbox_create("jobs", max_deliver=1, dead_letter=await client.mailbox_create("failed")) == "jobs"
+        await client.send("jobs", mq9.File(large))
+        await (await client.receive("jobs")).nack()
+        assert await (await client.receive("failed")).aread() == large
+        await client.schedule("jobs", 1, tenant, name="tick")
+        assert (await client.receive("jobs")).text == tenant
+        await client.agent_register({"name": "stays", "agent_card": {"mailbox": talk}})
+        [stays] = await client.agent_discover(name="stay*")
+        assert stays["mailbox"] == talk.send_address
+        assert "~" not in str(stays)
+        await client.agent_register({"name": "old", "state": "revoked"})
+        await client.nats.request(
+            f"$JS.API.STREAM.CREATE.{tenant}_S", b'{"name":"%b_S","subjects":["%b.s"]}' % ((tenant.encode(),) * 2)
+        )
+
+
+def test_two_tenants_run_one_program_and_are_removed(operator: Cli, server: ServerProcess, document: Path) -> None:
+    keys = {name: operator.ok("tenant", "add", name).out.strip() for name in ("acme", "acme2")}
+
+    async def both() -> None:
+        await asyncio.wait_for(asyncio.gather(*(program(server.url, *each) for each in keys.items())), 40)
+
+    asyncio.run(both())
+    assert operator.ok("query", "jobs", "--tenant", "acme2", "--raw").lines[-1] == "acme2"
+    for name in keys:
+        removed = operator.ok("tenant", "rm", name, "--yes", "--json").json
+        assert removed == {"removed": name, "agents": 2, "mailboxes": 5, "streams": 1}
+    assert operator.ok("mailbox", "ls", "--all", "--json").json["mailboxes"] == []
+    assert document.read_text() == DOCUMENT
+
+
+def test_an_interrupted_removal_continues(operator: Cli, server: ServerProcess, document: Path) -> None:
+    operator.ok("mailbox", "create", "acme.jobs")
+    assert "--adopt" in operator("tenant", "add", "acme").err
+    key = operator.ok("tenant", "add", "acme", "--adopt").out.strip()
+    assert "exists" in operator("tenant", "add", "acme").err
+    assert "already has lines" in operator("tenant", "add", "anna").err
+    assert "--yes" in operator("tenant", "rm", "acme").err
+    operator.ok("grant", "add", "anyone never receive $mailboxes")
+    assert operator("tenant", "rm", "acme", "--yes").code == 4
+    assert operator.ok("tenant", "ls", "--json").json["tenants"][0]["state"] == "removing"
+    assert server.raw(auth_token=key).call(b"$mq9.AI.MSG.SEND.jobs", {})["code"] == "FORBIDDEN"
+    operator.ok("grant", "remove", "anyone never receive $mailboxes")
+    assert operator.ok("tenant", "rm", "acme", "--yes").lines == ["removed mailboxes: 1"]
+    assert document.read_text() == DOCUMENT
