@@ -38,7 +38,7 @@ def file_errors() -> Iterator[None]:
         raise click.ClickException(f"{failure.filename or 'the file'}: {failure.strerror or failure}") from None
 
 
-async def deliver(message: Message, directory: str | None, *, as_json: bool, raw: bool) -> bool:
+async def deliver(message: Message, directory: str | None, *, as_json: bool, raw: bool, **more: str) -> bool:
     """Print or save a message. Returns whether the user has got its content, so that it can be acknowledged."""
     if directory is not None and not message.seal_error:
         path = Path(directory, str(message.msg_id))
@@ -54,5 +54,5 @@ async def deliver(message: Message, directory: str | None, *, as_json: bool, raw
         sys.stdout.buffer.write(b"\n")
         sys.stdout.buffer.flush()
         return True
-    output.message(message, as_json=as_json, raw=raw)
+    output.message(message, as_json=as_json, raw=raw, **more)
     return not message.seal_error and not message.is_reference

@@ -163,7 +163,7 @@ def size_text(size_bytes: float) -> str:
     return f"{size_bytes:.1f} TiB"
 
 
-def message(received: Message, *, as_json: bool, raw: bool) -> None:
+def message(received: Message, *, as_json: bool, raw: bool, **more: str) -> None:
     """Print one message at once: only its payload (`raw`), as JSON, or for people."""
     if received.seal_error and raw:
         note(f"message {received.msg_id} is sealed and cannot be opened: {received.seal_error}")
@@ -175,9 +175,9 @@ def message(received: Message, *, as_json: bool, raw: bool) -> None:
         sys.stdout.buffer.write(received.payload + b"\n")
         sys.stdout.buffer.flush()
     elif as_json:
-        message_json(received)
+        message_json(received, **more)
     else:
-        _message_text(received)
+        _message_text(received, *more.values())
 
 
 def _file_text(received: Message) -> str:
@@ -199,9 +199,9 @@ def message_json(received: Message, **more: object) -> None:
     })  # fmt: skip
 
 
-def _message_text(received: Message) -> None:
+def _message_text(received: Message, *first: str) -> None:
     """One line with the attributes, then the headers and the payload."""
-    attributes = [f"#{received.msg_id}", str(received.priority), time_text(received.create_time)]
+    attributes = [*first, f"#{received.msg_id}", str(received.priority), time_text(received.create_time)]
     if received.key:
         attributes.append(f"key={received.key}")
     if received.tags:

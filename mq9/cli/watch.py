@@ -9,7 +9,6 @@ acknowledged before, and the group would lose the message if the terminal closes
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -17,23 +16,22 @@ import click
 
 from mq9.cli import files, output
 from mq9.cli.command import MailboxSession, command
-from mq9.cli.fetch import Address, Deliver, FromId, FromTime, Group, Raw, Tags, fetch_options
-from mq9.cli.parameters import option
+from mq9.cli.fetch import Deliver, FromId, FromTime, Group, Raw, Tags, fetch_options
+from mq9.cli.parameters import argument, option
 
 if TYPE_CHECKING:
-    from mq9.client.message import Message
+    from mq9.cli.patterns import Messages
     from mq9.client.pubsub import Msg
 
 app = click.Group()
 
-Messages = AsyncGenerator["Message", None]
 ALL_MESSAGES: Final = fetch_options("earliest", None, None, ())
 
 
 @command(app, "watch")
 async def watch(
     session: MailboxSession,
-    address: Address,
+    address: Annotated[str, argument("Address of the mailbox, or a pattern in quotes, such as 'jobs.>'.")],
     group: Group = None,
     count: Annotated[int, option("--count", "-n", type=click.IntRange(0), help="End after this many messages; 0: never.")] = 0,
     deliver: Deliver = "earliest",
@@ -48,17 +46,23 @@ async def watch(
     import asyncio  # noqa: PLC0415  # --help does not need it
 
     options = fetch_options(deliver, from_id, from_time, tag)
-    is_push = not group and save is None and options == ALL_MESSAGES
+    is_pattern = _is_pattern(address)
+    is_push = not (group or is_pattern) and save is None and options == ALL_MESSAGES
     messages = _pushed_messages(session, address) if is_push else _consumed_messages(session, address, group, options)
     if sys.stdout.isatty():
         output.note(f"watching {address}; press Ctrl-C to end")
     printed = 0
     try:
         async with aclosing(messages):
-            async for message in messages:
+            async for source, message in messages:
+                more = {"mail_address": source} if is_pattern else {}
                 if is_push:  # its client is closed, and cannot read a file
                     output.message(message, as_json=session.json, raw=raw)
-                elif not await files.deliver(message, save, as_json=session.json, raw=raw) and group and message.is_reference:
+                elif (
+                    not await files.deliver(message, save, as_json=session.json, raw=raw, **more)
+                    and group
+                    and message.is_reference
+                ):
                     raise click.ClickException(f"message {message.msg_id} is a file, and is not acknowledged; add --save DIR")
                 printed += 1
                 if printed == count and group and not await message.ack():  # the loop has acknowledged the others
@@ -69,15 +73,27 @@ async def watch(
         return  # Ctrl-C
 
 
+def _is_pattern(address: str) -> bool:
+    return "*" in address or ">" in address
+
+
 async def _consumed_messages(session: MailboxSession, address: str, group: str | None, options: dict[str, Any]) -> Messages:
-    async with session.open(address) as client:
+    from mq9.cli.patterns import matching_messages  # noqa: PLC0415  # --help does not need the client
+
+    async def read(address: str) -> Messages:
         if not group:
             async for message in client.watch(address, urgent_first=True, **options):
-                yield message
+                yield address, message
             return
         async with client.consume(address, group_name=group, **options) as consumer:
             async for message in consumer:
-                yield message
+                yield address, message
+
+    async with session.open(address) as client:
+        messages = matching_messages(client, address, read) if _is_pattern(address) else read(address)
+        async with aclosing(messages):
+            async for each in messages:
+                yield each
 
 
 async def _pushed_messages(session: MailboxSession, address: str) -> Messages:
@@ -105,4 +121,4 @@ async def _pushed_messages(session: MailboxSession, address: str) -> Messages:
             # In a mailbox that was removed and created again, they restart with a later time.
             if message.msg_id > last_id or message.create_time_ms > last_time_ms:
                 last[message.priority] = (message.msg_id, message.create_time_ms)
-                yield message
+                yield address, message

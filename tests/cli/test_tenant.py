@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import mq9
-from tests.cli.conftest import Cli
+from tests.cli.conftest import COMMAND, Cli
 from tests.support.server import ServerProcess
 
 TOKEN = "the token of the operator"
@@ -56,7 +58,7 @@ async def program(url: str, tenant: str, key: str) -> None:
         assert await client.mailbox_create("jobs", max_deliver=1, dead_letter=await client.mailbox_create("failed")) == "jobs"
         await client.send("jobs", mq9.File(large))
         await (await client.receive("jobs")).nack()
-        assert await (await client.receive("failed")).aread() == large
+        assert await (await client.receive("failed")).file.aread() == large
         await client.schedule("jobs", 1, tenant, name="tick")
         assert (await client.receive("jobs")).text == tenant
         await client.agent_register({"name": "stays", "agent_card": {"mailbox": talk}})
@@ -98,3 +100,19 @@ def test_an_interrupted_removal_continues(operator: Cli, server: ServerProcess, 
     operator.ok("grant", "remove", "anyone never receive $mailboxes")
     assert operator.ok("tenant", "rm", "acme", "--yes").lines == ["removed mailboxes: 1"]
     assert document.read_text() == DOCUMENT
+
+
+def test_watch_follows_a_pattern(operator: Cli) -> None:
+    operator.env["MQ9_TENANT"] = "acme"
+    arguments = [*COMMAND, "watch", "jobs.>", "--group", "g", "--count", "2", "--json"]
+    with subprocess.Popen(arguments, env=operator.env, stdout=subprocess.PIPE) as watch:
+        try:
+            for address in ("jobs.first", "jobs.later"):
+                operator.ok("mailbox", "create", address)
+                operator.ok("send", address, "hello")
+                assert watch.stdout is not None
+                assert json.loads(watch.stdout.readline())["mail_address"] == address
+            assert watch.wait(30) == 0
+        finally:
+            watch.kill()
+    assert operator.ok("fetch", "jobs.first", "--group", "g", "--wait", "0").out == ""

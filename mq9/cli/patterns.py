@@ -1,0 +1,61 @@
+"""Reads all mailboxes of a pattern for `mq9 watch`, with or without a consumer group."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
+from typing import Any
+
+from mq9.cli import output
+from mq9.client.client import Client
+from mq9.client.message import Message
+from mq9.errors import Forbidden, Mq9Error, NotFound
+
+Messages = AsyncGenerator[tuple[str, Message], None]  # each with the address of its mailbox
+
+
+async def matching_messages(client: Client, pattern: str, read: Callable[[str], Messages]) -> Messages:
+    """The messages of `read` for each address. A reader continues, and acknowledges, only when its message is printed."""
+    queue: asyncio.Queue[tuple[str, Message, asyncio.Event] | Mq9Error] = asyncio.Queue()
+    readers: dict[str, asyncio.Task[None]] = {}
+
+    async def pass_on(address: str) -> None:
+        try:
+            with suppress(Forbidden, NotFound):  # the mailbox or the grant is gone
+                async with aclosing(read(address)) as messages:
+                    async for _, message in messages:
+                        queue.put_nowait((address, message, printed := asyncio.Event()))
+                        await printed.wait()
+        except Mq9Error as failure:
+            queue.put_nowait(failure)
+        finally:
+            del readers[address]
+
+    async def follow(reply: dict[str, Any]) -> None:
+        problem = ""
+        while True:
+            readers.update({each: asyncio.create_task(pass_on(each)) for each in reply["addresses"] if each not in readers})
+            await asyncio.sleep(reply["again_ms"] / 1000)  # the broker does not announce new mailboxes
+            try:
+                reply, problem = await client.command("MAILBOX.MATCH", fields={"pattern": pattern}), ""
+            except Mq9Error as failure:
+                if problem != failure.code:
+                    output.note(f"cannot look for new mailboxes: {failure.text}; retrying")
+                problem = failure.code
+
+    first = await client.command("MAILBOX.MATCH", fields={"pattern": pattern})
+    if not first["addresses"]:
+        output.note("no mailbox matches yet. A pattern needs the grant `receive` or, without access control, public mailboxes")
+    following = asyncio.create_task(follow(first))
+    try:
+        while not isinstance(item := await queue.get(), Mq9Error):
+            yield item[:2]
+            item[2].set()
+        raise item
+    finally:
+        tasks = [following, *readers.values()]
+        await asyncio.sleep(0)  # the readers acknowledge what is printed
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
