@@ -54,6 +54,8 @@ Add the level to the list below, and compare the level of the cluster with it wh
    SHARDS: neighbouring slots share a log, and rows of idempotency ids. Brokers of level 5 expect both for each slot.
    Also, SENDs to several mailboxes share a row between brokers, and a broker announces that it returns requests.
    SIGNED_CARDS: the access document can have `trust` and `require` lines. Brokers of level 5 would reject the document.
+   TENANTS: the same for `tenant` lines, and for grants such as `$js.acme_*`.
+   MAILBOX_PATTERNS: a search for mailboxes has the field `pattern`. Brokers of level 5 would list private mailboxes instead.
    OPEN_WINDOWS: the window of a client of another broker stays open at the leader. Brokers of level 5 reply once.
    SUBTASKS: tasks have relatives, several files, forms of questions and a kept input, which brokers of level 5 would drop.
    RESTRICTED_FIELDS: an agent has fields for certain users. Brokers of level 5 would register them for everybody.

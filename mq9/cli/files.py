@@ -46,7 +46,7 @@ async def deliver(message: Message, directory: str | None, *, as_json: bool, raw
             path.parent.mkdir(parents=True, exist_ok=True)
             await message.save(path)
         fields = {"msg_id": message.msg_id, "path": str(path), "size": message.size, "headers": message.headers}
-        output.result(fields, str(path), as_json=as_json)
+        output.result(fields | more, str(path), as_json=as_json)
         return True
     if raw and message.is_reference and not sys.stdout.isatty():
         async for chunk in message.open():

@@ -26,7 +26,7 @@ _KINDS: Final = {"KV": "key-value", "OBJ": "objects"}  # by the start of the nam
 _CODES: Final = {403: "FORBIDDEN", 404: "MAILBOX_NOT_FOUND", 503: "UNAVAILABLE"}  # by the code of a JetStream error
 
 
-async def call_api(client: Client, call: str, name: str = "", **fields: object) -> dict[str, Any]:
+async def call_api(client: Client, call: str, name: str = "", /, **fields: object) -> dict[str, Any]:
     """The reply to a request of the JetStream API. `name` is that of a stream."""
 
     def decode(payload: bytes) -> dict[str, Any]:

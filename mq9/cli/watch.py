@@ -74,7 +74,7 @@ async def watch(
 
 
 def _is_pattern(address: str) -> bool:
-    return "*" in address or ">" in address
+    return not {"*", ">"}.isdisjoint(address.split("."))
 
 
 async def _consumed_messages(session: MailboxSession, address: str, group: str | None, options: dict[str, Any]) -> Messages:

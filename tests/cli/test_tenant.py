@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import mq9
+from mq9.cli.jetstream import call_api
 from tests.cli.conftest import COMMAND, Cli
 from tests.support.server import ServerProcess
 
@@ -62,13 +63,11 @@ async def program(url: str, tenant: str, key: str) -> None:
         await client.schedule("jobs", 1, tenant, name="tick")
         assert (await client.receive("jobs")).text == tenant
         await client.agent_register({"name": "stays", "agent_card": {"mailbox": talk}})
-        [stays] = await client.agent_discover(name="stay*")
+        [stays] = (await client.command("AGENT.DISCOVER", fields={"name": "stay*"}))["agents"]
         assert stays["mailbox"] == talk.send_address
         assert "~" not in str(stays)
         await client.agent_register({"name": "old", "state": "revoked"})
-        await client.nats.request(
-            f"$JS.API.STREAM.CREATE.{tenant}_S", b'{"name":"%b_S","subjects":["%b.s"]}' % ((tenant.encode(),) * 2)
-        )
+        await call_api(client, "STREAM.CREATE", f"{tenant}_S", subjects=[f"{tenant}.s"], name=f"{tenant}_S")
 
 
 def test_two_tenants_run_one_program_and_are_removed(operator: Cli, server: ServerProcess, document: Path) -> None:
