@@ -1,0 +1,171 @@
+"""`trust` and `require` lines, on one broker and in a cluster."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import anyio
+import pytest
+from jwt.algorithms import ECAlgorithm
+
+from mq9.access.policy import Policy
+from mq9.access.public_keys import keys_of_did, source_of
+from mq9.cards.signatures import Binding, sign
+from mq9.errors import Mq9Error
+from mq9.limits import SIGNER_KEYS_WAITING_MAX
+from tests.cards.test_signatures import CARD, KEY, OTHER_KEY, signed_with
+from tests.cluster.in_process_cluster import InProcessCluster
+from tests.support.later import Scene, open_scene
+
+GRANTS = ("anyone may receive $agents", "eve may manage $agents.>", "boss may manage $agents.>")
+TRUST = f"trust acme {source_of(KEY.public_key())}"
+SIGNED = sign(CARD, KEY, Binding())
+URL = "https://127.0.0.1/keys"
+
+
+def jwk(key: Any) -> dict[str, Any]:
+    return ECAlgorithm.to_jwk(key.public_key(), as_dict=True)
+
+
+def _register(scene: Scene, card: Any = SIGNED, user: str = "eve", **fields: Any) -> dict[str, Any]:
+    return scene.client(user).command("AGENT.REGISTER", {"name": "pay.eu", "agent_card": card, **fields})
+
+
+def _verified(scene: Scene) -> dict[str, str]:
+    return {each["name"]: each["signer"] for each in scene.client("boss").command("AGENT.DISCOVER", {"verified": True})["agents"]}
+
+
+def _publish(scene: Scene, *keys: Any, is_down: bool = False) -> None:
+    """All brokers download the key set."""
+    urls = []
+
+    async def download(url: str) -> bytes:
+        urls.append(url)
+        return b"<html>" if is_down else json.dumps({"keys": [jwk(key) for key in keys]}).encode()
+
+    scene.host.loop.run()
+    for each in scene.brokers:
+        anyio.run(each.broker.access.trust.refresh, download)
+    assert set(urls) == {URL}
+
+
+def test_signer_follows_the_present_lines(scene: Scene) -> None:
+    new = f"trust next {json.dumps(jwk(OTHER_KEY))}"
+    scene.grant(*GRANTS, TRUST, new)
+    text = json.dumps(sign(SIGNED, OTHER_KEY, Binding()), indent=3)
+    assert _register(scene, text)["signer"] == "acme"
+    [agent] = scene.client().command("AGENT.DISCOVER")["agents"]
+    assert (agent["agent_card"], json.loads(agent["agent_info"])["agent_card"]) == (json.loads(text), text)
+    for line, signer in ((new, "next"), ("", ""), (f"{TRUST} from=boss", ""), (f"{TRUST} from=boss, eve", "acme")):
+        scene.grant(*GRANTS, line)
+        assert _verified(scene).get("pay.eu", "") == signer
+    assert "changed" in _register(scene, {**SIGNED, "description": "x"}, verified=True, signer="acme")["not_verified"]
+    assert not _verified(scene)
+
+
+def test_copy_of_a_card_verifies_no_other_name_or_mailbox(scene: Scene) -> None:
+    scene.grant(*GRANTS, TRUST)
+    assert "for the name" in _register(scene, name="mine", mailbox="pay.eu")["not_verified"]
+    assert "mailbox mine" in _register(scene, mailbox="mine")["not_verified"]
+    assert "mailbox mine" in _register(scene)["not_verified"]  # the agent keeps its mailbox
+    assert "mailbox pay.eu" in _register(scene, sign(CARD, KEY, Binding(mailbox="box")), mailbox="pay.eu")["not_verified"]
+    assert not _verified(scene)
+    _register(scene, sign(CARD, KEY, Binding("second", "box")), name="second", mailbox="box")
+    _register(scene, sign({**CARD, "url": "mq9://broker/inbox"}, KEY, Binding()), mailbox="inbox")
+    assert _verified(scene) == {"second": "acme", "pay.eu": "acme"}
+
+
+def test_required_signature_protects_names_and_mailboxes(scene: Scene) -> None:
+    scene.grant(*GRANTS, TRUST, f"trust other {source_of(OTHER_KEY.public_key())}", "require pay.> signed by acme")
+    assert scene.client().command("AGENT.REGISTER", {**SIGNED, "mailbox": "pay.eu", "ttl": 60})["signer"] == "acme"
+    assert "no signature" in _register(scene, CARD)["error"]
+    assert "the signer is other" in _register(scene, sign(CARD, OTHER_KEY, Binding()))["error"]
+    assert _register(scene, CARD, name="free", mailbox="pay.eu")["code"] == "FORBIDDEN"
+    assert _register(scene, CARD, name="free") == {"error": "", "mailbox": "free"}
+    assert _verified(scene) == {"pay.eu": "acme"}
+
+
+def test_published_keys_rotate_and_outlast_a_failed_download(scene: Scene) -> None:
+    scene.grant(*GRANTS, f"trust acme {URL}", "require pay.> signed")
+    client = scene.client()
+
+    def register(key: Any, *published: Any) -> dict[str, Any]:
+        subject = client.publish("AGENT.REGISTER", signed_with(key, "ES256", jku="https://127.0.0.1/own"))
+        _publish(scene, *published, is_down=not published)
+        scene.host.loop.run_until(lambda: client.received)
+        return client.decode(subject)
+
+    assert register(KEY)["code"] == "UNAVAILABLE"
+    assert register(KEY, KEY)["signer"] == "acme"
+    assert register(OTHER_KEY)["code"] == "FORBIDDEN"
+    assert _verified(scene) == {"pay.eu": "acme"}
+    assert register(OTHER_KEY, OTHER_KEY)["signer"] == "acme"
+    _publish(scene)
+    assert not _verified(scene)
+
+
+def test_user_has_only_its_share_of_waiting_registrations() -> None:
+    with open_scene("server") as scene:
+        scene.grant(*GRANTS, f"trust acme {URL}", "require > signed")
+        client = scene.client()
+        for _ in range(int(0.9 * SIGNER_KEYS_WAITING_MAX)):
+            client.publish("AGENT.REGISTER", SIGNED)
+        assert _register(scene)["code"] == "LIMIT_EXCEEDED"
+        _publish(scene)
+
+
+def test_signer_stays_after_a_restart_and_a_move() -> None:
+    cluster = InProcessCluster()
+    scene = Scene(cluster["a"], cluster["b"])
+    scene.grant(*GRANTS, TRUST)
+    _register(scene)
+    for name in "aba":
+        cluster.move(cluster.slot("pay.eu"), name)
+        assert _verified(scene) == {"pay.eu": "acme"}
+    cluster.close()
+    with open_scene("server") as scene:
+        scene.grant(*GRANTS, TRUST)
+        _register(scene)
+        scene.host.restart()
+        scene.grant(*GRANTS, TRUST)
+        assert _verified(scene) == {"pay.eu": "acme"}
+
+
+def test_peers_and_tenants_need_their_name_in_the_line() -> None:
+    item = {"name": "pay.eu", "mailbox": "pay.eu", "signer": "acme", "agent_info": json.dumps({"agent_card": SIGNED})}
+    with open_scene("server") as scene:
+        trust = scene.host.broker.access.trust
+        for ending, signer in (("", ""), (" from=peer:east,group:tenant:shop", "acme")):
+            scene.grant(f"user ann groups=tenant:shop key={'a' * 16}:{'a' * 64}", TRUST + ending)
+            assert trust.signer_of_item(item, "east") == signer
+            for body in ({"agent_card": SIGNED}, {**SIGNED, "name": "shop.pay.eu"}):
+                assert trust.signer_of(trust.verify(body, "shop.pay.eu", "shop.pay.eu", "ann").proofs) == signer
+                assert not trust.verify(body, "bank.pay.eu", "bank.pay.eu", "ann").proofs
+        assert trust.signer_of_item(item, "west") == trust.signer_of_item({**item, "mailbox": "mine"}, "east") == ""
+
+
+def test_did_document_gives_only_its_keys_for_statements() -> None:
+    did = "did:web:localhost%3A8443:team"
+    assert Policy(f"trust a {did}").signers.trusted[0].url == "https://localhost:8443/team/did.json"
+    methods = [{"id": f"{did}#{name}", "publicKeyJwk": jwk(KEY)} for name in ("sign", "login")]
+    inline = {"id": "#inline", "publicKeyMultibase": source_of(OTHER_KEY.public_key()).removeprefix("did:key:")}
+    document = json.dumps({"id": did, "verificationMethod": methods, "assertionMethod": ["#sign", "#lost", inline]}).encode()
+    assert [key.kid for key in keys_of_did(did, document)] == [f"{did}#sign", "#inline"]
+    with pytest.raises(ValueError, match="another DID"):
+        keys_of_did("did:web:localhost", document)
+
+
+def test_wrong_lines_name_their_problem() -> None:
+    for line, problem in {
+        "trust did:web:a.example": "write trust SIGNER",
+        "trust a http://a.example/keys": "https://",
+        "trust a key.pem": "did:key",
+        "trust a did:key:z6Mk0": "no key",
+        'trust a {"kty":"oct","k":"AAAA"}': "no key",
+        'trust a {"keys":1}': "array",
+        f"trust a {ECAlgorithm.to_jwk(KEY)}": "private key",
+        "require pay* signed": "write require",
+    }.items():
+        with pytest.raises(Mq9Error, match=f"line 2: .*{problem}"):
+            Policy(f"trust may send jobs\n{line}")

@@ -1,0 +1,125 @@
+"""Signatures of cards, compared with the official SDK of A2A."""
+
+from __future__ import annotations
+
+import json
+import random
+import struct
+from typing import Any
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from jwt.algorithms import ECAlgorithm
+
+from mq9.access.public_keys import keys_in_line, source_of
+from mq9.cards.canonical import canonical
+from mq9.cards.signatures import Binding, sign, verify
+
+KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+CARD = {"name": "pay.eu", "description": "Pays in €", "skills": [], "capabilities": {"streaming": False}}
+SECURITY = [{"schemes": {"oauth": {"list": ["pay"]}, "key": {}}}]
+FULL_CARD = {
+    **CARD,
+    "version": "1",
+    "supportedInterfaces": [
+        {"url": "https://a.example/1", "protocolBinding": "JSONRPC", "protocolVersion": "1.0"},
+        {"url": "https://a.example/0", "protocolBinding": "JSONRPC", "protocolVersion": "0.3"},
+        {"url": "a.example:50051", "protocolBinding": "GRPC", "protocolVersion": "0.3"},
+    ],
+    "capabilities": {
+        "extendedAgentCard": True,
+        "extensions": [{"uri": "urn:x", "required": False, "params": {"😀": 1, "\ufb33": 1e-7, "none": None}}],
+    },
+    "securitySchemes": {
+        "key": {"apiKeySecurityScheme": {"name": "X-Key", "location": "header"}},
+        "tls": {"mtlsSecurityScheme": {}},
+        "oauth": {"oauth2SecurityScheme": {"flows": {"clientCredentials": {"tokenUrl": "https://t.example", "scopes": {"pay": "p"}}}}},
+    },
+    "securityRequirements": SECURITY,
+    "defaultInputModes": ["text/plain"],
+    "defaultOutputModes": ["text/plain"],
+    "skills": [{"id": "p", "name": "Pay", "description": "pays", "tags": ["t"], "examples": [], "securityRequirements": SECURITY}],
+}
+NEW_KEYS = {
+    "ES256": lambda: KEY,
+    "ES384": lambda: ec.generate_private_key(ec.SECP384R1()),
+    "ES512": lambda: ec.generate_private_key(ec.SECP521R1()),
+    "EdDSA": ed25519.Ed25519PrivateKey.generate,
+    "RS256": lambda: rsa.generate_private_key(65537, 2048),
+}
+
+
+def signed_with(key: Any, algorithm: str, **header: Any) -> dict[str, Any]:
+    """CARD as the text of the specification signs it: with its empty list."""
+    protected, _, signature = jwt.api_jws.encode(canonical(CARD), key, algorithm, header).split(".")
+    return {**CARD, "signatures": [{"protected": protected, "signature": signature, "header": header}]}
+
+
+def _is_verified(card: dict[str, Any], key: Any = KEY) -> bool:
+    return bool(verify(card, Binding("pay.eu", "pay.eu"), keys_in_line(source_of(key.public_key()))).thumbprints)
+
+
+def test_only_a_signature_of_the_trusted_key_counts() -> None:
+    assert _is_verified(signed_with(KEY, "ES256", kid="any"))
+    assert not _is_verified(signed_with(OTHER_KEY, "ES256", kid=source_of(OTHER_KEY.public_key())))
+    assert not _is_verified(signed_with(OTHER_KEY, "ES256", jwk=ECAlgorithm.to_jwk(OTHER_KEY.public_key(), as_dict=True)))
+    assert not _is_verified(signed_with(None, "none"))
+    assert not _is_verified(signed_with(source_of(KEY.public_key()), "HS256"))
+
+
+def test_each_changed_letter_breaks_the_signature() -> None:
+    text = json.dumps(sign({"name": "pay.eu", "description": "Pays"}, KEY, Binding(), "k"))
+    assert _is_verified(json.loads(text))
+    for at in (at for at, letter in enumerate(text) if letter.isalnum()):
+        assert not _is_verified({"signatures": [], **json.loads(text[:at] + ("B" if text[at] == "A" else "A") + text[at + 1 :])})
+
+
+def test_malformed_signatures_do_not_hide_a_valid_one() -> None:
+    wrong = [None, 1, "x", [], {"protected": 1}, {"protected": "é", "signature": "é"}, {"protected": "W10", "signature": ""}]
+    [valid] = sign(CARD, KEY, Binding())["signatures"]
+    assert _is_verified({**CARD, "signatures": [*wrong, valid]})
+    for signatures in (wrong, "text", valid, [valid] * 9, [{**valid, "signature": "AAAA"}]):
+        assert not _is_verified({**CARD, "signatures": signatures})
+
+
+@pytest.mark.parametrize("value", [2**53 + 1, "x" * 200_000, [1] * 6000], ids=["number", "bytes", "values"])
+def test_card_that_no_broker_would_verify_is_not_signed(value: object) -> None:
+    with pytest.raises(ValueError, match=r"too large|can have"):
+        sign({**CARD, "x": value}, KEY, Binding())
+
+
+def test_did_key_has_the_beginning_that_its_specification_names() -> None:
+    for algorithm, beginning in {"EdDSA": "z6Mk", "ES256": "zDn", "ES384": "z82", "ES512": "z2J9"}.items():
+        assert source_of(NEW_KEYS[algorithm]().public_key()).startswith(f"did:key:{beginning}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", NEW_KEYS)
+def test_official_sdk_and_mq9_verify_each_other(algorithm: str) -> None:
+    from a2a.server.request_handlers.response_helpers import agent_card_to_dict  # noqa: PLC0415  # these take a second to import
+    from a2a.types import AgentCard  # noqa: PLC0415
+    from a2a.utils.signing import create_agent_card_signer, create_signature_verifier  # noqa: PLC0415
+    from google.protobuf.json_format import MessageToDict, ParseDict  # noqa: PLC0415
+
+    key = NEW_KEYS[algorithm]()
+    ours = sign(FULL_CARD, key, Binding(mailbox="pay.eu"))
+    create_signature_verifier(lambda *_: key.public_key(), [algorithm])(ParseDict(ours, AgentCard()))
+    theirs = create_agent_card_signer(key, {"alg": algorithm, "kid": "1", "jku": None})(ParseDict(FULL_CARD, AgentCard()))
+    assert _is_verified(MessageToDict(theirs), key)
+    served = json.loads(json.dumps(agent_card_to_dict(theirs)))
+    assert served["url"] == "https://a.example/0"
+    assert _is_verified(served, key)
+    assert not _is_verified({**served, "url": "https://b.example"}, key)
+    served["securitySchemes"]["oauth"]["flows"]["clientCredentials"]["tokenUrl"] = "https://b.example"
+    assert not _is_verified(served, key)
+
+
+@pytest.mark.slow
+def test_canonical_json_is_that_of_the_official_sdk() -> None:
+    from a2a.utils._jcs import canonicalize  # noqa: PLC0415  # it takes a second to import
+
+    numbers = [each for each in struct.unpack("5000d", random.Random(1).randbytes(40_000)) if each - each == 0]
+    numbers += [factor * 10.0**power for factor in (1, -1.5, 1 / 3, -0.0) for power in range(-25, 25)]
+    value = {"numbers": numbers, **{chr(code): chr(code) for code in (*range(300), 0x2028, 0xFB33, 0x1F600)}}
+    assert canonical(value).decode() == canonicalize(value)

@@ -1,0 +1,43 @@
+"""mq9 agent sign, and the way of a signed card through a real server."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from jwt.algorithms import ECAlgorithm
+
+from tests.access.test_signed_cards import jwk
+from tests.cards.test_signatures import CARD, KEY
+from tests.cli.conftest import Cli
+from tests.support.http_service import serving
+from tests.support.server import ServerProcess
+
+pytestmark = pytest.mark.slow
+
+DOCUMENT = "anyone may manage $access\nanyone may manage $agents.>\nanyone may receive $agents\nrequire pay.> signed\n"
+
+
+def test_card_is_verified_by_a_new_key_and_by_a_key_set(server: ServerProcess, tmp_path: Path) -> None:
+    cli, key, text = Cli(server.url), tmp_path / "key", "\ufeff" + json.dumps(CARD, indent=1).replace("\n", "\r\n")
+    sign = ("agent", "sign", "-", "--key", str(key))
+    assert "--new-key creates it" in cli(*sign, stdin=text).err
+    signed = cli.ok(*sign, "--new-key", stdin=text).out
+    assert key.stat().st_mode & 0o077 == 0
+    assert "exists" in cli(*sign, "--new-key", stdin=text).err
+    assert "require pay.> signed" in cli("agent", "load", "-", stdin=signed).err
+    cli.ok("policy", "add", f"trust acme {key}")
+    cli.ok("agent", "load", "-", stdin=signed)
+
+    async def publish(_: web.Request) -> web.Response:
+        return web.json_response({"keys": [jwk(KEY)]})
+
+    with serving(publish) as port:
+        cli.ok("policy", "add", f"trust acme http://127.0.0.1:{port}/keys")
+        cli.ok("policy", "remove", f"trust acme {key}")
+        key.write_text(ECAlgorithm.to_jwk(KEY))
+        cli.ok("agent", "import", "-", "--name", "pay.us", stdin=cli.ok(*sign, "--name", "pay.us", stdin=text).out)
+    agents = cli.ok("agent", "ls", "--json").json["agents"]
+    assert {each["name"]: each["signer"] for each in agents} == {"pay.eu": "", "pay.us": "acme"}
