@@ -71,9 +71,7 @@ ISSUER_KEYS_TIMEOUT_S: Final = 5.0  # time for one download of the key set
 ISSUER_KEYS_REFRESH_S: Final = 300.0  # time between two downloads; a key that the issuer withdraws stays valid this long
 ISSUER_KEYS_RETRY_S: Final = 10.0  # the same if a token names an unknown key, so that clients cannot cause many requests
 SIGNER_LINES_MAX: Final = 256  #: `trust` and `require` lines; each registration is compared with all of them
-SIGNER_KEYS_PAUSE_S: Final = (
-    1.0  # between two downloads of the keys of signers; a card with an unknown key waits for the next one
-)
+SIGNER_KEYS_PAUSE_S: Final = 1.0  # between two downloads of the keys of signers; a card with an unknown key waits for one
 SIGNER_KEYS_WAITING_MAX: Final = 100  # registrations that wait for this; `mq9 agent load` sends 64 at the same time
 SIGNED_CARD_BYTES_MAX: Final = 128 * 1024  #: a larger card is not verified, because each attempt reads all of it
 SIGNED_CARD_VALUES_MAX: Final = 5000  #: the same for its commas and brackets: about 300 skills

@@ -163,7 +163,10 @@ class TrustedKeys:
                 tasks.start_soon(self._load, source, url, download)
         for account, resume in waiters:
             self.waiting.add(account, -1)
-            resume()
+            try:
+                resume()
+            except Exception:  # a bug in one command must not end the broker
+                log.exception("a bug in a registration")
             await anyio.lowlevel.checkpoint()
 
     async def _load(self, source: str, url: str, download: Callable[[str], Awaitable[bytes]]) -> None:

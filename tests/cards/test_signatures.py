@@ -34,12 +34,16 @@ FULL_CARD = {
     "securitySchemes": {
         "key": {"apiKeySecurityScheme": {"name": "X-Key", "location": "header"}},
         "tls": {"mtlsSecurityScheme": {}},
-        "oauth": {"oauth2SecurityScheme": {"flows": {"clientCredentials": {"tokenUrl": "https://t.example", "scopes": {"pay": "p"}}}}},
+        "oauth": {
+            "oauth2SecurityScheme": {"flows": {"clientCredentials": {"tokenUrl": "https://t.example", "scopes": {"pay": "p"}}}}
+        },
     },
     "securityRequirements": SECURITY,
     "defaultInputModes": ["text/plain"],
     "defaultOutputModes": ["text/plain"],
-    "skills": [{"id": "p", "name": "Pay", "description": "pays", "tags": ["t"], "examples": [], "securityRequirements": SECURITY}],
+    "skills": [
+        {"id": "p", "name": "Pay", "description": "pays", "tags": ["t"], "examples": [], "securityRequirements": SECURITY}
+    ],
 }
 NEW_KEYS = {
     "ES256": lambda: KEY,

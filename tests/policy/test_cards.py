@@ -32,13 +32,17 @@ def _ways(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 @pytest.mark.parametrize(
-    ("kind", "text"), [("secret", AWS_KEY), pytest.param("injection", ATTACK, marks=pytest.mark.slow)], ids=["secret", "injection"]
+    ("kind", "text"),
+    [("secret", AWS_KEY), pytest.param("injection", ATTACK, marks=pytest.mark.slow)],
+    ids=["secret", "injection"],
 )
 def test_no_way_publishes_what_a_line_holds_back(scene: Scene, kind: str, text: str) -> None:
     for where in (">", "$agents.hr.>"):
         scene.grant(*GRANTS, f"check {where} {kind}=quarantine into=review card=reject unsealed=reject unless=boss")
         eve = scene.client()
-        assert not eve.command("AGENT.REGISTER", {**AGENT, "description": "Plans holidays", "instance": CARD.replace(" ", "")})["error"]
+        assert not eve.command("AGENT.REGISTER", {**AGENT, "description": "Plans holidays", "instance": CARD.replace(" ", "")})[
+            "error"
+        ]
         for command, body in _ways(text):
             assert eve.command(command, body).get("findings") == {kind: 1}, body
         assert text not in str(eve.command("AGENT.DISCOVER"))
@@ -57,7 +61,17 @@ def test_line_for_agents_comes_first_and_can_tag(scene: Scene) -> None:
 
 
 def test_only_addresses_that_cannot_work_are_errors() -> None:
-    wrong = ("not a url", "http://", "https:/a", "http://a:99999", "http://{host}/", "${URL}", "http://[::1", "mq9://b/a..b", "://a")
+    wrong = (
+        "not a url",
+        "http://",
+        "https:/a",
+        "http://a:99999",
+        "http://{host}/",
+        "${URL}",
+        "http://[::1",
+        "mq9://b/a..b",
+        "://a",
+    )
     usable = ("", "http://0.0.0.0:80", "http://[::1]/", "a.example:443", "10.0.0.1:50051", "/a2a", "unix:/run/a", "mq9://b/a.b")
     with open_scene("server") as scene:
         client = scene.host.client()
