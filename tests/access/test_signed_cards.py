@@ -14,6 +14,7 @@ from mq9.access.public_keys import keys_of_did, source_of
 from mq9.cards.signatures import Binding, sign
 from mq9.errors import Mq9Error
 from mq9.limits import SIGNER_KEYS_WAITING_MAX
+from mq9.testing.broker import InProcessClient
 from tests.cards.test_signatures import CARD, KEY, OTHER_KEY, signed_with
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.later import Scene, open_scene
@@ -28,12 +29,22 @@ def jwk(key: Any) -> dict[str, Any]:
     return ECAlgorithm.to_jwk(key.public_key(), as_dict=True)
 
 
+def reply_of(scene: Scene, client: InProcessClient, command: str, body: Any = b"") -> dict[str, Any]:
+    """The reply, for which the registry needs its threads."""
+    subject = client.publish(command, body)
+    scene.host.loop.run_until(lambda: client.received)
+    return client.decode(subject)
+
+
 def _register(scene: Scene, card: Any = SIGNED, user: str = "eve", **fields: Any) -> dict[str, Any]:
-    return scene.client(user).command("AGENT.REGISTER", {"name": "pay.eu", "agent_card": card, **fields})
+    return reply_of(scene, scene.client(user), "AGENT.REGISTER", {"name": "pay.eu", "agent_card": card, **fields})
 
 
 def _verified(scene: Scene) -> dict[str, str]:
-    return {each["name"]: each["signer"] for each in scene.client("boss").command("AGENT.DISCOVER", {"verified": True})["agents"]}
+    return {
+        each["name"]: each["signer"]
+        for each in reply_of(scene, scene.client("boss"), "AGENT.DISCOVER", {"verified": True})["agents"]
+    }
 
 
 def _publish(scene: Scene, *keys: Any, is_down: bool = False) -> None:
@@ -55,7 +66,7 @@ def test_signer_follows_the_present_lines(scene: Scene) -> None:
     scene.grant(*GRANTS, TRUST, new)
     text = json.dumps(sign(SIGNED, OTHER_KEY, Binding()), indent=3)
     assert _register(scene, text)["signer"] == "acme"
-    [agent] = scene.client().command("AGENT.DISCOVER")["agents"]
+    [agent] = reply_of(scene, scene.client(), "AGENT.DISCOVER")["agents"]
     assert (agent["agent_card"], json.loads(agent["agent_info"])["agent_card"]) == (json.loads(text), text)
     for line, signer in ((new, "next"), ("", ""), (f"{TRUST} from=boss", ""), (f"{TRUST} from=boss, eve", "acme")):
         scene.grant(*GRANTS, line)
@@ -78,7 +89,7 @@ def test_copy_of_a_card_verifies_no_other_name_or_mailbox(scene: Scene) -> None:
 
 def test_required_signature_protects_names_and_mailboxes(scene: Scene) -> None:
     scene.grant(*GRANTS, TRUST, f"trust other {source_of(OTHER_KEY.public_key())}", "require pay.> signed by acme")
-    assert scene.client().command("AGENT.REGISTER", {**SIGNED, "mailbox": "pay.eu", "ttl": 60})["signer"] == "acme"
+    assert reply_of(scene, scene.client(), "AGENT.REGISTER", {**SIGNED, "mailbox": "pay.eu", "ttl": 60})["signer"] == "acme"
     assert "no signature" in _register(scene, CARD)["error"]
     assert "the signer is other" in _register(scene, sign(CARD, OTHER_KEY, Binding()))["error"]
     assert _register(scene, CARD, name="free", mailbox="pay.eu")["code"] == "FORBIDDEN"

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.access.test_signed_cards import reply_of
 from tests.policy.samples import ATTACK, AWS_KEY, CARD
 from tests.support.later import PLACES, Scene, open_scene
 
@@ -40,24 +41,24 @@ def test_no_way_publishes_what_a_line_holds_back(scene: Scene, kind: str, text: 
     for where in (">", "$agents.hr.>"):
         scene.grant(*GRANTS, f"check {where} {kind}=quarantine into=review card=reject unsealed=reject unless=boss")
         eve = scene.client()
-        assert not eve.command("AGENT.REGISTER", {**AGENT, "description": "Plans holidays", "instance": CARD.replace(" ", "")})[
-            "error"
-        ]
+        assert not reply_of(
+            scene, eve, "AGENT.REGISTER", {**AGENT, "description": "Plans holidays", "instance": CARD.replace(" ", "")}
+        )["error"]
         for command, body in _ways(text):
-            assert eve.command(command, body).get("findings") == {kind: 1}, body
-        assert text not in str(eve.command("AGENT.DISCOVER"))
-        assert not scene.client("boss").command("AGENT.REPORT", {**AGENT, "report_info": text})["error"]
+            assert reply_of(scene, eve, command, body).get("findings") == {kind: 1}, body
+        assert text not in str(reply_of(scene, eve, "AGENT.DISCOVER"))
+        assert not reply_of(scene, scene.client("boss"), "AGENT.REPORT", {**AGENT, "report_info": text})["error"]
 
 
 def test_line_for_agents_comes_first_and_can_tag(scene: Scene) -> None:
     scene.grant(*GRANTS, "check hr.> secret=reject", "check $agents.hr.bot secret=tag")
     eve = scene.client()
-    assert eve.command("AGENT.REGISTER", {"name": "hr.new", "description": AWS_KEY})["code"] == "POLICY_VIOLATION"
+    assert reply_of(scene, eve, "AGENT.REGISTER", {"name": "hr.new", "description": AWS_KEY})["code"] == "POLICY_VIOLATION"
     for command in ("AGENT.REGISTER", "AGENT.REPORT"):
-        eve.command(command, {**AGENT, "description": AWS_KEY, "policy_tags": []})
-    [agent] = eve.command("AGENT.DISCOVER")["agents"]
+        reply_of(scene, eve, command, {**AGENT, "description": AWS_KEY, "policy_tags": []})
+    [agent] = reply_of(scene, eve, "AGENT.DISCOVER")["agents"]
     assert agent["policy_tags"] == agent["report"]["policy_tags"] == ["policy:secret"]
-    assert eve.command("AGENT.REPORT", {"name": "hr.bot"})["code"] == "FORBIDDEN"  # it still has its owner
+    assert reply_of(scene, eve, "AGENT.REPORT", {"name": "hr.bot"})["code"] == "FORBIDDEN"  # it still has its owner
 
 
 def test_only_addresses_that_cannot_work_are_errors() -> None:
@@ -77,6 +78,8 @@ def test_only_addresses_that_cannot_work_are_errors() -> None:
         client = scene.host.client()
         for url in wrong:
             for fields in ({"agent_card": {"url": url}}, {"supportedInterfaces": [{"url": url}]}):
-                assert "url of the card cannot work" in client.command("AGENT.REGISTER", {"name": "a", **fields})["error"], url
+                assert (
+                    "url of the card cannot work" in reply_of(scene, client, "AGENT.REGISTER", {"name": "a", **fields})["error"]
+                ), url
         card = {"supportedInterfaces": [{"url": url} for url in usable]}
-        assert not client.command("AGENT.REGISTER", {"name": "a", "url": "my own text", "agent_card": card})["error"]
+        assert not reply_of(scene, client, "AGENT.REGISTER", {"name": "a", "url": "my own text", "agent_card": card})["error"]

@@ -25,6 +25,7 @@ from a2a.types import (
     TaskState,
 )
 from a2a.utils.errors import TaskNotFoundError, UnsupportedOperationError
+from google.protobuf.json_format import MessageToDict
 
 import mq9
 from mq9.integrations.a2a import create_client, serve
@@ -71,6 +72,15 @@ async def test_stream_of_a_task(agent: Client) -> None:
     task = await agent.get_task(GetTaskRequest(id=responses[0].task.id))
     assert get_artifact_text(task.artifacts[0], "") == "chunk-1 chunk-2"
     assert [get_message_text(message) for message in task.history] == ["hello"]
+
+
+async def test_signed_card_is_served_unchanged(client: mq9.Client, card: AgentCard) -> None:
+    card.signatures.add(protected="e30", signature="AAAA")
+    async with asyncio.timeout(DEADLINE_S), serve(client, ScenarioExecutor(), card, card.name):
+        [found] = (await client.command("AGENT.DISCOVER", fields={"name": card.name}))["agents"]
+        assert found["agent_card"] == MessageToDict(card)
+        (response,) = await _send(await create_client(client, card.name), request("tck-message-response"))
+        assert get_message_text(response.message) == "Direct message response"
 
 
 async def test_answer_without_a_task(agent: Client) -> None:
