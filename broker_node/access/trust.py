@@ -19,6 +19,7 @@ from mq9.access.policy import Policy
 from mq9.access.principal import OPERATOR_NAME, Principal
 from mq9.access.signers import Trust
 from mq9.access.tenants import GROUP_PREFIX
+from mq9.cards.addresses import ENDPOINTS
 from mq9.errors import error
 from mq9.limits import ISSUER_KEYS_REFRESH_S, ISSUER_KEYS_RETRY_S, SIGNER_KEYS_PAUSE_S, SIGNER_KEYS_WAITING_MAX
 from mq9.shares import Shares
@@ -98,7 +99,9 @@ class TrustedKeys:
         """The signer of an agent in the reply of another cluster, by the keys of this one."""
         presenter = f"peer:{peer}"
         body = parse_object(str(item.get("agent_info"))) if self._has_line_for(presenter) else None
-        return self.signer_of(self.verify(body or {}, str(item.get("name")), str(item.get("mailbox")), presenter).proofs)
+        if body is None or item.get("agent_card") != card_of(body) or any(item.get(key) != body.get(key) for key in ENDPOINTS):
+            return ""  # callers read these copies, and not `agent_info`
+        return self.signer_of(self.verify(body, str(item.get("name")), str(item.get("mailbox")), presenter).proofs)
 
     def signers_of(self, proofs: tuple[str, ...]) -> tuple[str, ...]:
         """All signers of an agent, by the present lines and keys."""

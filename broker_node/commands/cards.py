@@ -12,7 +12,7 @@ import msgspec
 from broker_node.commands.request import Request
 from broker_node.mailbox.writing.screening import grantees_of, record, rejection
 from broker_node.registry.flatten import STRINGS_MAX, cards_of, parse_object
-from broker_node.registry.requests import parse_agent
+from broker_node.registry.requests import RESTRICTED, parse_agent
 from mq9.cards.addresses import check_urls
 from mq9.limits import CARD_TEXTS_SCORED_MAX, INJECTION_CHARS_MAX
 from mq9.policy.checks import INJECTION, UNCHECKED, Action, Check, Finding, summary
@@ -38,7 +38,7 @@ def screened(request: Request, *, is_report: bool = False) -> bytes:
     # A report without a name can be for any agent that has this mailbox.
     lines = checks.lines_for_agent(body.name.encode(), is_any=is_report and not body.has_name)
     lines = [check for check in lines if check.unless.isdisjoint(grantees_of(request.author))]
-    fields = dict(body.fields)  # without the owner token
+    fields = {**body.fields, RESTRICTED: msgspec.json.decode(body.restricted or b"{}")}  # without the owner token
     if isinstance(instance := fields.get("instance"), str) and len(instance) == _INSTANCE_CHARS:
         del fields["instance"]  # the random id of a client can look like the number of a credit card
     if is_report:

@@ -13,6 +13,7 @@ from mq9.protocol.agent_names import address_of, hashed_address
 
 _MQ9: Final = "mq9://"
 _INTERFACES: Final = ("supportedInterfaces", "supported_interfaces", "additionalInterfaces", "additional_interfaces")
+ENDPOINTS: Final = ("url", *_INTERFACES)  # the fields of a card
 _NEED_A_HOST: Final = frozenset(("http", "https", "ws", "wss", "grpc", "grpcs", "mqtt", "mqtts", "nats"))
 _is_host: Final = re.compile(r"[^\s<>{}$\\\"|^*]+").fullmatch  # these characters are those of placeholders
 _URL_CHARS_MAX: Final = 2048  # that are read: the host is at the beginning

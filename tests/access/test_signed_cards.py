@@ -144,7 +144,7 @@ def test_signer_stays_after_a_restart_and_a_move() -> None:
 
 
 def test_peers_and_tenants_need_their_name_in_the_line() -> None:
-    item = {"name": "pay.eu", "mailbox": "pay.eu", "signer": "acme", "agent_info": json.dumps({"agent_card": SIGNED})}
+    item = {"name": "pay.eu", "mailbox": "pay.eu", "agent_card": SIGNED, "agent_info": json.dumps({"agent_card": SIGNED})}
     with open_scene("server") as scene:
         trust = scene.host.broker.access.trust
         for ending, signer in (("", ""), (" from=peer:east,group:tenant:shop", "acme")):
@@ -153,7 +153,9 @@ def test_peers_and_tenants_need_their_name_in_the_line() -> None:
             for body in ({"agent_card": SIGNED}, {**SIGNED, "name": "shop.pay.eu"}):
                 assert trust.signer_of(trust.verify(body, "shop.pay.eu", "shop.pay.eu", "ann").proofs) == signer
                 assert not trust.verify(body, "bank.pay.eu", "bank.pay.eu", "ann").proofs
-        assert trust.signer_of_item(item, "west") == trust.signer_of_item({**item, "mailbox": "mine"}, "east") == ""
+        assert trust.signer_of_item(item, "west") == ""
+        for changed in ({"mailbox": "mine"}, {"agent_card": CARD}, {"url": "https://b.example"}):
+            assert trust.signer_of_item({**item, **changed}, "east") == ""
 
 
 def test_did_document_gives_only_its_keys_for_statements() -> None:

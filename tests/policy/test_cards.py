@@ -81,5 +81,6 @@ def test_only_addresses_that_cannot_work_are_errors() -> None:
                 assert (
                     "url of the card cannot work" in reply_of(scene, client, "AGENT.REGISTER", {"name": "a", **fields})["error"]
                 ), url
+        assert "cannot work" in reply_of(scene, client, "AGENT.REPORT", {"name": "a", "agent_card": {"url": "http://"}})["error"]
         card = {"supportedInterfaces": [{"url": url} for url in usable]}
         assert not reply_of(scene, client, "AGENT.REGISTER", {"name": "a", "url": "my own text", "agent_card": card})["error"]
