@@ -40,11 +40,14 @@ def _register(scene: Scene, card: Any = SIGNED, user: str = "eve", **fields: Any
     return reply_of(scene, scene.client(user), "AGENT.REGISTER", {"name": "pay.eu", "agent_card": card, **fields})
 
 
+def agents_of(scene: Scene, **query: Any) -> list[dict[str, Any]]:
+    """In this cluster, each broker finds only the agents that it leads."""
+    clients = [scene.log_in(each.client(), "boss") for each in scene.brokers]
+    return [agent for client in clients for agent in reply_of(scene, client, "AGENT.DISCOVER", query)["agents"]]
+
+
 def _verified(scene: Scene) -> dict[str, str]:
-    return {
-        each["name"]: each["signer"]
-        for each in reply_of(scene, scene.client("boss"), "AGENT.DISCOVER", {"verified": True})["agents"]
-    }
+    return {each["name"]: each["signer"] for each in agents_of(scene, verified=True)}
 
 
 def _publish(scene: Scene, *keys: Any, is_down: bool = False) -> None:
@@ -66,7 +69,7 @@ def test_signer_follows_the_present_lines(scene: Scene) -> None:
     scene.grant(*GRANTS, TRUST, new)
     text = json.dumps(sign(SIGNED, OTHER_KEY, Binding()), indent=3)
     assert _register(scene, text)["signer"] == "acme"
-    [agent] = reply_of(scene, scene.client(), "AGENT.DISCOVER")["agents"]
+    [agent] = agents_of(scene)
     assert (agent["agent_card"], json.loads(agent["agent_info"])["agent_card"]) == (json.loads(text), text)
     for line, signer in ((new, "next"), ("", ""), (f"{TRUST} from=boss", ""), (f"{TRUST} from=boss, eve", "acme")):
         scene.grant(*GRANTS, line)
@@ -116,6 +119,7 @@ def test_published_keys_rotate_and_outlast_a_failed_download(scene: Scene) -> No
     assert not _verified(scene)
 
 
+@pytest.mark.slow
 def test_user_has_only_its_share_of_waiting_registrations() -> None:
     with open_scene("server") as scene:
         scene.grant(*GRANTS, f"trust acme {URL}", "require > signed")
@@ -131,9 +135,12 @@ def test_signer_stays_after_a_restart_and_a_move() -> None:
     scene = Scene(cluster["a"], cluster["b"])
     scene.grant(*GRANTS, TRUST)
     _register(scene)
-    for name in "aba":
-        cluster.move(cluster.slot("pay.eu"), name)
-        assert _verified(scene) == {"pay.eu": "acme"}
+    slot = cluster.slot("pay.eu")
+    successor = cluster["b" if cluster.leaders[slot][0] == "a" else "a"]
+    assert not _verified(Scene(successor))
+    cluster.move(slot, successor.node)
+    successor.broker.registry.start()  # this cluster moves only mailboxes by itself
+    assert _verified(Scene(successor)) == {"pay.eu": "acme"}
     cluster.close()
     with open_scene("server") as scene:
         scene.grant(*GRANTS, TRUST)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.access.test_signed_cards import reply_of
+from tests.access.test_signed_cards import agents_of, reply_of
 from tests.policy.samples import ATTACK, AWS_KEY, CARD
 from tests.support.later import PLACES, Scene, open_scene
 
@@ -46,7 +46,7 @@ def test_no_way_publishes_what_a_line_holds_back(scene: Scene, kind: str, text: 
         )["error"]
         for command, body in _ways(text):
             assert reply_of(scene, eve, command, body).get("findings") == {kind: 1}, body
-        assert text not in str(reply_of(scene, eve, "AGENT.DISCOVER"))
+        assert text not in str(agents_of(scene))
         assert not reply_of(scene, scene.client("boss"), "AGENT.REPORT", {**AGENT, "report_info": text})["error"]
 
 
@@ -56,7 +56,7 @@ def test_line_for_agents_comes_first_and_can_tag(scene: Scene) -> None:
     assert reply_of(scene, eve, "AGENT.REGISTER", {"name": "hr.new", "description": AWS_KEY})["code"] == "POLICY_VIOLATION"
     for command in ("AGENT.REGISTER", "AGENT.REPORT"):
         reply_of(scene, eve, command, {**AGENT, "description": AWS_KEY, "policy_tags": []})
-    [agent] = reply_of(scene, eve, "AGENT.DISCOVER")["agents"]
+    [agent] = agents_of(scene)
     assert agent["policy_tags"] == agent["report"]["policy_tags"] == ["policy:secret"]
     assert reply_of(scene, eve, "AGENT.REPORT", {"name": "hr.bot"})["code"] == "FORBIDDEN"  # it still has its owner
 

@@ -6,6 +6,7 @@ from contextlib import closing
 from typing import Any
 
 from mq9.limits import PEER_PATTERNS_MAX
+from tests.access.test_signed_cards import SIGNED, TRUST
 from tests.features.federation.world import Site, Wire
 from tests.registry.test_agent_mailboxes import register
 
@@ -31,3 +32,16 @@ def test_hidden_agents_of_a_peer_are_not_counted() -> None:
         assert found("receive $agents", "send $peers.>", verified=True) == ([], 0)
         too_many = [f"receive $agents.team{number}.>" for number in range(PEER_PATTERNS_MAX + 1)]
         assert found(*too_many, "send $peers.>") == ([], 0)
+
+
+def test_card_of_a_peer_is_verified_with_our_lines() -> None:
+    with closing(Site("us", "eu")) as us, closing(Site("eu", "us")) as eu:
+        eu.load("us may receive $agents", "us may send >", TRUST)
+        for name in ("pay.eu", "copy"):
+            register(eu.nodes[0], eu.operator, name=name, agent_card=SIGNED)
+        wire = Wire(us, eu)
+        wire.run(2)
+        for line, expected in ((TRUST, []), (f"{TRUST} from=peer:eu", [("pay.eu@eu", "acme")])):
+            us.load("ann may receive $agents", "ann may send $peers.>", line)
+            reply = wire.command(us.user("ann"), "AGENT.DISCOVER", {"clusters": True, "verified": True})
+            assert [(each["mailbox"], each["signer"]) for each in reply["agents"]] == expected
