@@ -139,7 +139,7 @@ def _usable(listed: Iterable[dict[str, Any]], kinds: Algorithms = CARD_ALGORITHM
 def _read_key(fields: dict[str, Any], kinds: Algorithms) -> PublicKey | None:
     """A JWK; None if it is for another purpose, or of an unknown kind. The other keys of its set stay usable."""
     kind, purposes, kid = (fields.get("kty"), fields.get("crv")), fields.get("key_ops"), fields.get("kid")
-    members = {name: fields[name] for name in _THUMBPRINT if name in fields}
+    members: dict[str, Any] = {name: fields[name] for name in _THUMBPRINT if name in fields}
     try:
         algorithms = frozenset(kinds.get(kind, ()))
         alg = fields.get("alg")

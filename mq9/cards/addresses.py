@@ -16,8 +16,15 @@ _INTERFACES: Final = ("supportedInterfaces", "supported_interfaces", "additional
 ENDPOINTS: Final = ("url", *_INTERFACES)  # the fields of a card
 _NEED_A_HOST: Final = frozenset(("http", "https", "ws", "wss", "grpc", "grpcs", "mqtt", "mqtts", "nats"))
 _is_host: Final = re.compile(r"[^\s<>{}$\\\"|^*]+").fullmatch  # these characters are those of placeholders
+_MQTT_AGENT: Final = re.compile(r"(?:mqtts?://[^/]++(?:/[^/]++)*|wss?://.*a2a/v1/\w++)/([^/]++)/([^/]++)/([^/]++)")
 _URL_CHARS_MAX: Final = 2048  # that are read: the host is at the beginning
 _INTERFACES_MAX: Final = 64  # that are read of one list; cards have up to four
+
+
+def names_of(card: dict[str, Any]) -> list[str]:
+    """The name on the card, and `ORG.UNIT.AGENT` for each URL of A2A over MQTT that ends with these three parts."""
+    found = (_MQTT_AGENT.fullmatch(url) for _, url in _urls(card) if len(url) <= _URL_CHARS_MAX)
+    return [str(card.get("name") or ""), *(".".join(each.groups()) for each in found if each)]
 
 
 def mailboxes_of(card: dict[str, Any], name: str) -> set[str]:
@@ -36,7 +43,7 @@ def check_urls(card: dict[str, Any]) -> None:
 
 
 def _urls(card: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    places = {"url": card}
+    places: dict[str, object] = {"url": card}
     for key in _INTERFACES:
         if isinstance(interfaces := card.get(key), list):
             places |= {f"{key}[{number}].url": each for number, each in enumerate(interfaces[:_INTERFACES_MAX])}

@@ -16,7 +16,7 @@ import msgspec
 from jwt.utils import base64url_decode, base64url_encode
 
 from mq9.access.public_keys import PublicKey, keys_in_line, source_of
-from mq9.cards.addresses import mailboxes_of
+from mq9.cards.addresses import mailboxes_of, names_of
 from mq9.cards.canonical import signed_forms
 from mq9.json_depth import shallow
 from mq9.limits import CARD_SIGNATURES_MAX, CARD_VERIFICATIONS_MAX, SIGNED_CARD_BYTES_MAX, SIGNED_CARD_VALUES_MAX
@@ -132,10 +132,11 @@ def _read(entry: Any) -> _Signature | None:
 
 def _mismatch(card: dict[str, Any], binding: Binding, agent: Binding, prefix: str) -> str:
     """Why a valid signature is not for this agent; empty if it is."""
-    name = clean_name(binding.name or str(card.get("name") or ""))
+    names = [clean_name(each) for each in ([binding.name] if binding.name else names_of(card))]
+    name = next((each for each in names if clean_name(agent.name) in (each, prefix + each)), "")
     mailboxes = {binding.mailbox} if binding.mailbox else mailboxes_of(card, name) | mailboxes_of(card, prefix + name)
-    if not name or clean_name(agent.name) not in (name, prefix + name):
-        return f"the card is signed for the name {name!r}; see `mq9 agent sign --name`"
+    if not name:
+        return f"the card is signed for the name {names[0]!r}; see `mq9 agent sign --name`"
     if mailboxes.isdisjoint((agent.mailbox, agent.mailbox.removeprefix(prefix))):
         return f"the card is not signed for the mailbox {agent.mailbox}; see `mq9 agent sign --mailbox`"
     return ""

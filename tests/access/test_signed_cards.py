@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -87,7 +88,8 @@ def test_copy_of_a_card_verifies_no_other_name_or_mailbox(scene: Scene) -> None:
     assert not _verified(scene)
     _register(scene, sign(CARD, KEY, Binding("second", "box")), name="second", mailbox="box")
     _register(scene, sign({**CARD, "url": "mq9://broker/inbox"}, KEY, Binding()), mailbox="inbox")
-    assert _verified(scene) == {"second": "acme", "pay.eu": "acme"}
+    _register(scene, sign({**CARD, "url": "mqtt://broker/$a2a/v1/request/a/b/c"}, KEY, Binding()), name="a.b.c")
+    assert _verified(scene) == {"a.b.c": "acme", "second": "acme", "pay.eu": "acme"}
 
 
 def test_required_signature_protects_names_and_mailboxes(scene: Scene) -> None:
@@ -130,7 +132,8 @@ def test_user_has_only_its_share_of_waiting_registrations() -> None:
         _publish(scene)
 
 
-def test_signer_stays_after_a_restart_and_a_move() -> None:
+@pytest.mark.slow
+def test_signer_stays_after_a_restart_and_a_move(tmp_path: Path) -> None:
     cluster = InProcessCluster()
     scene = Scene(cluster["a"], cluster["b"])
     scene.grant(*GRANTS, TRUST)
@@ -142,7 +145,7 @@ def test_signer_stays_after_a_restart_and_a_move() -> None:
     successor.broker.registry.start()  # this cluster moves only mailboxes by itself
     assert _verified(Scene(successor)) == {"pay.eu": "acme"}
     cluster.close()
-    with open_scene("server") as scene:
+    with open_scene("server", storage="lmdb", data_dir=str(tmp_path)) as scene:
         scene.grant(*GRANTS, TRUST)
         _register(scene)
         scene.host.restart()
