@@ -108,8 +108,7 @@ class SearchEngine:
     def _keyword_hits(self, query: SearchQuery, limit: int, *, prefixes: bool) -> tuple[list[Hit], int]:
         if query.visible is None:
             return self.text.search(query.text, limit, query.frequencies, prefixes=prefixes)
-        hits = self.text.search_among(query.visible, query.text, query.frequencies, prefixes=prefixes)
-        return hits[:limit], len(hits)
+        return self.text.search_among(query.visible, query.text, limit, query.frequencies, prefixes=prefixes)
 
     def _embed(self, queries: list[SearchQuery]) -> dict[int, Vectors]:
         """The vectors of the queries and their clauses, by id of the query.

@@ -7,7 +7,7 @@ document has a list of its terms, and a search reads the lists of the visible on
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 import numpy as np
@@ -30,17 +30,35 @@ def term_list(fields: Sequence[list[str]], name_words: Iterable[str]) -> TermLis
     return array("q", map(len, fields)).tobytes(), hashes.tobytes(), "\0".join(("", *name_words))
 
 
+class Corpus:
+    """The joined lists of some documents."""
+
+    def __init__(self, lists: Mapping[int, TermList]) -> None:
+        self.docs = list(lists)
+        self.numbers = np.asarray(self.docs, np.int64)
+        self.lengths = np.frombuffer(b"".join([each[0] for each in lists.values()]), np.int64)
+        self.hashes = np.frombuffer(b"".join([each[1] for each in lists.values()]), np.int64)
+        self.low_bits = self.hashes.astype(np.uint16)
+        self._names = "".join([each[2] for each in lists.values()])
+        self._name_ends = np.cumsum([len(each[2]) for each in lists.values()])
+
+    def with_prefix(self, word: str) -> npt.NDArray[np.intp]:
+        """The positions of the documents in whose name a word begins with this one."""
+        places, place = [], -1
+        while (place := self._names.find(f"\0{word}", place + 1)) >= 0:
+            places.append(place)
+        return np.searchsorted(self._name_ends, places, side="right")
+
+
 class Occurrences:
     """Where some documents have the terms of a query. A *column* is one term in one field, in the order of `Frequencies`."""
 
-    def __init__(self, lists: Sequence[TermList], terms: Sequence[str], field_count: int) -> None:
-        self._lists = lists
-        lengths = np.frombuffer(b"".join([each[0] for each in lists]), np.int64)
-        hashes = np.frombuffer(b"".join([each[1] for each in lists]), np.int64)
+    def __init__(self, corpus: Corpus, terms: Sequence[str], field_count: int) -> None:
+        lengths, hashes = corpus.lengths, corpus.hashes
         wanted = np.asarray([hash(term) for term in terms], np.int64)
         is_possible = np.zeros(_LOW_BITS + 1, np.bool_)  # excludes most terms in one pass
         is_possible[wanted & _LOW_BITS] = True
-        places = np.flatnonzero(is_possible[hashes.astype(np.uint16)])
+        places = np.flatnonzero(is_possible[corpus.low_bits])
         found, term = np.nonzero(hashes[places, None] == wanted)
         text = np.searchsorted(lengths.cumsum(), places[found], side="right")  # a text is one field of one document
         pairs, self._counts = np.unique(text * len(terms) + term, return_counts=True)
@@ -50,19 +68,11 @@ class Occurrences:
         self._lengths = _LENGTHS[np.searchsorted(_LENGTHS, lengths[text], side="right") - 1]
         with_term = np.bincount(self._columns, minlength=field_count * len(terms))
         sums = lengths.reshape(-1, field_count).sum(axis=0)
-        self.frequencies = Frequencies(len(lists), tuple(with_term.tolist()), tuple(sums.tolist()))
+        self.frequencies = Frequencies(len(corpus.docs), tuple(with_term.tolist()), tuple(sums.tolist()))
 
     def scores(self, weights: Sequence[float], totals: Frequencies) -> npt.NDArray[np.float64]:
         """The score of each document, with a weight for each column."""
         average = np.maximum(totals.lengths, 1)[self._fields] / max(totals.documents, 1)
         saturated = self._counts * (K1 + 1) / (self._counts + K1 * (1 - B + B * self._lengths / average))
-        return np.bincount(self._documents, np.asarray(weights)[self._columns] * saturated, len(self._lists)).astype(np.float64)
-
-    def prefix_counts(self, words: Iterable[str]) -> npt.NDArray[np.float64]:
-        """For each document, how many of the words begin a word of its name."""
-        names = [each[2] for each in self._lists]
-        all_names, counts = "".join(names), np.zeros(len(names))
-        for word in words:
-            if (start := f"\0{word}") in all_names:
-                counts += [start in name for name in names]
-        return counts
+        parts = np.asarray(weights)[self._columns] * saturated
+        return np.bincount(self._documents, parts, self.frequencies.documents).astype(np.float64)

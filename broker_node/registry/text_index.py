@@ -19,7 +19,7 @@ import tantivy
 from broker_node.registry.analysis import PLAIN_FILTERS, TERMS_MAX, WORD_FILTERS, make_analyzer, widen, widen_name
 from broker_node.registry.flatten import CardText, first_sentence
 from broker_node.registry.jobs import Frequencies
-from broker_node.registry.term_lists import Occurrences, TermList, term_list
+from broker_node.registry.term_lists import Corpus, Occurrences, TermList, term_list
 
 NAME_BOOST: Final = 0.7  # added to the score of the name in `text`; the quality is the same from 0.5 to 1 (bench/discovery.py)
 DETAILS_BOOST: Final = 0.3  # for the text after the first sentence of a skill, usually arguments; same quality from 0.2 to 0.5
@@ -28,6 +28,7 @@ PREFIX_CHARS_MIN: Final = 2
 QUERY_CHARS_MAX: Final = 8192  # characters of a query that are analysed
 QUERY_WORDS_MAX: Final = 256  # words of a query that are compared with the text of a result
 WRITER_HEAP_BYTES: Final = 32 * 1024 * 1024  # the minimum of tantivy is 15 MB per thread; merges use half of it
+CORPUS_KEPT_MIN: Final = 500  # documents; the index keeps the last corpus of this size, because joining takes most of the time
 HALF_STRENGTH_IN_RARE_TERMS: Final = 3.0
 
 _FIELDS: Final = (("text", 1.0), ("name", NAME_BOOST), ("details", DETAILS_BOOST))
@@ -76,6 +77,7 @@ class TextIndex:
         self._index.config_reader(reload_policy="manual")
         self._writer = self._index.writer(heap_size=WRITER_HEAP_BYTES, num_threads=1)
         self._lists: dict[int, TermList] = {}
+        self._kept = Corpus({})
 
     def change(self, add: Iterable[tuple[int, CardText]], remove: Iterable[int]) -> None:
         """Add and remove documents.
@@ -131,27 +133,35 @@ class TextIndex:
             int(searcher.num_docs), tuple(int(searcher.doc_freq(field, term)) for field, _ in _FIELDS for term in terms)
         )
 
-    def search_among(self, visible: list[int], query: str, frequencies: Frequencies | None, *, prefixes: bool) -> list[Hit]:
-        """All hits of `search` in an index that has only these documents."""
-        docs, found = self._occurrences(visible, query)
+    def search_among(
+        self, visible: list[int], query: str, limit: int, frequencies: Frequencies | None, *, prefixes: bool
+    ) -> tuple[list[Hit], int]:
+        """`search` in an index that has only these documents."""
+        corpus = self._corpus(visible)
+        found = Occurrences(corpus, self._terms(query), len(_FIELDS))
         totals = found.frequencies
         if frequencies is not None and frequencies.lengths and len(frequencies.with_term) == len(totals.with_term):
             totals = frequencies
         boosts = [boost for _, boost in _FIELDS for _ in range(len(totals.with_term) // len(_FIELDS))]
         weights = [boost * rarity(count, totals.documents) for boost, count in zip(boosts, totals.with_term, strict=True)]
         scores = found.scores(weights, totals)
-        if prefixes:
-            scores += PREFIX_BOOST * found.prefix_counts(self._prefix_words(query))
-        best = np.lexsort((docs, -scores))[: np.count_nonzero(scores)]
-        return list(zip(np.asarray(docs)[best].tolist(), scores[best].tolist(), strict=True))
+        for word in self._prefix_words(query) if prefixes else ():
+            scores[corpus.with_prefix(word)] += PREFIX_BOOST  # once, also for a repeated position
+        docs, scores = corpus.numbers[scores > 0], scores[scores > 0]
+        best = np.lexsort((docs, -scores))[:limit]
+        return list(zip(docs[best].tolist(), scores[best].tolist(), strict=True)), len(docs)
 
     def frequencies_among(self, visible: list[int], query: str) -> Frequencies:
         """`frequencies` of only these documents."""
-        return self._occurrences(visible, query)[1].frequencies
+        return Occurrences(self._corpus(visible), self._terms(query), len(_FIELDS)).frequencies
 
-    def _occurrences(self, visible: list[int], query: str) -> tuple[list[int], Occurrences]:
-        lists = {doc: terms for doc in visible if (terms := self._lists.get(doc))}
-        return list(lists), Occurrences(list(lists.values()), self._terms(query), len(_FIELDS))
+    def _corpus(self, visible: list[int]) -> Corpus:
+        corpus = self._kept
+        if corpus.docs != visible:  # a document never changes
+            corpus = Corpus({doc: terms for doc in visible if (terms := self._lists.get(doc))})
+            if len(visible) >= CORPUS_KEPT_MIN:
+                self._kept = corpus
+        return corpus
 
     def common_words(self, query: str, text: str) -> list[str]:
         """The words of the query that the text contains, in any form."""

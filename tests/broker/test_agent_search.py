@@ -87,6 +87,8 @@ def test_pages_and_filters_of_a_list(registry: Hosted) -> None:
         assert status == 200, page
         return [entry["displayName"] for entry in page["items"]], page.get("pageToken", "")
 
+    assert names("/agents?prefix=bak&verified=0")[0] == ["baker"]
+    assert names("/agents?verified=1")[0] == names("/agents?owner=ann")[0] == []
     assert names("/agents?pageSize=5") == (["baker", "clerk.3", "clerk.2", "clerk.1", "clerk.0"], "2.5")
     assert names("/agents?pageToken=2.5") == (["Übersetzer"], "")
     assert names("/agents?query=bread") == (["baker"], "")

@@ -27,6 +27,7 @@ from mq9.protocol.requests import decode
 
 DISCOVER: Final = "AGENT.DISCOVER"
 
+_CHECKED_PER_TURN: Final = 10  # a signature takes 0.5 ms
 _SHORT_FIELDS: Final[tuple[str, ...]] = (
     "name",
     "mailbox",
@@ -111,6 +112,7 @@ class _Search:
         sight, access = self._params.sight, request.client.access
         self._sights = {peer: only_recipients(sight, access, GRANT_PREFIX + peer.name.encode()) for peer in self._waiting}
         self._found: list[dict[str, Any]] = []  # of the peers
+        self._unchecked = 0  # replies of peers
         self._total = 0
         self._is_partial = False
         self._own: dict[str, Any] | None = None
@@ -145,15 +147,25 @@ class _Search:
             if failure is not None:
                 raise failure
             reply = read(_replies, body)
-            offered = reply.agents[: self._params.depth]
-            found = [agent for each in offered if (agent := self._remote(peer, each))]
-            self._found += found
-            has_hidden = self._params.verified or (self._sights[peer].rules and not reply.within)
-            self._total += len(found) if has_hidden else reply.total - len(offered) + len(found)
-            self._is_partial |= reply.partial or bool(reply.error)
         except Mq9Error:
-            self._is_partial = True
-        self._reply_if_complete()
+            reply = _Reply([], 0, partial=True)
+        del reply.agents[self._params.depth :]
+        has_hidden = self._params.verified or (self._sights[peer].rules and not reply.within)
+        self._total += 0 if has_hidden else reply.total - len(reply.agents)
+        self._is_partial |= reply.partial or bool(reply.error)
+        self._unchecked += 1
+        self._check(peer, reply.agents)
+
+    def _check(self, peer: Peer, offered: list[dict[str, Any]]) -> None:
+        """Take the agents that the client may find, in steps."""
+        found = [agent for each in offered[:_CHECKED_PER_TURN] if (agent := self._remote(peer, each))]
+        self._found += found
+        self._total += len(found)
+        if rest := offered[_CHECKED_PER_TURN:]:
+            self._hooks.call_soon(partial(self._check, peer, rest))
+        else:
+            self._unchecked -= 1
+            self._reply_if_complete()
 
     def _remote(self, peer: Peer, fields: dict[str, Any]) -> dict[str, Any] | None:
         """An agent of a peer with its address here; None if the client may not find it, or could not send to it."""
@@ -187,7 +199,7 @@ class _Search:
 
     def _reply_if_complete(self) -> None:
         own, params = self._own, self._params
-        if own is None or self._waiting:
+        if own is None or self._waiting or self._unchecked:
             return
         self._own = None
         order = "registered_at" if params.mode == "list" else "score"

@@ -5,12 +5,15 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Any
 
+import pytest
+
 from mq9.limits import PEER_PATTERNS_MAX
 from tests.access.test_signed_cards import SIGNED, TRUST
 from tests.features.federation.world import Site, Wire
 from tests.registry.test_agent_mailboxes import register
 
 
+@pytest.mark.slow
 def test_hidden_agents_of_a_peer_are_not_counted() -> None:
     with closing(Site("us", "eu")) as us, closing(Site("eu", "us")) as eu:
         for name in ("shop.a", "shop.b", "shop.secret", "shop.closed", "hr.a"):
@@ -32,6 +35,10 @@ def test_hidden_agents_of_a_peer_are_not_counted() -> None:
         assert found("receive $agents", "send $peers.>", verified=True) == ([], 0)
         too_many = [f"receive $agents.team{number}.>" for number in range(PEER_PATTERNS_MAX + 1)]
         assert found(*too_many, "send $peers.>") == ([], 0)
+        for number in range(9):  # more than one turn checks
+            register(eu.nodes[0], eu.operator, name=f"more.n{number}")
+        addresses, total = found("receive $agents", "send $peers.>", limit=11)
+        assert (len(addresses), total) == (11, 12)
 
 
 def test_card_of_a_peer_is_verified_with_our_lines() -> None:
