@@ -14,6 +14,7 @@ value. Replies of other brokers arrive as bytes, and only this file decodes thos
 from __future__ import annotations
 
 import itertools
+import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -233,6 +234,7 @@ class ClientPort(Port):
         self._client = client
         super().__init__(broker, protocol, number)
         self.actor, self.account = client.actor, client.account
+        self._inbox += secrets.token_hex(8).encode()  # a FETCH with the reply subject of an earlier one ends its lease
 
     @property
     def access(self) -> ClientAccess | None:

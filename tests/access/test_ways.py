@@ -42,7 +42,14 @@ class Site:
 
     def prepare(self, way: Way) -> None:
         """A connection without credentials has the grants of anyone. A stream needs `publish` in place of `send`."""
-        self.user = "anyone" if way in (_mqtt, _mqtt_to_stream, _stream) else "eve"
+        self.user = "anyone" if way in (_mqtt, _mqtt_to_stream, _prompt, _stream) else "eve"
+        if way is _prompt:
+            pytest.importorskip("broker_node.features.agent_protocols.nats_agents.extension")
+            self.own += "anyone may receive $agents\nanyone may publish agents.>\nanyone may subscribe _INBOX.>\n"
+            registry = self.brokers[0].broker.registry  # these brokers do not search together
+            registry.register(b'{"name": "target", "tags": ["offer:nats"]}', lambda *_: None)
+            while not registry.table:
+                self.brokers[0].loop.run()
         if way is _schedule:
             self.own += "eve may manage target\n"
         if way in TO_STREAM:
@@ -222,6 +229,13 @@ def _stream(site: Site, payload: bytes, _: str) -> None:
     listener.close()
 
 
+def _prompt(site: Site, payload: bytes, _: str) -> None:
+    listener = Listener(site.brokers[0])
+    eve = listener.connect()
+    eve.publish("agents.prompt.mq9.default.target", payload, eve.inbox, site.header())
+    listener.close()
+
+
 def _stream_schedule(site: Site, payload: bytes, _: str) -> None:
     eve, now = JsClient(site.brokers[0]), timestamp(site.brokers[0].clock.real_ms())
     eve.access = site.eve.access
@@ -255,6 +269,7 @@ def _task_of_peer(site: Site, payload: bytes, priority: str) -> None:
 
 
 TO_STREAM: Final = (_stream, _mqtt_to_stream, _stream_schedule)
+ONLY_TEXT: Final = (_prompt,)  # they pass on no headers
 WAYS: Final[dict[str, Way]] = {
     "SEND": _send,
     "run of SENDs": _run,
@@ -272,6 +287,7 @@ WAYS: Final[dict[str, Way]] = {
     "JetStream": _stream,
     "schedule of a stream": _stream_schedule,
     "schedule": _schedule,
+    "NATS agent protocol": _prompt,
     "peer": _peer,
     "task of a peer": _task_of_peer,
 }
@@ -291,7 +307,7 @@ def test_same_result_on_every_way(site: Site, way: Way) -> None:
     assert sent("eve may send target") == [(1, "normal")]
     assert sent("eve may send target", "eve never send target") == []
     limits = "eve may send target max-bytes=1KiB"
-    if way not in TO_STREAM:  # a stream has no priorities
+    if way not in (*TO_STREAM, *ONLY_TEXT):  # they have no priorities
         limits += " priority=low,normal"
         assert sent(limits, priority="low") == [(1, "low")]
         assert sent(limits, priority="urgent") == []
@@ -313,7 +329,7 @@ def test_no_way_stores_a_header_of_the_broker(site: Site, way: Way) -> None:
         way(site, b"x", "normal")
     site.brokers[0].advance(2)
     stored = str(list(site.published()) if site.streams else site.boss.command("MSG.QUERY.target", {})["messages"])
-    assert "kept" in stored
+    assert ("mq9-task" if way in ONLY_TEXT else "kept") in stored
     assert not re.search(r": .?{forged", stored)
 
 

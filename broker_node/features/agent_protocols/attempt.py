@@ -48,11 +48,12 @@ class Attempt(Deputy):
     def __init__(self, worker: Worker, message: Json) -> None:
         super().__init__(worker.broker, worker.client)
         self.task: str = message.get("task", "")  # a secret; empty for a plain message
-        self.text: str = message["payload"]  # the input of the task
-        self.headers = {name.lower(): value for name, value in (message.get("headers") or {}).items()}
+        self.text = _text_of(message)  # the input of the task
+        self.headers = _headers_of(message)
         self.answers: list[tuple[str, str]] = []  # the questions so far, also of earlier attempts, with their answers
         self.fence: str = message["fence"]  # empty while a question is open
         self.is_canceled = False
+        self.is_answered = False  # the answer waits in the mailbox
         self.message = message
         self._worker = worker
         self._path = f"{worker.address}.{self.task}"
@@ -107,8 +108,9 @@ class Attempt(Deputy):
         """Continue with the next message of the task, if a question is open."""
         if not self._is_asking:
             return False
-        self.message, self.fence, self._parts, self._is_asking = message, message["fence"], 0, False
-        self._answers.put(message["payload"])
+        self.message, self.fence, self._parts = message, message["fence"], 0
+        self._is_asking = self.is_answered = False
+        self._answers.put(_text_of(message))
         return True
 
     def on_closing(self) -> None:
@@ -147,6 +149,8 @@ class Attempt(Deputy):
     async def _watch(self, task: Json) -> None:
         while task["state"] not in ENDED:
             task = await self.call(f"TASK.GET.{self._path}", {"after": task["generation"], "limit": 1, "max_wait_ms": WAIT_MS})
+            self.is_answered = self._is_asking and task["state"] == "submitted"
+            self._worker.room.wake()
         self.is_canceled = True
         self.close()
 
@@ -156,9 +160,9 @@ class Attempt(Deputy):
             if fence := self.fence:
                 try:
                     await self.call(f"MSG.ACK.{self._worker.address}", self._outcome("working", ack_wait_ms=LEASE_MS))
-                except Mq9Error:
+                except Mq9Error as failure:
                     if fence == self.fence:
-                        self.is_canceled = True
+                        self.is_canceled = failure.code == "TASK_ENDED"
                         raise
 
     async def _complete(self, result: object) -> None:
@@ -195,6 +199,18 @@ class Attempt(Deputy):
         return {"group_name": GROUP, "msg_id": self.message["msg_id"], "fence": self.fence, "outcome": outcome, **fields}
 
 
+def _headers_of(message: Json) -> dict[str, str]:
+    return {name.lower(): value for name, value in (message.get("headers") or {}).items()}
+
+
+def _text_of(message: Json) -> str:
+    """TASK.ANSWER stores also a text as JSON."""
+    if _headers_of(message).get("mq9-type") == "json":
+        with suppress(msgspec.DecodeError):
+            return msgspec.json.decode(message["payload"], type=str)
+    return str(message["payload"])
+
+
 def _check_text(message: Json) -> None:
-    if message["payload_encoding"] == "base64" or not _NOT_TEXT.isdisjoint(map(str.lower, message.get("headers") or ())):
+    if message["payload_encoding"] == "base64" or not _NOT_TEXT.isdisjoint(_headers_of(message)):
         raise Failure("this agent takes only text and JSON: no bytes, files or sealed messages", "rejected")

@@ -15,6 +15,7 @@ from mq9.limits import FOREIGN_AGENT_ATTEMPTS_MAX, FOREIGN_AGENT_KEEP_S, FOREIGN
 from mq9.protocol.agent_names import address_of, dead_letter_address
 
 REPORT_S: Final = 10
+_SKIP_S: Final = 5
 
 
 class Worker(Deputy, ABC):
@@ -77,10 +78,13 @@ class Worker(Deputy, ABC):
                 if failure.code == "FORBIDDEN":
                     self._go_offline()
 
-    async def _report(self) -> None:
+    def _check_rights(self) -> None:
         if (access := self.client.access) is not None:
             access.check("manage", f"$agents.{self.name}".encode())
             access.check("receive", self.address.encode())
+
+    async def _report(self) -> None:
+        self._check_rights()
         if not self.is_listening():
             self._go_offline()
             return
@@ -111,7 +115,7 @@ class Worker(Deputy, ABC):
         config = {"num_msgs": 1, "max_wait_ms": WAIT_MS, "ack_wait_ms": LEASE_MS, "fence": True, "hold": True}
         body = {"group_name": GROUP, "encoding": "text", "config": {**config, "worker": f"connection {self.client.id}"}}
         while True:
-            while not self._is_online or sum(bool(each.fence) for each in self.attempts) >= FOREIGN_AGENT_TASKS_MAX:
+            while not self._is_online or (self._is_full() and not any(each.is_answered for each in self.attempts)):
                 await self.room.get()
             try:
                 for message in (await self.call(f"MSG.FETCH.{self.address}", body))["messages"]:
@@ -119,6 +123,9 @@ class Worker(Deputy, ABC):
             except Mq9Error as failure:
                 self._on_problem(failure)
                 await self.sleep(REPORT_S)  # until the agent is registered again
+
+    def _is_full(self) -> bool:
+        return sum(bool(each.fence) for each in self.attempts) >= FOREIGN_AGENT_TASKS_MAX
 
     def _begin(self, message: Json) -> None:
         if not (self._is_online and self.is_listening()):
@@ -129,7 +136,11 @@ class Worker(Deputy, ABC):
             if earlier.take_answer(message):
                 return
             earlier.close()
+        if self._is_full():  # the agent may do nothing else until it has an answer that is behind this message
+            self.release(message, _SKIP_S)
+            return
         try:
+            self._check_rights()
             self.attempts[Attempt(self, message)] = None
         except Mq9Error:
             self.release(message)
