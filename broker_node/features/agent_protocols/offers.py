@@ -18,6 +18,7 @@ from mq9.limits import FOREIGN_RESULT_BYTES_MAX
 from mq9.protocol.headers import with_lines
 
 READ_WAIT_MS: Final = 10_000  # so often, a protocol can tell its client that the task is alive
+_RATE_WAITS_MAX: Final = 30
 _LAST_EVENT: Final = 1 << 31
 
 
@@ -47,13 +48,26 @@ class Caller(Deputy):
     async def read(self) -> list[Json]:
         """The next items of TASK.STREAM, with questions; none after some seconds. Call it until `has_ended`."""
         body = {"after": self._cursor, "questions": True, "max_wait_ms": READ_WAIT_MS}
-        reply = await self.call(f"TASK.STREAM.{self.address}.{self.task}", body)
+        reply = await self._follow("STREAM", body)
         self._cursor, self.has_ended = reply["next"], reply["ended"]
         return list(reply["parts"])
 
+    async def _follow(self, verb: str, body: Json) -> Json:
+        """These requests count for the `rate` of a grant, which must not end a call that it has permitted."""
+        command = f"TASK.{verb}.{self.address}.{self.task}"
+        for _ in range(_RATE_WAITS_MAX):
+            try:
+                return await self.call(command, body)
+            except Mq9Error as failure:
+                access = self.client.access
+                if not (failure.code == "FORBIDDEN" and access and access.decide("send", self.address.encode()).is_permitted):
+                    raise
+            await self.sleep(1)  # the period of a rate
+        return await self.call(command, body)
+
     async def outcome(self) -> Json:
         """The reply of TASK.GET without events. A result that is an object is in it as text."""
-        task = await self.call(f"TASK.GET.{self.address}.{self.task}", {"after": _LAST_EVENT})
+        task = await self._follow("GET", {"after": _LAST_EVENT})
         if task.get("result_object"):
             file = task["result"]["$object"]
             if file.get("type") == "bytes" or file["size"] > FOREIGN_RESULT_BYTES_MAX or not self.hold(file["size"]):

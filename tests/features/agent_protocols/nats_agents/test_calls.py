@@ -104,6 +104,16 @@ def test_caller_has_only_its_own_rights(site: Site) -> None:
     assert chunks(caller) == ["ack", 403, None]
 
 
+def test_rate_of_a_grant_only_slows_the_reply(site: Site) -> None:
+    site.command("MAILBOX.CREATE", name=NAME)
+    site.grant("publish, subscribe >", "receive $agents", f"send {NAME} rate=1/s")
+    caller = call(site)
+    task, fence = fetch(site)
+    site.command(f"TASK.UPDATE.{task}", fence=fence, state="completed", result="hello")
+    site.advance(3)
+    assert chunks(caller) == ["ack", "hello", None]
+
+
 @pytest.mark.parametrize("name", ["a.b_c-d", "Payment Agent", "翻译", "=41 %41 *>"])
 def test_token_leads_back_to_the_name(name: str) -> None:
     assert name_of(token_of(name).encode()) == name

@@ -55,6 +55,7 @@ def test_task_waits_while_the_agent_is_offline(site: Site, how: str) -> None:
     assert (site.outcome(task), site.statuses()) == (DONE, {NAME: "online"})
 
 
+@pytest.mark.slow
 def test_errors_are_repeated_up_to_the_limit(site: Site) -> None:
     service, task = begin(site)
     for attempt in range(1, FOREIGN_AGENT_ATTEMPTS_MAX + 1):
@@ -75,6 +76,7 @@ def test_what_cannot_work_is_rejected(site: Site) -> None:
     assert site.outcome(task) == ("rejected", "400 no")
 
 
+@pytest.mark.slow
 def test_silence_counts_only_when_the_agent_is_free(site: Site) -> None:
     service, _ = begin(site)
     site.submit(b"next")

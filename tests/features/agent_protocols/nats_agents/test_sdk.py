@@ -16,6 +16,8 @@ from tests.cluster.processes import Cluster
 from tests.conftest import MakeServer
 from tests.features.agent_protocols.nats_agents.site import NAME
 
+pytestmark = pytest.mark.anyio
+
 
 async def _translate(envelope: Any, stream: Any) -> None:
     await stream.send(f"{envelope.prompt}, ")
