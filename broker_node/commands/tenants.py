@@ -63,6 +63,8 @@ class Tenant:
 
     def request(self, broker: Broker, client: Client, route: Route, *message: bytes) -> Request:
         """Like `Request`, for the result of `command`."""
+        if route.command.name == "MSG.FETCH":  # its replies can be payloads, and relayed_windows.py needs this class
+            return Request(broker, client, route, *message)
         request = _TenantRequest(broker, client, route, *message)
         request.prefix = self.prefix
         return request
@@ -154,9 +156,7 @@ class _TenantRequest(Request):
     __slots__ = ("prefix",)
 
     def respond(self, payload: bytes, header: bytes = b"") -> None:
-        if not header and self.command.name != "MSG.FETCH":  # its replies can be the payloads of messages
-            payload = bytes(self._shown(Raw(payload), _SHOWN))
-        super().respond(payload, header)
+        super().respond(bytes(self._shown(Raw(payload), _SHOWN)), header)
 
     def _shown(self, value: Raw, names: frozenset[str]) -> Raw:
         text = bytes(value)

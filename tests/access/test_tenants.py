@@ -53,6 +53,17 @@ def test_each_tenant_has_its_own_mailboxes(scene: Scene) -> None:
     assert "may not use the tenant acme2" in call(connect(scene, "acme", "acme2"), "MSG.SEND.jobs")["error"]
 
 
+def test_a_window_stays_open_on_any_broker(scene: Scene) -> None:
+    worker, caller = connect(scene, "acme", "acme"), connect(scene, "acme")
+    call(worker, "MAILBOX.CREATE", name="jobs")
+    worker.publish("$mq9.AI.MSG.FETCH.jobs", {"group_name": "g", "config": {"window": 1}}, worker.inbox)
+    for _ in range(3):
+        call(caller, "MSG.SEND.jobs", agent="acme.x")
+        [message] = worker.take()
+        assert message.payload == b'{"agent": "acme.x"}'
+        worker.publish(message.reply.decode())
+
+
 def test_lines_for_anyone_show_no_agent(scene: Scene) -> None:
     connect(scene, "acme")
     access = scene.host.broker.access.access_of_author(Author("acme", frozenset(), "192.0.2.1"))
