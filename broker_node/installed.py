@@ -19,6 +19,7 @@ FOLDERS: Final = (
     "features.federation",
     "features.agent_protocols",
     "features.agent_protocols.nats_agents",
+    "features.agent_protocols.a2a_mqtt",
 )
 
 EXTENSIONS: Final[list[type[Extension]]] = [import_module(f"broker_node.{each}.extension").EXTENSION for each in FOLDERS]

@@ -299,6 +299,7 @@ WEBHOOK_PAUSE_S_MAX: Final = 300.0  # the longest of these pauses: a repaired re
 # --- Agents of other protocols --------------------------------------------------------------------------------
 AGENT_PROTOCOL_PLACES_MAX: Final = 10_000  #: their connected agents and open calls on one broker; one user gets its share
 AGENT_PROTOCOL_BYTES_MAX: Final = 256 * 1024 * 1024  #: inputs and replies of these calls in memory; one user gets its share
+A2A_MQTT_CARDS_MAX: Final = 1000  #: offered agents that one MQTT client sees; the broker reads them all after each change
 FOREIGN_AGENT_TASKS_MAX: Final = 8  #: that one instance has at once; neither protocol lets an agent say how many it wants
 FOREIGN_AGENT_ATTEMPTS_MAX: Final = 5  #: `max_deliver` of its new mailbox, because each attempt can cost a call of a model
 FOREIGN_AGENT_KEEP_S: Final = 7 * 86_400  #: an agent that stays offline leaves the registry; many have a new name at each start

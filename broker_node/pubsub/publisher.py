@@ -12,6 +12,7 @@ import msgspec
 from broker_node.access.control import ClientAccess
 from broker_node.client import Client
 from broker_node.pubsub import reply_subjects
+from broker_node.pubsub.profile import Profile
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
 from mq9.errors import Mq9Error, RequestError
@@ -99,7 +100,7 @@ class Tap(Protocol):
 class Publisher:
     """`sinks` has only those with subjects, so an extension that is not in use costs a publication nothing."""
 
-    __slots__ = ("_core", "barrier", "reply_needs", "sinks", "slowed", "taps")
+    __slots__ = ("_core", "barrier", "profiles", "reply_needs", "sinks", "slowed", "taps")
 
     def __init__(self, core: CoreRouter) -> None:
         self._core = core
@@ -108,6 +109,7 @@ class Publisher:
         self.barrier: Barrier | None = None
         # By id: clients for which a sink has much work left. They read nothing until it calls these functions.
         self.slowed: dict[int, list[Callable[[], None]]] = {}
+        self.profiles: dict[bytes, Profile] = {}
         self.reply_needs = reply_subjects.core_needs()  # a protocol adds its own subjects
 
     def may_name_reply(self, access: ClientAccess | None, subject: bytes) -> bool:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import base64
+import json
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
+from uuid import uuid4
 
 import pytest
 
@@ -42,12 +44,13 @@ class Site:
 
     def prepare(self, way: Way) -> None:
         """A connection without credentials has the grants of anyone. A stream needs `publish` in place of `send`."""
-        self.user = "anyone" if way in (_mqtt, _mqtt_to_stream, _prompt, _stream) else "eve"
-        if way is _prompt:
+        self.user = "anyone" if way in (_mqtt, _mqtt_to_stream, *ONLY_TEXT, _stream) else "eve"
+        if way in ONLY_TEXT:
             pytest.importorskip("broker_node.features.agent_protocols.nats_agents.extension")
             self.own += "anyone may receive $agents\nanyone may publish agents.>\nanyone may subscribe _INBOX.>\n"
+            self.own += "anyone may publish $a2a.>\n"
             registry = self.brokers[0].broker.registry  # these brokers do not search together
-            registry.register(b'{"name": "target", "tags": ["offer:nats"]}', lambda *_: None)
+            registry.register(b'{"name": "target", "tags": ["offer:nats", "offer:a2a-mqtt"]}', lambda *_: None)
             while not registry.table:
                 self.brokers[0].loop.run()
         if way is _schedule:
@@ -207,13 +210,13 @@ def _agent(site: Site, payload: bytes, priority: str) -> None:
     site.eve.replies(subject)
 
 
-def _mqtt(site: Site, payload: bytes, priority: str, topic: str = "") -> None:
+def _mqtt(site: Site, payload: bytes, priority: str, topic: str = "", **fields: Any) -> None:
     pytest.importorskip("broker_node.protocols.mqtt.extension")
     from broker_node.protocols.mqtt.wire.packets import Properties, Publish  # noqa: PLC0415  # the other ways work without MQTT
     from tests.protocols.mqtt.simulated import SimulatedDevice  # noqa: PLC0415  # the same
 
     device = SimulatedDevice(site.brokers[0], is_clean=True, session_expiry_s=0)
-    topic, properties = topic or f"$mq9/target/{priority}", Properties(user=tuple(site.named().items()))
+    topic, properties = topic or f"$mq9/target/{priority}", Properties(user=tuple(site.named().items()), **fields)
     device.conversation.on_publications([Publish(topic, payload, 1, packet_id=1, properties=properties)])
     site.brokers[0].loop.run()
     device.close()
@@ -221,6 +224,12 @@ def _mqtt(site: Site, payload: bytes, priority: str, topic: str = "") -> None:
 
 def _mqtt_to_stream(site: Site, payload: bytes, priority: str) -> None:
     _mqtt(site, payload, priority, "target")
+
+
+def _a2a_request(site: Site, payload: bytes, priority: str) -> None:
+    body = {"method": "SendMessage", "params": {"message": {"taskId": str(uuid4()), "parts": [{"text": payload.decode()}]}}}
+    topic = "$a2a/v1/request/default/default/target"
+    _mqtt(site, json.dumps(body).encode(), priority, topic, response_topic="$a2a/v1/reply/eve", correlation_data=b"1")
 
 
 def _stream(site: Site, payload: bytes, _: str) -> None:
@@ -269,7 +278,7 @@ def _task_of_peer(site: Site, payload: bytes, priority: str) -> None:
 
 
 TO_STREAM: Final = (_stream, _mqtt_to_stream, _stream_schedule)
-ONLY_TEXT: Final = (_prompt,)  # they pass on no headers
+ONLY_TEXT: Final = (_prompt, _a2a_request)  # they pass on no headers
 WAYS: Final[dict[str, Way]] = {
     "SEND": _send,
     "run of SENDs": _run,
@@ -288,6 +297,7 @@ WAYS: Final[dict[str, Way]] = {
     "schedule of a stream": _stream_schedule,
     "schedule": _schedule,
     "NATS agent protocol": _prompt,
+    "A2A over MQTT": _a2a_request,
     "peer": _peer,
     "task of a peer": _task_of_peer,
 }
@@ -316,7 +326,7 @@ def test_same_result_on_every_way(site: Site, way: Way) -> None:
     assert sent("eve may send target until=2027-01-01") == []  # the clock of the test is in the middle of January
     assert sent("eve may send target until=2027-02-01") == [(1, "normal")]
     in_turn = way in (_dead_letter, _schedule, _stream_schedule)  # the broker retries until the limit permits them
-    assert len(sent("eve may send target rate=2/s", times=3)) == (3 if in_turn else 1 if way is _prompt else 2)  # it also reads
+    assert len(sent("eve may send target rate=2/s", times=3)) == (3 if in_turn else 1 if way in ONLY_TEXT else 2)  # it also reads
 
 
 @pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)

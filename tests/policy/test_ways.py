@@ -52,7 +52,7 @@ def _acknowledge(site: Site, sends: list[dict[str, Any]]) -> dict[str, Any]:
 
 WAYS: Final = {**test_ways.WAYS, "delayed": _delayed, "task": _task, "middle of a run": _long_run, "base64": _base64}
 LATER: Final = ("dead letter", "alternative")  # the broker passes these messages on: `unless=` does not apply
-NO_QUARANTINE: Final = (*LATER, "task", "task of a peer", "NATS agent protocol", "schedule")
+NO_QUARANTINE: Final = (*LATER, "task", "task of a peer", "NATS agent protocol", "A2A over MQTT", "schedule")
 
 
 @pytest.fixture(params=["one broker", pytest.param("cluster", marks=pytest.mark.slow)])

@@ -192,7 +192,11 @@ class Deputy:
 
     def listen(self, on_message: Callable[[Publish], None], prefix: bytes = INBOX_PREFIX) -> bytes:
         """Subscribe to a new subject that nobody can guess, and return it. So this needs no grant."""
-        sub = Subscription(self, prefix + secrets.token_hex(16).encode(), b"", b"")
+        return self.watch(prefix + secrets.token_hex(16).encode(), on_message)
+
+    def watch(self, subject: bytes, on_message: Callable[[Publish], None]) -> bytes:
+        """Subscribe without a grant, and return the subject. The client must not get these messages."""
+        sub = Subscription(self, subject, b"", b"")
         self._listeners[sub] = on_message
         self.broker.core.subscribe(sub)
         return sub.subject

@@ -37,17 +37,18 @@ class Caller(Deputy):
             raise error("UNAVAILABLE", reason="a broker does not reply") if reply.get("partial") else error("AGENT_NOT_FOUND")
         return found[0]
 
-    async def submit(self, address: str, value: object, once_id: str = "") -> None:
-        """Open the task. The same `once_id`, which must be valid in a header, finds the same task."""
-        lines = b"mq9-task: new\r\nmq9-type: %b\r\n" % (b"text" if isinstance(value, str) else b"json")
+    async def submit(self, address: str, value: object, once_id: str = "", lines: bytes = b"") -> bool:
+        """Open the task, with more header `lines`. False: `once_id`, which must be valid in a header, names an earlier one."""
+        lines += b"mq9-task: new\r\nmq9-type: %b\r\n" % (b"text" if isinstance(value, str) else b"json")
         reply = await self.call(f"MSG.SEND.{address}", as_text(value).encode(), with_lines(once(once_id), lines))
         if not reply.get("task"):
             raise error("FORBIDDEN", reason="the content policy has put the message in quarantine")
         self.address, self.task = address, reply["task"]
+        return not reply.get("duplicate")
 
-    async def read(self) -> list[Json]:
+    async def read(self, wait_ms: int = READ_WAIT_MS) -> list[Json]:
         """The next items of TASK.STREAM, with questions; none after some seconds. Call it until `has_ended`."""
-        body = {"after": self._cursor, "questions": True, "max_wait_ms": READ_WAIT_MS}
+        body = {"after": self._cursor, "questions": True, "max_wait_ms": wait_ms}
         reply = await self._follow("STREAM", body)
         self._cursor, self.has_ended = reply["next"], reply["ended"]
         return list(reply["parts"])
@@ -78,19 +79,19 @@ class Caller(Deputy):
             task["result"] = data.decode(errors="replace")
         return task
 
-    async def answer(self, text: str, question_id: str | None = None) -> None:
+    async def answer(self, text: object, question_id: str | None = None, once_id: str = "") -> None:
         """Answer a question, by default the oldest one. If it takes no text, the text is read as JSON."""
         command = f"TASK.ANSWER.{self.address}.{self.task}"
         try:
-            await self.call(command, {"id": question_id, "answer": text}, once())
+            await self.call(command, {"id": question_id, "answer": text}, once(once_id))
         except Mq9Error as failure:
-            if failure.code != "INVALID_REQUEST":
+            if failure.code != "INVALID_REQUEST" or not isinstance(text, str):
                 raise
             try:
                 value = msgspec.json.decode(shallow({"yes": "true", "no": "false"}.get(text.strip().lower(), text)))
             except msgspec.DecodeError:
                 raise failure from None
-            await self.call(command, {"id": question_id, "answer": value}, once())
+            await self.call(command, {"id": question_id, "answer": value}, once(once_id))
 
     def cancel(self, reason: str) -> None:
         if self.task and not self.has_ended:

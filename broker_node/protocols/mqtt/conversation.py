@@ -135,7 +135,7 @@ class Conversation:
             return
         self._outbox = outbox = Outbox(link, session, connect.properties, hub.waiting_bytes, hub.broker.clock)
         order = Order(hub.broker, session, outbox, hub.waiting_bytes, link.caller.account.name)
-        subscriptions = Subscriptions(hub.converter, link, session, outbox, order)
+        subscriptions = Subscriptions(hub.converter, link, session, outbox, order, client_id)
         feeds = MailboxFeeds(hub.broker, link.caller, session, outbox, subscriptions)
         self._receipts = Receipts(hub.broker, link, session, subscriptions)
         self._filters = Filters(hub.broker, link, session, subscriptions, feeds)

@@ -238,8 +238,8 @@ class Filters:
         wants_retained = not wanted.retain_handling or (wanted.retain_handling == _RETAINED_IF_NEW and wanted.pattern in new)
         if is_mailbox_topic(wanted.pattern):
             self._feeds.add(wanted)
-        elif wants_retained and not wanted.pattern.startswith(SHARE_PREFIX):
-            self._subscriptions.retained.add(wanted)
+        else:
+            self._subscriptions.begin(wanted, wants_retained=wants_retained and not wanted.pattern.startswith(SHARE_PREFIX))
 
     def _on_begun(self) -> None:
         self._subscriptions.retained.proceed()

@@ -65,6 +65,14 @@ class DeviceTerms(Terms):
 
 def spread(broker: Broker, port: Port, packet: Publish, message: Message, terms: DeviceTerms) -> None:
     """Publish a message, and retain it if the client wants that. Raises FORBIDDEN."""
+    profile = broker.publisher.profiles.get(message.subject.partition(b".")[0]) if packet.topic[0] == "$" else None
+    if profile is not None:
+        if profile.takes(port, message):
+            (terms.done or ignore_result)(None)
+            return
+        if terms.done is not None:
+            terms.done = Confirmation(2, terms.done).on_part
+    profile_done = terms.done or ignore_result
     if packet.retain and terms.done is not None:
         terms.done = Confirmation(2, terms.done).on_part
     if terms.qos and (barrier := broker.publisher.barrier) is not None and not barrier.is_current:
@@ -74,6 +82,8 @@ def spread(broker: Broker, port: Port, packet: Publish, message: Message, terms:
         expiry_s = packet.properties.message_expiry_s
         ttl_s = max(expiry_s, 1) if expiry_s is not None and expiry_s <= TTL_S_MAX else 0
         retain(port, message, ttl_s, terms.done or ignore_result)
+    if profile is not None:
+        profile.on_published(port, message, profile_done)
 
 
 def needs_of(will: Publish) -> list[Need]:

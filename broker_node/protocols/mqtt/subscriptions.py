@@ -95,11 +95,11 @@ class Converter:
 class Subscriptions:
     """The `Receiver` of the core subscriptions of one client."""
 
-    __slots__ = ("_broker", "_by_pattern", "_checked", "_converter", "_exact", "_is_closed", "_last_match", "_link", "_outbox",
-                 "_session", "_states", "_wild", "order", "own", "retained")  # fmt: skip
+    __slots__ = ("_broker", "_by_pattern", "_checked", "_client_id", "_converter", "_exact", "_is_closed", "_last_match", "_link",
+                 "_outbox", "_session", "_states", "_wild", "order", "own", "retained")  # fmt: skip
 
-    def __init__(self, converter: Converter, link: Link, session: Session, outbox: Outbox, order: Order) -> None:
-        self.order = order
+    def __init__(self, converter: Converter, link: Link, session: Session, outbox: Outbox, order: Order, client_id: str) -> None:
+        self.order, self._client_id = order, client_id
         self.own: OrderedDict[int, bytes] | None = None  # see `mark_own`; None: no filter has had the option No Local
         self._broker = converter.broker
         self._is_closed = False
@@ -160,6 +160,17 @@ class Subscriptions:
         """Add or replace a filter that the client has already, with the present grants."""
         if not self.add(wanted, self.permitted(wanted)):
             self._link.close(Reason.QUOTA_EXCEEDED, NO_ROOM)
+        else:
+            self.begin(wanted, wants_retained=False)
+
+    def begin(self, wanted: Filter, *, wants_retained: bool) -> None:
+        """The client knows that it has this filter."""
+        if wants_retained:
+            self.retained.add(wanted)
+        for sub in self._by_pattern.get(wanted.pattern, (None, ()))[1] if wanted.pattern[0] == "$" else ():
+            if (profile := self._broker.publisher.profiles.get(sub.subject.partition(b".")[0])) is not None:
+                deliver = partial(self._deliver_retained, wanted) if wants_retained else None
+                profile.on_subscribed(self._link.caller, self._client_id, sub, deliver)
 
     def remove(self, pattern: str) -> None:
         self._unsubscribe(pattern)

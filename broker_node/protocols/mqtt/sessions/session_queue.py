@@ -21,6 +21,7 @@ from broker_node.mailbox.writing.writer import stage_plain
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
 from broker_node.protocols.mqtt.wire.messages import BARE_FLAGS, queue_options
+from broker_node.pubsub.profile import LIVE_START
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, message_key, tier_range
 from broker_node.storage.records import MessageHead, unpack_head
@@ -63,8 +64,8 @@ def is_urgent(header: bytes) -> bool:
 
 
 def is_only_live(reply: bytes, header: bytes) -> bool:
-    """Whether no queue gets this message: a consumer of JetStream delivers it, or its header is too large for a mailbox."""
-    return reply.startswith(JS_ACK_PREFIX) or len(header) > HEADERS_BYTES_MAX
+    """Whether no queue gets this message: a consumer of JetStream or a profile delivers it, or its header is too large."""
+    return reply.startswith(JS_ACK_PREFIX) or len(header) > HEADERS_BYTES_MAX or header.startswith(LIVE_START)
 
 
 def copy_of(message: Message, now_ms: int, once_id: bytes = b"") -> Copy:

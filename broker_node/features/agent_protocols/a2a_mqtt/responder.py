@@ -1,0 +1,220 @@
+"""The broker as the responder of the profile: a request for an offered agent of mq9 is a task in its mailbox.
+
+The requester chooses the id of its task. This is the idempotency id of the SEND, so every broker finds the task again.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b32encode
+from contextlib import suppress
+from hashlib import sha256
+from typing import Final
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from broker_node.broker import Broker
+from broker_node.client import Client
+from broker_node.features.agent_protocols.a2a_mqtt import wire
+from broker_node.features.agent_protocols.deputy import Json, once
+from broker_node.features.agent_protocols.offers import Caller
+from broker_node.pubsub.publisher import Done
+from mq9.errors import CapacityError, Mq9Error
+from mq9.limits import GENERATED_ADDRESS_CHARS
+from mq9.nats.frames import Publish
+from mq9.protocol.headers import with_lines
+
+_is_uuid: Final = re.compile(r"(?i)[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}").fullmatch
+_NAMES: Final = {wire.UNAVAILABLE: "responder_unavailable", wire.TRANSPORT: "transport_protocol_error"}
+_CODES: Final = {"TASK_NOT_FOUND": wire.TASK_NOT_FOUND, "TASK_ENDED": wire.NOT_CANCELABLE, "FORBIDDEN": wire.INVALID_REQUEST}
+_NO_TASK: Final = b"mq9-task: %b\r\n" % (b"0" * GENERATED_ADDRESS_CHARS)
+
+
+class _RpcError(Exception):
+    """Has the code and the text."""
+
+
+class _Params(msgspec.Struct):
+    id: str = ""
+    message: wire.Content = msgspec.field(default_factory=wire.Content)
+    configuration: Json | None = None
+
+
+class Responder(Caller):
+    """One request. Its task continues when the requester disconnects."""
+
+    def __init__(self, broker: Broker, client: Client, request: Publish, done: Done) -> None:
+        """`done` confirms the publication: with the first response, so after the task is durable."""
+        super().__init__(broker, client)
+        self._request = request
+        self._done: Done | None = done
+        self._properties = wire.properties_of(request)
+        self._rpc_id: object = None
+        self._id = self._context = self._first_message = ""
+        if self.hold(len(request.payload)):
+            self.spawn(self._run())
+        else:
+            self.close()
+
+    def on_closing(self) -> None:
+        self._confirm()
+
+    def _confirm(self) -> None:
+        done, self._done = self._done, None
+        if done is not None:
+            done(None)
+
+    async def _run(self) -> None:
+        self.address = await self._find_mailbox()
+        try:
+            if self.address:
+                await self._serve()
+        except _RpcError as failure:
+            self._refuse(*failure.args)
+        except msgspec.ValidationError as failure:
+            self._refuse(wire.INVALID_PARAMS, str(failure))
+        except Mq9Error as failure:
+            may_pass = failure.retryable or isinstance(failure, CapacityError)
+            self._refuse(wire.UNAVAILABLE if may_pass else _CODES.get(failure.code, wire.INVALID_PARAMS), failure.text)
+        self.close()
+
+    async def _find_mailbox(self) -> str:
+        """Empty, or an error: the broker stays silent, because an agent of the profile may answer."""
+        for name in wire.names_at(wire.place_in(self._request.subject, wire.REQUEST)):
+            reply = await self.call("AGENT.DISCOVER", {"name": name, "status": "any"})
+            if reply.get("partial") and not reply["agents"]:
+                break  # a shorter name is another agent; the requester tries again
+            for agent in reply["agents"]:
+                return "" if agent.get("protocol") == wire.PROTOCOL else str((await self.find(wire.OFFER, name))["mailbox"])
+        return ""
+
+    async def _serve(self) -> None:
+        body = wire.object_in(self._request)
+        self._rpc_id = body.get("id") if body else None
+        if not self._properties.get(wire.CORRELATION) or b"a2a-security-profile" in self._properties:
+            raise _RpcError(wire.TRANSPORT, "a request needs Correlation Data, and cannot have a security profile")
+        if body is None:
+            raise _RpcError(wire.PARSE_ERROR, "the request is not a JSON object")
+        method, params = body.get("method"), msgspec.convert(body.get("params", {}), _Params)
+        if method in ("SendMessage", "SendStreamingMessage"):
+            await self._send(params)
+            return
+        if method not in ("GetTask", "CancelTask", "SubscribeToTask"):
+            raise _RpcError(wire.UNKNOWN_METHOD, "use SendMessage, SendStreamingMessage, GetTask, CancelTask or SubscribeToTask")
+        await self._find_task(params.id)
+        if method == "CancelTask":
+            await self.call(f"TASK.CANCEL.{self.address}.{self.task}", {}, once())
+        task = await self._as_task()
+        if method == "SubscribeToTask":
+            self._respond(result={"task": task})
+            await self._stream([])
+        else:  # A2A returns the task itself, and the Python SDK reads only the field `task`
+            self._respond(result={**task, "task": task})
+
+    async def _send(self, params: _Params) -> None:
+        message = params.message
+        self._id, self._context = message.task_id or "", message.context_id or message.task_id or ""
+        if not _is_uuid(self._id):
+            raise _RpcError(wire.TRANSPORT, "message.taskId must be a UUID")
+        if self._properties.get(b"a2a-context-id", self._context.encode()) != self._context.encode():
+            raise _RpcError(wire.TRANSPORT, "the property a2a-context-id differs from message.contextId")
+        if not message.parts:
+            raise _RpcError(wire.INVALID_PARAMS, "the message has no parts")
+        value, message_id = wire.value_of(message.parts), _once_id(self._id + (message.message_id or str(message.parts)))
+        lines = f"a2a-context-id: {quote(self._context)}\r\na2a-message-id: {message_id}\r\n".encode()
+        items: list[Json] = []
+        if not await self.submit(self.address, value, _once_id(self._id), lines):
+            await self._load()
+            if message.context_id and message.context_id != self._context:
+                raise _RpcError(wire.INVALID_PARAMS, "the task has another contextId")
+            if message_id != self._first_message:
+                items = await self._continue(value, message_id)
+        if (params.configuration or {}).get("returnImmediately"):
+            self._respond(result={"task": await self._as_task()})
+        else:
+            self._event("statusUpdate", status=wire.status_of("submitted"))
+            await self._stream(items)
+
+    async def _continue(self, value: object, message_id: str) -> list[Json]:
+        """Answer the open question, if there is one. Returns the items that the requester still needs."""
+        items = await self.read(0)
+        questions = [item for item in items if item["kind"] == "question"]
+        if not questions:
+            return items
+        await self.answer(value, questions[0]["value"]["id"], message_id)
+        return questions[1:]
+
+    async def _find_task(self, task_id: str) -> None:
+        """The first SEND is for a task that does not exist, so it succeeds only as a repetition. Neither stores anything."""
+        self._id = self._context = task_id
+        await self.call(f"MSG.SEND.{self.address}", b"", with_lines(once(_once_id(task_id)), _NO_TASK))
+        await self.submit(self.address, "", _once_id(task_id))
+        await self._load()
+
+    async def _load(self) -> None:
+        for event in (await self._follow("GET", {"limit": 1}))["events"]:
+            headers = event.get("message", {}).get("headers") or {}
+            self._context = unquote(headers.get("a2a-context-id", "")) or self._context
+            self._first_message = headers.get("a2a-message-id", "")
+
+    async def _stream(self, items: list[Json]) -> None:
+        while True:
+            for item in items:
+                if item["kind"] == "question":
+                    self._event("statusUpdate", status=_question(item))
+                    return
+                if item["kind"] != "restart":
+                    self._event("statusUpdate", status=wire.status_of("working", item["value"]))
+            if self.has_ended:
+                break
+            items = await self.read()
+            if not items and not self.has_ended:  # a requester gives up after 30 silent seconds
+                state = (await self.outcome())["state"]
+                if state in wire.QUESTIONS:  # the request has repeated an earlier answer
+                    break
+                self._event("statusUpdate", status=wire.status_of("submitted" if state == "submitted" else "working"))
+        task = await self._as_task()
+        for artifact in task["artifacts"]:
+            self._event("artifactUpdate", artifact=artifact, lastChunk=True)
+        self._event("statusUpdate", status=task["status"])
+
+    async def _as_task(self) -> Json:
+        task = await self.outcome()
+        status, result = wire.status_of(task["state"], task.get("reason") or ""), task.get("result")
+        if task["state"] in wire.QUESTIONS:
+            items = (await self._follow("STREAM", {"questions": True}))["parts"]
+            status = next((_question(item) for item in items if item["kind"] == "question"), status)
+        artifacts = [] if result is None else [{"artifactId": "result", "parts": _parts_of_result(result)}]
+        return {"id": self._id, "contextId": self._context, "status": status, "artifacts": artifacts}
+
+    def _event(self, kind: str, **fields: object) -> None:
+        self._respond(result={kind: {"taskId": self._id, "contextId": self._context, **fields}})
+
+    def _refuse(self, code: int, text: str) -> None:
+        self._respond(error={"code": code, "message": text} | ({"data": {"a2a_error": _NAMES[code]}} if code in _NAMES else {}))
+
+    def _respond(self, **fields: object) -> None:
+        self._confirm()
+        correlation = self._properties.get(wire.CORRELATION, b"")
+        wire.deliver(self.broker, self.client, wire.rpc(self._request.reply, correlation, {"id": self._rpc_id, **fields}))
+
+
+def _once_id(text: str) -> str:
+    """The content policy could take a row of digits for the number of a credit card."""
+    return "a2a-" + b32encode(sha256(text.encode()).digest()[:20]).decode()
+
+
+def _question(item: Json) -> Json:
+    return wire.status_of(item["value"]["state"], item["value"].get("question", ""))
+
+
+def _parts_of_result(result: object) -> list[Json]:
+    """The result of an executor of the A2A SDK is a task or a message already."""
+    if isinstance(result, dict) and list(result) in (["task"], ["message"]):
+        with suppress(msgspec.ValidationError):  # any other agent can use these names too
+            update = wire.update_in(result)
+            contents = update.artifacts or [update.status.message]
+            if parts := [part for each in contents if isinstance(each, wire.Content) for part in each.parts]:
+                return parts
+    return wire.parts_of(result)

@@ -1,0 +1,165 @@
+"""The topics, properties and JSON of A2A over MQTT."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+from uuid import uuid4
+
+import msgspec
+
+from broker_node.broker import Broker
+from broker_node.client import Client
+from broker_node.features.agent_protocols.deputy import Json, as_text
+from broker_node.pubsub.profile import LIVE_START
+from broker_node.pubsub.sublist import NO_MATCH
+from broker_node.registry.flatten import parse_object
+from mq9.nats.frames import Publish
+
+PROTOCOL: Final = "a2a-mqtt"  # the field `protocol` of its agents in the registry
+OFFER: Final = f"offer:{PROTOCOL}"
+DISCOVERY: Final = b"$a2a.v1.discovery."
+REQUEST: Final = b"$a2a.v1.request."
+REPLY: Final = b"$a2a.v1.reply."
+CORRELATION: Final = b"mqtt-correlation-data"
+QUESTIONS: Final = ("input-required", "auth-required")
+
+# The error codes of JSON-RPC, of A2A, and of the profile.
+PARSE_ERROR, INVALID_REQUEST, UNKNOWN_METHOD, INVALID_PARAMS, INTERNAL = -32700, -32600, -32601, -32602, -32603
+TASK_NOT_FOUND, NOT_CANCELABLE = -32001, -32002
+EXPIRED, UNAVAILABLE, TRANSPORT = -32003, -32004, -32005
+
+_DEFAULT: Final = "default"  # the organisation and the unit of an SDK without settings
+_is_place: Final = re.compile(rb"(?:(?:[\w-]|//)++\.){2}(?:[\w-]|//)++").fullmatch
+_LINES: Final = re.compile(rb"\r\n((?:mqtt|a2a)-[a-z-]++): ([^\r\n]*)", re.IGNORECASE)
+
+
+# --- Topics. A *place* is ORG/UNIT/AGENT as the end of a subject ----------------------------------------------------------
+
+
+def place_in(subject: bytes, prefix: bytes) -> bytes:
+    """Empty if the subject has another prefix, or is not that of one agent."""
+    return subject[len(prefix) :] if subject.startswith(prefix) and _is_place(subject, len(prefix)) else b""
+
+
+def name_of(place: bytes) -> str:
+    """The name in the registry: ORG.UNIT.AGENT."""
+    return place.decode().replace("//", ".")
+
+
+def topic_of(subject: bytes) -> str:
+    """For a place, or a subject that ends with one."""
+    return "/".join(map(name_of, subject.split(b".")))
+
+
+def place_of(name: str) -> bytes:
+    """Where an agent of mq9 is offered. Empty if the profile does not permit its name."""
+    *scope, agent = name.split(".", 2)
+    place = ".".join([*[*scope, _DEFAULT, _DEFAULT][:2], agent.replace(".", "//")]).encode()
+    return place if _is_place(place) and "/" not in name else b""
+
+
+def names_at(place: bytes) -> list[str]:
+    """The names that `place_of` gives this place, the longest first."""
+    org, _, agent = topic_of(place).split("/")
+    return [name for name in (name_of(place), f"{org}.{agent}", agent) if place_of(name) == place]
+
+
+# --- Messages -----------------------------------------------------------------------------------------------------------
+
+
+def properties_of(message: Publish) -> dict[bytes, bytes]:
+    """The headers of MQTT and of the profile, by their names in lower case."""
+    return {name.lower(): value for name, value in _LINES.findall(message.header)}
+
+
+def is_offline(card: Publish) -> bool:
+    """A card without a status counts as online."""
+    return not card.payload or properties_of(card).get(b"a2a-status", b"").strip().lower() == b"offline"
+
+
+def object_in(message: Publish) -> Json | None:
+    """None if the payload is not a JSON object."""
+    return parse_object(message.payload.decode("utf-8-sig", "replace"))
+
+
+def rpc(subject: bytes, correlation: bytes, fields: Json, reply: bytes = b"") -> Publish:
+    """A request or a response."""
+    lines = b"%b: %b\r\n" % (CORRELATION, correlation) if correlation else b""
+    return Publish(subject, reply, LIVE_START + lines + b"\r\n", msgspec.json.encode({"jsonrpc": "2.0", **fields}))
+
+
+def deliver(broker: Broker, client: Client, message: Publish) -> None:
+    """Only to this client. MQTT joins the copies for overlapping filters, and expects them all."""
+    subs = [sub for sub in (broker.core.sublist.match(message.subject) or NO_MATCH).candidates() if sub.client is client]
+    for sub in [sub for sub in subs if not sub.queue] or subs[:1]:
+        client.receive(sub, message.subject, message.reply, message.header, message.payload)
+
+
+# --- The JSON of A2A 1.0 --------------------------------------------------------------------------------------------------
+
+
+class Content(msgspec.Struct, rename="camel"):
+    """A message or an artifact."""
+
+    parts: list[Json] = []
+    artifact_id: str = ""
+    message_id: str = ""
+    task_id: str | None = None
+    context_id: str | None = None
+
+
+class Status(msgspec.Struct):
+    """Of a task."""
+
+    state: str = ""
+    message: Content | str | None = None
+
+    @property
+    def name(self) -> str:
+        """The state as mq9 writes it."""
+        return self.state.removeprefix("TASK_STATE_").lower().replace("_", "-")
+
+    @property
+    def value(self) -> object:
+        return value_of(self.message.parts) if isinstance(self.message, Content) else self.message or ""
+
+
+class Update(msgspec.Struct, rename="camel"):
+    """A task, or one of its events."""
+
+    status: Status = msgspec.field(default_factory=Status)
+    artifacts: list[Content] | None = None
+    artifact: Content | None = None
+    append: bool = False
+    last_chunk: bool = False
+
+
+def update_in(result: Json) -> Update:
+    """The `result` of any response. A message without a task is a complete answer. Raises msgspec.ValidationError."""
+    if "message" in result:
+        return Update(Status("completed", msgspec.convert(result["message"], Content)))
+    return msgspec.convert(result.get("statusUpdate") or result.get("artifactUpdate") or result.get("task") or result, Update)
+
+
+def value_of(parts: list[Json]) -> object:
+    """The joined text, the value of a single part with data, or else the parts as they are."""
+    if all("text" in part for part in parts):
+        return "".join(as_text(part["text"]) for part in parts)
+    return parts[0]["data"] if len(parts) == 1 and "data" in parts[0] else parts
+
+
+def parts_of(value: object) -> list[Json]:
+    """One part, with text or data."""
+    return [{"text" if isinstance(value, str) else "data": value}]
+
+
+def message_of(role: str, value: object, **fields: Any) -> Json:
+    """A message with a new id."""
+    return {"messageId": str(uuid4()), "role": role, "parts": parts_of(value), **fields}
+
+
+def status_of(state: str, value: object = "") -> Json:
+    """The JSON for a state of mq9."""
+    message = {} if value == "" else {"message": message_of("ROLE_AGENT", value)}
+    return {"state": "TASK_STATE_" + state.upper().replace("-", "_"), **message}
