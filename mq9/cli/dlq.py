@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import click
 
+from mq9.access.tenants import with_prefix
 from mq9.cli import output
 from mq9.cli.command import MailboxSession, command
 from mq9.cli.mailbox_search import mailboxes_having
@@ -26,9 +27,10 @@ Source = Annotated[str | None, option("--from", metavar="ADDRESS", help="Only me
 Error = Annotated[str | None, option("--error", metavar="TEXT", help="Only messages whose last error contains this text.")]
 
 
-def _is_selected(message: Message, source: str | None, text: str | None) -> bool:
+def _is_selected(session: MailboxSession, message: Message, source: str | None, text: str | None) -> bool:
     headers = message.headers
-    is_from_source = source is None or headers.get(PREFIX + "from") == source.partition("~")[0]
+    prefix = session.tenant and f"{session.tenant}."  # headers have full addresses
+    is_from_source = source is None or headers.get(PREFIX + "from") == with_prefix(prefix, source.partition("~")[0])
     return PREFIX + "from" in headers and is_from_source and (text or "") in headers.get(PREFIX + "error", "")
 
 
@@ -52,7 +54,7 @@ async def ls(
                 output.note(f"{mailbox} is left out: {failure.text}")
                 continue
             where = {} if address else {"mail_address": mailbox}
-            kept = (each for each in messages if _is_selected(each, from_, error))
+            kept = (each for each in messages if _is_selected(session, each, from_, error))
             if session.json:
                 for message in kept:
                     output.message_json(message, **where)
@@ -108,7 +110,7 @@ async def redrive(
         letters = Redrive(client, address)
         while messages := await letters.fetch(BATCH):
             for message in messages:
-                if _is_selected(message, from_, error) and (not msg_id or message.msg_id in msg_id):
+                if _is_selected(session, message, from_, error) and (not msg_id or message.msg_id in msg_id):
                     await letters.send_back(message)
                     count += 1
                 else:

@@ -78,6 +78,7 @@ def test_two_tenants_run_one_program_and_are_removed(operator: Cli, server: Serv
 
     asyncio.run(both())
     assert operator.ok("query", "jobs", "--tenant", "acme2", "--raw").lines[-1] == "acme2"
+    assert len(operator.ok("dlq", "ls", "failed", "--from", "jobs", "--tenant", "acme").lines) == 1
     for name in keys:
         removed = operator.ok("tenant", "rm", name, "--yes", "--json").json
         assert removed == {"removed": name, "agents": 2, "mailboxes": 5, "streams": 1}

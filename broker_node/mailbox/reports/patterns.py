@@ -32,10 +32,11 @@ def find_matches(
         for rows in _chunks(backend.store, page):
             for key, row in rows:
                 address = key[_SLOT_BYTES:]
-                if _matches(pattern, address.split(b".")) and address not in mailboxes.retired:
-                    definition = _definitions.decode(unseal(key, row))
-                    if _is_listed(definition, address, search) and not 0 < definition.expires_ms <= mailboxes.clock.wall_ms():
-                        found.append((key, {"mail_address": address.decode()}))
+                if not _matches(pattern, address.split(b".")) or address in mailboxes.retired:
+                    continue
+                definition = _definitions.decode(unseal(key, row))
+                if _is_listed(definition, address, search) and not 0 < definition.expires_ms <= mailboxes.clock.wall_ms():
+                    found.append((key, {"mail_address": address.decode()}))
             search.rows_left -= len(rows)
             if len(found) >= page.limit or search.rows_left <= 0:
                 return b"\xff"
