@@ -187,6 +187,13 @@ async def rerun(scene: Scene) -> None:
     await scene.tasks[-1].retry()
 
 
+async def other_protocol(scene: Scene) -> None:
+    agent = pytest.importorskip("tests.features.agent_protocols.failing_agent")
+    await _begin(scene)
+    scene.attempts += agent.take_and_crash(scene.site.nodes[0], scene.box)
+    scene.advance(PAUSE_S)
+
+
 async def output_of(command: Awaitable[None] | None, stdin: str = "", directory: Path | None = None) -> str:
     """Run a command of `mq9` in this process. With a `directory`, it has a standard input."""
     assert command is not None, "the commands for mailboxes are asynchronous"
@@ -229,4 +236,5 @@ EVENTS: Final = {
     "new leader": Event(change_of_leader, is_cluster=True),
     "next agent": Event(next_agent, "AGENT.SEND rejected capability alternatives start-within start_within_ms", (TASK,)),
     "rerun": Event(rerun, "TASK.RETRY", (TASK,)),
+    "other protocol": Event(other_protocol),
 }

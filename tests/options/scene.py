@@ -21,7 +21,7 @@ from tests.support.idle import IDLE
 
 MESSAGE: Final = "message"
 TASK: Final = "task"
-GROUP: Final = "workers"
+GROUP: Final = "default"
 SESSION: Final = "chat"
 WORK: Final = "work"  # the name of the message that a test is about
 LEASE_S: Final = 600

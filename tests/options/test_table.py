@@ -23,7 +23,7 @@ from tests.options.scene import PLAIN, TASK, Scene, opened
 
 DOCS: Final = Path(__file__).parents[2] / "docs" / "reference"
 PAGE: Final = (DOCS / "options.md").read_text()
-DECISIONS: Final = ("yes", "reset", "over", "refused", "lost")
+DECISIONS: Final = ("yes", "reset", "over", "refused", "lost", "rejected")
 
 
 def _table(heading: str) -> list[list[str]]:
@@ -49,9 +49,12 @@ def cells(*decisions: str) -> list[tuple[str, str, str]]:
 
 
 def one_kind_quick(cases: list[tuple[str, str, str]]) -> list[object]:
-    """Where a cell has a task, its other kinds are slow tests."""
+    """Where a cell has a task, its other kinds are slow tests. So is the event that needs the registry."""
     return [
-        pytest.param(*each, marks=pytest.mark.slow) if each[2] != TASK and (*each[:2], TASK) in cases else each for each in cases
+        pytest.param(*each, marks=pytest.mark.slow)
+        if (each[2] != TASK and (*each[:2], TASK) in cases) or each[1] == "other protocol"
+        else each
+        for each in cases
     ]
 
 
@@ -118,6 +121,14 @@ async def test_message_arrives_without_the_option(option: str, event: str, kind:
         await EVENTS[event].happen(scene)
         assert await scene.is_waiting()
         assert not await OPTIONS[option].applies(scene)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("option", "event", "kind"), one_kind_quick(cells("rejected")))
+async def test_agent_does_not_get_the_message(option: str, event: str, kind: str, directory: Path) -> None:
+    async with scene_for(option, event, kind, directory) as scene:
+        await EVENTS[event].happen(scene)
+        assert (scene.attempts, await scene.fetch()) == (0, [])
 
 
 # --- The table is complete ------------------------------------------------------------------------------------------

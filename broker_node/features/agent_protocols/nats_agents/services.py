@@ -82,6 +82,7 @@ class Heartbeats:
             if not self._timers:
                 for sub in self._subs:
                     self._broker.core.subscribe(sub)
+                self._broker.core.announce()  # before the reply to the REGISTER
             self._plan(agent, len(self._timers) * _BEAT_GAP_S % wire.INTERVAL_S)
 
     def close(self) -> None:

@@ -1,0 +1,27 @@
+"""For tests/options: an agent of any protocol that disconnects during its first attempt."""
+
+from __future__ import annotations
+
+from broker_node.features.agent_protocols.attempt import Attempt
+from broker_node.features.agent_protocols.worker import Worker
+from mq9.testing.broker import InProcessBroker
+
+
+class _Silent(Worker):
+    async def perform(self, attempt: Attempt) -> None:
+        await attempt.sleep(60)  # the connection ends first
+
+    def is_listening(self) -> bool:
+        return True
+
+
+def take_and_crash(host: InProcessBroker, name: str) -> int:
+    """Returns how many messages the agent has got."""
+    client = host.client()
+    worker = _Silent(host.broker, client)
+    worker.announce(name, {})
+    while not host.broker.registry.table:
+        host.loop.run()
+    count = len(worker.attempts)
+    client.close()
+    return count
