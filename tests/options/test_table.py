@@ -151,7 +151,7 @@ def test_each_exception_is_on_the_page_of_its_feature() -> None:
             for each in re.split(r"\n#+ ", (DOCS / page).read_text())
         }
         assert "(options.md#exceptions)" in sections[anchor], f"{page}#{anchor}"
-    assert listed == {cell: decision for cell, decision in TABLE.items() if decision in ("refused", "lost")}
+    assert listed == {cell: decision for cell, decision in TABLE.items() if decision in ("refused", "lost", "rejected")}
 
 
 # What neither is an option of a message, nor changes or copies one.

@@ -93,6 +93,9 @@ class Attempt(Deputy):
             self.fence, self._is_asking = fence, False
             raise
         self._worker.room.wake()
+        return await self._answer_to(question)
+
+    async def _answer_to(self, question: str) -> str | None:
         answer = await self._answers.get() if self._wants_answers else None
         if answer is not None:
             _check_text(self.message)

@@ -174,15 +174,15 @@ class Deputy:
         """The reply to a command, which is repeated while its mailbox has no leader. Raises an Mq9Error."""
         payload = body if isinstance(body, bytes) else msgspec.json.encode(body)
         replies: Queue[bytes] = Queue(self.broker)
-        for tries in itertools.count(1):
+        tries = itertools.count(1)
+        while True:
             self.port.relay(command.encode(), header, payload, lambda _, reply: replies.put(reply))
             reply = await replies.get() or b""
             if (failure := failure_in(reply)) is None:
-                break
-            if failure.code != "UNAVAILABLE" or tries == _TRIES_MAX:
+                return msgspec.json.decode(reply, type=Json)
+            if failure.code != "UNAVAILABLE" or next(tries) == _TRIES_MAX:
                 raise failure
             await self.sleep(1)  # for the election
-        return msgspec.json.decode(reply, type=Json)
 
     def tell(self, command: str, body: Json) -> None:
         """Send a command whose result changes nothing for the deputy."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from broker_node.features.agent_protocols.attempt import Attempt
+from broker_node.features.agent_protocols.deputy import Queue
 from broker_node.features.agent_protocols.worker import Worker
 from mq9.testing.broker import InProcessBroker
 
 
 class _Silent(Worker):
     async def perform(self, attempt: Attempt) -> None:
-        await attempt.sleep(60)  # the connection ends first
+        await Queue[None](self.broker).get()
 
     def is_listening(self) -> bool:
         return True
