@@ -23,7 +23,6 @@ def call(scene: Scene, client: InProcessClient, command: str, body: Any = b"", *
     subject, deadline_s = client.publish(command, body, header_block(**headers) if headers else b""), time.monotonic() + 60
     while not client.received:
         assert time.monotonic() < deadline_s
-        time.sleep(0.001)  # lets these threads run
         scene.host.loop.run()
     return client.decode(subject)
 
