@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -41,8 +40,8 @@ async def _both_directions(urls: list[str], interrupt: Callable[[], object]) -> 
         service.on_prompt(_translate)
         await service.start()
         stack.push_async_callback(service.stop)
-        while not await client.agent_discover("translates French"):  # noqa: ASYNC110  # no event tells a client
-            await asyncio.sleep(0.05)  # until the broker has registered it
+        while not await client.agent_discover("translates French"):
+            await connection.flush()
         task = await client.submit(mq9.Capability("translates French"), "hello")
         async for part in task.stream(questions=True):
             if part.kind == "question":
