@@ -154,7 +154,7 @@ class Registry:
     # --- Start and stop ---------------------------------------------------------------------------------------
 
     def attach(self, space: AgentSpace, signer_of: Callable[[tuple[str, ...]], str]) -> None:
-        """Count the agents for the disk space of their users, and name their signers. Call this before `start` or `load_shard`."""
+        """Count the agents for the disk space of their users, and name their signers. Call it before `start` or `load_shard`."""
         self._space = space
         self.table.on_size = space.add_bytes
         self.table.signer_of = signer_of
