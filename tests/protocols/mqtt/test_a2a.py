@@ -263,6 +263,18 @@ def test_request_is_one_task_with_a_question(scene: Scene) -> None:
 
 
 @pytest.mark.slow
+def test_executor_gets_and_returns_a2a(scene: Scene) -> None:
+    offer(scene, agent_card={"supportedInterfaces": [{"url": f"mq9://broker/{NAME}", "protocolBinding": "urn:mq9:a2a:v1"}]})
+    app, message, artifact = device(scene, "app", REPLIES), new_message(), {"artifactId": "a", "parts": [{"text": "sunny"}]}
+    ask(app, "SendMessage", message=message)
+    [job] = fetch(scene)
+    assert json.loads(job["payload"]) == {"message": message | {"role": "ROLE_USER"}}
+    result = {"task": {"artifacts": [artifact]}}
+    command(scene, f"TASK.UPDATE.{NAME}.{job['task']}", fence=job["fence"], state="completed", result=result)
+    assert responses(app)[0]["result"]["artifactUpdate"]["artifact"] == artifact
+
+
+@pytest.mark.slow
 def test_wrong_and_canceled_requests_leave_no_work(scene: Scene) -> None:
     offer(scene)
     app, message = device(scene, "app", REPLIES), new_message()

@@ -16,6 +16,7 @@ from tests.support.server import ServerProcess
 
 pytest.importorskip("broker_node.features.agent_protocols.a2a_mqtt", reason="the feature can be removed")
 sdk = pytest.importorskip("a2a_over_mqtt", reason="the SDK is optional")
+aiomqtt = pytest.importorskip("aiomqtt", reason="it comes with the SDK")
 pytestmark = pytest.mark.anyio
 
 OFFER = {"tags": ["offer:a2a-mqtt"]}
@@ -35,14 +36,25 @@ def place(port: int) -> dict[str, Any]:
     return {"mqtt": sdk.MqttConfig(host="127.0.0.1", port=port), "topics": sdk.TopicSpace(org="acme", unit="plant")}
 
 
+async def wait_for_cards(port: int) -> None:
+    missing = {"Weather", "acme.plant.shout"}
+    async with aiomqtt.Client(**place(port)["mqtt"].client_kwargs()) as reader:
+        await reader.subscribe(place(port)["topics"].discovery_wildcard(), qos=1)
+        while missing:
+            card = await anext(reader.messages)
+            if ("a2a-status", "online") in card.properties.UserProperty:
+                missing.discard(sdk.parse_card(card.payload)["name"])
+
+
 @asynccontextmanager
 async def agents(client: mq9.Client, port: int) -> AsyncIterator[None]:
     card = sdk.build_card(name="Weather", description="Forecasts the weather", url=f"mqtt://127.0.0.1:{port}")
     job = asyncio.create_task(Weather(agent_id="weather", card=card, **place(port)).run())
     try:
         async with asyncio.timeout(90), client.agent("acme.plant.shout", "Shouts", card=OFFER) as me, me.work(shout):
-            while not await client.agent_discover("weather"):  # noqa: ASYNC110  # no event exists
-                await asyncio.sleep(0.05)  # the SDK does not say when it is ready
+            await wait_for_cards(port)
+            while not await client.agent_discover("weather"):
+                pass  # the registration follows the card
             yield
     finally:
         job.cancel()

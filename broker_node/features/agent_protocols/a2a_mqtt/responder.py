@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from base64 import b32encode
-from contextlib import suppress
 from hashlib import sha256
 from typing import Final
 from urllib.parse import quote, unquote
@@ -28,6 +27,7 @@ from mq9.protocol.headers import with_lines
 _is_uuid: Final = re.compile(r"(?i)[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}").fullmatch
 _NAMES: Final = {wire.UNAVAILABLE: "responder_unavailable", wire.TRANSPORT: "transport_protocol_error"}
 _CODES: Final = {"TASK_NOT_FOUND": wire.TASK_NOT_FOUND, "TASK_ENDED": wire.NOT_CANCELABLE, "FORBIDDEN": wire.INVALID_REQUEST}
+_EXECUTOR: Final = "urn:mq9:a2a:v1"  # in the card of an executor of the A2A SDK, whose input and output are A2A already
 _NO_TASK: Final = b"mq9-task: %b\r\n" % (b"0" * GENERATED_ADDRESS_CHARS)
 
 
@@ -51,6 +51,7 @@ class Responder(Caller):
         self._done: Done | None = done
         self._properties = wire.properties_of(request)
         self._rpc_id: object = None
+        self._is_executor = False
         self._id = self._context = self._first_message = ""
         if self.hold(len(request.payload)):
             self.spawn(self._run())
@@ -86,6 +87,7 @@ class Responder(Caller):
             if reply.get("partial") and not reply["agents"]:
                 break  # a shorter name is another agent; the requester tries again
             for agent in reply["agents"]:
+                self._is_executor = _EXECUTOR in agent["agent_info"]
                 return "" if agent.get("protocol") == wire.PROTOCOL else str((await self.find(wire.OFFER, name))["mailbox"])
         return ""
 
@@ -122,6 +124,8 @@ class Responder(Caller):
         if not message.parts:
             raise _RpcError(wire.INVALID_PARAMS, "the message has no parts")
         value, message_id = wire.value_of(message.parts), _once_id(self._id + (message.message_id or str(message.parts)))
+        if self._is_executor:
+            value = {"message": {**msgspec.to_builtins(message), "role": "ROLE_USER", "contextId": self._context}}
         lines = f"a2a-context-id: {quote(self._context)}\r\na2a-message-id: {message_id}\r\n".encode()
         items: list[Json] = []
         if not await self.submit(self.address, value, _once_id(self._id), lines):
@@ -162,7 +166,7 @@ class Responder(Caller):
         while True:
             for item in items:
                 if item["kind"] == "question":
-                    self._event("statusUpdate", status=_question(item))
+                    self._event("statusUpdate", status=self._question(item))
                     return
                 if item["kind"] != "restart":
                     self._event("statusUpdate", status=wire.status_of("working", item["value"]))
@@ -184,9 +188,19 @@ class Responder(Caller):
         status, result = wire.status_of(task["state"], task.get("reason") or ""), task.get("result")
         if task["state"] in wire.QUESTIONS:
             items = (await self._follow("STREAM", {"questions": True}))["parts"]
-            status = next((_question(item) for item in items if item["kind"] == "question"), status)
-        artifacts = [] if result is None else [{"artifactId": "result", "parts": _parts_of_result(result)}]
+            status = next((self._question(item) for item in items if item["kind"] == "question"), status)
+        artifacts = [] if result is None else [{"artifactId": "result", "parts": wire.parts_of(result)}]
+        if self._is_executor and isinstance(result, dict):
+            update = wire.update_in(result)
+            artifacts = msgspec.to_builtins(update.artifacts or [])
+            status = wire.status_of(task["state"], update.status.value or task.get("reason") or "")
         return {"id": self._id, "contextId": self._context, "status": status, "artifacts": artifacts}
+
+    def _question(self, item: Json) -> Json:
+        question = item["value"].get("question", "")
+        if self._is_executor and isinstance(question, dict):
+            question = wire.update_in(question).status.value
+        return wire.status_of(item["value"]["state"], question)
 
     def _event(self, kind: str, **fields: object) -> None:
         self._respond(result={kind: {"taskId": self._id, "contextId": self._context, **fields}})
@@ -203,18 +217,3 @@ class Responder(Caller):
 def _once_id(text: str) -> str:
     """The content policy could take a row of digits for the number of a credit card."""
     return "a2a-" + b32encode(sha256(text.encode()).digest()[:20]).decode()
-
-
-def _question(item: Json) -> Json:
-    return wire.status_of(item["value"]["state"], item["value"].get("question", ""))
-
-
-def _parts_of_result(result: object) -> list[Json]:
-    """The result of an executor of the A2A SDK is a task or a message already."""
-    if isinstance(result, dict) and list(result) in (["task"], ["message"]):
-        with suppress(msgspec.ValidationError):  # any other agent can use these names too
-            update = wire.update_in(result)
-            contents = update.artifacts or [update.status.message]
-            if parts := [part for each in contents if isinstance(each, wire.Content) for part in each.parts]:
-                return parts
-    return wire.parts_of(result)

@@ -99,7 +99,7 @@ def deliver(broker: Broker, client: Client, message: Publish) -> None:
 # --- The JSON of A2A 1.0 --------------------------------------------------------------------------------------------------
 
 
-class Content(msgspec.Struct, rename="camel"):
+class Content(msgspec.Struct, rename="camel", omit_defaults=True):
     """A message or an artifact."""
 
     parts: list[Json] = []
