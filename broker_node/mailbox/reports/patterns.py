@@ -17,6 +17,7 @@ from broker_node.mailbox.reports.listing import Page, Search
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.records import unseal
+from mq9.policy.checks import matches
 
 _CHUNK: Final = 128
 _SLOT_BYTES: Final = 2
@@ -27,12 +28,12 @@ def find_matches(
     mailboxes: Mailboxes, check_open: Callable[[], None], page: Page, search: Search, found: list[tuple[bytes, dict[str, Any]]]
 ) -> Generator[int, None, bytes]:
     """As `find_mailboxes`, but there is only one page. A result that is not empty says that it is not complete."""
-    pattern = search.pattern.split(b".")
+    pattern = tuple(search.pattern.split(b"."))
     for backend in (mailboxes.durable, mailboxes.memory):
         for rows in _chunks(backend.store, page):
             for key, row in rows:
                 address = key[_SLOT_BYTES:]
-                if not _matches(pattern, address.split(b".")) or address in mailboxes.retired:
+                if not matches(pattern, address.split(b".")) or address in mailboxes.retired:
                     continue
                 definition = _definitions.decode(unseal(key, row))
                 if _is_listed(definition, address, search) and not 0 < definition.expires_ms <= mailboxes.clock.wall_ms():
@@ -53,11 +54,6 @@ def _chunks(store: Store, page: Page) -> Iterator[list[Row]]:
         rows = store.scan(Table.MAILBOX, max(start, slot + page.prefix), slot + page.prefix + b"\xff", _CHUNK)
         yield rows
         start = rows[-1][0] + b"\0" if len(rows) == _CHUNK else slot_range(int.from_bytes(slot))[1]
-
-
-def _matches(pattern: list[bytes], tokens: list[bytes]) -> bool:
-    fits = len(tokens) >= len(pattern) if pattern[-1] == b">" else len(tokens) == len(pattern)
-    return fits and all(wanted in (token, b"*", b">") for wanted, token in zip(pattern, tokens, strict=False))
 
 
 def _is_listed(definition: Definition, address: bytes, search: Search) -> bool:
