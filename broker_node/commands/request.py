@@ -35,7 +35,7 @@ from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partition import Partition
 from broker_node.registry.clients import OnMailboxOwner, Registrant
 from broker_node.registry.discovery import OnReply
-from broker_node.registry.registry import Done, OnRegistered
+from broker_node.registry.registry import Done, OnRegistered, Registry
 from broker_node.registry.requests import parse_agent
 from broker_node.registry.sight import Sight
 from broker_node.storage.layout import owner_of_ids
@@ -171,6 +171,7 @@ class Broker(Protocol):
     mixed_sends: MixedSends
     settings: Settings
     parts: Parts
+    registry: Registry
     is_writable: bool
 
     @property
