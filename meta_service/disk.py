@@ -176,7 +176,7 @@ class Disk:
                     self._digest.sums[table] -= weight(cursor.value())
                     cursor.delete()
                     count += 1
-        except lmdb.Error as failure:
+        except (lmdb.Error, SystemError) as failure:  # cursor.delete raises the second one beside a damaged page
             raise self._failed(failure) from failure
         return count
 

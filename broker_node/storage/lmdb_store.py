@@ -426,7 +426,7 @@ class LmdbStore:
             # Rare: the changes need many more pages than their size suggests. Nothing is written: grow the map, retry.
             if not self._grow(2 * self._map_bytes):
                 raise self._full(self._needed_bytes()) from failure
-        except (OSError, lmdb.Error, SystemError) as failure:  # py-lmdb's cursor.delete raises SystemError for a damaged page
+        except (OSError, lmdb.Error) as failure:
             raise self._classify_failure(failure, self._needed_bytes()) from failure
         else:
             with self._map_lock:  # a read that has begun before the transaction of LMDB ended needs the changes
@@ -475,7 +475,7 @@ class LmdbStore:
             self._txn = self._write(self._progress().commit, batches)
         except lmdb.MapFullError as failure:
             raise self._full(used) from failure
-        except (lmdb.Error, SystemError) as failure:
+        except lmdb.Error as failure:
             raise self._classify_failure(failure, _TRANSACTION_OVERHEAD_BYTES) from failure
         if self._journal is not None:
             self._checkpoint()  # instead of a record in the journal: a crash before its end undoes the transaction
@@ -516,9 +516,9 @@ class LmdbStore:
 
     # --- Failing ------------------------------------------------------------------------------------------------
 
-    def _classify_failure(self, failure: OSError | lmdb.Error | SystemError, needed_bytes: int) -> Mq9Error:
+    def _classify_failure(self, failure: OSError | lmdb.Error, needed_bytes: int) -> Mq9Error:
         """STORAGE_FULL when the disk had no room for the commit; otherwise STORAGE_FAILED for ever."""
-        fatal = isinstance(failure, (SystemError, lmdb.PanicError, *DAMAGE))
+        fatal = isinstance(failure, (lmdb.PanicError, *DAMAGE))
         code = failure.errno if isinstance(failure, OSError) else getattr(failure, "code", 0)
         free = os.statvfs(self.directory)
         no_room = self._ballast.starved or code in DISK_FULL_ERRNOS or free.f_bavail * free.f_frsize < needed_bytes
@@ -597,7 +597,7 @@ class LmdbStore:
         if self._failure is None:
             self.flush()  # if this fails, the next start repeats the commits
         elif self._spread is not None:
-            with suppress(OSError, lmdb.Error, SystemError):  # the store has failed already
+            with suppress(OSError, lmdb.Error):  # the store has failed already
                 self._spread.result()
         is_complete = self._failure is None and not self._recent.bytes_staged
         self._failure = self._failure or error("STORAGE_FAILED", reason=f"{self.directory} is closed")

@@ -119,8 +119,11 @@ def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[by
         last = cursor.key() if cursor.last() else b""
         keys = sorted([key for key, row in changes.items() if row is None and key <= last])
         for start in range(0, len(keys), _STEP_ROWS):
-            for _ in filter(cursor.set_key, step := keys[start : start + _STEP_ROWS]):
-                cursor.delete()
+            try:
+                for _ in filter(cursor.set_key, step := keys[start : start + _STEP_ROWS]):
+                    cursor.delete()
+            except SystemError as failure:  # py-lmdb does not check its move to the next row, which can be on a damaged page
+                raise lmdb.CorruptedError(str(failure.__cause__ or failure)) from failure
             yield len(step)
         keys = sorted([key for key, row in changes.items() if row is not None])
     if not keys:
