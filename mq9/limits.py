@@ -478,6 +478,17 @@ MQTT_ANNOUNCE_WAIT_S: Final = 2.5  # a SUBACK or a takeover waits this long for 
 MQTT_BROKER_LOST_S: Final = 10.0  # if a broker does not answer for this time, the wills of its clients are due
 MQTT_RETRY_S: Final = 1.0  # first pause between two such questions, and before a will or the end of a session is tried again
 
+# --- AMQP -----------------------------------------------------------------------------------------------------
+AMQP_LOGIN_S: Final = 10.0  # for the TLS handshake, and again for the login; same as RabbitMQ
+AMQP_HEARTBEAT_S: Final = 60  # what the broker proposes; same as RabbitMQ
+AMQP_FRAME_BYTES_MAX: Final = 128 * 1024  # same as RabbitMQ; a larger message has several frames
+AMQP_METHOD_BYTES_MAX: Final = 4096  #: names and arguments of one method: the smallest frame of the specification
+AMQP_TABLE_DEPTH_MAX: Final = 32  #: levels of the headers of a message; clients decode them with recursion
+AMQP_CHANNELS_MAX: Final = 2047  #: of one connection; same as RabbitMQ
+AMQP_UNCONFIRMED_MAX: Final = 4096  # publications and acknowledgements of one connection in progress; then it is not read
+AMQP_RUN_MAX: Final = 256  # messages that are stored or fetched together: about one turn of a connection
+AMQP_UNACKED_MAX: Final = 65_535  #: deliveries of one channel without an acknowledgement: the largest prefetch count
+
 # --- Kafka clients --------------------------------------------------------------------------------------------
 KAFKA_CONNECTIONS_MAX: Final = 1024  #: of one broker; a client opens one to each broker, and one for its group
 KAFKA_REQUEST_BYTES_MAX: Final = 256 * 1024  #: a Fetch of 5,000 partitions; the messages of producers are rejected anyway

@@ -214,6 +214,8 @@ class Settings:
     mqtt_port: int = setting(-1, "Port for MQTT clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
     mqtt_ws_port: int = setting(-1, "Port for MQTT clients that use WebSocket; -1: off, 0: any free port.")
     mqtt_max_keep_alive_s: int = setting(0, "Longest keep alive of MQTT 5.0 clients; 0: as each client asks.")
+    amqp_host: str = setting("127.0.0.1", "Address for AMQP clients.")
+    amqp_port: int = setting(-1, "Port for AMQP 0-9-1 clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
     naming: str = setting(
         "strict",
         "Mailbox names: strict is [a-z0-9.] up to 128; extended adds - and _, up to 256.",
@@ -325,6 +327,7 @@ _RANGES: Ranges = {
     "mqtt_port": (-1, 65_535),
     "mqtt_ws_port": (-1, 65_535),
     "mqtt_max_keep_alive_s": (0, 65_535),
+    "amqp_port": (-1, 65_535),
     "peer_port": (0, 65_535),
     "peer_max_bytes": (limits.PARCEL_BYTES, 1 << 50),
     "peer_keep_s": (1, limits.PEER_KEEP_S_MAX),
@@ -384,7 +387,12 @@ def check_access(settings: Settings) -> None:
     oauth = (settings.oauth_issuer, settings.oauth_audience, settings.oauth_keys)
     has_credentials = bool(settings.password or settings.token or settings.access_file or settings.oauth_issuer)
     mqtt_port = max(settings.mqtt_port, settings.mqtt_ws_port)
-    others = ((settings.ws_host, settings.ws_port), (settings.kafka_host, settings.kafka_port), (settings.mqtt_host, mqtt_port))
+    others = (
+        (settings.ws_host, settings.ws_port),
+        (settings.kafka_host, settings.kafka_port),
+        (settings.mqtt_host, mqtt_port),
+        (settings.amqp_host, settings.amqp_port),
+    )
     is_exposed = not is_local(settings.host) or any(port >= 0 and not is_local(host) for host, port in others)
     require({
         "other machines could connect without credentials: set MQ9_TOKEN, or MQ9_USER and MQ9_PASSWORD, --access-file, "

@@ -49,6 +49,7 @@ READY = re.compile(
     r" monitor=(?:off|http://[^:\s]+:(?P<monitor_port>\d+)) data=(?P<data>.+?)"
     r"(?: websocket=(?P<websocket>wss?://\S+))?(?: kafka=(?P<kafka>\S+))?"
     r"(?: mqtt=mqtts?://\S+:(?P<mqtt_port>\d+))?(?: mqtt-websocket=wss?://\S+:(?P<mqtt_ws_port>\d+))?"
+    r"(?: amqp=amqps?://\S+:(?P<amqp_port>\d+))?"
     r"(?: node=(?P<node>\S+) peer=(?P<peer>\S+))?\n"
 )
 
@@ -68,6 +69,7 @@ class Ready:
     kafka: str | None = None  # host:port, if the broker serves Kafka clients
     mqtt_port: int = 0  # this and the next one: 0 if it is off
     mqtt_ws_port: int = 0
+    amqp_port: int = 0
 
 
 def parse_ready(line: str) -> Ready:
@@ -78,6 +80,7 @@ def parse_ready(line: str) -> Ready:
     return Ready(
         match["version"], int(match["port"]), int(monitor) if monitor else None, match["data"], match["websocket"],
         match["node"], match["peer"], match["kafka"], int(match["mqtt_port"] or 0), int(match["mqtt_ws_port"] or 0),
+        int(match["amqp_port"] or 0),
     )  # fmt: skip
 
 
@@ -176,6 +179,11 @@ class ServerProcess:
     def mqtt_ws_port(self) -> int:
         assert self.ready.mqtt_ws_port, "the broker does not serve MQTT clients with WebSocket"
         return self.ready.mqtt_ws_port
+
+    @property
+    def amqp_port(self) -> int:
+        assert self.ready.amqp_port, "the broker does not serve AMQP clients"
+        return self.ready.amqp_port
 
     @property
     def websocket_url(self) -> str | None:

@@ -1,0 +1,1 @@
+"""The bytes of AMQP 0-9-1, without IO."""
