@@ -487,6 +487,7 @@ AMQP_TABLE_DEPTH_MAX: Final = 32  #: levels of the headers of a message; clients
 AMQP_CHANNELS_MAX: Final = 2047  #: of one connection; same as RabbitMQ
 AMQP_UNCONFIRMED_MAX: Final = 4096  # publications and acknowledgements of one connection in progress; then it is not read
 AMQP_RUN_MAX: Final = 256  # messages that are stored or fetched together: about one turn of a connection
+AMQP_RETRY_S: Final = 0.5  # pause before a fetch or an acknowledgement is tried again, for example without a leader
 AMQP_UNACKED_MAX: Final = 65_535  #: deliveries of one channel without an acknowledgement: the largest prefetch count
 
 # --- Kafka clients --------------------------------------------------------------------------------------------
