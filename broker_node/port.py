@@ -29,6 +29,7 @@ from broker_node.commands.feeds import FEED_FETCH, FEED_PREFIX, FOUND, FeedFetch
 from broker_node.commands.forwardable import NullClient
 from broker_node.commands.gate import authorize
 from broker_node.commands.request import Request, Route
+from broker_node.commands.tenants import Tenant
 from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
 from broker_node.pubsub.publisher import Done, Terms
 from broker_node.pubsub.sublist import Receiver, Subscription
@@ -129,13 +130,18 @@ class Port(NullClient):
             lambda _, reply: done(failure_in(reply) or msgspec.json.decode(reply, type=kind)),
         )
 
-    def relay(self, command: bytes, header: bytes, payload: bytes, done: Replied) -> None:
-        """`call` for a protocol that carries the requests and the replies of mq9 as they are."""
-        self._broker.on_command(self, self._prefix + command, self.expect(done), header, payload)
+    def relay(self, command: bytes, header: bytes, payload: bytes, done: Replied, tenant: Tenant | None = None) -> None:
+        """`call` for a protocol that carries the requests and replies of mq9 as they are. In a tenant, addresses are short."""
+        if tenant is None:
+            self._broker.on_command(self, self._prefix + command, self.expect(done), header, payload)
+        else:
+            full = tenant.command(Publish(self._prefix + command, self.expect(done), header, payload))
+            self._broker.on_command(self, full.subject, full.reply, full.header, full.payload, tenant.request)
 
-    def check(self, command: bytes) -> Request:
+    def check(self, command: bytes, tenant: Tenant | None = None) -> Request:
         """Only pass the gate, for a protocol that reads the partitions of this broker. Raises FORBIDDEN."""
-        request = Request(self._broker, self, self._broker.route(self._prefix + command), b"", b"", b"")
+        subject = self._prefix + command if tenant is None else tenant.subject(self._prefix + command)
+        request = Request(self._broker, self, self._broker.route(subject), b"", b"", b"")
         authorize(request)
         return request
 
