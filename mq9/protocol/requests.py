@@ -81,6 +81,7 @@ class FetchConfig(msgspec.Struct):
     fence: bool | None = None  # mq9 extension: return a fencing token with each message
     window: int | None = None  # mq9 extension: the request stays open for so many unacknowledged messages; 0: end it
     worker: str | None = None  # mq9 extension: the name of the client in the attempts of tasks
+    lasting: bool | None = None  # mq9 extension: the lease continues without a connection until it expires
 
 
 class FetchRequest(msgspec.Struct):

@@ -87,6 +87,8 @@ def _params(partition: Partition, request: Request, body: FetchRequest, mailbox:
         wait_ms -= limits.FETCH_EARLY_REPLY_MS
     if config.fence and not group:
         raise error("INVALID_REQUEST", reason="fence needs group_name, because only a group leases messages")
+    if config.lasting and (not config.fence or config.window):
+        raise error("INVALID_REQUEST", reason="lasting needs fence, and no window")
     if config.fence:
         partition.check_tasks()
     return FetchParams(
@@ -107,6 +109,7 @@ def _params(partition: Partition, request: Request, body: FetchRequest, mailbox:
         on_leased=partial(log_lease, request) if request.event is not None else ignore_result,
         presence=request.client.presence if group else DISCONNECTED,
         worker=(config.worker or "")[: limits.WORKER_NAME_CHARS_MAX],
+        is_lasting=config.lasting is True,
     )
 
 

@@ -34,10 +34,10 @@ class Delivery(msgspec.Struct, eq=False):
 
 
 class StoredLease(msgspec.Struct, array_like=True, frozen=True):
-    """A lease without a fencing token that continues after a restart."""
+    """A lease that continues after a restart until it expires."""
 
     until_ms: int
-    msg_id: int  # one of its messages: with the time, it identifies the lease
+    msg_id: int  # one of its messages, or its fencing token: with the time, it identifies the lease
 
 
 class StoredDelivery(msgspec.Struct, array_like=True):
@@ -75,7 +75,7 @@ class Lease(msgspec.Struct, eq=False, weakref=True):
     window: bytes = b""  # the name of the window that has got the messages
     is_deserted: bool = False  # its connection has closed, and the worker has not returned yet
     former_owner: int = NO_CONNECTION  # a worker can fetch over one connection, and report over another one
-    lasting: StoredLease | None = None  # without a token: it has places of `key_limit`, so only its client can end it early
+    lasting: StoredLease | None = None  # only its client can end it early; see leases.py
     reply_to: bytes = b""  # of its FETCH. An ordinary lease gets its `request` only for a hand-over, because that takes time
     worker: str = ""  # the name of its client, for the attempts of tasks
 

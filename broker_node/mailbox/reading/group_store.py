@@ -72,6 +72,7 @@ class FetchParams(NamedTuple):
     reply_to: bytes = b""  # names the request for WAIT.END
     presence: Presence = DISCONNECTED  # of a worker: the request gets nothing while it is silent
     worker: str = ""  # the name that the client has given itself
+    is_lasting: bool = False  # with `fence`: the lease does not depend on a connection
 
 
 class GroupSummary(msgspec.Struct):

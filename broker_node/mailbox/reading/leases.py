@@ -19,6 +19,7 @@ FETCH is repeated (repeated_fetches.py).
 
 An ordinary lease with places of `key_limit` is *lasting*: it is stored before the reply, and continues until it expires if the
 broker ends the connection, restarts or is replaced. Its worker may still run, and has no token to renew the lease.
+A lease with a token is lasting if its FETCH asks for that. It also continues when the worker closes its connection.
 
 A row also remains for a message that a worker returned with a reason or a delay, until it is acknowledged. A message with limits
 (attempts.py) is in `Group.stored` from its delivery on, and gets its row like the others or when an attempt fails.
@@ -197,6 +198,9 @@ class Leases:
             return
         if lease.timer is None:
             self._set_timer(mailbox, group, lease)
+        self._store_held(mailbox, group, lease)
+
+    def _store_held(self, mailbox: Mailbox, group: Group, lease: Lease) -> None:
         group.separate()
         held = [each for each in lease.deliveries if each.state == LEASED and each.lease is lease]
         if held and mailbox.has_group(group):
@@ -216,6 +220,12 @@ class Leases:
             lease.former_owner = lease.owner or lease.former_owner
             group.move_lease(lease, owner)
             self.groups_of.setdefault(owner, _GroupsOf()).include(mailbox, group, owner)
+        if lease.lasting:
+            now_ms = self.mailboxes.clock.wall_ms()
+            if now_ms + lease_ms <= lease.lasting.until_ms:
+                return
+            lease.lasting = StoredLease(now_ms + lease_ms, lease.fence)
+            self._store_held(mailbox, group, lease)
         self._start_timer(mailbox, group, lease, lease_ms / 1000)
 
     def hold(self, mailbox: Mailbox, group: Group, fence: int, msg_ids: Iterable[int]) -> int:
@@ -354,7 +364,7 @@ class Leases:
         for lease in list(group.leases.get(NO_CONNECTION, ())):
             if not is_same_client(lease.request, params.request or request_key(params.reply_to)):
                 continue
-            if lease.lasting:  # as if the connection were the same
+            if lease.lasting and not lease.fence:  # as if the connection were the same
                 self._record_failure(mailbox, group, group.end_lease(lease), "")
             elif lease.is_deserted and params.request:
                 lease.is_deserted = False
@@ -382,6 +392,8 @@ class Leases:
         for mailbox, group in self.groups_of.pop(owner, ()):
             returned: list[Delivery] = []
             for lease in list(group.leases.get(owner, ())):
+                if lease.fence and lease.lasting:
+                    continue
                 if lease.fence:
                     group.move_lease(lease, NO_CONNECTION)
                     lease.is_deserted = True
@@ -469,8 +481,9 @@ class Leases:
         stored = group.stored.get(delivery.msg_id)
         if stored is None:
             stored = group.stored[delivery.msg_id] = StoredDelivery(delivery.tier, delivery.count)
-        stored.count, stored.fence, stored.due_ms, stored.lease, stored.dead = delivery.count, fence, due_ms, None, ""
-        stored.request = delivery.lease.request if fence and delivery.lease is not None else b""
+        stored.count, stored.fence, stored.due_ms, stored.dead = delivery.count, fence, due_ms, ""
+        lease = delivery.lease
+        stored.request, stored.lease = (lease.request, lease.lasting) if fence and lease is not None else (b"", None)
         if reason:
             stored.attempts = [*stored.attempts[1 - ATTEMPTS_KEPT :], (self.mailboxes.clock.wall_ms(), reason)]
         _put(mailbox, group, delivery.msg_id, stored)

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from broker_node.base.loops import read_messages
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.attempts import definition_for
-from broker_node.mailbox.reading.delivery import Delivery, Lease
+from broker_node.mailbox.reading.delivery import Delivery, Lease, StoredLease
 from broker_node.mailbox.reading.fair_index import last_fair_ids
 from broker_node.mailbox.reading.fair_taker import FairTaker, FetcherSteps
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
@@ -63,6 +63,8 @@ class Taker:
         """By tier, returned messages before new ones, by id. `examined`: see `LongPoll`."""
         lease = Lease(params.owner, params.fence, worker=params.worker or params.account)
         batch = FetchBatch(params, lease, self.mailboxes.clock.wall_ms())
+        if params.is_lasting:
+            lease.lasting = StoredLease(batch.now_ms + params.lease_ms, params.fence)
         self.groups.on_used(mailbox, group, batch.now_ms)
         if mailbox.definition.rate_limit or mailbox.definition.overtake_limit or last_fair_ids(mailbox):
             self.fair.take(mailbox, group, batch, examined)
