@@ -512,6 +512,14 @@ KAFKA_OFFSETS_PER_GROUP_MAX: Final = 1000  #: four times the partitions of the a
 KAFKA_OFFSET_METADATA_BYTES_MAX: Final = 4096  # same as Kafka; a text of the client, which most leave empty
 KAFKA_OFFSETS_KEPT_DAYS: Final = 7  #: after the last use of the group; same as Kafka
 
+# --- HTTP -----------------------------------------------------------------------------------------------------
+HTTP_CONNECTIONS_MAX: Final = 2048  #: of one broker; a further one replaces the one that has been idle longest
+HTTP_REQUESTS_MAX: Final = 1536  #: open requests and streams of one broker; the other connections can get the status 429
+HTTP_IDLE_S: Final = 75.0  #: for headers, a body, a wait or a reply; as in nginx, and above the 60 s of many load balancers
+HTTP_HEAD_BYTES_MAX: Final = 32 * 1024  # headers that may arrive slowly: those of a message, and the longest access token
+HTTP_MEMORY_SHARE: Final = 0.05  # of the memory: bodies and replies of all requests; above it, large ones are refused
+HTTP_HEARTBEAT_MS: Final = 15_000  # a silent stream gets a comment, so that proxies keep it; as the HTML standard advises
+
 # --- Gateway for A2A clients ----------------------------------------------------------------------------------
 A2A_CONNECTIONS_MAX: Final = 1000  #: a further client gets the status 503; below the broker's limit for logins of one network
 A2A_HEADER_TIMEOUT_S: Final = 30.0  # for the header of a request, so that idle clients cannot use all connections

@@ -216,6 +216,9 @@ class Settings:
     mqtt_max_keep_alive_s: int = setting(0, "Longest keep alive of MQTT 5.0 clients; 0: as each client asks.")
     amqp_host: str = setting("127.0.0.1", "Address for AMQP clients.")
     amqp_port: int = setting(-1, "Port for AMQP 0-9-1 clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
+    http_host: str = setting("127.0.0.1", "Address for HTTP clients.")
+    http_port: int = setting(-1, "Port for HTTP clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
+    http_allowed_hosts: str = setting("", "Host names in the URLs of HTTP clients without credentials and TLS, comma-separated.")
     naming: str = setting(
         "strict",
         "Mailbox names: strict is [a-z0-9.] up to 128; extended adds - and _, up to 256.",
@@ -324,6 +327,7 @@ _RANGES: Ranges = {
     "metrics_port": (-1, 65_535),
     "ws_port": (-1, 65_535),
     "kafka_port": (-1, 65_535),
+    "http_port": (-1, 65_535),
     "mqtt_port": (-1, 65_535),
     "mqtt_ws_port": (-1, 65_535),
     "mqtt_max_keep_alive_s": (0, 65_535),
@@ -391,6 +395,7 @@ def check_access(settings: Settings) -> None:
         (settings.ws_host, settings.ws_port),
         (settings.kafka_host, settings.kafka_port),
         (settings.mqtt_host, mqtt_port),
+        (settings.http_host, settings.http_port),
         (settings.amqp_host, settings.amqp_port),
     )
     is_exposed = not is_local(settings.host) or any(port >= 0 and not is_local(host) for host, port in others)

@@ -50,6 +50,7 @@ READY = re.compile(
     r"(?: websocket=(?P<websocket>wss?://\S+))?(?: kafka=(?P<kafka>\S+))?"
     r"(?: mqtt=mqtts?://\S+:(?P<mqtt_port>\d+))?(?: mqtt-websocket=wss?://\S+:(?P<mqtt_ws_port>\d+))?"
     r"(?: amqp=amqps?://\S+:(?P<amqp_port>\d+))?"
+    r"(?: http=https?://\S+)?"
     r"(?: node=(?P<node>\S+) peer=(?P<peer>\S+))?\n"
 )
 
