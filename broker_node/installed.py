@@ -14,6 +14,7 @@ FOLDERS: Final = (
     "protocols.jetstream",
     "protocols.kafka",
     "protocols.mqtt",
+    "protocols.http",
     "features.schedules",
     "features.webhooks",
     "features.federation",

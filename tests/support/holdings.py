@@ -111,6 +111,7 @@ OF_CLIENTS: Final[Holdings] = {
     "SlotSessions": "holders",
     "KafkaServer": "connections",
     "KafkaRelay": "_asked running",
+    "HttpServer": "callers _places _memory",
     "Federation": "_accepted",
     "Link": "_waiting _serving_bytes",
     "Peer": "_calls",

@@ -1,0 +1,136 @@
+"""Runs the commands of one HTTP request, with the rights that its client has at each moment."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, cast
+
+import msgspec
+from aiohttp import web
+
+from broker_node.commands.tenants import Tenant
+from broker_node.port import ClientPort, Port, failure_in
+from broker_node.protocols.http.connections import HttpConnection
+from broker_node.protocols.http.login import unauthorized
+from broker_node.server_extension import ServerHost
+from mq9.access.principal import Identity
+from mq9.errors import Mq9Error, RequestError, error
+from mq9.limits import HTTP_HEAD_BYTES_MAX
+from mq9.nats.subjects import is_valid_publication
+from mq9.protocol.headers import is_task_id
+from mq9.shares import Shares
+
+HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff", "Cross-Origin-Resource-Policy": "same-origin"}
+_looks_like_address: Final = re.compile(r"[a-z0-9.]++(?:[~@].*)?").fullmatch
+_WAITING: Final = ("MSG.FETCH", "TASK.GET", "TASK.STREAM")
+
+
+class HttpCaller:
+    """For the core, each request is a connection of its own."""
+
+    def __init__(self, server: ServerHost, request: web.Request, identity: Identity, memory: Shares) -> None:
+        self.request, self.identity = request, identity
+        self.connection = cast(HttpConnection, request.protocol)
+        self.address = request.match_info.get("address", "")  # or the name of an agent, until a command has succeeded
+        self.body = b""
+        self.broker, self._memory = server.broker, memory
+        self._rights = Port(self.broker, "http")
+        self._rights.log_in(identity, request.remote or "")
+        self.port = ClientPort(self.broker, "http", self._rights, server.clients.new_id())
+        access = self.port.access
+        self._tenant = Tenant(access.tenant, server.settings.naming) if access is not None and access.tenant else None
+        self._is_address = False
+        self._waits: dict[asyncio.Queue[bytes | Mq9Error], bytes] = {}  # with their commands
+        self._refusal: Mq9Error | None = None
+
+    async def on_mailbox(self, command: str, payload: bytes, header: bytes = b"") -> bytes:
+        """`run` for the mailbox and the task in the path. Names of agents work as in decision 0085."""
+        if not (self._is_address or _looks_like_address(self.address)):
+            await self._resolve()
+        task = self.request.match_info.get("task", "").encode(errors="replace")
+        argument = self.address.encode(errors="replace") + (task and b"." + task)
+        if task and not is_task_id(task):
+            raise error("TASK_NOT_FOUND", task=task.decode())
+        if not is_valid_publication(argument):
+            raise error("MAILBOX_NOT_FOUND", name=self.address.encode(errors="replace").decode())
+        try:
+            reply = await self.run(command, payload, header, b"." + argument)
+        except Mq9Error as failure:
+            if self._is_address or failure.code not in ("MAILBOX_NOT_FOUND", "FORBIDDEN") or not await self._resolve():
+                raise
+            return await self.on_mailbox(command, payload, header)
+        self._is_address = True
+        return reply
+
+    async def _resolve(self) -> bool:
+        """Returns whether the address was the name of an agent."""
+        name, self._is_address = self.address, True
+        if "~" not in name:
+            with suppress(RequestError, UnicodeError):  # the command has the better error
+                reply = await self.run("AGENT.RESOLVE", msgspec.json.encode({"name": name}))
+                self.address = msgspec.json.decode(reply)["mail_address"]
+        return self.address != name
+
+    async def run(self, command: str, payload: bytes, header: bytes = b"", argument: bytes = b"") -> bytes:
+        """Return the reply to a command, or raise its error."""
+        self._check_identity()
+        if (size := len(header) + len(payload)) > self.broker.settings.max_payload:
+            raise error("PAYLOAD_TOO_LARGE", size=size, limit=self.broker.settings.max_payload)
+        replies: asyncio.Queue[bytes | Mq9Error] = asyncio.Queue()
+        subject = command.encode() + argument
+        if command in _WAITING:
+            self._waits[replies] = subject
+        try:
+            self.port.relay(subject, header, payload, lambda _, reply: replies.put_nowait(reply), self._tenant)
+            reply = await replies.get()
+        finally:
+            self._waits.pop(replies, None)
+        if isinstance(reply, Mq9Error):
+            raise reply
+        if (failure := failure_in(reply)) is not None:
+            if not isinstance(cast(object, failure.code), str):  # a CREATE with `public` has the errors of the v1 dialect
+                failure.status, failure.code = int(failure.code), failure.fields.pop("error_code", "INVALID_REQUEST")
+            raise failure
+        return reply
+
+    def _check_identity(self) -> None:
+        if self._refusal is not None:
+            raise self._refusal
+        if not self.is_current():
+            raise unauthorized("the credentials are not valid any more")
+
+    def is_current(self) -> bool:
+        """Whether the client could still log in."""
+        return not 0 < self.identity.expires_ms <= self.broker.clock.real_ms() and self.broker.access.is_current(self.identity)
+
+    def update_access(self) -> None:
+        """End the waits for which the client has lost its right, so that they lease no messages."""
+        self._rights.log_in(self.identity, self.request.remote or "")
+        try:
+            self._check_identity()
+            for subject in self._waits.values():
+                self.port.check(subject, self._tenant)
+        except Mq9Error as failure:
+            self.refuse(failure.with_traceback(None))
+
+    def refuse(self, failure: Mq9Error) -> None:
+        """End the waits, and begin no command. A change that has begun gets its reply."""
+        self._refusal = failure
+        for replies in self._waits:
+            replies.put_nowait(failure)
+
+    @contextmanager
+    def holding(self, size_bytes: int) -> Iterator[None]:
+        """Count a body or a reply while it is in memory. Raises LIMIT_EXCEEDED, but never for a small one."""
+        account = self.port.account.name
+        if size_bytes > HTTP_HEAD_BYTES_MAX and not self._memory.has_room(account, size_bytes):
+            raise error("LIMIT_EXCEEDED", reason="memory for HTTP requests and replies")
+        self._memory.add(account, size_bytes)
+        self.connection.renew()
+        try:
+            yield
+        finally:
+            self._memory.add(account, -size_bytes)

@@ -1,0 +1,99 @@
+"""Limits the number of connections, and the time that each one may stand still."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final, cast
+
+from aiohttp import StreamReader, web
+
+from mq9.clock import Clock
+from mq9.limits import CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX, HTTP_CONNECTIONS_MAX, HTTP_HEAD_BYTES_MAX, HTTP_IDLE_S
+
+_START_S: Final = 1.0  # from the arrival of a request until its handler runs, on a busy broker
+_silent: Final = logging.getLogger("mq9.http.parser")
+_silent.disabled = True  # aiohttp would log each malformed line, which can contain credentials
+
+
+class HttpConnections:
+    """All connections of the port."""
+
+    def __init__(self, clock: Clock, limit: int = HTTP_CONNECTIONS_MAX) -> None:
+        self.clock, self._limit = clock, limit
+        self.open: set[HttpConnection] = set()
+        self.idle: dict[HttpConnection, None] = {}  # those without a request of a known client, oldest first
+
+    def add(self, connection: HttpConnection) -> None:
+        """At the limit, the connection replaces the one that has been idle longest."""
+        self.open.add(connection)
+        self.idle[connection] = None
+        if len(self.open) > self._limit:
+            next(iter(self.idle)).abort()
+
+    def remove(self, connection: HttpConnection) -> None:
+        self.open.discard(connection)
+        self.idle.pop(connection, None)
+
+    def abort_late(self, now_s: float) -> None:
+        for connection in [each for each in self.open if each.deadline_s <= now_s]:
+            connection.abort()
+
+
+class HttpConnection(web.RequestHandler):
+    """A connection of aiohttp with a deadline."""
+
+    def __init__(self, connections: HttpConnections, server: web.Server) -> None:
+        super().__init__(
+            server,
+            loop=asyncio.get_running_loop(),
+            logger=_silent,
+            access_log=None,
+            max_line_size=CONTROL_LINE_BYTES_MAX,
+            max_field_size=HEADERS_BYTES_MAX,
+            read_bufsize=HEADERS_BYTES_MAX,
+            auto_decompress=False,
+        )
+        self.deadline_s = 0.0
+        self._all = connections
+        self._socket: asyncio.Transport  # aiohttp forgets it before the last bytes are sent
+        self._body: StreamReader | None = None
+        self._head_bytes = 0  # of the next request
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._socket = cast(asyncio.Transport, transport)
+        self.renew()
+        self._all.add(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self._body is None or self._body.is_eof():
+            self._head_bytes += len(data)
+            if self._head_bytes > HTTP_HEAD_BYTES_MAX:  # if most of it is a body, `on_request` follows
+                self.deadline_s = min(self.deadline_s, self._all.clock.monotonic_s() + _START_S)
+        super().data_received(data)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._all.remove(self)
+        self._body = None
+        super().connection_lost(exc)
+
+    def on_request(self, body: StreamReader) -> None:
+        """The headers of a request are complete."""
+        self._body, self._head_bytes = body, 0
+        self.renew()
+
+    def set_busy(self, *, is_busy: bool) -> None:
+        """A busy connection keeps its place."""
+        self._all.idle.pop(self, None)
+        if not is_busy and self in self._all.open:
+            self._all.idle[self] = None
+        self.renew()
+
+    def renew(self) -> None:
+        """The next step begins: a body, a wait, a reply, or the pause before the next request."""
+        self.deadline_s = self._all.clock.monotonic_s() + HTTP_IDLE_S
+
+    def abort(self) -> None:
+        self._all.remove(self)
+        self._socket.abort()

@@ -1,0 +1,76 @@
+"""Decides who has sent a request, and that it was no web page."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+from contextlib import suppress
+
+from aiohttp import web
+
+from broker_node.clients.authenticator import options_of
+from broker_node.clients.connect import ConnectOptions
+from broker_node.server_extension import ServerHost
+from mq9.access.passwords import PasswordCheck
+from mq9.access.policy import ANONYMOUS
+from mq9.access.principal import Actor, Identity
+from mq9.errors import Mq9Error, error
+from mq9.settings import is_own_host, split_list, url_host
+from mq9.shares import network_of
+
+log = logging.getLogger("mq9.http")
+
+
+def unauthorized(reason: str) -> Mq9Error:
+    """The error for credentials that are missing or not valid."""
+    failure = error("FORBIDDEN", reason=reason)
+    failure.status = web.HTTPUnauthorized.status_code
+    return failure
+
+
+async def identify(server: ServerHost, request: web.Request) -> Identity:
+    """Raises FORBIDDEN."""
+    headers, settings = request.headers, server.settings
+    # A browser adds certificates and remembered passwords by itself. It names the page in each request that is no GET.
+    if "Origin" in headers or headers.get("Sec-Fetch-Site", "none") != "none":
+        raise error("FORBIDDEN", reason="web pages cannot use this port; they connect to --ws-port")
+    identity = await _authenticate(server, request)
+    if identity == ANONYMOUS and not settings.tls_cert:  # DNS rebinding gives a page neither credentials nor the certificate
+        names = split_list(f"{settings.http_host},{settings.http_allowed_hosts}".lower())
+        if not is_own_host(url_host(f"//{headers.get('Host', 'localhost')}"), names):
+            raise error("FORBIDDEN", reason="the host name of this URL is not in --http-allowed-hosts")
+    return identity
+
+
+async def _authenticate(server: ServerHost, request: web.Request) -> Identity:
+    broker, clients, address = server.broker, server.clients, request.remote or ""
+    authorization = request.headers.get("Authorization", "")
+    result = clients.auth.authenticate(_credentials(authorization), "", request.get_extra_info("peercert"))
+    if isinstance(result, PasswordCheck):
+        results: asyncio.Queue[Identity | None] = asyncio.Queue()
+        broker.access.verify_password(result, network_of(address), results.put_nowait, lambda: request.transport is not None)
+        result = await results.get()
+    if result is not None:
+        return result
+    clients.traffic.auth_failures += 1
+    if broker.audit is not None:
+        broker.audit.add_refusal(Actor("", "", address), "CONNECT")
+    if not authorization:
+        raise unauthorized("send the header Authorization: Bearer TOKEN")
+    guess = network_of(address), hash(authorization)
+    while not clients.auth_errors.take_turn(*guess, broker.clock.monotonic_s()):  # noqa: ASYNC110  # NATS clients poll it too
+        await asyncio.sleep(clients.timing.tick_s)
+    log.warning("an HTTP client from %s sent wrong credentials", address)
+    raise unauthorized("wrong credentials")
+
+
+def _credentials(authorization: str) -> ConnectOptions:
+    scheme, _, value = authorization.partition(" ")
+    if not scheme or scheme.lower() == "bearer":
+        return ConnectOptions(auth_token=value.strip())
+    if scheme.lower() == "basic":
+        with suppress(ValueError):
+            user, _, password = base64.b64decode(value.strip(), validate=True).decode().partition(":")
+            return options_of(user, password)
+    raise unauthorized("Authorization needs Bearer and a token, or Basic and USER:PASSWORD in base64")

@@ -1,0 +1,70 @@
+"""Describes the list of operations.py in OpenAPI 3.1."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, Final
+
+import msgspec
+
+from broker_node.protocols.http.operations import OPERATIONS, Operation
+from broker_node.protocols.http.shapes import Failure
+
+_REFERENCE: Final = "#/components/schemas/{name}"
+_IN_PATH: Final = {"address": "The address of a mailbox, or the name of an agent.", "task": "The id of the task."}
+_OF_MESSAGES: Final = {
+    "mq9-priority": "critical, urgent, normal or low. All other mq9-* headers of MSG.SEND work too.",
+    "mq9-delay": "Seconds until the delivery.",
+    "mq9-ttl": "Seconds until the message expires.",
+    "mq9-tags": "Tags, separated by commas.",
+}
+_WITH_KEY: Final = ("send", "submit", "delegate", "ack", "update", "answer")
+
+
+@cache
+def description() -> bytes:
+    """The document, as JSON."""
+    kinds = [kind for each in OPERATIONS for kind in (each.body, each.reply) if kind not in (None, bytes)]
+    return msgspec.json.encode({
+        "openapi": "3.1.0",
+        "info": {"title": "mq9", "version": "1", "description": "Messages and tasks for agents."},
+        "paths": {each.path: {each.method.lower(): _operation(each)} for each in OPERATIONS},
+        "security": [{"bearer": []}, {"basic": []}, {}],
+        "components": {
+            "schemas": msgspec.json.schema_components([Failure, *kinds], ref_template=_REFERENCE)[1],
+            "securitySchemes": {name: {"type": "http", "scheme": name} for name in ("bearer", "basic")},
+        },
+    })  # fmt: skip
+
+
+def _operation(operation: Operation) -> dict[str, Any]:
+    responses = {
+        "200": {"description": "Success.", "content": _content(operation.reply)},
+        "default": {"description": "An error. After 429 and 503, repeat the request.", "content": _content(Failure)},
+    }
+    headers = dict(_OF_MESSAGES) if operation.body is bytes else {}
+    if operation.name in _WITH_KEY:
+        headers["Idempotency-Key"] = "A repeated request with this key changes nothing."
+    if operation.reply is None:
+        headers["Last-Event-ID"] = "Continue after the event with this id."
+        responses["204"] = {"description": "The client already has the event `end`."}
+    query = msgspec.json.schema_components([operation.query])[1][operation.query.__name__]
+    parameters = [
+        *(_text(name, "path", text) for name, text in _IN_PATH.items() if f"{{{name}}}" in operation.path),
+        *(_text(name, "header", text) for name, text in headers.items()),
+        *({"name": k, "in": "query", "required": k in query["required"], "schema": v} for k, v in query["properties"].items()),
+    ]
+    body = {"requestBody": {"required": True, "content": _content(operation.body)}} if operation.body else {}
+    return {"operationId": operation.name, "summary": operation.summary, "parameters": parameters, **body, "responses": responses}
+
+
+def _text(name: str, place: str, text: str) -> dict[str, Any]:
+    return {"name": name, "in": place, "required": place == "path", "description": text, "schema": {"type": "string"}}
+
+
+def _content(kind: type | None) -> dict[str, Any]:
+    if kind is None:
+        return {"text/event-stream": {"schema": {"type": "string"}}}
+    if kind is bytes:
+        return {"application/json": {"schema": {}}, "text/plain": {"schema": {"type": "string"}}, "application/octet-stream": {}}
+    return {"application/json": {"schema": {"$ref": _REFERENCE.format(name=kind.__name__)}}}

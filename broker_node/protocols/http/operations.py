@@ -1,0 +1,124 @@
+"""The one list of the operations, and the commands that they run."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from functools import cache, partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from aiohttp import web
+
+from broker_node.protocols.http import shapes
+from broker_node.protocols.http.caller import HttpCaller
+from broker_node.protocols.http.tasks import follow, read_task, with_address
+from mq9.errors import error
+from mq9.protocol.requests import decode
+
+_OWN: Final = b"mq9-header-"
+_NEW_TASK: Final = b"mq9-task: new\r\n"
+_is_object_or_list: Final = re.compile(rb"[{\[]").match
+_decoder: Final = cache(msgspec.json.Decoder)
+
+
+class Operation(NamedTuple):
+    """One method of one path. `body` is `bytes` for a payload, and `reply` is None for server-sent events."""
+
+    name: str
+    path: str
+    summary: str
+    run: Callable[[HttpCaller, Any], Awaitable[bytes | web.StreamResponse]]  # gets the result of `parse`
+    body: type | None = None
+    reply: type | None = shapes.Reply
+    query: type[shapes.Strict] = shapes.Strict
+
+    @property
+    def method(self) -> str:
+        return "GET" if self.body is None else "POST"
+
+    def parse(self, caller: HttpCaller) -> object:
+        """The JSON body if the operation has one, whatever its Content-Type is; else the query. Raises INVALID_REQUEST."""
+        try:
+            query = msgspec.convert(dict(caller.request.query), self.query, strict=False)
+        except (msgspec.ValidationError, UnicodeError) as failure:
+            raise error("INVALID_REQUEST", reason=f"the query of the URL: {failure}") from None
+        return query if self.body in (None, bytes) else decode(_decoder(self.body), caller.body)
+
+
+def _header(caller: HttpCaller, lines: bytes = b"") -> bytes:
+    """The header block of a command. Other HTTP headers are never stored: proxies put credentials into them."""
+    for name, value in caller.request.raw_headers:
+        lower = name.lower()
+        if lower == b"idempotency-key":
+            lines += b"mq9-msg-id: %b\r\n" % value.strip(b'" \t')
+        elif lower.startswith(_OWN) and lower != _OWN:
+            lines += b"%b: %b\r\n" % (name[len(_OWN) :], value)
+        elif lower.startswith(b"mq9-") or lower in (b"traceparent", b"tracestate"):
+            lines += b"%b: %b\r\n" % (lower, value)
+    return lines and b"NATS/1.0\r\n%b\r\n" % lines
+
+
+def _message_header(caller: HttpCaller, lines: bytes = b"") -> bytes:
+    request = caller.request
+    if lines and ("mq9-task" in request.headers or "mq9-header-mq9-task" in request.headers):
+        raise error("INVALID_HEADER", name="mq9-task", reason="this path always opens a new task")
+    is_json = request.headers.get("Content-Type", "").partition(";")[0].strip().lower() == "application/json"
+    if is_json and not _is_object_or_list(caller.body) and "mq9-type" not in request.headers:
+        lines += b"mq9-type: json\r\n"
+    return _header(caller, lines)
+
+
+async def _create(caller: HttpCaller, _: object) -> bytes:
+    return await caller.run("MAILBOX.CREATE", caller.body)
+
+
+async def _send(caller: HttpCaller, _: object) -> bytes:
+    return await caller.on_mailbox("MSG.SEND", caller.body, _message_header(caller))
+
+
+async def _submit(caller: HttpCaller, _: object) -> bytes:
+    return with_address(caller, await caller.on_mailbox("MSG.SEND", caller.body, _message_header(caller, _NEW_TASK)))
+
+
+async def _submit_to_best(caller: HttpCaller, query: shapes.Capability) -> bytes:
+    line = b"mq9-capability: %b\r\n" % " ".join(query.capability.split()).encode(errors="replace")
+    return await caller.run("AGENT.SEND", caller.body, _message_header(caller, _NEW_TASK + line))
+
+
+class _Messages(msgspec.Struct, omit_defaults=True):
+    error: str
+    messages: list[dict[str, msgspec.Raw]]
+    ack_wait_ms: int = 0
+
+
+async def _fetch(caller: HttpCaller, body: shapes.Fetch) -> bytes:
+    fields = msgspec.structs.asdict(body)
+    config = {name: fields.pop(name) for name in ("num_msgs", "max_wait_ms", "ack_wait_ms", "worker")}
+    fields["config"] = config | {"fence": True, "lasting": True}
+    reply = _decoder(_Messages).decode(await caller.on_mailbox("MSG.FETCH", msgspec.json.encode(fields)))
+    for message in reply.messages:
+        message.pop("header", None)  # it repeats `headers` as a list of numbers
+    return msgspec.json.encode(reply)
+
+
+async def _relay(command: str, caller: HttpCaller, _: object) -> bytes:
+    return await caller.on_mailbox(command, caller.body, _header(caller))
+
+
+_BOX: Final = "/v1/mailboxes/{address}"
+_TASK: Final = _BOX + "/tasks/{task}"
+OPERATIONS: Final = (
+    Operation("create", "/v1/mailboxes", "Create a mailbox", _create, shapes.Create, shapes.Mailbox),
+    Operation("send", f"{_BOX}/messages", "Send a message", _send, bytes, shapes.Sent),
+    Operation("fetch", f"{_BOX}/fetch", "Lease the next messages or tasks", _fetch, shapes.Fetch, shapes.Fetched),
+    Operation("ack", f"{_BOX}/ack", "Acknowledge or return messages", partial(_relay, "MSG.ACK"), shapes.Ack),
+    Operation("submit", f"{_BOX}/tasks", "Submit a task", _submit, bytes, shapes.Submitted),
+    Operation("delegate", "/v1/tasks", "Submit to the best agent", _submit_to_best, bytes, shapes.Submitted, shapes.Capability),
+    Operation("read", _TASK, "Read the state and the result of a task", read_task, None, shapes.Task, shapes.Wait),
+    Operation("follow", f"{_TASK}/events", "Follow a task with server-sent events", follow, None, None),
+    Operation("answer", f"{_TASK}/answer", "Answer a question of a task", partial(_relay, "TASK.ANSWER"), shapes.Answer),
+    Operation("cancel", f"{_TASK}/cancel", "Cancel a task", partial(_relay, "TASK.CANCEL"), shapes.Cancel),
+    Operation("update", f"{_TASK}/update", "End a fetched task, report, or ask", partial(_relay, "TASK.UPDATE"), shapes.Update),
+    Operation("emit", f"{_TASK}/output", "Add live output to a fetched task", partial(_relay, "TASK.EMIT"), shapes.Output),
+)

@@ -1,0 +1,160 @@
+"""Reads a task: once, or as server-sent events. Both follow it to the next agent that gets it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Final
+
+import msgspec
+from aiohttp import web
+from msgspec.json import decode, encode
+
+from broker_node.protocols.http.caller import HEADERS, HttpCaller
+from broker_node.protocols.http.shapes import Wait, error_body
+from mq9.errors import Mq9Error, error
+from mq9.limits import ALTERNATIVES_MAX, FETCH_WAIT_MS_MAX, HTTP_HEARTBEAT_MS
+from mq9.protocol.address import public_address
+
+_ENDED: Final = ("completed", "failed", "rejected", "canceled")
+_END: Final = "end"
+_EVENT_ID: Final = re.compile(r"([0-9])-([0-9]{1,9})-((?:[0-9]{1,16}(?:\.[0-9]{1,16}){1,2})?)")  # moves, generation, cursor
+_LINE_ENDS: Final = b"\r\n"  # in JSON, they are only spaces
+_EVENTS_SHOWN: Final = 100
+
+
+class _State(msgspec.Struct):
+    state: str
+    generation: int
+    events: list[msgspec.Raw]
+    moved_to: str = ""
+
+
+class _Output(msgspec.Struct):
+    parts: list[msgspec.Raw]
+    ended: bool
+    next: str
+    moved_to: str = ""
+
+
+class _Item(msgspec.Struct):
+    """An event has the first field, and an item of the output has the others."""
+
+    generation: int = 0
+    kind: str = ""
+    cursor: str = ""
+
+
+def with_address(caller: HttpCaller, reply: bytes) -> bytes:
+    """Add where the task is."""
+    return b'%b,"mail_address":%b}' % (reply[:-1], encode(public_address(caller.address)))
+
+
+async def _get(caller: HttpCaller, after: int = 0, wait_ms: int = 0, limit: int = 0) -> tuple[_State, bytes]:
+    reply = await caller.on_mailbox("TASK.GET", encode({"after": after, "max_wait_ms": wait_ms, "limit": limit}))
+    return decode(reply, type=_State), reply
+
+
+def _move(caller: HttpCaller, task: _State, moves: int) -> int:
+    if moves > ALTERNATIVES_MAX:
+        raise error("UNAVAILABLE", reason="the task has moved too often")
+    caller.address = task.moved_to
+    return moves + 1
+
+
+async def read_task(caller: HttpCaller, query: Wait) -> bytes:
+    """Wait for an event after `query.after`. Without one, wait until the task ends or asks, and return its latest events."""
+    now_s, after, moves = caller.broker.clock.monotonic_s, query.after, 0
+    end_s = now_s() + min(query.max_wait_ms, FETCH_WAIT_MS_MAX) / 1000
+    task, _ = await _get(caller)
+    while True:
+        left_ms = round((end_s - now_s()) * 1000)
+        has_news = task.generation > after if query.after else task.state not in ("submitted", "working")
+        if task.moved_to:
+            moves, after = _move(caller, task, moves), 0
+            task, _ = await _get(caller)
+        elif has_news or task.state in _ENDED or left_ms <= 0:
+            task, reply = await _get(caller, after or max(0, task.generation - _EVENTS_SHOWN), 0, _EVENTS_SHOWN)
+            if not task.moved_to:
+                return with_address(caller, reply)
+        else:
+            task, _ = await _get(caller, task.generation, left_ms)
+
+
+async def follow(caller: HttpCaller, _: object) -> web.StreamResponse:
+    """Send what has happened after Last-Event-ID, until the task ends."""
+    last = caller.request.headers.get("Last-Event-ID") or "0-0-"
+    if last == _END:
+        return web.Response(status=204, headers=HEADERS)  # an EventSource then connects no more
+    if (found := _EVENT_ID.fullmatch(last)) is None:
+        raise error("INVALID_HEADER", name="Last-Event-ID", reason="needs the id of an event of this task")
+    moves = 0
+    while (task := (await _get(caller))[0]).moved_to and moves < int(found[1]):  # an error still gets its status
+        moves = _move(caller, task, moves)
+    return await _Stream(caller, moves, int(found[2]), found[3]).run()
+
+
+class _Stream:
+    """Two commands wait at the same time: for the events of the task, and for its output and questions."""
+
+    def __init__(self, caller: HttpCaller, moves: int, generation: int, cursor: str) -> None:
+        self._caller = caller
+        self._moves, self._generation, self._cursor = moves, generation, cursor
+        self._response = web.StreamResponse(headers=HEADERS | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
+
+    async def run(self) -> web.StreamResponse:
+        await self._response.prepare(self._caller.request)
+        try:
+            while True:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(self._send_states())
+                    group.create_task(self._send_output())
+                task, reply = await _get(self._caller)
+                if task.moved_to:
+                    self._moves, self._generation, self._cursor = _move(self._caller, task, self._moves), 0, ""
+                elif task.state in _ENDED:  # else it runs again
+                    await self._write([self._event(_END, with_address(self._caller, reply))])
+                    break
+        except* Mq9Error as failures:
+            first = failures.exceptions[0]
+            assert isinstance(first, Mq9Error), "the task groups are not nested"
+            await self._write([b"event: error\ndata: %b\n\n" % error_body(first)])
+        except* OSError:
+            self._caller.connection.abort()
+        return self._response
+
+    async def _send_states(self) -> None:
+        while True:
+            task, _ = await _get(self._caller, self._generation, HTTP_HEARTBEAT_MS, _EVENTS_SHOWN)
+            await self._write([self._next(each) for each in task.events] or [b":\n\n"])
+            if (task.moved_to or task.state in _ENDED) and (self._generation >= task.generation or not task.events):
+                return
+
+    async def _send_output(self) -> None:
+        while True:
+            body = {"after": self._cursor, "max_wait_ms": FETCH_WAIT_MS_MAX, "questions": True}
+            output = decode(await self._caller.on_mailbox("TASK.STREAM", encode(body)), type=_Output)
+            events = [self._next(each) for each in output.parts]
+            self._cursor = output.next
+            if events:
+                await self._write(events)
+            if output.ended or output.moved_to:
+                return
+
+    def _next(self, data: msgspec.Raw) -> bytes:
+        item = decode(data, type=_Item)
+        self._generation, self._cursor = item.generation or self._generation, item.cursor or self._cursor
+        return self._event(item.kind or "state", bytes(data))
+
+    def _event(self, kind: str, data: bytes) -> bytes:
+        position = _END if kind == _END else f"{self._moves}-{self._generation}-{self._cursor}"
+        return b"id: %b\nevent: %b\ndata: %b\n\n" % (position.encode(), kind.encode(), data.translate(None, _LINE_ENDS))
+
+    async def _write(self, events: list[bytes]) -> None:
+        data = b"".join(events)
+        try:
+            with self._caller.holding(len(data)):
+                await self._response.write(data)
+        except Mq9Error:
+            self._caller.connection.abort()  # the id of any later event would skip these
+            raise ConnectionAbortedError from None

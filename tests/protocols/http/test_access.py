@@ -1,0 +1,126 @@
+"""Credentials, grants, tenants and quotas of HTTP clients, with TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import pytest
+
+import mq9
+from mq9.access.identities import new_api_key
+from mq9.access.passwords import hash_password
+from mq9.access.tenants import grants_of
+from tests.protocols.http.client import Http, read_reply
+from tests.support.certificates import Authority, client_context
+from tests.support.issuer import Issuer
+from tests.support.server import ServerProcess
+
+pytestmark = pytest.mark.slow
+KEYS = {name: new_api_key(name) for name in ("sender", "worker", "leaver", "single", "member", "slow")}
+
+
+class Site(NamedTuple):
+    server: ServerProcess
+    tls: Any
+    issuer: Issuer
+
+    def http(self, user: str = "") -> Http:
+        return Http(self.server.values["http_port"], KEYS[user][0] if user in KEYS else user, self.tls)
+
+    def remove(self, line: str) -> None:
+        async def change() -> None:
+            async with mq9.connect(self.server.url.replace("nats", "tls"), token="operator", tls=self.tls) as client:
+                text = (await client.command("ACCESS.GET", fields={}))["document"]
+                await client.command("ACCESS.SET", fields={"previous": text, "document": text.replace(line, "")})
+
+        asyncio.run(change())
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory = tmp_path_factory.mktemp("site")
+    authority, issuer = Authority(directory), Issuer(directory)
+    pair = authority.issue("server")
+    lines = [
+        *(line.replace("user member", "user member groups=tenant:acme") for _, line in KEYS.values()),
+        *(f"{user} may send jobs.>" for user in ("anna", "sender", "leaver", "single", "service")),
+        f"user anna password={hash_password('a long: password')}", "worker may receive jobs.>", "limit single connections=1",
+        "slow may send jobs.> rate=1/s", "other may send other", "tenant acme", *grants_of("acme"),
+    ]  # fmt: skip
+    (directory / "access").write_text("\n".join(lines))
+    server = ServerProcess(
+        directory, http_port=0, access_file=str(directory / "access"), tls_cert=str(pair.cert), tls_key=str(pair.key),
+        token="operator", **dict[str, Any](issuer.settings),
+    ).start()  # fmt: skip
+    site = Site(server, client_context(authority), issuer)
+    try:
+        for box in ("jobs.in", "jobs.lost", "jobs.tasks"):
+            site.http("operator").create(box)
+        yield site
+        server.check_idle()
+    finally:
+        assert server.stop() == 0
+    server.check_log()
+
+
+def basic(text: str) -> dict[str, str]:
+    return {"Authorization": f"Basic {base64.b64encode(text.encode()).decode()}"}
+
+
+def test_each_kind_of_credentials_is_a_user(site: Site) -> None:
+    anna, key = basic("anna:a long: password"), {"Idempotency-Key": "of each user"}
+    for headers in ({}, basic("anna:wrong"), {"Authorization": "Basic é"}, {"Authorization": "Bearer é"}):
+        reply = site.http().post("jobs.in/messages", b"x", headers)
+        assert (reply.status, reply.headers["WWW-Authenticate"]) == (401, "Bearer")
+    assert site.http().post("jobs.in/messages", b"x", anna | {"Origin": "https://page.test"}).status == 403
+    site.http().post("jobs.in/messages", b"x", anna | key)
+    site.http("sender").post("jobs.in/messages", b"x", key | {"Host": "balancer.test"})
+    site.http(site.issuer.token("service")).post("jobs.in/messages", b"x", key)
+    assert site.http("sender").post("jobs.in/fetch", {"group_name": "g"}).status == 403
+    assert len(site.http("operator").fetch("jobs.in", num_msgs=9)) == 3
+
+
+def test_rate_of_a_grant_counts_all_requests(site: Site) -> None:
+    assert {site.http("slow").post("jobs.tasks/messages", b"x").status for _ in range(8)} == {200, 403}
+
+
+def test_waiting_fetch_ends_with_its_grant(site: Site) -> None:
+    waiting = site.http("worker").begin("jobs.lost/fetch", {"group_name": "g", "max_wait_ms": 60_000})
+    assert not site.http("worker").fetch("jobs.lost")
+    site.remove("worker may receive jobs.>")
+    assert read_reply(waiting).status == 403
+    site.http("sender").post("jobs.lost/messages", b"x")
+    assert site.http("operator").fetch("jobs.lost")[0]["deliveries"] == 1
+
+
+def test_streams_end_with_their_credentials(site: Site) -> None:
+    task = site.http("leaver").submit("jobs.tasks")
+    with site.http("leaver").follow(task) as events:
+        site.remove(KEYS["leaver"][1])
+        assert list(events)[-1].data["code"] == "FORBIDDEN"
+
+
+def test_quota_counts_open_requests(site: Site) -> None:
+    http = site.http("single")
+    task = http.submit("jobs.tasks")
+    with http.follow(task) as events:
+        refused = http.get(task)
+        assert (refused.status, refused.headers["Retry-After"]) == (429, "1")
+        site.http("sender").post(f"{task}/cancel")
+        assert list(events)[-1].kind == "end"
+    assert http.get(task)["state"] == "canceled"
+
+
+def test_tenant_uses_short_addresses(site: Site) -> None:
+    http = site.http("member")
+    assert http.post("jobs.in/messages", b"x").status == 404
+    http.create("own")
+    task = http.submit("own")
+    with http.follow(task) as events:
+        site.remove("other may send other")
+        assert http.ack("own", http.fetch("own")[0]).status == 200
+        assert list(events)[-1].data["mail_address"] == "own"
+    assert site.http("operator").get(f"acme.{task}")["state"] == "completed"
