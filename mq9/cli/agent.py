@@ -31,6 +31,8 @@ OwnerOption = Annotated[
 Ttl = Annotated[float, option(type=duration, help="Remove the agent if it does not report for this time; 0: never.")]
 Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")]
 Status = Annotated[str | None, option(help="Only agents with this status.")]
+Owner = Annotated[str | None, option(metavar="USER", help="Only agents that this user has registered.")]
+Verified = Annotated[bool, option(help="Only agents whose card has a trusted signature.")]
 Limit = Annotated[int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of agents.")]
 AllowPrivate = Annotated[bool, option(help="Also allow addresses of private networks.")]
 Page = Annotated[int, option(type=click.IntRange(1), help="Number of the page; --limit is the page size.")]
@@ -128,34 +130,51 @@ async def discover(
     clusters: Annotated[bool, option(help="Also find agents of other clusters.")] = False,
     tag: Tags = (),
     status: Status = None,
+    owner: Owner = None,
+    verified: Verified = False,
     limit: Limit = 10,
     page: Page = 1,
 ) -> None:
     """Find agents for a task, the best match first."""
     async with session.client() as client:
         agents = await client.agent_discover(
-            text, keywords=keywords, tags=tag, status=status, limit=limit, page=page, explain=explain, clusters=clusters
-        )
+            text, keywords=keywords, tags=tag, status=status, limit=limit, page=page, explain=explain, clusters=clusters,
+            owner=owner, verified=verified,
+        )  # fmt: skip
     _print(session, agents)
 
 
 @command(app, "ls")
-async def ls(session: Session, tag: Tags = (), status: Status = None, limit: Limit = 100, page: Page = 1) -> None:
+async def ls(
+    session: Session,
+    tag: Tags = (),
+    status: Status = None,
+    owner: Owner = None,
+    verified: Verified = False,
+    limit: Limit = 100,
+    page: Page = 1,
+) -> None:
     """List agents, newest first."""
     async with session.client() as client:
-        _print(session, await client.agent_discover(tags=tag, status=status, limit=limit, page=page))
+        _print(
+            session, await client.agent_discover(tags=tag, status=status, owner=owner, verified=verified, limit=limit, page=page)
+        )
 
 
 def _print(session: Session, agents: Agents) -> None:
     if session.json:
         output.json_line({"agents": list(agents), "total": agents.total})
         return
-    rows = [
+    rows: list[tuple[str, ...]] = [
         (agent.get("name", ""), agent.get("mailbox", ""), agent.get("status") or "-", _score(agent), _summary(agent))
         for agent in agents
     ]
     is_explained = any("match" in agent for agent in agents)
-    output.table(("NAME", "MAILBOX", "STATUS", "SCORE", "MATCH" if is_explained else "DESCRIPTION"), rows)
+    titles = ["NAME", "MAILBOX", "STATUS", "SCORE", "MATCH" if is_explained else "DESCRIPTION"]
+    if any(agent.get("signer") for agent in agents):
+        titles.insert(-1, "SIGNER")
+        rows = [(*row[:-1], agent.get("signer") or "-", row[-1]) for row, agent in zip(rows, agents, strict=True)]
+    output.table(titles, rows)
     if agents.total > len(agents):
         output.note(f"{len(agents)} of {agents.total}")
     if agents.partial:

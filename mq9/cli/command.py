@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 
-from mq9.access.tenants import inbox_prefix
 from mq9.cli import exits, output
 from mq9.cli.arguments import duration
 from mq9.cli.connection import connection_values, context_option
@@ -70,7 +69,7 @@ class Session:
             "password": self.password or None,
             "token": self.token or None,
             "credentials": self.creds or None,
-            "inbox_prefix": inbox_prefix(self.tenant) if self.tenant else "_INBOX",
+            "tenant": self.tenant or None,
             "key": self.key_file or None,
             "agents": self.agents_file or None,
             "connect_timeout_s": self.timeout,

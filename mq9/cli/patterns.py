@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
-from typing import Any
 
-from mq9.cli import output
 from mq9.client.client import Client
 from mq9.client.message import Message
+from mq9.client.patterns import matching_addresses
 from mq9.errors import Forbidden, Mq9Error, NotFound
 
 Messages = AsyncGenerator[tuple[str, Message], None]  # each with the address of its mailbox
@@ -32,22 +31,14 @@ async def matching_messages(client: Client, pattern: str, read: Callable[[str], 
         finally:
             del readers[address]
 
-    async def follow(reply: dict[str, Any]) -> None:
-        problem = ""
-        while True:
-            readers.update({each: asyncio.create_task(pass_on(each)) for each in reply["addresses"] if each not in readers})
-            await asyncio.sleep(reply["again_ms"] / 1000)  # the broker does not announce new mailboxes
-            try:
-                reply, problem = await client.command("MAILBOX.MATCH", fields={"pattern": pattern}), ""
-            except Mq9Error as failure:
-                if problem != failure.code:
-                    output.note(f"cannot look for new mailboxes: {failure.text}; retrying")
-                problem = failure.code
+    async def follow() -> None:
+        try:
+            async for addresses in matching_addresses(client, pattern):
+                readers.update({each: asyncio.create_task(pass_on(each)) for each in addresses if each not in readers})
+        except Mq9Error as failure:
+            queue.put_nowait(failure)
 
-    first = await client.command("MAILBOX.MATCH", fields={"pattern": pattern})
-    if not first["addresses"]:
-        output.note("no mailbox matches yet. A pattern needs the grant `receive` or, without access control, public mailboxes")
-    following = asyncio.create_task(follow(first))
+    following = asyncio.create_task(follow())
     try:
         while not isinstance(item := await queue.get(), Mq9Error):
             yield item[:2]

@@ -18,6 +18,7 @@ from mq9.cli import files, output
 from mq9.cli.command import MailboxSession, command
 from mq9.cli.fetch import Deliver, FromId, FromTime, Group, Raw, Tags, fetch_options
 from mq9.cli.parameters import argument, option
+from mq9.protocol.address import is_pattern
 
 if TYPE_CHECKING:
     from mq9.cli.patterns import Messages
@@ -46,8 +47,8 @@ async def watch(
     import asyncio  # noqa: PLC0415  # --help does not need it
 
     options = fetch_options(deliver, from_id, from_time, tag)
-    is_pattern = _is_pattern(address)
-    is_push = not (group or is_pattern) and save is None and options == ALL_MESSAGES
+    has_several = is_pattern(address)
+    is_push = not (group or has_several) and save is None and options == ALL_MESSAGES
     messages = _pushed_messages(session, address) if is_push else _consumed_messages(session, address, group, options)
     if sys.stdout.isatty():
         output.note(f"watching {address}; press Ctrl-C to end")
@@ -55,7 +56,7 @@ async def watch(
     try:
         async with aclosing(messages):
             async for source, message in messages:
-                more = {"mail_address": source} if is_pattern else {}
+                more = {"mail_address": source} if has_several else {}
                 if is_push:  # its client is closed, and cannot read a file
                     output.message(message, as_json=session.json, raw=raw)
                 elif (
@@ -73,10 +74,6 @@ async def watch(
         return  # Ctrl-C
 
 
-def _is_pattern(address: str) -> bool:
-    return not {"*", ">"}.isdisjoint(address.split("."))
-
-
 async def _consumed_messages(session: MailboxSession, address: str, group: str | None, options: dict[str, Any]) -> Messages:
     from mq9.cli.patterns import matching_messages  # noqa: PLC0415  # --help does not need the client
 
@@ -90,7 +87,7 @@ async def _consumed_messages(session: MailboxSession, address: str, group: str |
                 yield address, message
 
     async with session.open(address) as client:
-        messages = matching_messages(client, address, read) if _is_pattern(address) else read(address)
+        messages = matching_messages(client, address, read) if is_pattern(address) else read(address)
         async with aclosing(messages):
             async for each in messages:
                 yield each

@@ -19,6 +19,7 @@ from mq9.client.environment import with_environment
 from mq9.client.functions import Function
 from mq9.client.message import Message
 from mq9.client.older_forms import accepts_handler, accepts_older
+from mq9.client.patterns import PatternConsumer
 from mq9.client.reading import Reading
 from mq9.client.receive import Receiver
 from mq9.client.receive_signals import receive_loops
@@ -29,7 +30,7 @@ from mq9.client.task_group import GroupSender, TaskGroup
 from mq9.client.values import FileInValue, is_file
 from mq9.client.webhooks import WebhookCommands
 from mq9.client.wire import MailboxSettings, Payload, SendOptions, StartOptions, TaskFilters, check_options
-from mq9.protocol.address import public_address
+from mq9.protocol.address import is_pattern, public_address
 
 DRAIN_TIMEOUT_S: Final = 30.0  # after a signal, functions have less time: see termination.py
 
@@ -169,8 +170,14 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         """Read a mailbox in a loop: `async for message in client.consume(address)`.
 
         The consumer acknowledges a message when the loop requests the next one. For the options, see ConsumeOptions.
+        Here and for `work`, the address can be a pattern such as `jobs.>`. `message.mail_address` then names the mailbox.
         """
-        return Consumer(self, self._read, mail_address, options, None)
+        return self._consumer(mail_address, options, lambda: None)
+
+    def _consumer(self, address: str, options: ConsumeOptions, new_function: Callable[[], Function | None]) -> Consumer:
+        if is_pattern(str(address)):
+            return PatternConsumer(self, self._read, address, options, new_function)
+        return Consumer(self, self._read, address, options, new_function())
 
     def work(
         self, mail_address: str, function: Callable[..., Any], *, concurrency: int = 1, **options: Unpack[ConsumeOptions]
@@ -185,7 +192,7 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         A function without `async` runs in a thread. `await` returns only when the work ends, for example with an error
         of the mailbox. To work in the background, use `async with client.work(address, function): ...`
         """
-        return Consumer(self, self._read, mail_address, options, Function(function, concurrency))
+        return self._consumer(mail_address, options, partial(Function, function, concurrency))
 
     def watch(self, mail_address: str, *, urgent_first: bool = False, **start: Unpack[StartOptions]) -> AsyncIterator[Message]:
         """All messages of a mailbox in the order of their ids, and then new ones as they arrive.

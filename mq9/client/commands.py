@@ -8,6 +8,7 @@ raises the exception of the error code (mq9.errors). Replies become the records 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext
@@ -23,6 +24,7 @@ from mq9.client.message import AgentAddress, Agents, Capability, Mailbox, Mailbo
 from mq9.client.objects import ObjectStore
 from mq9.client.older_forms import accepts_older
 from mq9.client.repeats import RepeatedMessages
+from mq9.client.results import as_receipt, read_mailbox_info, read_mailbox_page, read_receipt
 from mq9.client.retry import Attempts
 from mq9.client.sealing import Head, Sealer, new_head, new_id
 from mq9.client.times import moment_s, seconds
@@ -116,7 +118,7 @@ class CommandClient:
     ) -> None:
         check_options(options, ConnectOptions)
         self.timeout_s = timeout_s
-        self.sealer = sealer or Sealer(options.get("key"), options.get("agents"))
+        self.sealer = sealer or Sealer(options.get("key"), options.get("agents"), options.get("tenant"))
         self._connection = Connection(server_list(servers), options)
         self._options = options
         self.objects = ObjectStore(self)
@@ -264,7 +266,7 @@ class CommandClient:
         """Mailboxes whose address begins with `prefix`, sorted:
         the public ones, or all if the server allows it."""
         body = json_body({"prefix": prefix, "limit": limit, "after": after})
-        return await self._connection.call(self._attempts(timeout_s), subject("MAILBOX.LS"), body, _mailbox_page)
+        return await self._connection.call(self._attempts(timeout_s), subject("MAILBOX.LS"), body, read_mailbox_page)
 
     @finds_agent
     async def mailbox_info(self, mail_address: str, *, timeout_s: float | None = None) -> MailboxInfo:
@@ -274,7 +276,7 @@ class CommandClient:
     async def _mailbox_info(self, mail_address: str, timeout_s: float | None = None) -> MailboxInfo:
         """As `mailbox_info`, but without a search for an agent."""
         return await self._connection.call(
-            self._attempts(timeout_s), self._subject("MAILBOX.INFO", mail_address), b"", _mailbox_info
+            self._attempts(timeout_s), self._subject("MAILBOX.INFO", mail_address), b"", read_mailbox_info
         )
 
     async def mailbox_update(
@@ -320,7 +322,7 @@ class CommandClient:
         """
         if is_file(payload):
             payload, options = await self.objects.file_message(mail_address, payload, options, timeout_s)
-        return _as_receipt(await self.post(mail_address, payload, options, {}, timeout_s))
+        return as_receipt(await self.post(mail_address, payload, options, {}, timeout_s))
 
     async def post(
         self, mail_address: str, payload: Payload, options: SendOptions, extra: Mapping[str, str], timeout_s: float | None = None,
@@ -339,6 +341,8 @@ class CommandClient:
         used = self.own_mailboxes.get(mail_address)
         if isinstance(mail_address, Capability):
             headers["mq9-capability"] = " ".join(mail_address.split())
+            if mail_address.filters:
+                headers["mq9-agent-filter"] = msgspec.json.encode(mail_address.filters).decode()
             target = subject("AGENT.SEND")
         else:
             target = subject("MSG.SEND", public_address(used) if used else mail_address)
@@ -367,12 +371,12 @@ class CommandClient:
         repeat what the broker did not answer.
         """
         used, target = self.own_mailboxes.get(mail_address), subject("MSG.SEND", self._destination(mail_address))
-        results = await self._connection.request_all(target, messages, _receipt, self.timeout_s)
+        results = await self._connection.request_all(target, messages, read_receipt, self.timeout_s)
         if results and isinstance(results[0], Mq9Error) and await find_agent(self, mail_address, results[0], used):
             return await self.send_run(mail_address, messages)
         failed = [index for index, result in enumerate(results) if isinstance(result, UnavailableError)]
         again = [
-            self._connection.call(self._attempts(None), target, messages[index][0], _receipt, messages[index][1])
+            self._connection.call(self._attempts(None), target, messages[index][0], read_receipt, messages[index][1])
             for index in failed
         ]
         for index, result in zip(failed, await asyncio.gather(*again, return_exceptions=True), strict=True):
@@ -491,13 +495,13 @@ class CommandClient:
 
     def _received(self, mail_address: str, message: Message, *, has_group: bool) -> Message:
         """The message for the program: opened, with its context, and with the complete id of its task."""
-        if message.headers:
-            self._opened(mail_address, message, has_group=has_group)
+        self._opened(mail_address, message, has_group=has_group)
         if message.task:
             message.task = f"{public_address(self._complete(mail_address))}/{message.task}"
         return message
 
     def _opened(self, mail_address: str, message: Message, *, has_group: bool = False) -> Message:
+        message._address = self.own_mailboxes.get(mail_address, mail_address).partition("~")[0]  # noqa: SLF001  # for this package
         if message.headers:
             self.sealer.open_message(message, self._complete(mail_address), has_group=has_group)
             take_context(message)
@@ -580,6 +584,8 @@ class CommandClient:
         the address from the name.
         """
         reply = await self._command(subject("AGENT.REGISTER"), self._with_owner(agent_card), timeout_s)
+        if reason := reply.get("not_verified"):
+            logging.getLogger("mq9.client").warning("the signed card of %r is not verified: %s", agent_card.get("name"), reason)
         return reply.get("mailbox")  # None: the broker is an older one
 
     async def agent_report(self, report: Mapping[str, Any], *, timeout_s: float | None = None) -> None:
@@ -607,6 +613,8 @@ class CommandClient:
         fields = {"text" if keywords else "semantic": query, "limit": limit, "page": page, **filters}
         reply = await self._command(subject("AGENT.DISCOVER"), {**fields, "tags": list(tags) if tags else None}, timeout_s)
         agents = reply.get("agents") or []
+        if filters.get("verified") and not all(each.get("verified") is True for each in agents):  # an older broker ignores it
+            agents, reply["total"] = [each for each in agents if each.get("verified") is True], 0
         return Agents(agents, reply.get("total") or len(agents), partial=bool(reply.get("partial")))
 
     # --- Access control ---------------------------------------------------------------------------------------
@@ -626,22 +634,5 @@ class CommandClient:
         await self._connection.call(attempts, subject("ACCESS.SET"), body, reply_fields)
 
 
-def _receipt(data: bytes) -> Receipt:
-    return _as_receipt(reply_fields(data))
-
-
-def _as_receipt(fields: Mapping[str, Any]) -> Receipt:
-    duplicate, quarantined = bool(fields.get("duplicate")), bool(fields.get("quarantined"))
-    return Receipt(fields["msg_id"], duplicate=duplicate, quarantined=quarantined, delay_id=fields.get("delay_id") or "")
-
-
 def _milliseconds(duration_s: float | None) -> int | None:
     return None if duration_s is None else milliseconds(duration_s)
-
-
-def _mailbox_page(data: bytes) -> MailboxPage:
-    return msgspec.convert(reply_fields(data), MailboxPage)
-
-
-def _mailbox_info(data: bytes) -> MailboxInfo:
-    return msgspec.convert(reply_fields(data), MailboxInfo)

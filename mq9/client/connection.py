@@ -28,6 +28,7 @@ from functools import partial
 from os import PathLike
 from typing import Any, Final, TypedDict, TypeVar
 
+from mq9.access.tenants import inbox_prefix
 from mq9.certificates import Files, Renewed, client_tls
 from mq9.client.background import process_number, run_on
 from mq9.client.credentials import signed_fields
@@ -94,6 +95,7 @@ class ConnectOptions(TypedDict, total=False):
     reconnect_delay_s: float
     silence_s: float
     inbox_prefix: str
+    tenant: str | None
     key: str | PathLike[str] | None
     agents: str | PathLike[str] | None
 
@@ -115,7 +117,8 @@ class Connection:
     def __init__(self, urls: list[str], options: ConnectOptions) -> None:
         self.generation = 0
         self.is_closed = True  # also before `open`, and after the last attempt to reconnect
-        self.nats = PubSub(self, options.get("inbox_prefix", "_INBOX"))
+        self._inboxes = inbox_prefix(tenant) if (tenant := options.get("tenant")) else options.get("inbox_prefix", "_INBOX")
+        self.nats = PubSub(self, self._inboxes)
         self.urls = urls
         self.payload_max: int = PAYLOAD_BYTES_MAX  # of the latest server
         self._options = options
@@ -135,7 +138,7 @@ class Connection:
         self._process = process_number()
         self.loop = asyncio.get_running_loop()
         self._certificates = self._certificates or _read_certificates(self._options)
-        self.exchange = Exchange(self._options.get("inbox_prefix", "_INBOX"), self.nats)
+        self.exchange = Exchange(self._inboxes, self.nats)
 
     async def open(self) -> None:
         """Connect. Raises UNAVAILABLE if no server answers,

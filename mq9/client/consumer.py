@@ -105,6 +105,7 @@ class Consumer:
     """
 
     _function: Function | None = None
+    _pattern: Consumer | None = None  # of which this is a member: see patterns.py
     _work_task: asyncio.Task[None] | None = None  # runs the workers, or waits for the end of the loop
 
     def __init__(
@@ -327,7 +328,7 @@ class Consumer:
         if self._workers is None:
             await asyncio.Event().wait()  # the loop of the program is the worker
             return
-        _running_for.set(self)  # in the context of this task, which the workers inherit
+        _running_for.set(self._pattern or self)  # in the context of this task, which the workers inherit
         await self._workers.run()
 
     # --- Fetching: on the background thread -------------------------------------------------------------------
@@ -498,13 +499,16 @@ class Consumer:
 
     # --- Handling: on the event loop of the program -----------------------------------------------------------
 
-    async def next_message(self) -> Message | None:
+    async def next_message(self, *, waits: bool = True) -> Message | None:
         """The next message; None at the end. In a loop, raises the error that ended the consumer."""
         while not self._is_stopping:
-            self._has_messages.clear()
+            if waits:
+                self._has_messages.clear()
             message = self._inflight.next(time.monotonic())
             self._on_room()
             if message is None:
+                if not waits:
+                    break
                 if not self._is_stopping:
                     await self._has_messages.wait()
             elif self._inflight.is_finished(message):
@@ -513,7 +517,7 @@ class Consumer:
                 await self._refuse(message, reason)
             else:
                 return message
-        if self._failure is not None and self._function is None:
+        if self._failure is not None and self._function is None and waits:
             raise self._failure
         return None
 
@@ -547,7 +551,7 @@ class Consumer:
 
     def on_handled(self, message: Message) -> None:
         """The program has finished with a message."""
-        self.processed_count += 1
+        (self._pattern or self).processed_count += 1
         if self.auto_ack:
             self._schedule_ack(message)
         else:
@@ -556,7 +560,7 @@ class Consumer:
 
     def on_reported(self, message: Message) -> None:
         """The broker knows the outcome of a message: it needs no acknowledgement."""
-        self.processed_count += 1
+        (self._pattern or self).processed_count += 1
         self._end_attempt(message, self._inflight.on_settled)
         self._on_room()
 

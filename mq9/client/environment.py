@@ -9,7 +9,7 @@ from mq9.client.connection import DEFAULT_URL, ConnectOptions
 from mq9.client.servers import are_among
 
 _LOGIN: Final = {"token": "MQ9_TOKEN", "user": "MQ9_USER", "password": "MQ9_PASSWORD", "credentials": "MQ9_CREDS"}
-VARIABLES: Final = (*_LOGIN.values(), "NATS_CREDS", "MQ9_TLS_CA", "MQ9_TLS_CERT", "MQ9_TLS_KEY")
+VARIABLES: Final = (*_LOGIN.values(), "NATS_CREDS", "MQ9_TLS_CA", "MQ9_TLS_CERT", "MQ9_TLS_KEY", "MQ9_TENANT")
 _TLS: Final = ("tls", "tls_ca", "tls_cert", "tls_key")
 
 
@@ -21,7 +21,7 @@ def with_environment(urls: list[str], options: ConnectOptions, environ: Mapping[
     if not are_among(urls, environ.get("MQ9_URL") or environ.get("NATS_URL") or DEFAULT_URL):
         return options
     has_login = any(name in options for name in (*_LOGIN, "tls_cert")) or any("@" in url for url in urls)
-    variables = {} if has_login else dict(_LOGIN)
+    variables = {"tenant": "MQ9_TENANT", **({} if has_login else _LOGIN)}
     if not (has_login or environ.get("MQ9_CREDS")) and (not environ.get("NATS_URL") or are_among(urls, environ["NATS_URL"])):
         variables["credentials"] = "NATS_CREDS"
     if not any(name in options for name in _TLS):

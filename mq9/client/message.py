@@ -98,6 +98,12 @@ class Message:
     seal_error: str = ""
     _head: Head | None = field(default=None, repr=False, compare=False)
     _objects: ObjectStore | None = field(default=None, repr=False, compare=False)
+    _address: str = field(default="", repr=False, compare=False)
+
+    @property
+    def mail_address(self) -> str:
+        """The mailbox from which the program has read the message, without its owner token."""
+        return self._address
 
     @property
     def value(self) -> Any:
@@ -238,9 +244,18 @@ class AgentAddress(str):
 
 
 class Capability(str):
-    """What an agent must be able to do, in plain words. Use it instead of an address: the broker selects the best agent."""
+    """What an agent must be able to do, in plain words. Use it instead of an address: the broker selects the best agent.
 
-    __slots__ = ()
+    With `verified`, it selects only among agents with a trusted signature, and with `owner` among those of this user.
+    """
+
+    __slots__ = ("filters",)
+    filters: dict[str, Any]
+
+    def __new__(cls, *text: Any, owner: str | None = None, verified: bool = False) -> Self:
+        capability = super().__new__(cls, *text)
+        capability.filters = {name: value for name, value in (("owner", owner), ("verified", verified)) if value}
+        return capability
 
 
 class Receipt(int):

@@ -100,7 +100,10 @@ def refusal(message: Message, *, sealed_only: bool) -> str:
 class Sealer:
     """Seals and opens with the keys of one client. Without keys, it opens nothing and imports no cryptography."""
 
-    def __init__(self, key: str | os.PathLike[str] | None, agents: str | os.PathLike[str] | None) -> None:
+    def __init__(
+        self, key: str | os.PathLike[str] | None, agents: str | os.PathLike[str] | None, tenant: str | None = None
+    ) -> None:
+        self._prefix = f"{tenant}." if tenant else ""  # the headers of copies have it, and signed addresses do not
         sources = os.fspath(key or os.environ.get("MQ9_KEY", "")), os.fspath(agents or os.environ.get("MQ9_AGENTS", ""))
         self._keys: Keyring | None = None
         if any(sources):
@@ -186,7 +189,8 @@ class Sealer:
             _check(origin is None or not has_group, "it is a copy from another mailbox, which only readers without a group open")
             sender, head, body = self._open(label, message.payload)
             _check(head.kind in ("message", "answer"), "it is not a message")
-            _check(head.to == signed_address(address if origin is None else origin), "it was sent to another address")
+            names = (head.to,) if origin is None else (head.to, self._prefix + head.to)
+            _check(signed_address(address if origin is None else origin) in names, "it was sent to another address")
             stored = {OBJECT: _sealed_reference(body).header} if head.object else {}
         except Mq9Error as failure:
             message.seal_error = failure.text.partition(": ")[2]

@@ -181,6 +181,8 @@ class DiscoverFilters(TypedDict, total=False):
     tags: Iterable[str] | None
     status: str | None
     min_score: float | None
+    owner: str | None  # the user that has registered the agent
+    verified: bool  # only agents whose card has a trusted signature
     explain: bool  # each agent has `match`: the skill, the sentence and the words that match
     clusters: bool  # also the agents of other clusters, see docs/run/federation.md
 

@@ -97,6 +97,11 @@ def public_address(address: str) -> str:
     return address.partition("~")[0]
 
 
+def is_pattern(address: str) -> bool:
+    """Whether the text has a wildcard, as in `jobs.*.in` or `jobs.>`."""
+    return not {"*", ">"}.isdisjoint(address.split("."))
+
+
 def address_for(name: str) -> str | None:
     """A mailbox address for the name of an agent, which can be a title. None if the name has no Latin letter or digit."""
     return _SEPARATORS.sub(".", name.lower()).strip(".")[:ADDRESS_BYTES_MAX].rstrip(".") or None

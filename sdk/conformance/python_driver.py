@@ -51,6 +51,7 @@ def to_json(value: Any) -> Any:
     elif is_dataclass(value):
         record = {field.name: getattr(value, field.name) for field in fields(value) if not field.name.startswith("_")}
         del record["create_time"]  # of a message: only for programs of the published SDK
+        record["mail_address"] = getattr(value, "mail_address", "")
     else:  # an object with methods
         names = ("id", "address", "index", "question")
         record = {name: getattr(value, name) for name in names if getattr(value, name, None) is not None}
@@ -82,7 +83,7 @@ def argument(value: Any) -> Any:
         return datetime.fromtimestamp(value["$time"], UTC)
     if "$number" in value:
         return float(value["$number"])
-    return mq9.Capability(value["$capability"]) if "$capability" in value else value
+    return mq9.Capability(value.pop("$capability"), **value) if "$capability" in value else value
 
 
 def error(failure: BaseException) -> dict[str, Any]:

@@ -37,7 +37,7 @@ async def program(url: str, tenant: str, key: str) -> None:
         return {"answer": await task.ask("Go on?", type=bool), "copy": mq9.File(await order["file"].aread())}
 
     async with (
-        mq9.connect(url, token=key, inbox_prefix="_INBOX_TENANT." + tenant) as client,
+        mq9.connect(url, token=key, tenant=tenant) as client,
         client.agent("translator", "Translates letters") as translator,
         client.agent("Spell Checker") as checker,
         translator.work(translate),
