@@ -48,7 +48,7 @@ class HttpConnection(web.RequestHandler):
             server,
             loop=asyncio.get_running_loop(),
             logger=_silent,
-            access_log=None,
+            access_log=_silent,
             max_line_size=CONTROL_LINE_BYTES_MAX,
             max_field_size=HEADERS_BYTES_MAX,
             read_bufsize=HEADERS_BYTES_MAX,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -13,6 +14,8 @@ import mq9
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
 from mq9.access.tenants import grants_of
+from mq9.limits import ACCESS_TOKEN_SKEW_S
+from tests.conftest import MakeServer
 from tests.protocols.http.client import Http, read_reply
 from tests.support.certificates import Authority, client_context
 from tests.support.issuer import Issuer
@@ -124,3 +127,18 @@ def test_tenant_uses_short_addresses(site: Site) -> None:
         assert http.ack("own", http.fetch("own")[0]).status == 200
         assert list(events)[-1].data["mail_address"] == "own"
     assert site.http("operator").get(f"acme.{task}")["state"] == "completed"
+
+
+def test_wait_ends_with_its_access_token(site: Site) -> None:
+    task = site.http("sender").submit("jobs.tasks")
+    assert site.http(site.issuer.token("service", 1.5 - ACCESS_TOKEN_SKEW_S)).get(f"{task}?max_wait_ms=60000").status == 401
+
+
+def test_certificate_is_a_user(start_server: MakeServer, tmp_path: Path) -> None:
+    authority, access = Authority(tmp_path), tmp_path / "access"
+    pair = authority.issue("server")
+    access.write_text("user tool certificate=tool.test\ntool may send own")
+    tls = {"tls_cert": pair.cert, "tls_key": pair.key, "tls_ca": pair.ca, "tls_verify": True}
+    server = start_server(http_port=0, access_file=str(access), **tls)
+    http = Http(server.values["http_port"], tls=client_context(authority, authority.issue("tool", hosts=["tool.test"])))
+    assert http.post("other/messages", b"x")["error"] == "not allowed: tool may not send other"

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from typing import Any
 
+import anyio.lowlevel
 import pytest
 from aiohttp import web
 
@@ -37,7 +38,7 @@ async def connect(connections: HttpConnections) -> AsyncIterator[Any]:
     with ExitStack() as sockets:
         yield connect
         connections.abort_late(connections.clock.monotonic_s() + HTTP_IDLE_S)
-        await asyncio.sleep(0)  # the transports close in the next turn
+        await anyio.lowlevel.checkpoint()  # the transports close in the next turn
     assert not [*connections.open, *connections.idle]
 
 
