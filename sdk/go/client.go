@@ -8,6 +8,7 @@ import (
 	"errors"
 	"log/slog"
 	"os"
+	"regexp"
 	"sync"
 	"time"
 )
@@ -16,6 +17,8 @@ const (
 	drainTimeout = 30 * time.Second
 	closeTimeout = 4 * time.Second // a broker that does not respond must not delay Close until the deadlines of the requests
 )
+
+var tenantName = regexp.MustCompile(`^[a-z0-9]{1,32}$`)
 
 // Client is one connection to a broker.
 type Client struct {
@@ -38,6 +41,12 @@ func Connect(servers string, options ConnectOptions) (*Client, error) {
 	servers = orDefault(servers, orDefault(os.Getenv("MQ9_URL"), defaultURL))
 	if err := options.addEnvironment(servers); err != nil {
 		return nil, err
+	}
+	if options.Tenant != "" {
+		if !tenantName.MatchString(options.Tenant) {
+			return nil, invalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits")
+		}
+		options.InboxPrefix = "_INBOX_TENANT." + options.Tenant
 	}
 	logger := orDefault(options.Logger, slog.Default())
 	keys, err := readKeyring(options, logger)
@@ -159,8 +168,14 @@ func (c *Client) Consume(mailAddress string, options ConsumeOptions) *Consumer {
 }
 
 // Work runs the function for each message, in the background. Wait of the returned consumer tells when and why it has ended.
+//
+// With a pattern such as "jobs.>", each matching mailbox gets a worker with these options, also one that is created later.
 func (c *Client) Work(mailAddress string, function WorkFunc, options ConsumeOptions) *Consumer {
 	consumer := newConsumer(c, mailAddress, options, function)
+	if isPattern(mailAddress) {
+		start := func(address string) *Consumer { return c.Work(address, function, options) }
+		consumer.pattern = &pattern{parent: consumer, startMember: start, members: map[string]*Consumer{}}
+	}
 	consumer.start()
 	return consumer
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"log/slog"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -372,7 +373,11 @@ func (c *commands) postOnce(
 	}
 	var target string
 	if description, isCapability := strings.CutPrefix(mailAddress, capability); isCapability {
-		headers["mq9-capability"] = description
+		words, filter, hasFilter := strings.Cut(description, "\n")
+		headers["mq9-capability"] = words
+		if hasFilter {
+			headers["mq9-agent-filter"] = filter
+		}
 		target, err = subject("AGENT.SEND")
 	} else {
 		target, err = subject("MSG.SEND", mailAddress)
@@ -510,10 +515,10 @@ func fetchBody(options FetchOptions, config map[string]any) ([]byte, error) {
 // received prepares fetched messages for the program: opened, and with the complete ids of their tasks.
 func (c *commands) received(messages []*Message, mailAddress string, hasGroup bool) {
 	for _, message := range messages {
-		message.client = c
+		message.client, message.MailAddress = c, publicAddress(mailAddress)
 		c.keys.openMessage(message, mailAddress, hasGroup)
 		if message.Task != "" {
-			message.Task = publicAddress(mailAddress) + "/" + message.Task
+			message.Task = message.MailAddress + "/" + message.Task
 		}
 	}
 }
@@ -629,7 +634,7 @@ func (c *commands) Query(ctx context.Context, mailAddress string, options QueryO
 	}
 	messages, err := jsonMessages(reply)
 	for _, message := range messages {
-		message.client = c
+		message.client, message.MailAddress = c, publicAddress(c.names.known(mailAddress))
 		c.keys.openMessage(message, c.names.known(mailAddress), false)
 	}
 	return messages, err
@@ -673,6 +678,10 @@ type DiscoverOptions struct {
 	Explain bool
 	// Clusters: also the agents of other clusters.
 	Clusters bool
+	// Owner: only agents that this user has registered.
+	Owner string
+	// Verified: only agents whose card has a signature that the broker trusts.
+	Verified bool
 }
 
 // AgentDiscover returns agents that can do what the query describes, the best match first. Without a query: all agents,
@@ -686,10 +695,16 @@ func (c *commands) AgentDiscover(ctx context.Context, query string, options Disc
 		kind: optional(query), "limit": orDefault(options.Limit, 20), "page": orDefault(options.Page, 1),
 		"tags":   optionalList(options.Tags),
 		"status": optional(options.Status), "min_score": optional(options.MinScore), "explain": optional(options.Explain),
-		"clusters": optional(options.Clusters),
+		"clusters": optional(options.Clusters), "owner": optional(options.Owner), "verified": optional(options.Verified),
 	}
 	var reply Agents
-	return &reply, c.call(ctx, 0, "", body, &reply, "AGENT.DISCOVER")
+	err := c.call(ctx, 0, "", body, &reply, "AGENT.DISCOVER")
+	isUnverified := func(agent map[string]any) bool { return agent["verified"] != true }
+	if options.Verified && slices.ContainsFunc(reply.Agents, isUnverified) { // older brokers ignore the filter
+		reply.Agents = slices.DeleteFunc(reply.Agents, isUnverified)
+		reply.Total = len(reply.Agents)
+	}
+	return &reply, err
 }
 
 // AccessGet returns the access document: the users and the grants, one in each line.

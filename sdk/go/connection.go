@@ -55,6 +55,8 @@ type ConnectOptions struct {
 	Name string
 	// InboxPrefix is "_INBOX" by default.
 	InboxPrefix string
+	// Tenant: the broker adds this prefix to all addresses and names: MQ9_TENANT by default. It replaces InboxPrefix.
+	Tenant string
 	// Logger gets what no call can return, for example that a consumer retries; slog.Default() by default.
 	Logger *slog.Logger
 	// Key is the key file of this program for sealed messages, or its content; the variable MQ9_KEY by default. It needs Go 1.26.

@@ -53,6 +53,7 @@ type Consumer struct {
 	mailAddress string
 	options     ConsumeOptions
 	workers     *workers
+	pattern     *pattern          // nil for one mailbox
 	worker      string            // their name
 	inflight    *inflightMessages // the lock of the keeper protects it and the next three fields
 	unhandled   map[string][]returned
@@ -100,7 +101,11 @@ func (c *Consumer) lock() *sync.Mutex { return &c.keeper.mu }
 func (c *Consumer) start() {
 	c.starting.Do(func() {
 		c.onStart(c)
-		go c.run()
+		if c.pattern != nil {
+			go c.pattern.run()
+		} else {
+			go c.run()
+		}
 	})
 }
 
@@ -230,6 +235,10 @@ func (c *Consumer) fetchMessages() {
 }
 
 func (c *Consumer) fetchUntilStopped() {
+	if isPattern(c.mailAddress) {
+		c.onFailure(invalidRequest("Consume reads one mailbox; use Work for a pattern"))
+		return
+	}
 	if err := c.client.keys.requireOwn(); err != nil && c.options.SealedOnly {
 		c.onFailure(err)
 		return

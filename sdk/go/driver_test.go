@@ -410,7 +410,8 @@ func toArgument(value any, kind reflect.Type) reflect.Value {
 	}
 	value = revived(value)
 	if item, isObject := value.(map[string]any); isObject && item["$capability"] != nil {
-		value = Capability(item["$capability"].(string))
+		owner, _ := item["owner"].(string)
+		value = CapabilityWith(item["$capability"].(string), AgentFilter{Owner: owner, Verified: item["verified"] == true})
 	}
 	if kind == reflect.TypeFor[any]() {
 		return reflect.ValueOf(&value).Elem()

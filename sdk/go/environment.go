@@ -19,6 +19,7 @@ func (o *ConnectOptions) addEnvironment(servers string) (err error) {
 	if !containsServers(cmp.Or(os.Getenv("MQ9_URL"), os.Getenv("NATS_URL"), defaultURL), servers) {
 		return nil
 	}
+	o.Tenant = cmp.Or(o.Tenant, os.Getenv("MQ9_TENANT"))
 	hasCertificate := o.TLS != nil && (len(o.TLS.Certificates) > 0 || o.TLS.GetClientCertificate != nil)
 	certificate := ""
 	if cmp.Or(o.Token, o.User, o.Password, o.Credentials) == "" && !hasCertificate && !strings.Contains(servers, "@") {

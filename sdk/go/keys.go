@@ -55,6 +55,7 @@ type keyring struct {
 	own      []*sealKey
 	byName   map[string]*sealKey // the last line of each name
 	byPoints map[string]*sealKey
+	tenant   string
 }
 
 // readKeyring reads the keys in the options or in the environment.
@@ -67,7 +68,7 @@ func readKeyring(options ConnectOptions, logger *slog.Logger) (*keyring, error) 
 	if err != nil {
 		return nil, err
 	}
-	keys := &keyring{own: own, byName: map[string]*sealKey{}, byPoints: map[string]*sealKey{}}
+	keys := &keyring{own: own, tenant: options.Tenant, byName: map[string]*sealKey{}, byPoints: map[string]*sealKey{}}
 	for _, key := range slices.Concat(own, agents) {
 		if other := keys.byPoints[key.points]; other != nil && other.name != key.name {
 			return nil, invalidRequest("one key has two names: %q and %q", other.name, key.name)

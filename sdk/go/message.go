@@ -57,6 +57,8 @@ type Message struct {
 	// SealError says why the client cannot open this sealed message. Then Payload is as stored, Text and Value return nothing,
 	// and the error of Decode has the code NOT_SEALED.
 	SealError string
+	// MailAddress is the mailbox from which it was read, without the owner token.
+	MailAddress string
 
 	head   *sealedHead // if the message was sealed and is opened
 	source messageSource
@@ -176,6 +178,23 @@ const capability = "capability: " // no address can begin with it
 // selects the best agent.
 func Capability(description string) string {
 	return capability + strings.Join(strings.Fields(description), " ")
+}
+
+// AgentFilter limits the agents that the broker selects.
+type AgentFilter struct {
+	// Owner: only agents that this user has registered.
+	Owner string `json:"owner,omitempty"`
+	// Verified: only agents whose card has a signature that the broker trusts.
+	Verified bool `json:"verified,omitempty"`
+}
+
+// CapabilityWith is a Capability for which the broker selects only among the agents that pass the filter.
+func CapabilityWith(description string, filter AgentFilter) string {
+	if filter == (AgentFilter{}) {
+		return Capability(description)
+	}
+	line, _ := json.Marshal(filter) // it cannot fail for these fields
+	return Capability(description) + "\n" + string(line)
 }
 
 // checkMailbox returns an error for the result of Capability.

@@ -191,12 +191,13 @@ func (k *keyring) openMessage(message *Message, address string, hasGroup bool) {
 		return
 	}
 	content, err := k.open(label, message.Payload)
+	to := signedAddress(origin)
 	switch failure := (*Error)(nil); {
 	case errors.As(err, &failure):
 		_, message.SealError, _ = strings.Cut(failure.Text, ": ")
 	case content.head.Kind != "message" && content.head.Kind != "answer":
 		message.SealError = "it is not a message"
-	case content.head.To != signedAddress(origin):
+	case to != content.head.To && !(isCopy && k.tenant != "" && to == k.tenant+"."+content.head.To):
 		message.SealError = "it was sent to another address"
 	default:
 		message.setOpened(content)

@@ -72,7 +72,7 @@ function reviveArgument(_, value) {
   if (value?.$stored !== undefined) return files[value.$stored.handle];
   if (value?.$time !== undefined) return new Date(value.$time * 1000);
   if (value?.$number !== undefined) return { nan: Number.NaN, "-inf": Number.NEGATIVE_INFINITY }[value.$number];
-  return value?.$capability !== undefined ? new Capability(value.$capability) : value;
+  return value?.$capability !== undefined ? new Capability(value.$capability, value) : value;
 }
 
 function errorOf(failure) {

@@ -60,8 +60,9 @@ export class Client extends CommandClient {
   /** See `connect`. @internal */
   static async connect(servers: string | Iterable<string>, options: ConnectOptions): Promise<Client> {
     const urls = typeof servers === "string" ? servers : [...servers];
-    const client = new Client(urls, await withEnvironment(urls, options));
-    await client.sealer.load(options, client.logger);
+    const complete = await withEnvironment(urls, options);
+    const client = new Client(urls, complete);
+    await client.sealer.load(complete, client.logger);
     await client.connection.open();
     return client;
   }
@@ -159,6 +160,8 @@ export class Client extends CommandClient {
    * The function gets what the sender sent. What it returns is the result of the task. If it throws an error, the group gets
    * the message again, after a pause that grows with each attempt; TaskFailed ends the task. The second parameter is a
    * RunningTask, for progress, snapshots and questions. `wait()` of the returned consumer tells when and why it has ended.
+   *
+   * With a pattern such as `jobs.>`, each matching mailbox gets a worker with these options, also one that is created later.
    */
   work(mailAddress: Address, work: WorkFunction, options: WorkOptions = {}): Consumer {
     const consumer = new Consumer(this, this.#keeper, mailAddress, options, work, (started) =>

@@ -26,6 +26,7 @@ import {
 import { type MailboxOptions, type MailboxSettings, mailboxInfo, settingsFields } from "./mailbox-options.js";
 import {
   type Address,
+  type AgentFilter,
   type Agents,
   Capability,
   Mailbox,
@@ -107,7 +108,7 @@ export interface QueryOptions extends CallOptions {
   tags?: Iterable<string>;
 }
 
-export interface DiscoverOptions extends CallOptions {
+export interface DiscoverOptions extends CallOptions, AgentFilter {
   /** Compare only words, and not the meaning. */
   keywords?: boolean;
   /** 20 by default. */
@@ -440,6 +441,8 @@ export class CommandClient {
       this.withSession(headers, options, () => this.#post(address, target, [raw, headers], options, head));
     if (!(mailAddress instanceof Capability)) return await this.names.use(String(mailAddress), options, send);
     headers["mq9-capability"] = mailAddress.description.trim().replace(/\s+/g, " ");
+    const filter = JSON.stringify(filterFields(mailAddress.filter));
+    if (filter !== "{}") headers["mq9-agent-filter"] = filter;
     return await send("", subject("AGENT.SEND"));
   }
 
@@ -497,9 +500,11 @@ export class CommandClient {
   /** Prepare fetched messages for the program: opened, with their content, and with the complete ids of their tasks. @internal */
   async received(messages: Message[], address: string, hasGroup: boolean): Promise<void> {
     await this.sealer.openMessages(messages, address, hasGroup);
+    const mailAddress = publicAddress(address);
     for (const message of messages) {
+      message.mailAddress = mailAddress;
       this.objects.attach(message);
-      if (message.task) message.task = `${publicAddress(address)}/${message.task}`;
+      if (message.task) message.task = `${mailAddress}/${message.task}`;
     }
   }
 
@@ -580,7 +585,10 @@ export class CommandClient {
     return await this.#atMailbox(mailAddress, options, async (address) => {
       const messages = await this.#request(this.#attempts(options), this.#target("MSG.QUERY", address), body, jsonMessages);
       await this.sealer.openMessages(messages, address, false);
-      for (const message of messages) this.objects.attach(message);
+      for (const message of messages) {
+        message.mailAddress = publicAddress(address);
+        this.objects.attach(message);
+      }
       return messages;
     });
   }
@@ -633,9 +641,15 @@ export class CommandClient {
   async agentDiscover(query?: string, options: DiscoverOptions = {}): Promise<Agents> {
     const { keywords, limit = 20, page = 1, tags, status, minScore, explain, clusters } = options;
     const fields = { [keywords ? "text" : "semantic"]: query, limit, page, tags: tags && [...tags] };
-    const more = { status, min_score: minScore, explain, clusters };
+    const more = { status, min_score: minScore, explain, clusters, ...filterFields(options) };
     const reply = await this.command("AGENT.DISCOVER", [], { ...fields, ...more }, options);
-    return { agents: reply.agents ?? [], total: reply.total ?? 0, partial: Boolean(reply.partial) };
+    const found: Agents["agents"] = reply.agents ?? [];
+    const agents = found.filter((agent) => !options.verified || agent.verified === true); // older brokers ignore the filter
+    return {
+      agents,
+      total: agents.length < found.length ? agents.length : (reply.total ?? 0),
+      partial: Boolean(reply.partial),
+    };
   }
 
   /** The access document: the users and the grants, one in each line. */
@@ -652,6 +666,10 @@ export class CommandClient {
     attempts.final = UnavailableError; // the same request would fail again
     await this.#request(attempts, subject("ACCESS.SET"), jsonBody({ document, previous }), replyFields);
   }
+}
+
+function filterFields({ owner, verified }: AgentFilter): AgentFilter {
+  return { owner: owner || undefined, verified: verified || undefined };
 }
 
 function receiptFrom(reply: Fields): Receipt {

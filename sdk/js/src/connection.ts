@@ -22,6 +22,7 @@ import { Forbidden, invalidRequest, type Mq9Error, RequestError, unavailable } f
 import { type Attempts, Closed, Event, LinkRejected, ResponseLost } from "./retry.js";
 import { newToken, randomHex } from "./wire.js";
 
+const TENANT = /^[a-z0-9]{1,32}$/;
 export const DEFAULT_URL = "nats://127.0.0.1:4222";
 const NO_RESPONDERS = 503;
 const END_PAUSE_MS = 250; // between two attempts to end a FETCH: it may not wait yet, or be repeated after a reconnect
@@ -79,6 +80,8 @@ export interface ConnectOptions {
   name?: string;
   /** "_INBOX" by default. */
   inboxPrefix?: string;
+  /** The broker adds this prefix to all addresses and names: MQ9_TENANT by default. It replaces `inboxPrefix`. */
+  tenant?: string;
   /** `console` by default. */
   logger?: Logger;
 }
@@ -163,6 +166,8 @@ export class Connection {
     options: ConnectOptions,
     private readonly logger: Logger,
   ) {
+    if (options.tenant && !TENANT.test(options.tenant))
+      throw invalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits");
     const list = serverList(servers);
     this.#servers = list.map(({ url }) => url);
     this.#silenceMs = options.silenceMs ?? 2000;
@@ -178,7 +183,7 @@ export class Connection {
       // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
       reconnectDelayHandler: () => delayMs * (0.9 + 0.2 * Math.random()),
       ignoreAuthErrorAbort: true,
-      inboxPrefix: options.inboxPrefix ?? "_INBOX",
+      inboxPrefix: options.tenant ? `_INBOX_TENANT.${options.tenant}` : (options.inboxPrefix ?? "_INBOX"),
       ...(token === undefined ? { user, pass: password } : { token }),
     };
     if (options.tls || list.some(({ url }) => url.startsWith("tls://"))) this.#options.tls = { ...options.tls };

@@ -12,6 +12,7 @@ import { workerName } from "./files.js";
 import { InflightMessages, type Returned, STALLED_S } from "./inflight.js";
 import { Lease, type LeaseKeeper, nowS } from "./leases.js";
 import type { Address, Message, NackOptions } from "./message.js";
+import { isPattern, Pattern } from "./pattern.js";
 import { Backoff, Event } from "./retry.js";
 import { checkSealOptions, refusal } from "./sealing.js";
 import { FETCH_MESSAGES_MAX, Window } from "./window.js";
@@ -75,6 +76,8 @@ export class Consumer implements AsyncIterable<Message> {
   readonly #inflight: InflightMessages;
   readonly #acks: AckSender;
   readonly #workers?: Workers;
+  readonly #pattern?: Pattern;
+  #parent?: Consumer; // the consumer of the pattern that has started this one
   readonly #unhandled: Record<"release" | "retry", Returned[]> = { release: [], retry: [] }; // by outcome
   readonly #hasMessages = new Event(); // also set at the end, as is the next one
   readonly #hasRoom = new Event();
@@ -112,6 +115,13 @@ export class Consumer implements AsyncIterable<Message> {
     this.#inflight = new InflightMessages(Math.min(numMsgs, FETCH_MESSAGES_MAX), concurrency);
     this.#acks = new AckSender(client, this.#inflight, () => this.#hasRoom.set());
     if (work) this.#workers = new Workers(client, this, work, concurrency, options.loadInput ?? true);
+    if (!isPattern(this.mailAddress)) return;
+    if (!work) throw invalidRequest("`consume` reads one mailbox; use `work` for a pattern");
+    this.#pattern = new Pattern(client, this.mailAddress, Boolean(options.untilEmpty), (address) => {
+      const member = new Consumer(client, keeper, address, options, work, onStart);
+      member.#parent = this;
+      return member;
+    });
   }
 
   // --- Starting and stopping ------------------------------------------------------------------------------------
@@ -120,7 +130,7 @@ export class Consumer implements AsyncIterable<Message> {
   start(): void {
     if (this.#running || this.#isStopping) return;
     this.isRunning = true;
-    this.#running = this.#run();
+    this.#running = this.#pattern ? this.#follow(this.#pattern) : this.#run();
     this.onStart(this);
   }
 
@@ -185,6 +195,14 @@ export class Consumer implements AsyncIterable<Message> {
     this.#hasMessages.set();
     this.#hasRoom.set();
     this.#window?.wake();
+    this.#pattern?.drain();
+  }
+
+  async #follow(pattern: Pattern): Promise<void> {
+    await pattern.follow().catch((failure) => this.#onFailure(failure));
+    await pattern.finish(this.#isCancelled);
+    this.isRunning = false;
+    this.#ended.set();
   }
 
   async #run(): Promise<void> {
@@ -369,7 +387,7 @@ export class Consumer implements AsyncIterable<Message> {
     if (!this.#workers) return;
     this.client.logger.error(`consumer of ${this.mailAddress} ends: ${failure}`);
     this.#isCancelled.set();
-    if (this.#hasFetched) return;
+    if (this.#hasFetched || this.#pattern?.hasMatched) return;
     // The work could not begin, for example because the address is wrong. Without an error, a program that only works would
     // run for ever and do nothing.
     setTimeout(() => {
@@ -436,6 +454,7 @@ export class Consumer implements AsyncIterable<Message> {
   /** The program has finished with a message. @internal */
   onHandled(message: Message): void {
     this.processedCount += 1;
+    if (this.#parent) this.#parent.processedCount += 1;
     if (this.autoAck) this.#scheduleAck(message);
     else if (!this.#inflight.isReplaced(message)) this.#inflight.onKept(message.msgId, nowS());
     this.#onRoom();
@@ -444,6 +463,7 @@ export class Consumer implements AsyncIterable<Message> {
   /** The broker knows the outcome of a message: it needs no acknowledgement. @internal */
   onReported(message: Message): void {
     this.processedCount += 1;
+    if (this.#parent) this.#parent.processedCount += 1;
     if (this.#inflight.isReplaced(message)) return;
     this.#inflight.onReturned(message.msgId, nowS());
     this.#inflight.onAcknowledged([message.msgId]);

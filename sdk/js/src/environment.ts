@@ -9,7 +9,7 @@ export async function withEnvironment(servers: string | string[], options: Conne
   const hasUser = serverList(servers).some(({ user }) => user);
   if (!contains(variable("MQ9_URL") ?? variable("NATS_URL") ?? DEFAULT_URL, servers)) return options;
   const hasOwn = hasUser || options.token || options.user || options.password || options.credentials || options.tls?.cert;
-  const complete = { ...options };
+  const complete = { ...options, tenant: options.tenant ?? variable("MQ9_TENANT") };
   if (!hasOwn) {
     const isNats = contains(variable("NATS_URL") ?? servers, servers);
     complete.token = variable("MQ9_TOKEN");

@@ -17,6 +17,7 @@ export * from "./errors.js";
 export type { MailboxOptions, MailboxSettings } from "./mailbox-options.js";
 export {
   type Address,
+  type AgentFilter,
   type Agents,
   Capability,
   type ContextMessage,

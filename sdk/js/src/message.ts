@@ -81,6 +81,8 @@ export interface MessageFields {
   sealedId: string;
   /** Why the client cannot open this sealed message. Then `payload` is as stored, and `value`, `text` and `json` throw NOT_SEALED. */
   sealError: string;
+  /** The mailbox from which it was read, without the owner token. */
+  mailAddress: string;
 }
 
 /** The source of a message that is acknowledged already. */
@@ -226,7 +228,18 @@ export class Message {
 
 /** What an agent must be able to do, in plain words. Use it instead of an address: the broker selects the best agent. */
 export class Capability {
-  constructor(readonly description: string) {}
+  constructor(
+    readonly description: string,
+    readonly filter: AgentFilter = {},
+  ) {}
+}
+
+/** Limits the agents that the broker finds or selects. */
+export interface AgentFilter {
+  /** Only agents that this user has registered. */
+  owner?: string;
+  /** Only agents whose card has a signature that the broker trusts. */
+  verified?: boolean;
 }
 
 /** A sent message, which is durable. */

@@ -99,10 +99,12 @@ export function checkSealOptions(options: object, known?: "sealFor" | "sealedOnl
 /** Seals and opens with the keys of one client. Without keys, it opens nothing and loads no cryptography. */
 export class Sealer {
   #keys?: Keyring;
+  #tenant?: string;
   #latest: Promise<unknown> = Promise.resolve();
 
   /** Read the keys in the options or in the environment. */
   async load(options: ConnectOptions, logger: Logger): Promise<void> {
+    this.#tenant = options.tenant;
     const key = String(options.key || variable("MQ9_KEY") || "");
     const agents = String(options.agents || variable("MQ9_AGENTS") || "");
     if (key || agents) this.#keys = await (await import("./keys.js")).Keyring.read(key, agents, logger);
@@ -183,7 +185,11 @@ export class Sealer {
       check(origin === undefined || !hasGroup, "it is a copy from another mailbox, which only readers without a group open");
       const { sender, head, body } = await this.#open(header(headers, SEALED) ?? "", message.payload);
       check(head.kind === "message" || head.kind === "answer", "it is not a message");
-      check(head.to === signedAddress(origin ?? address), "it was sent to another address");
+      const to = signedAddress(origin ?? address);
+      check(
+        to === head.to || Boolean(origin && this.#tenant && to === `${this.#tenant}.${head.to}`),
+        "it was sent to another address",
+      );
       message.headers = { ...withoutHeaders(headers, [...NOT_SIGNED, OBJECT, FILES]), ...signedHeaders(head, body) };
       message.setOpened(sender, head, body);
     } catch (failure) {

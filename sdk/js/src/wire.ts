@@ -356,6 +356,7 @@ export function messageFrom(item: Fields, payload?: Uint8Array): Message {
       sender: "",
       sealedId: "",
       sealError: "",
+      mailAddress: "",
     });
     takeContext(message);
     return message;

@@ -396,8 +396,9 @@ impl Client {
 
     /// Open the sealed messages, and read the context of the others.
     async fn open(&self, messages: &mut [Message], mail_address: &str, has_group: bool) {
+        messages.iter_mut().for_each(|message| message.mail_address = public_address(mail_address).into());
         for message in messages.iter_mut().filter(|message| !message.headers.is_empty()) {
-            if self.core.sealer.open_message(message, mail_address, has_group) {
+            if self.core.sealer.open_message(message, mail_address, has_group, self.core.connection.tenant.as_deref()) {
                 yield_now().await; // a large reply must not delay the renewal of leases
             }
             take_context(message);
@@ -535,11 +536,17 @@ impl Client {
                 "status": options.status, "min_score": options.min_score,
                 "explain": options.explain.filter(|explain| *explain),
                 "clusters": options.clusters.filter(|clusters| *clusters),
+                "owner": options.owner.filter(|owner| !owner.is_empty()),
+                "verified": options.verified.filter(|verified| *verified),
             });
             fields[if options.keywords == Some(true) { "text" } else { "semantic" }] = query.into();
             let reply = client.call("AGENT.DISCOVER", &[], fields).await?;
-            let agents = list(&reply["agents"]).iter().cloned().map(Json::plain).collect();
-            Ok(Agents { agents, total: integer(&reply["total"]), partial: reply["partial"] == true })
+            let found = list(&reply["agents"]);
+            // Older brokers ignore the filter.
+            let is_wanted = |agent: &&Value| options.verified != Some(true) || agent["verified"] == true;
+            let agents: Vec<_> = found.iter().filter(is_wanted).cloned().map(Json::plain).collect();
+            let total = if agents.len() < found.len() { agents.len() as _ } else { integer(&reply["total"]) };
+            Ok(Agents { agents, total, partial: reply["partial"] == true })
         })
     }
 

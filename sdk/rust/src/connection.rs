@@ -58,6 +58,7 @@ struct Shared {
 }
 
 pub(crate) struct Connection {
+    pub tenant: Option<String>,
     nats: async_nats::Client,
     runtime: Handle, // of the thread
     shared: Arc<Shared>,
@@ -78,6 +79,13 @@ impl Connection {
     pub async fn open(servers: &str, mut options: ConnectOptions) -> Result<Self, Error> {
         let (addresses, names) = server_list(servers)?;
         add_credentials(&mut options, &addresses);
+        let tenant = options.tenant.take().filter(|name| !name.is_empty());
+        if let Some(name) = &tenant {
+            if name.len() > 32 || !name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9')) {
+                return Err(Error::invalid_request("the name of a tenant has 1 to 32 lowercase letters or digits"));
+            }
+            options.inbox_prefix = Some(format!("_INBOX_TENANT.{name}"));
+        }
         let inbox = format!("{}.{}.", options.inbox_prefix.as_deref().unwrap_or("_INBOX"), random_hex());
         let status = watch::Sender::new((Status::Disconnected, 0));
         let shared = Arc::new(Shared { inbox, servers: names, status, pending: Mutex::default(), open: Mutex::default() });
@@ -95,7 +103,7 @@ impl Connection {
         thread::Builder::new().name("mq9".into()).spawn(run).map_err(cannot_start)?;
         let (nats, runtime) = opening.await.unwrap_or_else(|_| Err(shared.closed()))?;
         let _ = shared.status.subscribe().wait_for(|(status, _)| *status != Status::Disconnected).await;
-        Ok(Self { nats, runtime, shared, stop: Mutex::new(Some(stop)) })
+        Ok(Self { tenant, nats, runtime, shared, stop: Mutex::new(Some(stop)) })
     }
 
     /// The runtime of the connection. Its tasks also run while the program blocks all threads of its own runtime. They end with

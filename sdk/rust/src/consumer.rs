@@ -25,6 +25,7 @@ use crate::leases::{Lease, keep};
 use crate::logs::report;
 use crate::message::{Message, Source, public_address};
 use crate::options::{AckOptions, ConsumeOptions, FetchOptions};
+use crate::pattern::{Pattern, is_pattern};
 use crate::retry::{Backoff, Event, either};
 use crate::sealing::refusal;
 use crate::time_limits::must_not_wait;
@@ -98,6 +99,10 @@ impl Consumer {
             fetched: Event::new(),
         });
         client.core.on_consumer_started(&consumer);
+        if consumer.workers.is_some() && is_pattern(mail_address) {
+            tokio::spawn(consumer.clone().follow());
+            return consumer;
+        }
         tokio::spawn(consumer.clone().run());
         tokio::spawn(consumer.clone().fetch_all());
         tokio::spawn(consumer.clone().send_acks());
@@ -108,7 +113,7 @@ impl Consumer {
         self.found_address.get().unwrap_or(&self.given_address)
     }
 
-    fn ends_when_empty(&self) -> bool {
+    pub fn ends_when_empty(&self) -> bool {
         self.options.until_empty == Some(true)
     }
 
@@ -127,7 +132,8 @@ impl Consumer {
         }
         self.stop_fetching();
         self.return_buffered();
-        if !current().is_some_and(|consumer| Arc::ptr_eq(&consumer, &self)) {
+        let function = |consumer: &Self| consumer.workers.as_ref().map(|workers| Arc::as_ptr(&workers.function).addr());
+        if current().is_none_or(|consumer| function(&consumer) != function(&self)) {
             self.ended.wait().await; // a function does not wait for itself
         }
     }
@@ -138,7 +144,7 @@ impl Consumer {
         self.ended.wait().await;
     }
 
-    fn cancel(&self) {
+    pub fn cancel(&self) {
         self.stop_fetching();
         self.is_canceled.set();
     }
@@ -161,6 +167,18 @@ impl Consumer {
         let mut state = self.state();
         let buffered = state.inflight.clear_buffer();
         state.unhandled.entry("release").or_default().extend(buffered);
+    }
+
+    /// Replaces `run` and `fetch_all` for a pattern.
+    async fn follow(self: Arc<Self>) {
+        let mut pattern = Pattern::new(&self);
+        if let Some(Err(failure)) = either(pattern.follow(), self.is_stopping.wait()).await {
+            self.on_failure(failure);
+        }
+        self.stop_fetching();
+        pattern.finish(&self.is_canceled).await;
+        self.ended.set();
+        self.fetched.set();
     }
 
     async fn run(self: Arc<Self>) {
@@ -198,6 +216,9 @@ impl Consumer {
     }
 
     async fn fetch_until_stopped(self: &Arc<Self>) {
+        if is_pattern(&self.given_address) {
+            return self.on_failure(Error::invalid_request("`consume` reads one mailbox; use `work` for a pattern"));
+        }
         if let (Some(true), Err(failure)) = (self.options.sealed_only, self.client.core.sealer.own_key()) {
             return self.on_failure(failure);
         }

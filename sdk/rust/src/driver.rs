@@ -151,7 +151,8 @@ impl Request {
     /// An argument that is text, or a capability.
     fn text(&self, index: usize) -> String {
         let argument = self.args.get(index).unwrap_or(&Value::Null);
-        argument["$capability"].as_str().map_or_else(|| text(argument), crate::capability)
+        let filter = crate::AgentFilter::default().owner(text(&argument["owner"])).verified(argument["verified"] == true);
+        argument["$capability"].as_str().map_or_else(|| text(argument), |words| crate::capability_with(words, &filter))
     }
 
     fn payload(&self, index: usize) -> Payload {
@@ -635,7 +636,8 @@ fn unix_s(time: Option<SystemTime>) -> i64 {
 }
 
 fn message_record(message: &Message) -> Value {
-    record!(message: msg_id headers key tags deliveries fence task attempt context_omitted sender sealed_id seal_error;
+    record!(message: msg_id headers key tags deliveries fence task attempt context_omitted sender sealed_id seal_error
+        mail_address;
         "context": message.context.iter().map(ContextMessage::to_json).collect::<Vec<_>>(),
         "payload": bytes(&message.payload), "priority": message.priority.as_str(),
         "create_time_ms": unix_ms(message.create_time), "expires_at": unix_s(message.expires_at))

@@ -25,6 +25,7 @@ pub(crate) fn add_credentials(options: &mut ConnectOptions, servers: &[ServerAdd
     if !names_all(variable("MQ9_URL").or(nats_url.clone()).as_deref().unwrap_or(DEFAULT_URL), servers) {
         return;
     }
+    options.tenant = options.tenant.take().or_else(|| variable("MQ9_TENANT"));
     let own = [&options.token, &options.user, &options.password, &options.credentials, &options.tls_cert];
     let is_anonymous = own.into_iter().all(Option::is_none) && servers.iter().all(|server| server.username().is_none());
     if is_anonymous {

@@ -51,6 +51,7 @@ mod names;
 mod objects;
 mod options;
 mod panics;
+mod pattern;
 mod questions;
 mod receive;
 mod reference;
@@ -83,7 +84,8 @@ pub use errors::{Details, Error, Later};
 pub use file::File;
 pub use live_output::Part;
 pub use message::{
-    Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority, Receipt, capability, json,
+    AgentFilter, Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority, Receipt, capability,
+    capability_with, json,
 };
 pub use options::{
     Ack, Connect, Consume, CreateMailbox, Discover, Fetch, ListMailboxes, ListTasks, Move, Nack, Query, ReadStream, Receive,

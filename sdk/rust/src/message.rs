@@ -226,6 +226,8 @@ pub struct Message {
     /// Why the client cannot open a sealed message, or "". The payload then stays encrypted, and `value` and `json` return the
     /// error `NOT_SEALED`. Only `fetch`, `query` and `watch` return such messages.
     pub seal_error: String,
+    /// The mailbox from which it was read, without the owner token.
+    pub mail_address: String,
     pub(crate) head: Option<Arc<Head>>,
     /// Reads the content, if the payload has references.
     pub(crate) objects: Option<Origin>,
@@ -499,6 +501,34 @@ pub(crate) const CAPABILITY: &str = "capability: "; // no address can begin with
 pub fn capability(description: &str) -> String {
     let words: Vec<&str> = description.split_whitespace().collect();
     format!("{CAPABILITY}{}", words.join(" "))
+}
+
+/// Limits the agents that the broker selects: `AgentFilter::default().verified(true)`.
+#[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
+#[must_use]
+pub struct AgentFilter {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    owner: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    verified: bool,
+}
+
+impl AgentFilter {
+    /// Only agents that this user has registered.
+    pub fn owner(self, user: impl Into<String>) -> Self {
+        Self { owner: user.into(), ..self }
+    }
+
+    /// Only agents whose card has a signature that the broker trusts.
+    pub fn verified(self, verified: bool) -> Self {
+        Self { verified, ..self }
+    }
+}
+
+/// A [`capability`] for which the broker selects only among the agents that pass the filter.
+pub fn capability_with(description: &str, filter: &AgentFilter) -> String {
+    let words = capability(description);
+    if *filter == AgentFilter::default() { words } else { format!("{words}\n{}", serde_json::json!(filter)) }
 }
 
 /// The part of an address that permits only SEND.

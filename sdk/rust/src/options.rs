@@ -134,6 +134,8 @@ calls! {
         name: String,
         /// The beginning of the subjects for replies: "_INBOX".
         inbox_prefix: String,
+        /// The broker adds this prefix to all addresses and names: `MQ9_TENANT`. It replaces `inbox_prefix`.
+        tenant: String,
         /// The key file of this program for sealed messages, or its content: the environment variable `MQ9_KEY`. It needs the
         /// feature `sealed`.
         key: String,
@@ -383,6 +385,10 @@ calls! {
         explain: bool,
         /// Also the agents of other clusters.
         clusters: bool,
+        /// Only agents that this user has registered.
+        owner: String,
+        /// Only agents whose card has a signature that the broker trusts.
+        verified: bool,
     }
     /// Lists tasks: [`Client::task_list`](crate::Client::task_list).
     ListTasks, TaskListOptions {

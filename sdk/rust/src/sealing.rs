@@ -194,7 +194,7 @@ impl Sealer {
 
     /// Replace the payload of a sealed message by its content. If that fails, set `seal_error` and change nothing else.
     /// Returns whether the message is sealed.
-    pub fn open_message(&self, message: &mut Message, address: &str, has_group: bool) -> bool {
+    pub fn open_message(&self, message: &mut Message, address: &str, has_group: bool, tenant: Option<&str>) -> bool {
         let Some(label) = header(&message.headers, SEALED) else { return false };
         let origin = ORIGINS.into_iter().find_map(|name| header(&message.headers, name));
         let open = || {
@@ -204,7 +204,9 @@ impl Sealer {
             )?;
             let (sender, head, body) = self.open(label, &message.payload)?;
             check(["message", "answer"].contains(&head.kind.as_str()), "it is not a message")?;
-            check(head.to == signed_address(origin.unwrap_or(address)), "it was sent to another address")?;
+            let to = signed_address(origin.unwrap_or(address));
+            let is_in_tenant = origin.and(tenant).is_some_and(|tenant| to == format!("{tenant}.{}", head.to));
+            check(head.to == to || is_in_tenant, "it was sent to another address")?;
             let reference = head.object.then(|| sealed_reference(&body)).transpose()?;
             Ok::<_, Reason>((sender, head, body, reference))
         };

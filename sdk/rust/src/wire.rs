@@ -175,7 +175,9 @@ pub(crate) fn encode_message<'a>(
 /// The subject and the headers of a SEND to an address, or to the best agent for a capability.
 pub(crate) fn target(mail_address: &str, headers: &mut Headers) -> Result<String, Error> {
     let Some(description) = mail_address.strip_prefix(CAPABILITY) else { return subject("MSG.SEND", &[mail_address]) };
-    headers.insert("mq9-capability".into(), description.into());
+    for (name, line) in ["mq9-capability", "mq9-agent-filter"].into_iter().zip(description.splitn(2, '\n')) {
+        headers.insert(name.into(), line.into());
+    }
     subject("AGENT.SEND", &[])
 }
 
@@ -353,6 +355,7 @@ impl WireMessage {
             sender: String::new(),
             sealed_id: String::new(),
             seal_error: String::new(),
+            mail_address: String::new(),
             head: None,
             objects: None,
             source: Default::default(),

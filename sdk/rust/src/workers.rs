@@ -21,7 +21,7 @@ use crate::inflight::Handled;
 use crate::logs::report;
 use crate::message::{Message, public_address};
 use crate::objects::WithFiles;
-use crate::options::{AckOptions, Consume};
+use crate::options::{AckOptions, Consume, ConsumeOptions};
 use crate::panics::{caught, traceback};
 use crate::retry::either;
 use crate::running_task::{Run, RunningTask, Stopped, unstorable};
@@ -30,10 +30,11 @@ use crate::time_limits::{TimeLimit, wait_for_end};
 
 type Failure = Box<dyn StdError + Send + Sync>;
 type Outcome = Pin<Box<dyn Future<Output = Result<WithFiles, Failure>> + Send>>;
+type Function = Arc<dyn Fn(RunningTask) -> Outcome + Send + Sync>; // the members of a pattern share it
 
 /// The functions that run for the messages of one consumer.
 pub(crate) struct Workers {
-    function: Box<dyn Fn(RunningTask) -> Outcome + Send + Sync>,
+    pub function: Function,
     vacancies: Semaphore,                    // one permit for each worker that must start
     running: Mutex<HashMap<i64, Weak<Run>>>, // by message
     pub has_worked: AtomicBool,              // on any message
@@ -88,6 +89,8 @@ impl Client {
     ///
     /// The worker drops the future of the function when it must stop: the time limit of the attempt has ended, the task was
     /// canceled, another worker has the message, or the program ends.
+    ///
+    /// With a pattern such as `jobs.>`, each matching mailbox gets a worker with these options, also one that is created later.
     pub fn work<F, R, E>(
         &self, mail_address: &str, function: impl Fn(RunningTask) -> F + Send + Sync + 'static,
     ) -> Consume<Worker>
@@ -101,15 +104,14 @@ impl Client {
         Consume::new(move |options| {
             forget(reminder);
             let function = Arc::new(function);
-            let function = Box::new(move |task| {
+            let function = Arc::new(move |task| {
                 let function = function.clone(); // a panic before its future exists is a panic of this future
                 Box::pin(async move {
                     let result = function(task).await.map_err(Into::into)?;
                     Ok(WithFiles::of_result(&result).map_err(|failure| unstorable(&failure))?)
                 }) as Outcome
             });
-            let vacancies = Semaphore::new(options.concurrency.unwrap_or(1).max(1));
-            let workers = Workers { function, vacancies, running: Mutex::default(), has_worked: AtomicBool::new(false) };
+            let workers = Workers::new(function, &options);
             Worker::new(Consumer::start(&client, &address, options, Some(workers)))
         })
     }
@@ -135,6 +137,11 @@ pub(crate) fn current() -> Option<Arc<Consumer>> {
 }
 
 impl Workers {
+    pub fn new(function: Function, options: &ConsumeOptions) -> Self {
+        let vacancies = Semaphore::new(options.concurrency.unwrap_or(1).max(1));
+        Self { function, vacancies, running: Mutex::default(), has_worked: AtomicBool::new(false) }
+    }
+
     /// Process messages until the consumer has no more. Dropping this future cancels all running functions.
     pub async fn run(&self, consumer: &Arc<Consumer>) {
         let mut tasks = JoinSet::new();

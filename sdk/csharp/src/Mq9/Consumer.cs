@@ -5,7 +5,7 @@ namespace Mq9;
 
 /// <summary>Reads one mailbox as a member of a consumer group, for a loop or for a function. Delivery is at least once.</summary>
 /// <remarks>It fetches ahead, hands out messages, keeps their leases, acknowledges them, and survives reconnects.</remarks>
-public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMessageSource
+public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMessageSource
 {
     internal const string DefaultGroup = "default";
     internal const int FetchMessagesMax = 1000;
@@ -17,6 +17,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
     private static readonly TimeSpan NextAttemptDelay = TimeSpan.FromMilliseconds(200); // while the previous one still runs
 
     private readonly Workers? _workers;
+    private readonly WorkFunction? _function; // the members of a pattern share this object
     private readonly AckSender _acks;
     private readonly InflightMessages _inflight; // the lock of the keeper protects it and the next two fields
     private readonly List<(Outcome Outcome, Returned Message)> _unhandled = [];
@@ -39,7 +40,11 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
             throw Errors.InvalidRequest("Concurrency and NumMsgs must be at least 1");
         }
         client.Sealer.CheckReader(options.SealedOnly);
-        (Client, MailAddress, Options) = (client, mailAddress, options);
+        (Client, MailAddress, Options, _function) = (client, mailAddress, options, function);
+        if (function is null && IsPattern)
+        {
+            throw Errors.InvalidRequest("Consume reads one mailbox; use Work for a pattern");
+        }
         _inflight = new(Math.Min(options.NumMsgs, FetchMessagesMax), options.Concurrency);
         _closed = new(CloseOnceAsync);
         _acks = new(client, _inflight, OnRoom);
@@ -100,7 +105,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
     public Task DrainAsync()
     {
         var finishing = FinishAsync();
-        return Workers.Current == this ? Task.CompletedTask : finishing;
+        return Workers.Current is { } current && ReferenceEquals(current._function, _function) ? Task.CompletedTask : finishing;
     }
 
     /// <summary>Stops now: cancels the functions, acknowledges the handled messages, and returns all others.</summary>
@@ -184,7 +189,7 @@ public sealed class Consumer : IAsyncEnumerable<Message>, IAsyncDisposable, IMes
             return false;
         }
         Client.OnConsumerStarted(this);
-        _ = Task.Run(RunAsync);
+        _ = IsPattern ? Task.Run(RunPatternAsync) : Task.Run(RunAsync);
         return true;
     }
 

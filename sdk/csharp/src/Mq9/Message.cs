@@ -91,6 +91,9 @@ public sealed class Message
     /// <remarks>The payload then stays encrypted, and the members that decode it throw NOT_SEALED.</remarks>
     public string SealError { get; internal set; } = "";
 
+    /// <summary>The mailbox from which it was read, without the owner token.</summary>
+    public string MailAddress { get => Wire.PublicAddress(field); internal set; } = "";
+
     /// <summary>The payload as UTF-8 text. Invalid bytes are replaced.</summary>
     /// <remarks>For a large file, this, <see cref="Value"/> and <see cref="As{T}"/> throw PAYLOAD_TOO_LARGE.</remarks>
     public string Text => Encoding.UTF8.GetString(Content.Span);
@@ -203,7 +206,14 @@ public sealed record Mailbox(string Address, bool IsNew, TimeSpan? Ttl, DateTime
 
 /// <summary>What an agent must be able to do. Use it instead of an address: the broker selects the best agent.</summary>
 /// <param name="Description">In plain words, for example "translate a letter".</param>
-public sealed record Capability(string Description);
+public sealed record Capability(string Description)
+{
+    /// <summary>Only agents that this user has registered.</summary>
+    public string? Owner { get; init; }
+
+    /// <summary>Only agents whose card has a signature that the broker trusts.</summary>
+    public bool Verified { get; init; }
+}
 
 /// <summary>A sent message, which is durable.</summary>
 /// <param name="MsgId">Its id; -1 if it is delayed, because it gets its id when it becomes due.</param>

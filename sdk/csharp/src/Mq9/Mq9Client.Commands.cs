@@ -228,10 +228,15 @@ public sealed partial class Mq9Client
             ["min_score"] = options.MinScore,
             ["explain"] = Wire.Optional(options.Explain),
             ["clusters"] = Wire.Optional(options.Clusters),
+            ["owner"] = Wire.Optional(options.Owner),
+            ["verified"] = Wire.Optional(options.Verified),
         };
         var reply = await CommandAsync("AGENT.DISCOVER", [], body, cancellationToken).ConfigureAwait(false);
-        JsonObject[] agents = [.. (reply["agents"] as JsonArray ?? []).OfType<JsonObject>()];
-        return new(agents, (int?)reply["total"] ?? agents.Length) { Partial = (bool?)reply["partial"] ?? false };
+        JsonObject[] found = [.. (reply["agents"] as JsonArray ?? []).OfType<JsonObject>()];
+        // Older brokers ignore the filter.
+        var agents = Array.FindAll(found, agent => !options.Verified || JsonNode.DeepEquals(agent["verified"], true));
+        var total = agents.Length < found.Length ? null : (int?)reply["total"];
+        return new(agents, total ?? agents.Length) { Partial = (bool?)reply["partial"] ?? false };
     }
 
     /// <summary>The tasks of a mailbox, the latest change first, without their results.</summary>
@@ -449,6 +454,7 @@ public sealed partial class Mq9Client
         {
             var message = each?.ToMessage(this, taskPrefix)
                 ?? throw Errors.InvalidRequest("the reply contains an empty message");
+            message.MailAddress = address;
             Sealer.OpenMessage(message, address, hasGroup);
             MessageContext.Take(message);
             return message;

@@ -37,8 +37,9 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         _timeout = Clock.Bounded(options.Timeout);
         Log = new(options.Log);
         Values = options.Json is null ? Values.Default : new(options.Json);
+        options = Variables.Complete(servers, options);
         Sealer = new(options, Log);
-        Connection = new(servers, Variables.Complete(servers, options), Log);
+        Connection = new(servers, options, Log);
         OwnAgents = OwnAgents.Of(Connection.Names);
         Keeper = new(this);
     }

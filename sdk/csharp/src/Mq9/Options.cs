@@ -61,6 +61,18 @@ public sealed record ConnectOptions
     /// <summary>The beginning of the subjects of replies.</summary>
     public string InboxPrefix { get; init; } = "_INBOX";
 
+    /// <summary>The broker adds this prefix to all addresses and names: MQ9_TENANT. It replaces the inbox prefix.</summary>
+    public string? Tenant { get; init; }
+
+    /// <summary>The beginning of the reply subjects. It tells the broker the tenant.</summary>
+    internal string ReplyPrefix() => Tenant switch
+    {
+        null or "" => InboxPrefix,
+        { Length: <= 32 } when Tenant.All(each => each is (>= 'a' and <= 'z') or (>= '0' and <= '9')) =>
+            $"_INBOX_TENANT.{Tenant}",
+        _ => throw Errors.InvalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits"),
+    };
+
     /// <summary>How the values of the program become JSON, for example the <c>Options</c> of a generated context.</summary>
     /// <remarks>By default with reflection: names in camel case, enums as text, and with fields.</remarks>
     public JsonSerializerOptions? Json { get; init; }
@@ -399,6 +411,12 @@ public sealed record DiscoverOptions
 
     /// <summary>Also the agents of other clusters.</summary>
     public bool Clusters { get; init; }
+
+    /// <summary>Only agents that this user has registered.</summary>
+    public string? Owner { get; init; }
+
+    /// <summary>Only agents whose card has a signature that the broker trusts.</summary>
+    public bool Verified { get; init; }
 }
 
 /// <summary>The filters of a list of tasks.</summary>

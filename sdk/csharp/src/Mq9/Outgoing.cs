@@ -1,3 +1,4 @@
+using System.Text.Json.Nodes;
 using Mq9.Sealing;
 
 namespace Mq9;
@@ -22,8 +23,14 @@ internal sealed record Outgoing(string Address, object? Value, SendOptions Optio
     public static Outgoing To(Capability capability, object? value, SendOptions? options)
     {
         var words = string.Join(' ', capability.Description.Split((char[]?)null, StringSplitOptions.RemoveEmptyEntries));
+        var filter = new JsonObject
+        {
+            ["owner"] = Wire.Optional(capability.Owner),
+            ["verified"] = Wire.Optional(capability.Verified),
+        }.WithoutNulls();
+        var line = filter.Count > 0 ? filter.ToJsonString() : null;
         return words.Length > 0
-            ? new("", value, options ?? new(), HeadFor("", options), [("mq9-capability", words)])
+            ? new("", value, options ?? new(), HeadFor("", options), [("mq9-capability", words), ("mq9-agent-filter", line)])
             : throw Errors.InvalidRequest("a Capability needs a description");
     }
 

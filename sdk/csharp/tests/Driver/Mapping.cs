@@ -119,7 +119,11 @@ internal static class Mapping
         {
             null => null,
             _ when type == typeof(object) => ToValue(value),
-            _ when type == typeof(Capability) => new Capability($"{value["$capability"]}"),
+            _ when type == typeof(Capability) => new Capability($"{value["$capability"]}")
+            {
+                Owner = (string?)value["owner"],
+                Verified = (bool?)value["verified"] ?? false,
+            },
             _ when type == typeof(SendItem) => new SendItem($"{value["to"]}", ToValue(value["payload"])),
             _ when type == typeof(TimeSpan) => new TimeSpan((long)Math.Round((double)value * TimeSpan.TicksPerSecond)),
             _ when type == typeof(DateTimeOffset) => ToTime((double)(value is JsonObject time ? time["$time"]! : value)),

@@ -28,7 +28,7 @@ internal sealed class Connection : ILinkEvents
     public Connection(string urls, ConnectOptions options, Log log)
     {
         (_options, _log, _servers) = (options, log, new(urls));
-        (_tls, _exchange) = (new(options, _servers), new(options.InboxPrefix, _servers, WaitConnectedAsync));
+        (_tls, _exchange) = (new(options, _servers), new(options.ReplyPrefix(), _servers, WaitConnectedAsync));
     }
 
     /// <summary>The servers, for messages.</summary>

@@ -15,6 +15,7 @@ internal static class Variables
         {
             return given;
         }
+        given = given with { Tenant = given.Tenant ?? Get("MQ9_TENANT") };
         var hasTls = given.Tls is not null || (given.TlsCa ?? given.TlsCert ?? given.TlsKey) is not null;
         var options = hasTls ? given : given with { TlsCa = Get("MQ9_TLS_CA") };
         if (servers.Contains('@') || $"{given.Token}{given.User}{given.Password}{given.Credentials}{given.TlsCert}".Length > 0)

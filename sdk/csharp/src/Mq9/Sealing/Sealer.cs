@@ -28,6 +28,7 @@ internal sealed class Sealer(ConnectOptions options, Log log)
     private static readonly (string Header, string Name)[] Excluded =
         [(MessageContext.Header, "Context"), ("mq9-alternatives", "mq9-alternatives"), ("mq9-capability", "Capability")];
 
+    private readonly string? _tenant = Wire.Optional(options.Tenant);
     private readonly Keyring _keys = new(Source(options.Key, "MQ9_KEY"), Source(options.Agents, "MQ9_AGENTS"), log);
 
     /// <summary>Throws NO_KEY if the client has no key.</summary>
@@ -93,7 +94,9 @@ internal sealed class Sealer(ConnectOptions options, Log log)
             Check(origin is null || !hasGroup, "it is a copy from another mailbox, which only readers without a group open");
             var (sender, head, body) = Open(label, message.Payload.Span);
             Check(head.Kind is "message" or "answer", "it is not a message");
-            Check(head.To == Head.SignedAddress(origin ?? address), "it was sent to another address");
+            var to = Head.SignedAddress(origin ?? address);
+            var isInTenant = origin is not null && _tenant is not null && to == $"{_tenant}.{head.To}";
+            Check(to == head.To || isInTenant, "it was sent to another address");
             // The broker could have written these headers.
             var headers = Wire.Without(
                 message.Headers, Header, Values.TypeHeader, MessageContext.Header, Reference.Header, FileFields.Header);

@@ -334,7 +334,11 @@ public class Commands {
         headers.putAll(extra);
         String subject;
         if (mailAddress.startsWith(Mq9.CAPABILITY)) {
-            headers.put("mq9-capability", mailAddress.substring(Mq9.CAPABILITY.length()));
+            String[] lines = mailAddress.substring(Mq9.CAPABILITY.length()).split("\n", 2);
+            headers.put("mq9-capability", lines[0]);
+            if (lines.length > 1) {
+                headers.put("mq9-agent-filter", lines[1]);
+            }
             subject = Wire.subject("AGENT.SEND");
         } else {
             subject = Wire.subject("MSG.SEND", mailAddress);
@@ -405,6 +409,7 @@ public class Commands {
 
     /** Opens a sealed message, or reads the context of a plain one. */
     private void open(Message message, String mailAddress, boolean hasGroup) {
+        message.mailAddress = mailAddress;
         if (!message.headers().isEmpty()) {
             message.client = this;
             sealer.openMessage(message, mailAddress, hasGroup);
@@ -754,7 +759,13 @@ public class Commands {
             body.put(isText ? "text" : "semantic", query);
         }
         Fields reply = call("AGENT.DISCOVER", body);
-        Agents page = new Agents(reply.list("agents").stream().map(Fields::map).toList(), reply.number("total"));
+        List<Fields> found = reply.list("agents");
+        boolean isVerifiedOnly = options.get("verified", false); // older brokers ignore the filter
+        List<Map<String, Object>> agents = found.stream()
+                .map(Fields::map)
+                .filter(agent -> !isVerifiedOnly || Boolean.TRUE.equals(agent.get("verified")))
+                .toList();
+        Agents page = new Agents(agents, agents.size() < found.size() ? agents.size() : reply.number("total"));
         return reply.flag("partial") ? page.asPartial() : page;
     }
 

@@ -74,6 +74,11 @@ public final class ConnectOptions extends Options<ConnectOptions> {
         return set("name", name);
     }
 
+    /** The broker adds this prefix to all addresses and names; {@code MQ9_TENANT} by default. It replaces the inbox prefix. */
+    public ConnectOptions tenant(String name) {
+        return setAlsoEmpty("tenant", name);
+    }
+
     /** {@code _INBOX} by default. */
     public ConnectOptions inboxPrefix(String prefix) {
         return set("inboxPrefix", prefix);

@@ -108,7 +108,7 @@ final class Connection implements ConnectionListener, ErrorListener {
     Connection(String servers, ConnectOptions options) {
         List<String> urls = serverList(servers);
         where = String.join(", ", urls.stream().map(Connection::redacted).toList());
-        inbox = options.get("inboxPrefix", "_INBOX") + "." + Wire.randomHex(11) + ".";
+        inbox = Environment.inboxPrefix(options) + "." + Wire.randomHex(11) + ".";
         silence = options.get("silence", Duration.ofSeconds(2));
         executor = options.get("executor", EXECUTOR);
         nats = connect(urls, options);

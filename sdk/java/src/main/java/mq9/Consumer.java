@@ -18,7 +18,7 @@ import java.util.concurrent.locks.ReentrantLock;
 /**
  * Reads one mailbox as a member of a consumer group: it fetches ahead, hands out messages, keeps their leases,
  * acknowledges them, and survives reconnects. Delivery is at least once. {@link Client#consume} and {@link Client#work}
- * create it.
+ * create it. With a pattern such as {@code jobs.*}, {@code work} starts a worker for each matching mailbox.
  *
  * <pre>{@code
  * try (Consumer messages = client.consume(address)) {
@@ -61,19 +61,20 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /** A message wakes only one worker. At the end, each wakes the next one. */
     private final Semaphore hasMessages = new Semaphore(0);
 
-    private final Event isStopping = new Event();
+    final Event isStopping = new Event();
     private final Event isFinished = new Event(); // the functions have returned, or the program does not wait for them
-    private final Event ended = new Event();
+    final Event ended = new Event();
     private final Event fetched = new Event(); // the last FETCH has its response
     private final AtomicBoolean isStarted = new AtomicBoolean();
     private final ReentrantLock closing = new ReentrantLock(); // a drain and its deadline wait for the same requests
     final String mailAddress;
     final String groupName;
     final Duration ackWait;
-    private final boolean isUntilEmpty;
+    final boolean isUntilEmpty;
     private final ConsumeOptions options;
     private final AckSender acks = new AckSender(this);
     private final Workers workers;
+    private final MailboxPattern pattern; // null for one mailbox
     private final java.util.function.Consumer<Consumer> onStart;
     private final FutureTask<?> fetching = new FutureTask<>(this::fetchMessages, null);
 
@@ -95,6 +96,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         int limit = Math.min(options.get("num_msgs", FETCH_AHEAD_MAX), FETCH_MESSAGES_MAX);
         this.inflight = new InflightMessages(limit, concurrency);
         this.workers = function == null ? null : new Workers(this, function, concurrency, isFinished);
+        this.pattern = MailboxPattern.isPattern(mailAddress) ? new MailboxPattern(this, options, function) : null;
     }
 
     void log(String text, Throwable reason) {
@@ -112,7 +114,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     void start() {
         if (isStarted.compareAndSet(false, true)) {
             onStart.accept(this);
-            client.connection.executor.execute(this::run);
+            client.connection.executor.execute(pattern == null ? this::run : this::follow);
         }
     }
 
@@ -173,7 +175,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         throwFailure();
     }
 
-    private void throwFailure() {
+    void throwFailure() {
         Mq9Exception reason = keeper.locked(() -> failure);
         if (reason != null) {
             throw reason;
@@ -197,7 +199,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         Thread loop = reader;
         if (workers == null && (loop == null || loop == caller || !loop.isAlive())) {
             close();
-        } else if (Workers.current() != this) {
+        } else if (Workers.current() != this && (pattern == null || !pattern.contains(Workers.current()))) {
             awaitEnd();
         }
     }
@@ -238,10 +240,19 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return fetched.isSet();
     }
 
-    private void stopFetching() {
+    void stopFetching() {
         isStopping.set();
         hasMessages.release();
         hasRoom.set();
+    }
+
+    /** Replaces {@link #run} for a pattern. */
+    private void follow() {
+        client.connection.executor.execute(pattern::follow);
+        isStopping.await();
+        pattern.finish(isFinished);
+        ended.set();
+        fetched.set();
     }
 
     private void run() {
@@ -510,7 +521,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     }
 
     /** Ends the consumer with an error that a retry cannot fix. A loop throws it, and so does {@code join}. */
-    private void onFailure(Mq9Exception reason) {
+    void onFailure(Mq9Exception reason) {
         if (isStopping.isSet()) {
             return;
         }

@@ -24,6 +24,16 @@ public final class DiscoverOptions extends Options<DiscoverOptions> {
         return set("tags", List.of(tags));
     }
 
+    /** Only agents that this user has registered. */
+    public DiscoverOptions owner(String user) {
+        return set("owner", user);
+    }
+
+    /** Only agents whose card has a signature that the broker trusts. */
+    public DiscoverOptions verified(boolean value) {
+        return set("verified", value ? true : null);
+    }
+
     /** Only agents with this status, for example {@code any}. */
     public DiscoverOptions status(String status) {
         return set("status", status);

@@ -28,6 +28,7 @@ final class Environment {
     static final String DEFAULT_URL = "nats://127.0.0.1:4222";
 
     private static final Map<String, Integer> PORTS = Map.of("nats", 4222, "tls", 4222, "ws", 80, "wss", 443);
+    private static final Pattern TENANT = Pattern.compile("[a-z0-9]{0,32}");
     private static final Pattern KEY = Pattern.compile("BEGIN PRIVATE KEY-----([^-]+)");
 
     private Environment() {}
@@ -38,12 +39,22 @@ final class Environment {
         return value == null || value.isEmpty() ? preset : value;
     }
 
+    /** The beginning of the reply subjects. It tells the broker the tenant. */
+    static String inboxPrefix(ConnectOptions options) {
+        String tenant = options.get("tenant", "");
+        if (!TENANT.matcher(tenant).matches()) {
+            throw Mq9Exception.invalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits");
+        }
+        return tenant.isEmpty() ? options.get("inboxPrefix", "_INBOX") : "_INBOX_TENANT." + tenant;
+    }
+
     /** The options of the program, and what the environment adds to them. */
     static ConnectOptions complete(String servers, ConnectOptions given) {
         if (!contains(variable("MQ9_URL", variable("NATS_URL", DEFAULT_URL)), servers)) {
             return given;
         }
         ConnectOptions options = new ConnectOptions();
+        options.tenant(variable("MQ9_TENANT", ""));
         options.fields.putAll(given.fields);
         boolean isAnonymous = !servers.contains("@")
                 && Stream.of("token", "user", "password", "credentials").noneMatch(given.fields::containsKey);

@@ -64,6 +64,7 @@ public final class Message {
     String sender = "";
     String sealedId = "";
     String sealError = "";
+    String mailAddress = "";
     Head head; // of a sealed message that the client has opened
     Commands client; // reads content that is sent by reference
 
@@ -289,6 +290,11 @@ public final class Message {
      */
     public String sealError() {
         return sealError;
+    }
+
+    /** The mailbox from which it was read, without the owner token. */
+    public String mailAddress() {
+        return Wire.publicAddress(mailAddress);
     }
 
     /** Whether the client has opened the message. */

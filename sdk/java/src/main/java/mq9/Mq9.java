@@ -27,8 +27,9 @@ public final class Mq9 {
      * @throws Mq9Exception.RequestError if a key file or the list of agents is wrong
      */
     public static Client connect(String servers, ConnectOptions options) {
-        Sealer sealer = new Sealer(options);
-        Connection connection = new Connection(servers, Environment.complete(servers, options));
+        ConnectOptions complete = Environment.complete(servers, options);
+        Sealer sealer = new Sealer(complete);
+        Connection connection = new Connection(servers, complete);
         return new Client(connection, options.get("timeout", Duration.ofSeconds(5)), sealer);
     }
 
@@ -38,5 +39,10 @@ public final class Mq9 {
      */
     public static String capability(String description) {
         return CAPABILITY + String.join(" ", description.trim().split("\\s+"));
+    }
+
+    /** A capability for which the broker selects only among the agents that pass the filter. */
+    public static String capability(String description, AgentFilter filter) {
+        return capability(description) + (filter.fields.isEmpty() ? "" : "\n" + Json.write(filter.fields));
     }
 }

@@ -35,10 +35,12 @@ final class Sealer {
     /** An opened value of a task. */
     record Opened(Object value, Head head) {}
 
+    private final String tenant;
     private final List<SealKey> keys; // the known agents, beginning with the keys of this program
 
     /** Reads the keys of the options, or of the environment. */
     Sealer(ConnectOptions options) {
+        tenant = options.get("tenant", "");
         keys = KeyFiles.knownKeys(source(options, "key", "MQ9_KEY"), source(options, "agents", "MQ9_AGENTS"));
     }
 
@@ -126,9 +128,9 @@ final class Sealer {
             Envelope.Content content = open(label, message.payload);
             Head head = content.head();
             check(List.of("message", "answer").contains(head.kind()), "it is not a message");
-            check(
-                    head.to().equals(Head.signedAddress(origin == null ? address : origin)),
-                    "it was sent to another address");
+            String to = Head.signedAddress(origin == null ? address : origin);
+            boolean isInTenant = origin != null && !tenant.isEmpty() && to.equals(tenant + "." + head.to());
+            check(to.equals(head.to()) || isInTenant, "it was sent to another address");
             ObjectReference reference = head.isObject() ? referenceIn(content.body()) : null;
             removeNotSigned(headers);
             if (reference != null) {

@@ -521,7 +521,11 @@ final class Driver {
                 return fields.get("$number").equals("nan") ? Double.NaN : Double.NEGATIVE_INFINITY;
             }
             if (fields.containsKey("$capability")) {
-                return Mq9.capability((String) fields.get("$capability"));
+                return Mq9.capability(
+                        (String) fields.get("$capability"),
+                        new AgentFilter()
+                                .owner((String) fields.get("owner"))
+                                .verified(Boolean.TRUE.equals(fields.get("verified"))));
             }
             Map<Object, Object> result = new LinkedHashMap<>();
             fields.forEach((name, item) -> result.put(name, decoded(item)));
@@ -593,6 +597,7 @@ final class Driver {
                     "attempt",
                     "contextOmitted",
                     "sender",
+                    "mailAddress",
                     "sealedId",
                     "sealError")) {
                 Method method = Message.class.getMethod(name);
