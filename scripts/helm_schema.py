@@ -24,7 +24,7 @@ BROKER_MANAGED: Final = frozenset({
     "ws_host", "ws_port", "kafka_host", "kafka_port", "kafka_advertise", "mqtt_host", "mqtt_port", "mqtt_ws_port",
     "user", "open", "node_id", "meta", "peer_host", "peer_port", "peer_advertise", "client_advertise",
     "cluster_tls_cert", "cluster_tls_key", "cluster_tls_ca", "cluster_name", "peers", "peer_ca", "cluster_tls_name",
-    "first_broker",
+    "first_broker", "amqp_host", "amqp_port", "http_host", "http_port",
 })  # fmt: skip
 META_MANAGED: Final = frozenset({
     "node", "members", "cluster", "host", "port", "raft_host", "raft_port", "monitor_host", "monitor_port", "data_dir",

@@ -96,7 +96,7 @@ broker:
     enabled: false  # for web pages, also set settings.ws_allowed_origins
     port: 8080
   kafka:
-    enabled: false  # Kafka clients read mailboxes and the audit log (docs/connect/kafka.md)
+    enabled: false  # Kafka clients (docs/connect/kafka.md)
     port: 9092
     # The address that each broker tells Kafka clients: pods, HOST:PORT of a load balancer, or HOST:PORT with $(POD_NAME).
     advertise: pods
@@ -106,6 +106,12 @@ broker:
   mqttWebsocket:
     enabled: false  # MQTT clients that use WebSocket; for web pages, also set settings.ws_allowed_origins
     port: 8083
+  amqp:
+    enabled: false  # AMQP 0-9-1 clients (docs/connect/amqp.md)
+    port: 5672  # with tls.client, it uses TLS, for which clients expect 5671
+  http:
+    enabled: false  # HTTP clients (docs/connect/http.md)
+    port: 8081
   persistence:
     enabled: true
     size: 20Gi

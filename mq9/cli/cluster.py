@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 app = Verbs(help="Run a cluster of brokers, show its state, and move its slots.")
 
 POLL_S: Final = 0.2
+_CLIENTS: Final = {"ws_port": "WebSocket", "kafka_port": "Kafka", "amqp_port": "AMQP", "http_port": "HTTP"}
 _PORT: Final = click.IntRange(-1, 65_535)
 _OF_EACH_BROKER: Final = {
     "node_id",
@@ -92,8 +93,11 @@ def _add_settings(command: click.Command) -> None:
     for name in (name for name in FIELDS if name not in taken):
         kind, flag = type(FIELDS[name].default), name.replace("_", "-")
         flags = f"--{flag}/--no-{flag}" if kind is bool else f"--{flag}"
-        envvar = env(name) if name in {"ws_port", "kafka_port"} else None  # also its default replaces the stored port
-        command.params.append(click.Option([name, flags], type=kind, default=None, envvar=envvar, hidden=True))
+        if name in _CLIENTS:  # with `envvar`, also a variable with the default replaces the stored port
+            text = f"Port of the first broker for {_CLIENTS[name]} clients. -1: off."
+            command.params.append(click.Option([name, flags], type=_PORT, default=None, envvar=env(name), help=text))
+        else:
+            command.params.append(click.Option([name, flags], type=kind, default=None, hidden=True))
 
 
 _add_settings(app.commands["up"])

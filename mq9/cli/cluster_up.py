@@ -24,6 +24,7 @@ _OWN: Final = {
 }  # fmt: skip
 _OPTIONAL_PORTS: Final = {
     "mqtt_port": "mqtt", "mqtt_ws_port": "mqtt-ws", "ws_port": "ws", "kafka_port": "kafka", "metrics_port": "metrics",
+    "amqp_port": "amqp", "http_port": "http",
 }  # fmt: skip  # the purpose in cluster.json, by the name of the setting
 _FIXED_PORTS: Final = {"monitor_port": "monitor", "peer_port": "peer"}  # each broker has one
 # Their variables are meant for one server, for example in the image. They must not move a cluster, or open it to the network.
@@ -107,7 +108,7 @@ class _Cluster:
         """The flags of the broker with this number, from 0, that depend on the settings."""
         settings, ports = self._settings, self._files.brokers[broker]
         flags: dict[str, object] = {"host": settings.host, "monitor-host": settings.monitor_host}
-        flags |= {f"{purpose}-port": ports.get(purpose, -1) for purpose in ("ws", "kafka")}
+        flags |= {f"{purpose}-port": ports.get(purpose, -1) for purpose in ("ws", "kafka", "amqp", "http")}
         if settings.monitor_port < 0:
             flags["monitor-port"] = -1
         for name in ("client", "ws", "kafka"):
@@ -147,6 +148,7 @@ class _Cluster:
             "monitor": ("monitor=http://", settings.monitor_host), "mqtt": (f"mqtt=mqtt{secure}://", settings.mqtt_host),
             "mqtt-ws": (f"mqtt-websocket=ws{secure}://", settings.mqtt_host),
             "ws": (f"websocket=ws{secure}://", settings.ws_host), "kafka": ("kafka=", settings.kafka_host),
+            "amqp": (f"amqp=amqp{secure}://", settings.amqp_host), "http": (f"http=http{secure}://", settings.http_host),
             "metrics": ("metrics=http://", settings.monitor_host),
         }  # fmt: skip
         if settings.monitor_port < 0:

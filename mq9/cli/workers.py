@@ -66,6 +66,8 @@ def _check(settings: Settings) -> None:
         "--kafka-port": settings.kafka_port >= 0,
         "--mqtt-port 0 (any free port)": settings.mqtt_port == 0,
         "--mqtt-ws-port 0 (any free port)": settings.mqtt_ws_port == 0,
+        "--amqp-port 0 (any free port)": settings.amqp_port == 0,
+        "--http-port 0 (any free port)": settings.http_port == 0,
         "--node-id": bool(settings.node_id),
         "--storage memory": settings.storage != "lmdb",
     }

@@ -25,7 +25,6 @@ from tests.support.process import Process
 ROOT: Final = Path(__file__).parents[2]
 COMPOSE: Final = ROOT / "docker-compose.yml"
 CERTIFICATES: Final = ROOT / "deploy" / "compose-certificates.yml"
-MQTT: Final = ROOT / "deploy" / "compose-mqtt.yml"
 DOCKERFILE: Final = ROOT / "Dockerfile"
 ENTRYPOINT: Final = ROOT / "deploy" / "docker" / "entrypoint"
 HEALTHCHECK: Final = ROOT / "deploy" / "docker" / "healthcheck"
@@ -107,9 +106,9 @@ class Composition:
         hosts = [*self.addresses, *self.addresses.values()]  # the names in containers, and the addresses here
         SecretVolume(self.certificates, Authority(self.directory / "authority").issue("node", hosts=hosts))
 
-    def use_mqtt(self) -> None:
-        """Add compose-mqtt.yml. It adds variables and ports to the services."""
-        for name, service in services({}, MQTT).items():
+    def use_protocol(self, protocol: str) -> None:
+        """Add a file such as compose-mqtt.yml. It adds variables and ports to the services."""
+        for name, service in services({}, ROOT / "deploy" / f"compose-{protocol}.yml").items():
             self.services[name]["environment"] |= service["environment"]
             self.services[name]["ports"] += service["ports"]
 

@@ -12,7 +12,7 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -37,6 +37,9 @@ if "protocols.mqtt" in FOLDERS:
 DEPLOY = ROOT / "deploy"
 DEADLINE_S = 30.0
 CLUSTER_S = 60.0  # for a request during a change of leader, on a busy machine
+USUAL_PORTS = {"mqtt": 1883, "amqp": 5672, "http": 8080, "kafka": 9092}
+
+OtherPorts = dict[str, list[int]]  # by protocol: that of the load balancer, then those of the brokers
 
 
 def _program(name: str) -> str:
@@ -68,15 +71,18 @@ class Balancer:
         return client, str(client.info["server_name"])
 
 
-def _configuration(name: str, port: int, addresses: list[tuple[str, int, int]], directory: Path, mqtt: Sequence[int]) -> Path:
-    """A copy of the file in deploy/ with other brokers: (host, port, monitoring port). Everything else is
-    unchanged. `mqtt`: the ports for MQTT clients of the load balancer and of the brokers."""
-    text = re.sub(r"(bind :|listen )1883", rf"\g<1>{mqtt[0]}", (DEPLOY / name).read_text())
-    text = re.sub(r"broker(\d):1883\b", lambda found: f"127.0.0.1:{mqtt[int(found[1])]}", text)
+def _configuration(name: str, port: int, addresses: list[tuple[str, int, int]], directory: Path, others: OtherPorts) -> Path:
+    """A copy of the file in deploy/ with other brokers: (host, port, monitoring port). It listens only on 127.0.0.1."""
+    text = (DEPLOY / name).read_text().replace("bind :", "bind ")
+    for protocol, usual in USUAL_PORTS.items():
+        ports = others.get(protocol) or free_ports(4)
+        text = re.sub(rf"(bind|listen) {usual}\b", rf"\1 127.0.0.1:{ports[0]}", text)
+        for number in (1, 2, 3):
+            text = text.replace(f"broker{number}:{usual}", f"127.0.0.1:{ports[number]}")
     for number, (host, client_port, monitor_port) in enumerate(addresses, 1):
         text = text.replace(f"broker{number}:4222 port 8222", f"{host}:{client_port} port {monitor_port}")
         text = text.replace(f"broker{number}:4222", f"{host}:{client_port}")
-    text, binds = re.subn(r"^( +)(bind :|listen )4222", rf"\g<1>\g<2>{port}", text, flags=re.MULTILINE)
+    text, binds = re.subn(r"^( +)(bind|listen) 4222", rf"\1\2 127.0.0.1:{port}", text, flags=re.MULTILINE)
     assert binds == 1
     assert "broker1:" not in text
     path = directory / name
@@ -114,14 +120,14 @@ def _listens(port: int) -> bool:
 
 
 @contextmanager
-def _running(
-    kind: str, addresses: list[tuple[str, int, int]], directory: Path, mqtt: Sequence[int] = ()
+def balancing(
+    kind: str, addresses: list[tuple[str, int, int]], directory: Path, others: OtherPorts | None = None
 ) -> Iterator[tuple[int, Process]]:
     """Run a load balancer in front of the brokers at these addresses. Return (port, process)."""
     _program(kind)
     name, command = BALANCERS[kind]
     (port,) = free_ports(1)
-    arguments = command(_configuration(name, port, addresses, directory, mqtt or free_ports(4)))
+    arguments = command(_configuration(name, port, addresses, directory, others or {}))
     process = Process(arguments, directory / "balancer.log", {"PATH": "/usr/bin:/bin"})
     process.spawn()
     try:
@@ -142,7 +148,7 @@ def balancer(request: pytest.FixtureRequest, start_server: MakeServer, tmp_path:
     brokers = [start_server(server_name=f"broker{number}", embedding="none", monitor_port=0, mqtt_port=0) for number in (1, 2, 3)]
     addresses = [("127.0.0.1", broker.port, broker.ready.monitor_port or 0) for broker in brokers]
     mqtt = [*free_ports(1), *(broker.mqtt_port for broker in brokers)] if "protocols.mqtt" in FOLDERS else free_ports(4)
-    with _running(request.param, addresses, tmp_path, mqtt) as (port, process):
+    with balancing(request.param, addresses, tmp_path, {"mqtt": mqtt}) as (port, process):
         running = Balancer(port, mqtt[0], process, brokers)
         yield running
         for client in running.clients:
@@ -231,7 +237,7 @@ async def test_broker_without_a_lease_gets_no_clients(start_server: MakeServer, 
         addresses = [
             ("127.0.0.1", each.ready.port, each.ready.monitor_port or 0) for each in (cluster.brokers["b0"], *others)
         ]  # fmt: skip
-        with _running("haproxy", addresses, tmp_path) as (port, _):
+        with balancing("haproxy", addresses, tmp_path) as (port, _):
 
             def broker_names() -> set[str]:
                 """Connect six clients, one after another, and return the names of their brokers."""
@@ -265,7 +271,7 @@ async def test_cluster_behind_one_address_survives_a_killed_broker(composition: 
     _program("haproxy")
     await asyncio.to_thread(composition.up)
     addresses = [(composition.addresses[name], 4222, 8222) for name in BROKERS]
-    with _running("haproxy", addresses, tmp_path) as (port, _):
+    with balancing("haproxy", addresses, tmp_path) as (port, _):
         url = f"nats://127.0.0.1:{port}"
         async with mq9.connect(url) as first, mq9.connect(url) as second, mq9.connect(url) as third:
             inboxes = [await first.mailbox_create() for _ in range(6)]  # their slots belong to all brokers, or nearly all

@@ -54,18 +54,22 @@ def test_brokers_mount_additional_volumes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "name", "ports"), [("mqtt", "mqtt", (1883, -1)), ("mqttWebsocket", "mqtt-ws", (-1, 8083))], ids=["tcp", "websocket"]
+    ("value", "name", "port"),
+    [("mqtt", "mqtt", 1883), ("mqttWebsocket", "mqtt-ws", 8083), ("amqp", "amqp", 5672), ("http", "http", 8081)],
 )
-def test_devices_reach_the_port_for_mqtt(value: str, name: str, ports: tuple[int, int]) -> None:
-    """The connection passes the load balancer and the network policy. Each of the two ports works without the other one."""
+def test_clients_reach_the_port_of_their_protocol(value: str, name: str, port: int) -> None:
+    """The connection passes the load balancer and the network policy. Each port works without the others."""
     manifests = rendered({"broker": {value: {"enabled": True}}, "service": {"type": "LoadBalancer"}})
     (service,) = [each["spec"] for each in of_kind(manifests, "Service") if each["spec"].get("type") == "LoadBalancer"]
-    assert service["ports"][1:] == [{"name": name, "port": max(ports), "targetPort": name}]
+    assert service["ports"][1:] == [{"name": name, "port": port, "targetPort": name}]
     assert _rules(manifests, "ingress")[0] == {"ports": [{"port": "client"}, {"port": name}]}
     container = _broker(manifests)["containers"][0]
-    assert {"name": name, "containerPort": max(ports)} in container["ports"]
+    assert {"name": name, "containerPort": port} in container["ports"]
     settings = resolve({}, environment(container, "box-mq9-broker-0"))
-    assert (settings.mqtt_host, settings.mqtt_port, settings.mqtt_ws_port) == (settings.host, *ports)
+    assert getattr(settings, f"{name.removesuffix('-ws')}_host") == settings.host
+    ports = {"mqtt": settings.mqtt_port, "mqtt-ws": settings.mqtt_ws_port, "amqp": settings.amqp_port, "http": settings.http_port}
+    assert ports == dict.fromkeys(ports, -1) | {name: port}
+    assert ("box-mq9" in settings.http_allowed_hosts.split(",")) is (name == "http")
 
 
 def test_console_is_available_behind_an_ingress() -> None:

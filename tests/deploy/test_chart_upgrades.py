@@ -109,6 +109,7 @@ def test_checks_know_the_installed_replication(before: Manifest) -> None:
         (SINGLE | {"stateless": {"replicas": 1}}, "need a cluster"),
         (_brokers(3, settings={"weight": 0}), "set stateless.replicas"),
         (_brokers(3, advertise="none", extraEnv=[{"name": "MQ9_CLIENT_ADVERTISE", "value": "a:1"}]), "the same address"),
+        (_brokers(3, websocket={"enabled": True}, http={"enabled": True, "port": 8080}), "are both 8080"),
         ({"stateless": {"autoscaling": {"enabled": True, "minReplicas": 11}}}, "more than maxReplicas"),
         ({"stateless": {"autoscaling": {"enabled": True}, "resources": {}}}, "requests.cpu"),
     ],

@@ -179,12 +179,15 @@ def test_keys_are_generated_once_and_private(composition: Composition) -> None:
     assert {path.name: path.read_text() for path in composition.keys.iterdir()} == keys
 
 
-def test_each_broker_publishes_its_own_port_for_mqtt(composition: Composition) -> None:
-    composition.use_mqtt()
-    for name, port in (*zip(BROKERS, (1883, 1884, 1885), strict=True), ("single", 1883)):
+@pytest.mark.parametrize(("protocol", "first"), [("mqtt", 1883), ("amqp", 5672), ("http", 8080), ("kafka", 9092)])
+def test_each_broker_publishes_its_own_port(composition: Composition, protocol: str, first: int) -> None:
+    composition.use_protocol(protocol)
+    for port, name in (*enumerate(BROKERS, first), (first, "single")):
         service = composition.services[name]
         settings = resolve({}, {**image_environment(), **service["environment"], "MQ9_CLUSTER_TOKEN": "t"})
-        assert (settings.mqtt_host, service["ports"][-1]) == (settings.host, f"127.0.0.1:{port}:{settings.mqtt_port}")
+        assert getattr(settings, f"{protocol}_host") == settings.host
+        assert service["ports"][-1] == f"127.0.0.1:{port}:{getattr(settings, f'{protocol}_port')}"
+        assert settings.kafka_advertise == (f"127.0.0.1:{port}" if protocol == "kafka" else "")
 
 
 def test_environment_variables_override_generated_keys(tmp_path: Path) -> None:
@@ -208,7 +211,7 @@ def test_meta_nodes_are_healthy_after_their_election(composition: Composition) -
 @pytest.mark.slow
 @needs("protocols.mqtt")
 def test_single_broker_is_healthy_and_stores_messages(composition: Composition) -> None:
-    composition.use_mqtt()
+    composition.use_protocol("mqtt")
     process = composition.spawn("single")
     process.read_line()
     process.drain_output()

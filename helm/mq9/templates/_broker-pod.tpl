@@ -72,21 +72,9 @@ spec:
         - name: peer
           containerPort: 9324
         {{- end }}
-        {{- if .Values.broker.websocket.enabled }}
-        - name: websocket
-          containerPort: {{ .Values.broker.websocket.port }}
-        {{- end }}
-        {{- if .Values.broker.kafka.enabled }}
-        - name: kafka
-          containerPort: {{ .Values.broker.kafka.port }}
-        {{- end }}
-        {{- if .Values.broker.mqtt.enabled }}
-        - name: mqtt
-          containerPort: {{ .Values.broker.mqtt.port }}
-        {{- end }}
-        {{- if .Values.broker.mqttWebsocket.enabled }}
-        - name: mqtt-ws
-          containerPort: {{ .Values.broker.mqttWebsocket.port }}
+        {{- range include "mq9.optionalPorts" . | fromYamlArray }}
+        - name: {{ .name }}
+          containerPort: {{ .port }}
         {{- end }}
       # The startup and liveness probes only check that the broker replies, not that it is healthy: a
       # restart does not help a broker that has lost the meta service or its disk. The readiness probe
@@ -179,6 +167,12 @@ spec:
 {{- if .enabled }}
 {{- $_ := set $settings "monitor_allowed_hosts" (join "," (compact (list .host $settings.monitor_allowed_hosts))) }}
 {{- end }}
+{{- end }}
+{{- if dig "http" "enabled" false .root.Values.broker }}
+{{- $service := include "mq9.fullname" .root }}
+{{- $name := printf "%s.%s" $service .root.Release.Namespace }}
+{{- $names := list $service $name (print $name ".svc") (print $name ".svc." .root.Values.clusterDomain) $settings.http_allowed_hosts }}
+{{- $_ := set $settings "http_allowed_hosts" (join "," (compact $names)) }}
 {{- end }}
 {{- if .isStateless }}
 {{- $settings = set (omit $settings "catch_up_wait_s") "weight" 0 }}
@@ -317,6 +311,14 @@ spec:
 {{- if .Values.broker.mqttWebsocket.enabled }}
 - name: MQ9_MQTT_WS_PORT
   value: {{ .Values.broker.mqttWebsocket.port | quote }}
+{{- end }}
+{{- range $name := list "amqp" "http" }}
+{{- if dig $name "enabled" false $.root.Values.broker }}
+- name: MQ9_{{ upper $name }}_HOST
+  value: {{ $.root.Values.listenAddress | quote }}
+- name: MQ9_{{ upper $name }}_PORT
+  value: {{ (get $.root.Values.broker $name).port | quote }}
+{{- end }}
 {{- end }}
 {{- with .Values.federation }}
 {{- if or .name .peers }}

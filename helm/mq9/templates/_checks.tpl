@@ -20,6 +20,13 @@
 {{- if eq (toString $settings.weight) "0" }}
 {{- fail "with broker.settings.weight=0, no broker would store messages. For brokers without storage, set stateless.replicas" }}
 {{- end }}
+{{- $taken := dict "4222" "the port for NATS clients" "8222" "the monitoring port" }}
+{{- range include "mq9.optionalPorts" . | fromYamlArray }}
+{{- if hasKey $taken (toString .port) }}
+{{- fail (printf "%s and %s are both %v. Choose another port" .key (get $taken (toString .port)) .port) }}
+{{- end }}
+{{- $_ := set $taken (toString .port) .key }}
+{{- end }}
 {{- $env := concat (default list $broker.extraEnv) (dig "extraEnv" list (default dict .Values.stateless)) }}
 {{- $values := dict "MQ9_CLIENT_ADVERTISE" (list "broker.advertise" $broker.advertise) "MQ9_KAFKA_ADVERTISE" (list "broker.kafka.advertise" $broker.kafka.advertise) }}
 {{- range $variable := $env }}

@@ -291,3 +291,14 @@ volumeClaimTemplates:
     - { port: 53, protocol: UDP }
     - { port: 53, protocol: TCP }
 {{- end }}
+
+{{/* The enabled ports for clients of other protocols, as a YAML list. With --reuse-values, a section can be missing. */}}
+{{- define "mq9.optionalPorts" -}}
+{{- range $key := list "websocket" "kafka" "mqtt" "mqttWebsocket" "amqp" "http" }}
+{{- if dig $key "enabled" false $.Values.broker }}
+- key: broker.{{ $key }}.port
+  name: {{ replace "Websocket" "-ws" $key }}
+  port: {{ required (printf "set broker.%s.port" $key) (get $.Values.broker $key).port }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -17,17 +17,8 @@ spec:
   ingress:
     - ports:
         - port: client
-        {{- if .Values.broker.websocket.enabled }}
-        - port: websocket
-        {{- end }}
-        {{- if .Values.broker.kafka.enabled }}
-        - port: kafka
-        {{- end }}
-        {{- if .Values.broker.mqtt.enabled }}
-        - port: mqtt
-        {{- end }}
-        {{- if .Values.broker.mqttWebsocket.enabled }}
-        - port: mqtt-ws
+        {{- range include "mq9.optionalPorts" . | fromYamlArray }}
+        - port: {{ .name }}
         {{- end }}
       {{- with $policy.clientFrom }}
       from:

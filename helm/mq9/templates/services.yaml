@@ -31,25 +31,10 @@ spec:
       {{- with .Values.service.nodePort }}
       nodePort: {{ . }}
       {{- end }}
-    {{- if .Values.broker.websocket.enabled }}
-    - name: websocket
-      port: {{ .Values.broker.websocket.port }}
-      targetPort: websocket
-    {{- end }}
-    {{- if .Values.broker.kafka.enabled }}
-    - name: kafka
-      port: {{ .Values.broker.kafka.port }}
-      targetPort: kafka
-    {{- end }}
-    {{- if .Values.broker.mqtt.enabled }}
-    - name: mqtt
-      port: {{ .Values.broker.mqtt.port }}
-      targetPort: mqtt
-    {{- end }}
-    {{- if .Values.broker.mqttWebsocket.enabled }}
-    - name: mqtt-ws
-      port: {{ .Values.broker.mqttWebsocket.port }}
-      targetPort: mqtt-ws
+    {{- range include "mq9.optionalPorts" . | fromYamlArray }}
+    - name: {{ .name }}
+      port: {{ .port }}
+      targetPort: {{ .name }}
     {{- end }}
 ---
 # Gives each broker with storage a DNS name, for the other brokers and for clients. Prometheus finds all brokers in it.
