@@ -492,7 +492,14 @@ AMQP_UNACKED_MAX: Final = 65_535  #: deliveries of one channel without an acknow
 
 # --- Kafka clients --------------------------------------------------------------------------------------------
 KAFKA_CONNECTIONS_MAX: Final = 1024  #: of one broker; a client opens one to each broker, and one for its group
-KAFKA_REQUEST_BYTES_MAX: Final = 256 * 1024  #: a Fetch of 5,000 partitions; the messages of producers are rejected anyway
+KAFKA_REQUEST_BYTES_MAX: Final = 256 * 1024  #: a Fetch of 5,000 partitions; only Produce may be larger
+KAFKA_REQUEST_ELEMENTS_MAX: Final = 65_536  # in all lists of a request: as many numbers as fit into the size above
+KAFKA_BATCH_BYTES_MAX: Final = 4 * 1024 * 1024  #: plus --max-payload: of a Produce, and of an expanded batch; clients send 1 MB
+KAFKA_BATCH_RECORDS_MAX: Final = 50_000  #: five times the default of librdkafka
+KAFKA_BATCHES_BYTES_MAX: Final = 128 * 1024 * 1024  #: memory of the batches that a broker is storing; further producers retry
+KAFKA_RECORD_HEADERS_MAX: Final = 1000  #: more would hardly fit into the headers of a message
+KAFKA_STEP_RECORDS: Final = 500  # of a batch, before other clients have their turn
+KAFKA_PRODUCER_KEPT_S: Final = 86_400  #: a mailbox knows the next sequence of a silent producer; same as Kafka
 KAFKA_LOGIN_BYTES_MAX: Final = 12 * 1024  # the same before authentication: the longest access token, as in CONNECT
 KAFKA_LOGIN_S: Final = 10.0  # from the connect until the client has authenticated, which takes four round trips with TLS
 KAFKA_IDLE_S: Final = 600.0  #: the broker closes a silent connection; same as Kafka, and clients connect again

@@ -207,7 +207,7 @@ class Settings:
     ws_allowed_origins: str = setting(
         "", "Origins of web pages that may connect, comma-separated; *: all. Pages from the IP address of the broker always may."
     )
-    kafka_host: str = setting("127.0.0.1", "Address for Kafka clients, which read mailboxes and the audit log.")
+    kafka_host: str = setting("127.0.0.1", "Address for Kafka clients.")
     kafka_port: int = setting(-1, "Port for Kafka clients (with TLS if --tls-cert is set); -1: off, 0: any free port.")
     kafka_advertise: str = setting("", "host:port that Kafka clients connect to; default: --kafka-host and --kafka-port.")
     mqtt_host: str = setting("127.0.0.1", "Address for MQTT clients.")
