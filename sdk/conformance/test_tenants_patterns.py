@@ -11,7 +11,7 @@ import pytest
 
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sdks import driver_command
-from sdk.conformance.test_sealed import PLANNER, TRANSLATOR, dead_letters
+from sdk.conformance.sealed import PLANNER, TRANSLATOR, dead_letters
 from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
@@ -53,15 +53,20 @@ async def test_pattern(client: Any, end: str) -> None:
     """K19: mailboxes come, go and come again. `drain` lets the function finish, and `stop` does not."""
     base = token_hex(6)
     worker = await client.work(f"{base}.>")
-    for number, name in enumerate("aba"):
+
+    async def start(name: str) -> tuple[Any, Any, Any]:
         box = await client.mailbox_create(f"{base}.{name}", public=True)
         task = await client.submit(box.address, "go")
         run = await worker.event("run")
         assert run.message.mail_address == f"{base}.{name}"
-        if number < 2:
-            await run.finish(number)
-            assert await task.result() == number
-            await client.mailbox_remove(box.address)
+        return box, task, run
+
+    for name in "ab":
+        box, task, run = await start(name)
+        await run.finish(name)
+        assert await task.result() == name
+        await client.mailbox_remove(box.address)
+    _, task, run = await start("a")
     ending = asyncio.ensure_future(getattr(worker, end)())
     if end == "drain":
         await asyncio.wait([ending], timeout=0.2)  # a drain that does not wait would end in this time
