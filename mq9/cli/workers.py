@@ -63,7 +63,7 @@ def run(settings: Settings) -> None:
 def _check(settings: Settings) -> None:
     """Raise INVALID_REQUEST for settings that need a single broker."""
     excluded = {
-        "--kafka-port": settings.kafka_port >= 0,
+        "--kafka-port 0 (any free port)": settings.kafka_port == 0,
         "--mqtt-port 0 (any free port)": settings.mqtt_port == 0,
         "--mqtt-ws-port 0 (any free port)": settings.mqtt_ws_port == 0,
         "--amqp-port 0 (any free port)": settings.amqp_port == 0,

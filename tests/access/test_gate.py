@@ -102,7 +102,8 @@ OPTIONS: Final = {
 }  # fmt: skip
 
 KAFKA: Final = {
-    0: "Produce is always rejected", 1: "Fetch needs the grant of QUERY", 2: "ListOffsets: the same", 3: "Metadata: the same",
+    0: "Produce: each record is a SEND or a publication", 22: "InitProducerId stores nothing",
+    1: "Fetch needs the grant of QUERY", 2: "ListOffsets: the same", 3: "Metadata: that of QUERY or SEND",
     8: "OffsetCommit: a group of the user, and the grant of QUERY for each topic", 9: "OffsetFetch: the same",
     10: "FindCoordinator", 11: "JoinGroup: a group of the user, or of those who know the same owner tokens",
     12: "Heartbeat: the same", 13: "LeaveGroup: the same", 14: "SyncGroup: the same",
@@ -139,6 +140,7 @@ PLACES: Final = {
     "broker_node/features/federation/outbox.py": "refused.PEER gets messages that have passed the gate for $peers.PEER.ADDRESS",
     "broker_node/protocols/jetstream/api/stream_api.py": "grants.py decides about the stream",
     "broker_node/protocols/jetstream/streams/streams.py": "loads the streams; grants.py decides about a new one",
+    "broker_node/protocols/kafka/producers.py": "for the order of batches; the records pass the gate",
     "broker_node/protocols/kafka/topics.py": "`KafkaClient.query` has passed the gate",
     "broker_node/mailbox/archive/archiver.py": "moves messages within the mailbox",
     "broker_node/mailbox/context/context.py": "the gate decides about the grant for the session, and this about its owner token",

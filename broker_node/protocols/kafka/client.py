@@ -11,15 +11,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from broker_node.base.scans import Scan
-from broker_node.base.subjects import COMMAND_PREFIX
+from broker_node.base.subjects import COMMAND_PREFIX, STREAM_PREFIX
 from broker_node.client import Client
 from broker_node.commands.forwardable import NO_SLOT
-from broker_node.commands.request import Request
+from broker_node.commands.request import Request, Route
 from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.port import Port
+from broker_node.port import Port, failure_in
 from broker_node.protocols.kafka.futures import finish
 from broker_node.protocols.kafka.messages import GroupProtocol
 from broker_node.protocols.kafka.records import Record
+from broker_node.pubsub.publisher import Done
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity
 from mq9.errors import Mq9Error, NotLoaded
@@ -51,7 +52,7 @@ class ClientState(msgspec.Struct, array_like=True):
 
 
 class KafkaClient:
-    """One connected client. It reads mailboxes with the permissions of QUERY."""
+    """One connected client. It reads mailboxes with the permissions of QUERY, and writes with those of SEND."""
 
     def __init__(self, broker: Broker, number: int, address: str) -> None:
         self.port = Port(broker, "kafka", number)
@@ -131,6 +132,15 @@ class KafkaClient:
         """Whether a grant permits the client to read a public mailbox."""
         return self.port.access is None or self.port.access.decide("receive", address.encode()).is_permitted
 
+    def may_write(self, topic: str) -> bool:
+        """Whether some record for this topic can be permitted. The `Port` decides about each one."""
+        access, route = self.port.access, self.send_route(topic)
+        if route.argument.startswith(STREAM_PREFIX):
+            return access is None or any(not line.is_never for line in access.lines("publish"))
+        if route.command.name != "MSG.SEND" or route.argument.startswith(b"$"):
+            return False
+        return access is None or access.decide("send", route.argument, is_owner=bool(route.owner_hash)).is_permitted
+
     # --- Mailboxes ------------------------------------------------------------------------------------------------
 
     def slot_of(self, topic: str) -> int:
@@ -139,6 +149,10 @@ class KafkaClient:
             return self._broker.cluster.find_partition(self._broker.route(COMMAND_PREFIX + _QUERY + topic.encode()).argument)[0]
         except Mq9Error:
             return NO_SLOT
+
+    def send_route(self, topic: str) -> Route:
+        """Of a SEND to the mailbox with this name."""
+        return self._broker.route(COMMAND_PREFIX + b"MSG.SEND." + topic.encode())
 
     def query(self, topic: str) -> Request:
         """A QUERY of the mailbox with this name, which the client may read. Raises an Mq9Error if it may not."""
@@ -150,6 +164,20 @@ class KafkaClient:
         await finish(
             lambda done: self.port.call(command, _NOTHING, object, lambda got: done(got if isinstance(got, Mq9Error) else None))
         )
+
+    async def find_to_write(self, topic: str) -> None:
+        """`find` for a client that `may_write`. A SEND would also tell it whether the mailbox exists."""
+        route = self._broker.route(COMMAND_PREFIX + _QUERY + topic.encode())
+        if route.argument.startswith(STREAM_PREFIX) and not self.may_read(topic):
+            return  # only the leader knows whether the client may publish to the subjects of this stream
+
+        def ask(done: Done) -> None:
+            reply_to = self.port.expect(lambda _, reply: done(failure_in(reply)))
+            request = Request(self._broker, self.port, route, reply_to, b"", msgspec.json.encode(_NOTHING))
+            request.is_admitted, request.owner_hash = True, route.owner_hash or None
+            self._broker.process(request)
+
+        await finish(ask)
 
     async def scan(self, partition: Partition, mailbox: Mailbox, scan: Generator[int | NotLoaded, None, T]) -> T:
         """Run a scan of a mailbox, and return its result. Raises the Mq9Error with which it fails."""

@@ -12,6 +12,8 @@ from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
+from mq9.limits import KAFKA_REQUEST_ELEMENTS_MAX
+
 Int8 = Annotated[int, struct.Struct(">b")]
 Int16 = Annotated[int, struct.Struct(">h")]
 Int32 = Annotated[int, struct.Struct(">i")]
@@ -44,11 +46,12 @@ class Until(NamedTuple):
 class Input:
     """The bytes of one request, and how far they are read."""
 
-    __slots__ = ("_data", "_position")
+    __slots__ = ("_data", "_position", "elements")
 
     def __init__(self, data: bytes) -> None:
         self._data = data
         self._position = 0
+        self.elements = 0  # of all lists so far
 
     @property
     def remaining(self) -> int:
@@ -123,6 +126,9 @@ def _reader(kind: Any, version: int) -> Read:
 
         def read_list(data: Input) -> list[Any] | None:
             length = data.length(_I32, is_nullable=is_nullable)
+            data.elements += max(length, 0)
+            if data.elements > KAFKA_REQUEST_ELEMENTS_MAX:
+                raise ProtocolError("too many topics and partitions")
             return [read(data) for _ in range(length)] if length >= 0 else None
 
         return read_list

@@ -12,10 +12,12 @@ from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.messages import (
     API_VERSIONS,
+    PRODUCE,
     ErrorCode,
     FetchRequest,
     FindCoordinatorRequest,
     HeartbeatRequest,
+    InitProducerIdRequest,
     JoinGroupRequest,
     LeaveGroupRequest,
     ListOffsetsRequest,
@@ -33,7 +35,6 @@ from broker_node.protocols.kafka.messages import (
     encode_reply,
     parse_request,
 )
-from broker_node.protocols.kafka.topic_requests import produce
 from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import Identity
 from mq9.limits import KAFKA_IDLE_S, KAFKA_LOGIN_BYTES_MAX, KAFKA_LOGIN_S, KAFKA_REQUEST_BYTES_MAX, KAFKA_TRANSFER_S
@@ -101,11 +102,14 @@ class Connection:
         """The next request, without its size."""
         async with asyncio.timeout(KAFKA_IDLE_S):
             size = int.from_bytes(await self._reader.readexactly(_SIZE_BYTES), "big")
-        if size > (KAFKA_REQUEST_BYTES_MAX if self.is_open else KAFKA_LOGIN_BYTES_MAX):
+        if size > (self._server.producers.batch_bytes_max if self.is_open else KAFKA_LOGIN_BYTES_MAX):
             raise ProtocolError(f"a request of {size} bytes")
         self._server.hold(self, size)
         async with asyncio.timeout(KAFKA_TRANSFER_S):
-            return await self._reader.readexactly(size)
+            frame = await self._reader.readexactly(size)
+        if size > KAFKA_REQUEST_BYTES_MAX and int.from_bytes(frame[:2], "big") != PRODUCE:
+            raise ProtocolError(f"a request of {size} bytes")
+        return frame
 
     async def _write(self, data: bytes) -> None:
         """Send a reply, and wait until the socket has accepted it."""
@@ -152,7 +156,7 @@ class Connection:
         """The encoded reply of this broker, or of another one with the same address."""
         relay = self._server.relay
         relayed = await relay.ask(self, request.body, frame) if relay is not None and self.is_open else None
-        return relayed or encode_reply(request, await self._process(request))
+        return relayed if relayed is not None else encode_reply(request, await self._process(request))
 
     async def _process(self, request: Request) -> tuple[Any, ...]:
         """The reply to a request."""
@@ -168,7 +172,7 @@ class Connection:
         return await process(self._server, self.client, body)
 
 
-async def process(server: KafkaServer, client: KafkaClient, body: Any) -> tuple[Any, ...]:  # one case for each request
+async def process(server: KafkaServer, client: KafkaClient, body: Any) -> tuple[Any, ...]:  # noqa: C901  # a table
     """The reply to a request of a client that has authenticated, here or at another broker."""
     topics, groups = server.topics, server.groups
     match body:
@@ -192,9 +196,11 @@ async def process(server: KafkaServer, client: KafkaClient, body: Any) -> tuple[
             return await groups.sync(client, body)
         case LeaveGroupRequest():
             return groups.leave(client, body)
-        case ProduceRequest() if body.acks:
-            return produce(body)
-    raise ProtocolError("a message for a topic, which is read-only")  # with `acks=0`, there is no reply
+        case ProduceRequest():
+            return await server.producers.produce(client, body)
+        case InitProducerIdRequest():
+            return server.producers.init(body)
+    raise ProtocolError("a request that only the broker of the connection can process")
 
 
 def _parse_credentials(mechanism: str, credentials: bytes) -> ConnectOptions:

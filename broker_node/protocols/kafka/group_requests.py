@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from broker_node.partition import Partition
+from broker_node.protocols.kafka.batches import NO_TRANSACTIONS
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import Input, ProtocolError, decode
@@ -78,9 +79,11 @@ class GroupRequests:
 
     def find_coordinator(self, request: FindCoordinatorRequest) -> FindCoordinatorResponse:
         """The broker that coordinates a group. No other reply about groups or topics has a text for the cause of an error."""
+        if request.kind != _GROUP:
+            return FindCoordinatorResponse(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS, NO_BROKER, "", -1)
         slot = self._brokers.slot_of_group(request.key)
         shortage = self._brokers.shortage(slot)
-        number = self._brokers.leader(slot) if request.kind == _GROUP and not shortage else NO_BROKER
+        number = self._brokers.leader(slot) if not shortage else NO_BROKER
         for broker in self._brokers.addresses():
             if broker.node == number:
                 return FindCoordinatorResponse(ErrorCode.NONE, None, number, broker.host, broker.port)

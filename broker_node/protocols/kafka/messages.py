@@ -3,7 +3,7 @@
 The broker serves the oldest versions that librdkafka, aiokafka, kafka-python and the Java client all accept, because they are
 the simplest, and for groups also those that Java consumers with a `group.instance.id` need. Two rules come from the clients:
 
-- The table contains Produce, although the broker rejects every message. Without it, librdkafka uses Fetch 0.
+- Produce needs version 7 for zstd, and version 8 for the text of an error.
 - The reply to an unknown version of ApiVersions has the layout of version 0. Clients then ask again with a version of the list.
 """
 
@@ -21,12 +21,15 @@ class ErrorCode(IntEnum):
 
     NONE = 0
     OFFSET_OUT_OF_RANGE = 1
+    CORRUPT_MESSAGE = 2
     UNKNOWN_TOPIC_OR_PARTITION = 3
     LEADER_NOT_AVAILABLE = 5
     NOT_LEADER_OR_FOLLOWER = 6
+    MESSAGE_TOO_LARGE = 10
     OFFSET_METADATA_TOO_LARGE = 12
     COORDINATOR_NOT_AVAILABLE = 15
     NOT_COORDINATOR = 16
+    NOT_ENOUGH_REPLICAS = 19
     ILLEGAL_GENERATION = 22
     INCONSISTENT_GROUP_PROTOCOL = 23
     INVALID_GROUP_ID = 24
@@ -36,10 +39,14 @@ class ErrorCode(IntEnum):
     TOPIC_AUTHORIZATION_FAILED = 29
     UNSUPPORTED_SASL_MECHANISM = 33
     UNSUPPORTED_VERSION = 35
+    POLICY_VIOLATION = 44
+    TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
     KAFKA_STORAGE_ERROR = 56
     SASL_AUTHENTICATION_FAILED = 58
+    UNSUPPORTED_COMPRESSION_TYPE = 76
     GROUP_MAX_SIZE_REACHED = 81
     FENCED_INSTANCE_ID = 82
+    INVALID_RECORD = 87
 
 
 # --- Reading ----------------------------------------------------------------------------------------------------------
@@ -367,6 +374,9 @@ class ProduceResult(NamedTuple):
     error: Int16
     offset: Int64 = -1
     time_ms: Int64 = -1
+    first_offset: Annotated[Int64, Since(5)] = -1
+    record_errors: Annotated[Int32, Since(8)] = 0  # the length of a list that is always empty
+    text: Annotated[str | None, Since(8)] = None
 
 
 class ProduceResults(NamedTuple):
@@ -377,6 +387,17 @@ class ProduceResults(NamedTuple):
 class ProduceResponse(NamedTuple):
     topics: list[ProduceResults]
     throttle_ms: Int32 = 0
+
+
+class InitProducerIdRequest(NamedTuple):
+    transaction: str | None
+    timeout_ms: Int32
+
+
+class InitProducerIdResponse(NamedTuple):
+    error: Int16
+    producer: Int64
+    epoch: Int16
 
 
 # --- The table --------------------------------------------------------------------------------------------------------
@@ -391,9 +412,10 @@ class Api(NamedTuple):
     throttle_since: int = 99  # from this version on, the reply begins with the time for which the client must pause: always 0
 
 
+PRODUCE: Final = 0
 API_VERSIONS: Final = 18
 APIS: Final = {
-    0: Api(3, 3, ProduceRequest),
+    PRODUCE: Api(3, 8, ProduceRequest),
     1: Api(4, 4, FetchRequest, 1),
     2: Api(1, 2, ListOffsetsRequest, 2),
     3: Api(4, 5, MetadataRequest, 3),
@@ -406,6 +428,7 @@ APIS: Final = {
     14: Api(1, 3, SyncGroupRequest, 1),
     17: Api(0, 1, SaslHandshakeRequest),
     API_VERSIONS: Api(0, 3, ApiVersionsRequest),
+    22: Api(0, 1, InitProducerIdRequest, 0),
     36: Api(0, 1, SaslAuthenticateRequest),
 }
 
@@ -443,7 +466,9 @@ def api_versions(request: Request) -> ApiVersionsResponse:
 
 
 def encode_reply(request: Request, reply: tuple[Any, ...]) -> bytes:
-    """The bytes of a reply, with its size and its header."""
+    """The bytes of a reply, with its size and its header. Empty if the client expects none."""
+    if request.api == PRODUCE and not request.body.acks:
+        return b""
     if isinstance(reply, ApiVersionsResponse) and request.version >= 3:
         rows = b"".join(_COMPACT_ROW.pack(*row) for row in reply.apis)
         body = struct.pack(">hB", reply.error, len(reply.apis) + 1) + rows + struct.pack(">ix", reply.throttle_ms)

@@ -28,7 +28,7 @@ class Record(NamedTuple):
     time_ms: int
     key: bytes | None
     value: bytes | None
-    headers: Sequence[tuple[str, bytes]] = ()
+    headers: Sequence[tuple[str, bytes | None]] = ()
 
 
 def encode_batch(records: Sequence[Record]) -> bytes:

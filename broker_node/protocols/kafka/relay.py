@@ -23,7 +23,14 @@ from broker_node.protocols.kafka.brokers import ADDRESS_FIELD, Brokers, ClusterN
 from broker_node.protocols.kafka.client import ClientState, KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.connection import process
-from broker_node.protocols.kafka.messages import FetchRequest, JoinGroupRequest, ListOffsetsRequest, encode_reply, parse_request
+from broker_node.protocols.kafka.messages import (
+    FetchRequest,
+    JoinGroupRequest,
+    ListOffsetsRequest,
+    ProduceRequest,
+    encode_reply,
+    parse_request,
+)
 from broker_node.protocols.kafka.topics import AUDIT
 from mq9.errors import Mq9Error, error
 from mq9.limits import PEER_QUEUE_BYTES_MAX
@@ -132,7 +139,7 @@ class KafkaRelay:
 
         A client sends one request for each leader. If some partitions have moved, their errors make it ask for the new leaders.
         """
-        if not isinstance(body, FetchRequest | ListOffsetsRequest):
+        if not isinstance(body, FetchRequest | ListOffsetsRequest | ProduceRequest):
             return self._node.leader(self._brokers.slot_of_group(body.group)) if hasattr(body, "group") else ""
         places = ((topic.name, each.partition) for topic in body.topics for each in topic.partitions)
         slots = (number if name == AUDIT else client.slot_of(name) for name, number in islice(places, _PARTITIONS_EXAMINED))

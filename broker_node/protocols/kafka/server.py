@@ -18,6 +18,7 @@ from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.connection import Connection
 from broker_node.protocols.kafka.group_requests import GroupRequests
+from broker_node.protocols.kafka.producers import Producers
 from broker_node.protocols.kafka.relay import KafkaRelay
 from broker_node.protocols.kafka.topic_requests import TopicRequests
 from mq9.access.principal import Actor
@@ -46,6 +47,7 @@ class KafkaServer:
         self.auth = clients.auth
         brokers = Brokers(broker, node, address)
         self.topics = TopicRequests(broker, brokers, clients.new_id)
+        self.producers = Producers(broker)
         self.groups = GroupRequests(broker, brokers)
         self.relay = KafkaRelay(self, brokers, node, clients.new_id) if node is not None else None
         self.is_closing = False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker_node.mailbox.reports.listing import Page
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
@@ -23,14 +23,10 @@ from broker_node.protocols.kafka.messages import (
     MetadataResponse,
     PartitionMetadata,
     PartitionOffset,
-    ProduceRequest,
-    ProduceResponse,
-    ProduceResult,
-    ProduceResults,
     TopicMetadata,
     TopicOffsets,
 )
-from broker_node.protocols.kafka.records import encode_batch, encode_gap
+from broker_node.protocols.kafka.records import Record, encode_batch, encode_gap
 from broker_node.protocols.kafka.topics import AUDIT, Topic, Topics
 from mq9.errors import Mq9Error, StorageError, UnavailableError
 from mq9.limits import FETCH_BYTES_MAX, KAFKA_TOPICS_LISTED_MAX, KAFKA_WAIT_MS_MAX, QUERY_MESSAGES_MAX
@@ -40,6 +36,16 @@ if TYPE_CHECKING:
 
 _END: Final = -1  # instead of a time in ListOffsets
 _BEGINNING: Final = -2
+_GATHER_S: Final = 0.05
+
+
+class _Read(NamedTuple):
+    """What a Fetch has found in one partition."""
+
+    topic: Topic
+    records: list[Record]
+    end: int
+    has_more: bool  # than the reply can contain
 
 
 def error_code(failure: Mq9Error) -> ErrorCode:
@@ -69,7 +75,7 @@ class TopicRequests:
         return MetadataResponse(self._brokers.addresses(), self._brokers.cluster_id, self._brokers.number, topics)
 
     async def _list(self, client: KafkaClient) -> list[str]:
-        """The audit log and the public mailboxes, if the client may read them."""
+        """The audit log and the public mailboxes, if the client may use them."""
         found: asyncio.Future[list[dict[str, Any]]] = asyncio.get_running_loop().create_future()
 
         def on_listed(_: Mq9Error | None, mailboxes: list[dict[str, Any]], __: bytes) -> None:
@@ -78,7 +84,7 @@ class TopicRequests:
 
         self._broker.list_public(Page(b"", b"", KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id), on_listed)
         names = [mailbox["mail_address"] for mailbox in await found]
-        names = [name for name in names if name != AUDIT and client.may_read(name)]
+        names = [name for name in names if name != AUDIT and (client.may_read(name) or client.may_write(name))]
         return [AUDIT, *names] if self._topics.has_audit(client) else names
 
     async def _describe(self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool) -> TopicMetadata:
@@ -92,7 +98,7 @@ class TopicRequests:
             return _topic_metadata(name, [NO_BROKER])
         try:
             if not is_listed:
-                await client.find(name)
+                await (client.find_to_write(name) if client.may_write(name) else client.find(name))
         except UnavailableError:  # the partition remains, as with Kafka; otherwise the members of a group would give it up
             silent.add(NO_BROKER if leader is None else leader)
             return _topic_metadata(name, [NO_BROKER])
@@ -102,9 +108,10 @@ class TopicRequests:
         return _missing(name) if leader is None else _topic_metadata(name, [leader])
 
     def _leader(self, client: KafkaClient, name: str) -> int | None:
-        """The broker of a mailbox. None if the client may not read it."""
+        """The broker of a mailbox. None if the client may neither read nor write it."""
         try:
-            slot, _ = self._broker.cluster.find_partition(client.query(name).argument)
+            target = client.send_route(name) if client.may_write(name) else client.query(name)
+            slot, _ = self._broker.cluster.find_partition(target.argument)
         except UnavailableError:
             return NO_BROKER
         except Mq9Error:
@@ -139,33 +146,43 @@ class TopicRequests:
     # --- Messages -------------------------------------------------------------------------------------------------
 
     async def fetch(self, client: KafkaClient, request: FetchRequest) -> FetchResponse:
-        """The next messages of some partitions. If there are none, the request waits for them."""
+        """The next messages of some partitions. The request waits until they have `bytes_min`."""
         clock = self._broker.clock
         until_s = clock.monotonic_s() + min(request.wait_ms, KAFKA_WAIT_MS_MAX) / 1000
         while True:
-            waiting: list[tuple[Topic, int]] = []
-            bytes_left = min(request.bytes_max, FETCH_BYTES_MAX)
-            is_complete = request.bytes_min <= 0
-            topics = []
-            for topic in request.topics:
-                partitions = []
-                for wanted in topic.partitions:
-                    partition = await self._read(client, topic.name, wanted, bytes_left, waiting)
-                    partitions.append(partition)
-                    bytes_left -= len(partition.records or b"")
-                    is_complete |= bool(partition.records or partition.error)
-                topics.append(FetchedTopic(topic.name, partitions))
+            reply, reads = await self._read_all(client, request)
+            size = sum(len(each.records or b"") for topic in reply.topics for each in topic.partitions)
+            has_error = any(each.error for topic in reply.topics for each in topic.partitions)
             wait_s = until_s - clock.monotonic_s()
-            if is_complete or wait_s <= 0:
-                return FetchResponse(topics)
+            if has_error or wait_s <= 0 or size >= request.bytes_min or (size and any(read.has_more for read in reads)):
+                for read in reads:
+                    if read.records:
+                        read.topic.on_delivered(read.records)
+                return reply
+            waiting = [(read.topic, read.end) for read in reads]
+            del reply, reads  # no limit counts the messages of a request that waits
             await self._wait(waiting, wait_s)
+            if size:  # otherwise each new message would cause another read of all earlier ones
+                await asyncio.sleep(min(_GATHER_S, until_s - clock.monotonic_s()))
             if not client.is_current():
                 return FetchResponse([])  # the next request of the client ends its connection
 
+    async def _read_all(self, client: KafkaClient, request: FetchRequest) -> tuple[FetchResponse, list[_Read]]:
+        reads: list[_Read] = []
+        bytes_left = min(request.bytes_max, FETCH_BYTES_MAX)
+        topics = []
+        for topic in request.topics:
+            partitions = []
+            for wanted in topic.partitions:
+                partitions.append(await self._read(client, topic.name, wanted, bytes_left, reads))
+                bytes_left -= len(partitions[-1].records or b"")
+            topics.append(FetchedTopic(topic.name, partitions))
+        return FetchResponse(topics), reads
+
     async def _read(
-        self, client: KafkaClient, name: str, wanted: FetchPartition, bytes_left: int, waiting: list[tuple[Topic, int]]
+        self, client: KafkaClient, name: str, wanted: FetchPartition, bytes_left: int, reads: list[_Read]
     ) -> FetchedPartition:
-        """Read from one partition. If it has no new messages, add it to `waiting`."""
+        """Read from one partition, and add it to `reads`."""
         await asyncio.sleep(0)  # other clients have their turn
         number, offset, _ = wanted
         try:
@@ -173,20 +190,19 @@ class TopicRequests:
             end = topic.next_offset
             if not 0 <= offset <= end:
                 return FetchedPartition(number, ErrorCode.OFFSET_OUT_OF_RANGE, end, end)
-            content = b""
-            if offset == end:
-                waiting.append((topic, offset))
-            elif bytes_left > 0:
+            records: list[Record] = []
+            content, read_offset = b"", offset
+            if offset < end and bytes_left > 0:
                 records, read_offset = await topic.read(offset, QUERY_MESSAGES_MAX, min(bytes_left, wanted.bytes_max))
                 if not (records and records[0].offset == offset) and topic.is_removed(offset):
                     return FetchedPartition(number, ErrorCode.OFFSET_OUT_OF_RANGE, end, end)
                 if records:
                     content = encode_batch(records)
-                    topic.on_delivered(records)
                 elif read_offset > offset:
                     content = encode_gap(read_offset - 1)  # else the client would read the deleted messages again and again
         except Mq9Error as failure:
             return FetchedPartition(number, error_code(failure))
+        reads.append(_Read(topic, records, end, read_offset < end))
         return FetchedPartition(number, ErrorCode.NONE, end, end, records=content)
 
     async def _wait(self, waiting: list[tuple[Topic, int]], wait_s: float) -> None:
@@ -203,16 +219,6 @@ class TopicRequests:
         finally:
             for topic, _ in waiting:
                 topic.stop(owner)
-
-
-def produce(request: ProduceRequest) -> ProduceResponse:
-    """Topics are read-only. The error does not depend on whether the topic exists."""
-    forbidden = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-    topics = [
-        ProduceResults(topic.name, [ProduceResult(partition.partition, forbidden) for partition in topic.partitions])
-        for topic in request.topics
-    ]
-    return ProduceResponse(topics)
 
 
 def _topic_metadata(name: str, leaders: list[int]) -> TopicMetadata:

@@ -1,7 +1,7 @@
 """Topics: what Kafka clients read. A mailbox is a topic with one partition, and the audit log is the topic `mq9.audit`.
 
     topic                   partitions                                offset               key
-    ADDRESS of a mailbox    1                                         id of the message    mq9-key
+    ADDRESS of a mailbox    1                                         id of the message    kafka-key or mq9-key
     $js.NAME of a stream    1                                         sequence             subject
     mq9.audit               1; in a cluster, one for each slot        number of the event  mailbox
 
@@ -25,11 +25,11 @@ from broker_node.partition import Partition
 from broker_node.protocols.kafka.brokers import Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.futures import finish
+from broker_node.protocols.kafka.headers import record_of
 from broker_node.protocols.kafka.records import Record
 from mq9.clock import stored_ms
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import QUERY_MESSAGES_MAX
-from mq9.protocol.headers import header_dict
 from mq9.protocol.message import Fetched, shifted
 
 AUDIT: Final = "mq9.audit"
@@ -93,7 +93,7 @@ class MailboxTopic:
         scan = self._partition.reader.query(self._mailbox, (), offset - 1, min(limit, QUERY_MESSAGES_MAX), found, bytes_max)
         last_id = await self._client.scan(self._partition, self._mailbox, scan)
         is_stream = self._mailbox.stream is not None
-        return [_message_record(item, is_stream) for item in shifted(found, self._partition.clock.shift_ms)], last_id + 1
+        return [record_of(item, is_stream) for item in shifted(found, self._partition.clock.shift_ms)], last_id + 1
 
     def on_delivered(self, records: Sequence[Record]) -> None:
         self._client.on_mailbox_read(self._request, self._partition, records)
@@ -125,13 +125,6 @@ def _is_compacted(stream: str) -> bool:
     config = json.loads(stream)
     has_others = config["retention"] != "limits" or any(config[name] > 0 for name in ("max_msgs", "max_bytes", "max_age"))
     return config["max_msgs_per_subject"] > 0 and not has_others
-
-
-def _message_record(item: Fetched, is_stream: bool) -> Record:
-    message = item.message
-    headers = [(name, value.encode()) for name, value in header_dict(message.header).items()] if message.header else ()
-    key = message.reply if is_stream else message.key  # a stream stores the subject in place of a reply subject
-    return Record(item.msg_id, message.create_ms, key or None, message.payload, headers)
 
 
 class AuditTopic:

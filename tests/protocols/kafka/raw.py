@@ -6,8 +6,18 @@ import socket
 import struct
 from typing import Any, Self
 
-from broker_node.protocols.kafka.codec import encode
-from broker_node.protocols.kafka.messages import APIS
+from crc32c import crc32c
+
+from broker_node.protocols.kafka.codec import Input, decode, encode
+from broker_node.protocols.kafka.messages import (
+    APIS,
+    ProducedPartition,
+    ProducedTopic,
+    ProduceRequest,
+    ProduceResponse,
+    ProduceResult,
+)
+from broker_node.protocols.kafka.records import Record, encode_batch
 
 _HEADER = struct.Struct(">ihhih")
 
@@ -50,3 +60,17 @@ class RawKafka:
                 return b""
             data += more
         return data
+
+
+def batch_of(records: list[Record], producer: int = -1, sequence: int = -1, attributes: int = 0, content: bytes = b"") -> bytes:
+    """`content` replaces the bytes of the records."""
+    plain = encode_batch(records)
+    rest = struct.pack(">h20xqhii", attributes, producer, 0, sequence, len(records)) + (content or plain[61:])
+    return struct.pack(">8xi4xbI", len(rest) + 9, 2, crc32c(rest)) + rest
+
+
+def produce(client: RawKafka, topic: str, records: list[Record], producer: int = -1, sequence: int = -1) -> ProduceResult:
+    batch = ProducedPartition(0, batch_of(records, producer, sequence))
+    client.send(ProduceRequest(None, -1, 1000, [ProducedTopic(topic, [batch])]), 8)
+    reply: ProduceResponse = decode(ProduceResponse, 8, Input(client.receive()))
+    return reply.topics[0].partitions[0]

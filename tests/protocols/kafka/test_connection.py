@@ -7,7 +7,6 @@ import struct
 import threading
 from pathlib import Path
 
-import confluent_kafka
 import pytest
 
 import mq9
@@ -26,9 +25,6 @@ from broker_node.protocols.kafka.messages import (
     OffsetCommitRequest,
     OffsetFetchRequest,
     OffsetFetchTopic,
-    ProducedPartition,
-    ProducedTopic,
-    ProduceRequest,
     SaslAuthenticateRequest,
     SaslHandshakeRequest,
 )
@@ -48,7 +44,7 @@ def is_alive(server: ServerProcess) -> bool:
 @pytest.mark.parametrize(
     "data",
     [
-        struct.pack(">i", KAFKA_REQUEST_BYTES_MAX + 1),
+        struct.pack(">ihh", KAFKA_REQUEST_BYTES_MAX + 4, 3, 4) + bytes(KAFKA_REQUEST_BYTES_MAX),
         struct.pack(">i", -1),
         struct.pack(">ihhih", 10, 99, 0, 1, -1),  # an unknown API
         struct.pack(">ihhih", 10, 1, 17, 1, -1),  # an unknown version
@@ -107,19 +103,6 @@ def test_user_with_too_many_connections_is_rejected(start_server: MakeServer, tm
         assert first.receive()
         assert second.receive() == b""
     assert is_alive(server)
-
-
-def test_topics_are_read_only(shared_kafka: ServerProcess) -> None:
-    with mq9.connect_sync(shared_kafka.url) as client:
-        client.mailbox_create("read.only")
-    failures: list[str] = []
-    producer = confluent_kafka.Producer({"bootstrap.servers": shared_kafka.kafka_address})
-    producer.produce("read.only", b"no", on_delivery=lambda failure, _: failures.append(failure.name() if failure else ""))
-    producer.flush(20)
-    assert failures == ["TOPIC_AUTHORIZATION_FAILED"]
-    with RawKafka(shared_kafka.kafka_address) as raw:  # this producer expects no reply
-        raw.send(ProduceRequest(None, 0, 1000, [ProducedTopic("read.only", [ProducedPartition(0, b"")])]), 3)
-        assert raw.receive() == b""
 
 
 def _fetch(topic: str, offset: int, wait_ms: int) -> FetchRequest:

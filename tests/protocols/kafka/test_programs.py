@@ -20,7 +20,7 @@ JAVA = Program(
     "java",
     ("mvn", "javac", "java"),
     ((*MAVEN, COPY_JARS, "-DoutputDirectory={build}/lib"),),
-    (("javac", "-cp", "{build}/lib/*", "-d", "{build}/classes", "Reader.java"),),
+    (("javac", "-cp", "{build}/lib/*", "-d", "{build}/classes", "Reader.java", "Writer.java"),),
     ("java", "-cp", "{build}/lib/*:{build}/classes", "Reader"),
     root=Path(__file__).parent,
 )

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Declares the Java client of Kafka for `mvn dependency:copy-dependencies`. javac compiles the only source file. -->
+<!-- Declares the Java client of Kafka for `mvn dependency:copy-dependencies`. javac compiles the sources. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>mq9</groupId>

@@ -1,0 +1,137 @@
+"""Reads the record batch of a producer, without IO. All functions raise `Refusal`."""
+
+from __future__ import annotations
+
+import mmap
+import struct
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+import cramjam
+from crc32c import crc32c
+
+from broker_node.protocols.kafka.messages import ErrorCode
+from broker_node.protocols.kafka.records import Record
+from mq9.limits import KAFKA_BATCH_RECORDS_MAX, KAFKA_RECORD_HEADERS_MAX
+
+# Length, format version, checksum, attributes, id and epoch of the producer, first sequence, number of records.
+_HEADER: Final = struct.Struct(">8xi4xbIh20xqhii")
+_LENGTH_END, _CHECKSUM_END = 12, 21
+_COMPRESSION, _TRANSACTION = 0x07, 0x30  # bits of the attributes
+_SNAPPY_BLOCKS: Final = b"\x82SNAPPY\0"  # then two version numbers, and blocks with their sizes
+_SNAPPY_BLOCKS_MAX: Final = 4096  # clients put 32 KiB into each
+NO_TRANSACTIONS: Final = "mq9 has no Kafka transactions: remove transactional.id"
+
+
+class Refusal(Exception):
+    """The reply to a batch that is not stored. The connection stays open."""
+
+    def __init__(self, code: ErrorCode, text: str) -> None:
+        super().__init__(text)
+        self.code = code
+
+
+class Batch(NamedTuple):
+    """The records for one topic."""
+
+    producer: int  # -1: it is not idempotent
+    epoch: int
+    sequence: int  # of the first record
+    length: int  # in records
+    content: bytes  # without compression
+
+
+def parse_batch(data: bytes, bytes_max: int) -> Batch:
+    """`bytes_max` limits the output of the decompression."""
+    if len(data) < _HEADER.size:
+        raise invalid("the batch is incomplete")
+    size, version, checksum, attributes, producer, epoch, sequence, length = _HEADER.unpack_from(data)
+    if version != 2 or size != len(data) - _LENGTH_END or length < 1:
+        raise invalid("a partition needs one batch of format 2 with records")
+    if checksum != crc32c(memoryview(data)[_CHECKSUM_END:]):
+        raise Refusal(ErrorCode.CORRUPT_MESSAGE, "wrong checksum")
+    if attributes & _TRANSACTION:
+        raise Refusal(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS)
+    if length > KAFKA_BATCH_RECORDS_MAX:
+        raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"more than {KAFKA_BATCH_RECORDS_MAX} records in a batch")
+    content, kind = data[_HEADER.size :], attributes & _COMPRESSION
+    return Batch(producer, epoch, sequence, length, _decompress(kind, content, bytes_max) if kind else content)
+
+
+def invalid(text: str) -> Refusal:
+    """No client retries after it."""
+    return Refusal(ErrorCode.INVALID_RECORD, text)
+
+
+def _decompress(kind: int, data: bytes, bytes_max: int) -> bytes:
+    if kind not in _DECOMPRESSORS:
+        raise Refusal(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, "use gzip, snappy, lz4 or zstd")
+    output = memoryview(mmap.mmap(-1, bytes_max))  # only the pages that are written need memory
+    try:
+        return bytes(output[: _DECOMPRESSORS[kind](data, output)])
+    except cramjam.DecompressionError:
+        raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"the batch expands to more than {bytes_max} bytes, or is damaged") from None
+
+
+def _snappy(data: bytes, output: Any) -> int:
+    """librdkafka sends one plain block, and the other clients the format of snappy-java."""
+    if not data.startswith(_SNAPPY_BLOCKS):
+        return cramjam.snappy.decompress_raw_into(data, output)
+    end, size = len(_SNAPPY_BLOCKS) + 8, 0
+    for _ in range(_SNAPPY_BLOCKS_MAX):
+        if end >= len(data):
+            return size
+        start = end + 4
+        end = start + int.from_bytes(data[end:start], "big")
+        size += cramjam.snappy.decompress_raw_into(data[start:end], output[size:])
+    raise invalid("too many blocks of snappy")
+
+
+_DECOMPRESSORS: Final[dict[int, Callable[[bytes, Any], int]]] = {
+    1: cramjam.gzip.decompress_into, 2: _snappy, 3: cramjam.lz4.decompress_into, 4: cramjam.zstd.decompress_into,
+}  # fmt: skip
+
+
+def records_of(batch: Batch) -> Iterator[Record]:
+    """Their offsets count from 0, and they have no time."""
+    data, at = batch.content, 0
+    try:
+        for index in range(batch.length):
+            size, at = _varint(data, at)
+            end = at + size
+            _, at = _varint(data, at + 1)  # the attributes and the time
+            _, at = _varint(data, at)  # the offset
+            key, at = _sized(data, at)
+            value, at = _sized(data, at)
+            count, at = _varint(data, at)
+            if count > KAFKA_RECORD_HEADERS_MAX:
+                raise invalid(f"more than {KAFKA_RECORD_HEADERS_MAX} headers")
+            headers = []
+            for _ in range(count):
+                name, at = _sized(data, at)
+                content, at = _sized(data, at)
+                headers.append(((name or b"").decode(), content))
+            if at != end:
+                raise invalid("a record has a wrong length")
+            yield Record(index, 0, key, value, headers)
+    except (IndexError, UnicodeDecodeError):
+        raise invalid("a record is incomplete, or the name of a header is not UTF-8") from None
+    if at != len(data):
+        raise invalid("the batch has a wrong length")
+
+
+def _sized(data: bytes, at: int) -> tuple[bytes | None, int]:
+    size, at = _varint(data, at)
+    return (None, at) if size < 0 else (data[at : at + size], at + size)
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    """A signed number, and the position behind it."""
+    number = shift = 0
+    while (byte := data[at]) >= 0x80:
+        number |= (byte & 0x7F) << shift
+        shift, at = shift + 7, at + 1
+        if shift > 63:
+            raise invalid("a number is too long")
+    number |= byte << shift
+    return number >> 1 ^ -(number & 1), at + 1

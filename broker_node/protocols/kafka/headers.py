@@ -1,0 +1,74 @@
+"""The header lines for the key and the headers of a record, and the way back.
+
+    kafka-key: KEY             not mq9-key, with which a message replaces an earlier one
+    kafka-null: value          the value is null, and not empty
+    kafka-header: NAME=VALUE   a header that is no line of text; without `=`, its value is null
+
+KEY, NAME and VALUE have the percent-encoding of URLs.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+from broker_node.protocols.kafka.batches import invalid
+from broker_node.protocols.kafka.records import Record
+from mq9.limits import HEADERS_BYTES_MAX
+from mq9.protocol.message import Fetched
+
+ID_START: Final = b"kafka-record."  # of the idempotency ids that the broker gives to records
+_LINES: Final = re.compile(rb"\r\n([^:\r\n]+):([^\r\n]*)")
+_UNSAFE: Final = re.compile(rb"[^ -~]|[%=]|\A | \Z")
+_is_plain_name: Final = re.compile(r"(?!kafka-(?:key|null|header)\Z)[!-9;-~]+").fullmatch
+# The broker checks such headers only as plain lines. An encoded one could pretend to be from the broker.
+_is_reserved: Final = re.compile(r"(?i)[^!-~]*+(?:mq9|nats)-").match
+
+
+def lines_of(record: Record) -> bytes:
+    """Each line has its CRLF. Raises Refusal."""
+    lines = [] if record.key is None else [b"kafka-key: %b\r\n" % _quote(record.key)]
+    if record.value is None:
+        lines.append(b"kafka-null: value\r\n")
+    if record.headers and sum(len(name) + len(value or b"") for name, value in record.headers) > HEADERS_BYTES_MAX:
+        raise invalid(f"the headers have more than {HEADERS_BYTES_MAX} bytes")
+    for name, value in record.headers:
+        if value is not None and _is_plain_name(name) and _is_text(value):
+            lines.append(b"%b: %b\r\n" % (name.encode(), value))
+        elif _is_reserved(name):
+            raise invalid(f"the header {name[:40]!r} needs a line of text")
+        else:
+            lines.append(b"kafka-header: %b%b\r\n" % (_quote(name.encode()), b"" if value is None else b"=" + _quote(value)))
+    return b"".join(lines)
+
+
+def _is_text(value: bytes) -> bool:
+    return value == value.strip() and value.decode(errors="surrogateescape").isprintable()
+
+
+def _quote(content: bytes) -> bytes:
+    if len(content) > HEADERS_BYTES_MAX:
+        raise invalid(f"the key or a header has more than {HEADERS_BYTES_MAX} bytes")
+    return _UNSAFE.sub(lambda found: b"%%%02X" % found[0][0], content)
+
+
+def record_of(item: Fetched, is_stream: bool) -> Record:
+    """A stored message of any protocol."""
+    message = item.message
+    key = (message.reply if is_stream else message.key) or None  # a stream stores the subject in place of a reply subject
+    value: bytes | None = message.payload
+    headers: list[tuple[str, bytes | None]] = []
+    for left, right in _LINES.findall(message.header):
+        name, content = left.rstrip(b" \t").decode(errors="replace"), right.strip(b" \t")
+        if name == "kafka-key":
+            key = unquote_to_bytes(content)
+        elif name == "kafka-null":
+            value = value or None
+        elif name == "kafka-header":
+            quoted, has_value, content = content.partition(b"=")
+            if not _is_reserved(name := unquote_to_bytes(quoted).decode(errors="replace")):
+                headers.append((name, unquote_to_bytes(content) if has_value else None))
+        elif not (content.startswith(ID_START) and _is_reserved(name)):
+            headers.append((name, content))
+    return Record(item.msg_id, message.create_ms, key, value, headers)

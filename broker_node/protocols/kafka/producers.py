@@ -1,0 +1,257 @@
+"""Produce and InitProducerId. The leader of a mailbox checks a whole batch, and then stores it in steps through the `Port`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from functools import partial
+from typing import Final
+
+from broker_node.base.subjects import STREAM_PREFIX
+from broker_node.broker import Broker
+from broker_node.commands.request import id_owner
+from broker_node.mailbox.model import Mailbox
+from broker_node.partition import Partition
+from broker_node.port import Sent
+from broker_node.protocols.kafka.batches import NO_TRANSACTIONS, Batch, Refusal, invalid, parse_batch, records_of
+from broker_node.protocols.kafka.client import KafkaClient
+from broker_node.protocols.kafka.codec import ProtocolError
+from broker_node.protocols.kafka.headers import lines_of
+from broker_node.protocols.kafka.messages import (
+    ErrorCode,
+    InitProducerIdRequest,
+    InitProducerIdResponse,
+    ProducedPartition,
+    ProduceRequest,
+    ProduceResponse,
+    ProduceResult,
+    ProduceResults,
+)
+from broker_node.protocols.kafka.records import Record
+from broker_node.protocols.kafka.sequences import Sequence, new_producer, record_id
+from broker_node.protocols.kafka.topics import AUDIT
+from broker_node.pubsub.publisher import Terms
+from mq9.errors import Mq9Error, RequestError, UnavailableError, error
+from mq9.limits import HEADERS_BYTES_MAX, KAFKA_BATCH_BYTES_MAX, KAFKA_BATCHES_BYTES_MAX, KAFKA_STEP_RECORDS
+from mq9.nats.frames import Publish
+from mq9.nats.subjects import is_valid_publication
+from mq9.protocol.headers import parse_send_headers, with_lines
+from mq9.shares import Shares
+
+_CODES: Final = {
+    "MAILBOX_NOT_FOUND": ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+    "FORBIDDEN": ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+    "POLICY_VIOLATION": ErrorCode.POLICY_VIOLATION,
+    "PAYLOAD_TOO_LARGE": ErrorCode.MESSAGE_TOO_LARGE,
+}
+_TOPICS_AT_ONCE: Final = 16  # of one request; they share commits
+_RECORD_BYTES: Final = 256  # more than a message needs beside its content, in memory or on disk
+_TEXT_CHARS_MAX: Final = 1000  # an error can quote the client, and the protocol limits texts
+_PAUSE_S: Final = 0.01
+_is_subject: Final = re.compile(rb"(?!\$)[^\x00- \x7f]{1,1024}").fullmatch  # those with `$` have rules of their own
+
+
+class Producers:
+    """Processes these requests for all clients."""
+
+    def __init__(self, broker: Broker) -> None:
+        self.broker = broker
+        self.batch_bytes_max = KAFKA_BATCH_BYTES_MAX + broker.settings.max_payload
+        self.held_bytes = Shares(KAFKA_BATCHES_BYTES_MAX + 4 * broker.settings.max_payload)
+        self.turn = asyncio.Lock()  # one batch works in each turn of the event loop
+
+    def init(self, request: InitProducerIdRequest) -> InitProducerIdResponse:
+        """A new id. The broker stores nothing until the producer sends."""
+        if request.transaction is not None:
+            return InitProducerIdResponse(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, -1, -1)
+        return InitProducerIdResponse(ErrorCode.NONE, new_producer(self.broker.clock.real_ms()), 0)
+
+    async def produce(self, client: KafkaClient, request: ProduceRequest) -> ProduceResponse:
+        """Returns after the commits. Raises ProtocolError for a failure of which the client would learn nothing."""
+        places = [(topic.name, each) for topic in request.topics for each in topic.partitions]
+        results: list[ProduceResult] = []
+        for start in range(0, len(places), _TOPICS_AT_ONCE):
+            some = places[start : start + _TOPICS_AT_ONCE]
+            results += await asyncio.gather(*[self._store(client, request, *place) for place in some])
+        if not request.acks and (code := max((each.error for each in results), default=0)):
+            raise ProtocolError(f"{ErrorCode(code).name} for a producer with acks=0")
+        rest = iter(results)
+        return ProduceResponse([ProduceResults(topic.name, [next(rest) for _ in topic.partitions]) for topic in request.topics])
+
+    async def _store(self, client: KafkaClient, request: ProduceRequest, topic: str, place: ProducedPartition) -> ProduceResult:
+        if request.transaction is not None:
+            return ProduceResult(place.partition, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, text=NO_TRANSACTIONS)
+        if place.partition:
+            return ProduceResult(place.partition, _CODES["FORBIDDEN" if topic == AUDIT else "MAILBOX_NOT_FOUND"])
+        try:
+            return ProduceResult(0, ErrorCode.NONE, await _Append(self, client, topic).run(place.records or b""))
+        except Refusal as refusal:
+            return ProduceResult(0, refusal.code, text=str(refusal))
+        except Mq9Error as failure:
+            return ProduceResult(0, _code_of(failure), text=failure.text[:_TEXT_CHARS_MAX])
+
+
+def _code_of(failure: Mq9Error) -> ErrorCode:
+    if isinstance(failure, RequestError):
+        return _CODES.get(failure.code, ErrorCode.INVALID_RECORD)
+    return ErrorCode.NOT_LEADER_OR_FOLLOWER if isinstance(failure, UnavailableError) else ErrorCode.KAFKA_STORAGE_ERROR
+
+
+class _Append:
+    """One batch on its way to a mailbox or a stream. The methods raise Refusal or an Mq9Error."""
+
+    def __init__(self, producers: Producers, client: KafkaClient, topic: str) -> None:
+        self._producers, self._broker, self._client, self._topic = producers, producers.broker, client, topic
+        self._account = client.port.account.name
+        self._held_bytes = 0
+        self._has_options = False
+        self._offset = -1
+        self._failure: Mq9Error | None = None
+        self._pending = 0  # results of the present step
+        self._has_results = asyncio.Event()
+
+    async def run(self, data: bytes) -> int:
+        """Returns the offset of the first record, or -1 if it is not known."""
+        try:
+            await self._take_turn()
+            stream = self._open()[1].definition.stream
+            batch = parse_batch(data, self._producers.batch_bytes_max)
+            self._hold(2 * len(batch.content) + batch.length * _RECORD_BYTES)
+            messages = await self._convert(batch, _subjects_of(stream) if stream else None)
+            for start in range(0, batch.length, KAFKA_STEP_RECORDS):
+                await self._take_turn()
+                self._step(batch, start, messages[start : start + KAFKA_STEP_RECORDS])
+                while self._pending:
+                    self._has_results.clear()
+                    await self._has_results.wait()
+                if self._failure is not None:
+                    raise self._failure
+            return self._offset
+        finally:
+            self._failure = None  # its traceback refers to this object
+            self._producers.held_bytes.add(self._account, -self._held_bytes)
+
+    async def _take_turn(self) -> None:
+        async with self._producers.turn:
+            await asyncio.sleep(0)  # other clients have their turn
+            while self._broker.is_overloaded():  # noqa: ASYNC110  # the broker has no event for this
+                await asyncio.sleep(_PAUSE_S)
+
+    def _hold(self, size: int) -> None:
+        if not self._producers.held_bytes.has_room(self._account, size):
+            raise error("LIMIT_EXCEEDED", reason="bytes of Kafka producers that wait")
+        self._producers.held_bytes.add(self._account, size)
+        self._held_bytes += size
+
+    def _open(self) -> tuple[Partition, Mailbox]:
+        client, audit = self._client, self._broker.audit
+        if not client.is_current():
+            raise error("UNAVAILABLE", reason="log in again")
+        if self._topic == AUDIT or not client.may_write(self._topic):
+            if audit is not None:
+                audit.add_refusal(client.port.actor, "MSG.SEND")
+            raise error("FORBIDDEN", reason="no grant to send to this topic")
+        route = client.send_route(self._topic)
+        partition = self._broker.cluster.find_partition(route.argument)[1]
+        if partition is None:
+            raise error("UNAVAILABLE", reason="another broker leads the topic")
+        partition.check_open()
+        return partition, partition.mailboxes.find(route.argument, route.owner_hash or None)
+
+    async def _convert(self, batch: Batch, subjects: list[bytes] | None) -> list[Publish]:
+        """`subjects`: of a stream."""
+        messages, header_bytes, counted_bytes = [], 0, 0
+        id_line, limit = b"mq9-msg-id: %b\r\n" if subjects is None else b"Nats-Msg-Id: %b\r\n", self._broker.settings.max_payload
+        for sent in records_of(batch):
+            subject, record = (b"", sent) if subjects is None else _with_subject(sent, subjects)
+            lines = lines_of(record) + (id_line % record_id(batch, record.offset) if batch.producer >= 0 else b"")
+            header, payload = with_lines(b"", lines) if lines else b"", record.value or b""
+            if len(header) > HEADERS_BYTES_MAX:
+                raise invalid(f"the key and the headers need more than {HEADERS_BYTES_MAX} bytes")
+            if (size := len(header) + len(payload)) > limit:
+                raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
+            if record.headers and subjects is None and any(name.lower().startswith("mq9-") for name, _ in record.headers):
+                parse_send_headers(header)
+                self._has_options = True
+            messages.append(Publish(subject, b"", header, payload))
+            header_bytes += len(header)
+            if header_bytes - counted_bytes > 2 * HEADERS_BYTES_MAX or not len(messages) % KAFKA_STEP_RECORDS:
+                self._hold(header_bytes - counted_bytes)
+                counted_bytes = header_bytes
+                await self._take_turn()
+        return messages
+
+    def _step(self, batch: Batch, start: int, messages: list[Publish]) -> None:
+        """Stage messages until one is refused: a later one must not overtake it."""
+        (partition, mailbox), port, address = self._open(), self._client.port, self._topic.encode()
+        owner = id_owner(None if port.access is None else port.access.author)
+        sequence = Sequence(partition, mailbox, owner, batch) if batch.producer >= 0 else None
+        sends = [(message, partial(self._on_result, index)) for index, message in enumerate(messages, start)]
+        last_id, is_stream = mailbox.last_id, address.startswith(STREAM_PREFIX)
+        for run in [sends] if not is_stream and self._is_run(mailbox, messages) else ([each] for each in sends):
+            self._pending += len(run)
+            if is_stream:
+                self._publish(*run[0])
+            else:
+                port.send(address, run)
+            if self._failure is not None:
+                break
+        if is_stream and not start and mailbox.last_id == last_id + len(messages):
+            self._offset = last_id + 1
+        if sequence is not None and (self._failure is None or (self._failure.retryable and mailbox.backend.is_writable)):
+            self._pending += 1
+            sequence.advance(start if self._failure else start + len(messages), partial(self._on_result, -1))
+
+    def _is_run(self, mailbox: Mailbox, messages: list[Publish]) -> bool:
+        """Whether the mailbox takes all of the messages or none."""
+        settings, access = self._broker.settings, self._client.port.access
+        size = sum([len(each.header) + len(each.payload) + _RECORD_BYTES for each in messages])
+        return (
+            not (self._has_options or mailbox.definition.memory or self._broker.access.checks is not None)
+            and (access is None or not access.decide("send", mailbox.address).is_conditional)
+            and mailbox.size_bytes + size <= settings.max_mailbox_bytes
+            and mailbox.limited_messages + len(messages) <= settings.max_mailbox_messages
+        )
+
+    def _publish(self, message: Publish, done: partial[None]) -> None:
+        port = self._client.port
+        if not self._broker.publisher.has_reply(message.subject):
+            done(error("UNAVAILABLE", reason="the stream does not take messages yet"))
+            return
+        try:
+            port.publish(message, Terms(done))
+        except Mq9Error as failure:
+            if self._broker.audit is not None:
+                self._broker.audit.add_refusal(port.actor, "PUB", message.subject, failure.code)
+            done(failure)
+
+    def _on_result(self, index: int, result: Sent | Mq9Error | None) -> None:
+        if isinstance(result, Mq9Error):
+            self._failure = self._failure or result
+        elif result is not None and not index:
+            self._offset = result.msg_id
+        self._pending -= 1
+        if not self._pending:
+            self._has_results.set()
+
+
+def _subjects_of(stream: str) -> list[bytes]:
+    return [subject.encode() for subject in json.loads(stream).get("subjects") or ()]
+
+
+def _with_subject(record: Record, subjects: list[bytes]) -> tuple[bytes, Record]:
+    """The key is the subject if the stream has it. Otherwise it stays a key, under the first subject without a wildcard."""
+    key = record.key or b""
+    if _is_subject(key) and is_valid_publication(key) and any(_matches(each, key) for each in subjects):
+        return key, record._replace(key=None)
+    for subject in subjects:
+        if _is_subject(subject) and is_valid_publication(subject):
+            return subject, record
+    raise invalid("the key must be a subject of the stream, and must not begin with $")
+
+
+def _matches(pattern: bytes, subject: bytes) -> bool:
+    wanted = pattern.split(b".")
+    tokens = subject.split(b".", len(wanted) - 1 if wanted[-1] == b">" else -1)
+    return len(tokens) == len(wanted) and all(each in (token, b"*", b">") for each, token in zip(wanted, tokens, strict=True))

@@ -1,0 +1,62 @@
+"""Idempotent producers: their ids, and the order of their batches (decision 0091).
+
+Each record has an idempotency id, so that a repeated one is not stored. One more idempotency id of the mailbox contains, in place
+of a msg_id, the sequence that the producer must send next.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import Final
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.partition import Partition
+from broker_node.protocols.kafka.batches import Batch, Refusal
+from broker_node.protocols.kafka.headers import ID_START
+from broker_node.protocols.kafka.messages import ErrorCode
+from broker_node.pubsub.publisher import Done
+from mq9.clock import stored_ms
+from mq9.limits import KAFKA_PRODUCER_KEPT_S
+
+_SEQUENCES: Final = 1 << 31  # then they begin with 0 again
+_RANDOM_BITS: Final = 31  # below the second in which the producer has got its id
+
+
+def new_producer(now_ms: int) -> int:
+    """An id that contains the time. Brokers need not agree on it."""
+    return now_ms // 1000 << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
+
+
+def record_id(batch: Batch, index: int) -> bytes:
+    """The idempotency id of a record. Those of 16 records share a row."""
+    return b"%b%x.%x.%x" % (ID_START, batch.producer, batch.epoch, (batch.sequence + index) % _SEQUENCES)
+
+
+class Sequence:
+    """Where a producer is in a mailbox. Valid for one turn of the event loop."""
+
+    def __init__(self, partition: Partition, mailbox: Mailbox, owner: bytes, batch: Batch) -> None:
+        """`owner` begins the idempotency ids of the user. Raises Refusal if an earlier batch is missing."""
+        self._partition, self._mailbox, self._batch = partition, mailbox, batch
+        # With the address, it has a row of its own. An entry of a full row could not change.
+        self._id = b"%bkafka-producer.%x.%x.%b." % (owner, batch.producer, batch.epoch, mailbox.address)
+        found = partition.writer.ids.find(mailbox, self._id)
+        expected = found[0] if found is not None else 0 if self._is_new() else batch.sequence
+        self._known = (expected - batch.sequence) % _SEQUENCES  # records from the beginning of the batch on
+        if self._known > _SEQUENCES // 2:
+            # After OUT_OF_ORDER_SEQUENCE_NUMBER, a client may number its records again, which changes their ids.
+            raise Refusal(ErrorCode.NOT_ENOUGH_REPLICAS, "an earlier batch of this producer must be stored first")
+
+    def _is_new(self) -> bool:
+        """Whether the mailbox would know the producer if it had got any record of it."""
+        clock, definition = self._partition.clock, self._mailbox.definition
+        age_ms = clock.real_ms() - (self._batch.producer >> _RANDOM_BITS) * 1000
+        is_younger = stored_ms(clock, clock.real_ms() - age_ms) > definition.created_ms
+        return is_younger and age_ms < KAFKA_PRODUCER_KEPT_S * 1000 and not definition.memory
+
+    def advance(self, count: int, done: Done) -> None:
+        """So many records of the batch are staged or stored."""
+        expected = (self._batch.sequence + max(count, self._known)) % _SEQUENCES
+        until_ms = self._partition.clock.wall_ms() + KAFKA_PRODUCER_KEPT_S * 1000
+        self._partition.writer.ids.stage(self._mailbox, self._id, expected, until_ms)
+        self._mailbox.after_commit(done)

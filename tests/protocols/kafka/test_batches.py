@@ -1,0 +1,53 @@
+"""The bytes of a producer become messages, and these become the same records."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from aiokafka import codec
+
+from broker_node.protocols.kafka.batches import Refusal, parse_batch, records_of
+from broker_node.protocols.kafka.headers import lines_of, record_of
+from broker_node.protocols.kafka.records import Record
+from mq9.protocol.headers import with_lines
+from mq9.protocol.message import Fetched, StoredMessage
+from tests.protocols.kafka.raw import batch_of
+
+HEADERS = [("a", b"1"), ("a", b"\xff\r\nb: %41"), ("ü =:", b" x "), ("n", None), ("e", b""), ("kafka-key", b"k"), ("a", b"1")]
+ODD = [Record(0, 0, b"\0\xff %41 ", None, HEADERS), Record(1, 0, b"", b"", []), Record(2, 0, None, b"\xfe", [])]
+CODECS = [
+    (1, codec.gzip_encode), (2, codec.snappy_encode), (2, lambda data: codec.snappy_encode(data, xerial_compatible=False)),
+    (3, codec.lz4_encode), (4, codec.zstd_encode),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("kind", "compress"), CODECS)
+def test_decompression_has_a_limit(kind: int, compress: Any) -> None:
+    records = [*ODD, Record(3, 0, None, bytes(100_000), [])]
+    plain = parse_batch(batch_of(records), 1).content
+    data = batch_of(records, attributes=kind, content=bytes(compress(plain)))
+    assert list(records_of(parse_batch(data, len(plain)))) == records
+    with pytest.raises(Refusal, match="expands"):
+        parse_batch(data, len(plain) - 1)
+
+
+@pytest.mark.parametrize(("kind", "compress"), [(0, bytes), *CODECS])
+def test_damaged_batch_raises_only_refusal(kind: int, compress: Any) -> None:
+    chance, content = random.Random(kind), bytes(compress(parse_batch(batch_of(ODD), 1).content))
+    for _ in range(200):
+        at = chance.randrange(len(content))
+        damaged = content[:at] + chance.randbytes(chance.randrange(3)) + content[at + chance.choice((1, 1, 999)) :]
+        with suppress(Refusal):
+            for record in records_of(parse_batch(batch_of(ODD, attributes=kind, content=damaged), 4096)):
+                lines_of(record)
+
+
+def test_encoded_header_cannot_be_one_of_the_broker() -> None:
+    header = with_lines(b"", b"kafka-header: %6Dq9-from=boss\r\nkafka-null: value\r\n")
+    stored = Fetched(msg_id=1, tier=0, message=StoredMessage(0, 0, header, b"", b"", b"", b"text"), deliveries=0)
+    assert record_of(stored, False) == Record(1, 0, None, b"text", [])
+    with pytest.raises(Refusal, match="line of text"):
+        lines_of(Record(0, 0, None, b"", [("mq9-from", b"boss\n")]))
