@@ -5,9 +5,9 @@ from __future__ import annotations
 import mmap
 import struct
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final, NamedTuple
 
-import cramjam
 from crc32c import crc32c
 
 from broker_node.protocols.kafka.messages import ErrorCode
@@ -20,6 +20,7 @@ _LENGTH_END, _CHECKSUM_END = 12, 21
 _COMPRESSION, _TRANSACTION = 0x07, 0x30  # bits of the attributes
 _SNAPPY_BLOCKS: Final = b"\x82SNAPPY\0"  # then two version numbers, and blocks with their sizes
 _SNAPPY_BLOCKS_MAX: Final = 4096  # clients put 32 KiB into each
+_Decompress = Callable[[bytes, Any], int]  # fills a buffer, and returns the size
 NO_TRANSACTIONS: Final = "mq9 has no Kafka transactions: remove transactional.id"
 
 
@@ -64,32 +65,33 @@ def invalid(text: str) -> Refusal:
 
 
 def _decompress(kind: int, data: bytes, bytes_max: int) -> bytes:
-    if kind not in _DECOMPRESSORS:
+    import cramjam  # noqa: PLC0415  # a large library, and clients do not compress by default
+
+    kinds: dict[int, _Decompress] = {
+        1: cramjam.gzip.decompress_into, 2: partial(_snappy, cramjam.snappy.decompress_raw_into),
+        3: cramjam.lz4.decompress_into, 4: cramjam.zstd.decompress_into,
+    }  # fmt: skip
+    if kind not in kinds:
         raise Refusal(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, "use gzip, snappy, lz4 or zstd")
     output = memoryview(mmap.mmap(-1, bytes_max))  # only the pages that are written need memory
     try:
-        return bytes(output[: _DECOMPRESSORS[kind](data, output)])
+        return bytes(output[: kinds[kind](data, output)])
     except cramjam.DecompressionError:
         raise Refusal(ErrorCode.MESSAGE_TOO_LARGE, f"the batch expands to more than {bytes_max} bytes, or is damaged") from None
 
 
-def _snappy(data: bytes, output: Any) -> int:
+def _snappy(block: _Decompress, data: bytes, output: Any) -> int:
     """librdkafka sends one plain block, and the other clients the format of snappy-java."""
     if not data.startswith(_SNAPPY_BLOCKS):
-        return cramjam.snappy.decompress_raw_into(data, output)
+        return block(data, output)
     end, size = len(_SNAPPY_BLOCKS) + 8, 0
     for _ in range(_SNAPPY_BLOCKS_MAX):
         if end >= len(data):
             return size
         start = end + 4
         end = start + int.from_bytes(data[end:start], "big")
-        size += cramjam.snappy.decompress_raw_into(data[start:end], output[size:])
+        size += block(data[start:end], output[size:])
     raise invalid("too many blocks of snappy")
-
-
-_DECOMPRESSORS: Final[dict[int, Callable[[bytes, Any], int]]] = {
-    1: cramjam.gzip.decompress_into, 2: _snappy, 3: cramjam.lz4.decompress_into, 4: cramjam.zstd.decompress_into,
-}  # fmt: skip
 
 
 def records_of(batch: Batch) -> Iterator[Record]:

@@ -43,6 +43,13 @@ class Until(NamedTuple):
     version: int
 
 
+class Unused(NamedTuple):
+    """Marks a field before which there are further bytes from this version on. The broker ignores them, and writes zeros."""
+
+    version: int
+    size: int
+
+
 class Input:
     """The bytes of one request, and how far they are read."""
 
@@ -98,6 +105,10 @@ def _exists(kind: Any, version: int) -> bool:
     )
 
 
+def _unused_bytes(kind: Any, version: int) -> int:
+    return sum(mark.size for mark in get_args(kind) if isinstance(mark, Unused) and mark.version <= version)
+
+
 def _parse_annotation(kind: Any) -> tuple[Any, struct.Struct | None, bool]:
     """The Python type, the form of a number, and whether it may be null."""
     marks = get_args(kind)[1:] if get_origin(kind) is Annotated else ()
@@ -116,6 +127,11 @@ def _fields(kind: type) -> dict[str, Any]:
 @cache
 def _reader(kind: Any, version: int) -> Read:
     """A function that reads one value of this kind."""
+    read, size = _value_reader(kind, version), _unused_bytes(kind, version)
+    return (lambda data: data.take(size) and read(data)) if size else read
+
+
+def _value_reader(kind: Any, version: int) -> Read:
     base, form, is_nullable = _parse_annotation(kind)
     if form is not None:
         return lambda data: data.number(form)
@@ -167,10 +183,14 @@ def _writer(kind: Any, version: int) -> Write:
     if form is not None:
         return lambda parts, value: parts.append(form.pack(value))
     if hasattr(base, "_fields"):
-        fields = [(index, _writer(hint, version)) for index, hint in enumerate(_fields(base).values()) if _exists(hint, version)]
+        hints = enumerate(_fields(base).values())
+        fields = [
+            (at, bytes(_unused_bytes(hint, version)), _writer(hint, version)) for at, hint in hints if _exists(hint, version)
+        ]
 
         def write_message(parts: list[bytes], message: tuple[Any, ...]) -> None:
-            for index, write in fields:
+            for index, zeros, write in fields:
+                parts.append(zeros)
                 write(parts, message[index])
 
         return write_message

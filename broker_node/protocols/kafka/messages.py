@@ -3,7 +3,7 @@
 The broker serves the oldest versions that librdkafka, aiokafka, kafka-python and the Java client all accept, because they are
 the simplest, and for groups also those that Java consumers with a `group.instance.id` need. Two rules come from the clients:
 
-- Produce needs version 7 for zstd, and version 8 for the text of an error.
+- Clients use zstd only with Produce 7 and Fetch 10. Produce 8 has the text of an error.
 - The reply to an unknown version of ApiVersions has the layout of version 0. Clients then ask again with a version of the list.
 """
 
@@ -13,7 +13,20 @@ import struct
 from enum import IntEnum
 from typing import Annotated, Any, Final, NamedTuple
 
-from broker_node.protocols.kafka.codec import Bool, Input, Int8, Int16, Int32, Int64, ProtocolError, Since, Until, decode, encode
+from broker_node.protocols.kafka.codec import (
+    Bool,
+    Input,
+    Int8,
+    Int16,
+    Int32,
+    Int64,
+    ProtocolError,
+    Since,
+    Until,
+    Unused,
+    decode,
+    encode,
+)
 
 
 class ErrorCode(IntEnum):
@@ -121,8 +134,8 @@ class ListOffsetsResponse(NamedTuple):
 
 class FetchPartition(NamedTuple):
     partition: Int32
-    offset: Int64
-    bytes_max: Int32
+    offset: Annotated[Int64, Unused(9, 4)]  # after the epoch of the leader
+    bytes_max: Annotated[Int32, Unused(5, 8)]  # after the first offset of a replica
 
 
 class FetchTopic(NamedTuple):
@@ -136,7 +149,7 @@ class FetchRequest(NamedTuple):
     bytes_min: Int32
     bytes_max: Int32
     isolation: Int8
-    topics: list[FetchTopic]
+    topics: Annotated[list[FetchTopic], Unused(7, 8)]  # after the fetch session
 
 
 class AbortedTransaction(NamedTuple):
@@ -149,7 +162,7 @@ class FetchedPartition(NamedTuple):
     error: Int16
     next_offset: Int64 = -1  # after the last record of the topic ("high watermark")
     stable_offset: Int64 = -1  # the same without open transactions
-    aborted: list[AbortedTransaction] | None = None
+    aborted: Annotated[list[AbortedTransaction] | None, Unused(5, 8)] = None  # after the first offset; 0 is always valid
     records: bytes | None = b""
 
 
@@ -159,7 +172,7 @@ class FetchedTopic(NamedTuple):
 
 
 class FetchResponse(NamedTuple):
-    topics: list[FetchedTopic]
+    topics: Annotated[list[FetchedTopic], Unused(7, 6)]  # no error, and no fetch session
 
 
 # --- Groups -----------------------------------------------------------------------------------------------------------
@@ -416,7 +429,7 @@ PRODUCE: Final = 0
 API_VERSIONS: Final = 18
 APIS: Final = {
     PRODUCE: Api(3, 8, ProduceRequest),
-    1: Api(4, 4, FetchRequest, 1),
+    1: Api(4, 10, FetchRequest, 1),
     2: Api(1, 2, ListOffsetsRequest, 2),
     3: Api(4, 5, MetadataRequest, 3),
     8: Api(2, 7, OffsetCommitRequest, 3),

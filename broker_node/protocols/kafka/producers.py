@@ -29,7 +29,7 @@ from broker_node.protocols.kafka.messages import (
     ProduceResults,
 )
 from broker_node.protocols.kafka.records import Record
-from broker_node.protocols.kafka.sequences import Sequence, new_producer, record_id
+from broker_node.protocols.kafka.sequences import Gaps, Sequence, new_producer, record_id
 from broker_node.protocols.kafka.topics import AUDIT
 from broker_node.pubsub.publisher import Terms
 from mq9.errors import Mq9Error, RequestError, UnavailableError, error
@@ -59,6 +59,7 @@ class Producers:
         self.broker = broker
         self.batch_bytes_max = KAFKA_BATCH_BYTES_MAX + broker.settings.max_payload
         self.held_bytes = Shares(KAFKA_BATCHES_BYTES_MAX + 4 * broker.settings.max_payload)
+        self.gaps = Gaps(broker.clock)
         self.turn = asyncio.Lock()  # one batch works in each turn of the event loop
 
     def init(self, request: InitProducerIdRequest) -> InitProducerIdResponse:
@@ -186,7 +187,7 @@ class _Append:
         """Stage messages until one is refused: a later one must not overtake it."""
         (partition, mailbox), port, address = self._open(), self._client.port, self._topic.encode()
         owner = id_owner(None if port.access is None else port.access.author)
-        sequence = Sequence(partition, mailbox, owner, batch) if batch.producer >= 0 else None
+        sequence = Sequence(partition, mailbox, owner, batch, self._producers.gaps) if batch.producer >= 0 else None
         sends = [(message, partial(self._on_result, index)) for index, message in enumerate(messages, start)]
         last_id, is_stream = mailbox.last_id, address.startswith(STREAM_PREFIX)
         for run in [sends] if not is_stream and self._is_run(mailbox, messages) else ([each] for each in sends):

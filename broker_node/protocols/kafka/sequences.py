@@ -15,8 +15,8 @@ from broker_node.protocols.kafka.batches import Batch, Refusal
 from broker_node.protocols.kafka.headers import ID_START
 from broker_node.protocols.kafka.messages import ErrorCode
 from broker_node.pubsub.publisher import Done
-from mq9.clock import stored_ms
-from mq9.limits import KAFKA_PRODUCER_KEPT_S
+from mq9.clock import Clock, stored_ms
+from mq9.limits import KAFKA_GAP_S, KAFKA_GAPS_MAX, KAFKA_PRODUCER_KEPT_S
 
 _SEQUENCES: Final = 1 << 31  # then they begin with 0 again
 _RANDOM_BITS: Final = 31  # below the second in which the producer has got its id
@@ -32,20 +32,39 @@ def record_id(batch: Batch, index: int) -> bytes:
     return b"%b%x.%x.%x" % (ID_START, batch.producer, batch.epoch, (batch.sequence + index) % _SEQUENCES)
 
 
+class Gaps:
+    """Since when batches wait for an earlier one. Some clients give up a batch without telling the broker."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._since_s: dict[tuple[bytes, int], float] = {}
+
+    def check(self, producer: bytes, expected: int, *, is_early: bool) -> None:
+        """Raise Refusal if a batch must wait."""
+        now_s = self._clock.monotonic_s()
+        since_s = self._since_s.pop((producer, expected), now_s)
+        if is_early and now_s - since_s < KAFKA_GAP_S:
+            self._since_s[producer, expected] = since_s
+            if len(self._since_s) > KAFKA_GAPS_MAX:
+                del self._since_s[next(iter(self._since_s))]
+            # After OUT_OF_ORDER_SEQUENCE_NUMBER, a client may number its records again, which changes their ids.
+            raise Refusal(ErrorCode.NOT_ENOUGH_REPLICAS, "an earlier batch of this producer must be stored first")
+
+
 class Sequence:
     """Where a producer is in a mailbox. Valid for one turn of the event loop."""
 
-    def __init__(self, partition: Partition, mailbox: Mailbox, owner: bytes, batch: Batch) -> None:
+    def __init__(self, partition: Partition, mailbox: Mailbox, owner: bytes, batch: Batch, gaps: Gaps) -> None:
         """`owner` begins the idempotency ids of the user. Raises Refusal if an earlier batch is missing."""
         self._partition, self._mailbox, self._batch = partition, mailbox, batch
         # With the address, it has a row of its own. An entry of a full row could not change.
         self._id = b"%bkafka-producer.%x.%x.%b." % (owner, batch.producer, batch.epoch, mailbox.address)
         found = partition.writer.ids.find(mailbox, self._id)
         expected = found[0] if found is not None else 0 if self._is_new() else batch.sequence
-        self._known = (expected - batch.sequence) % _SEQUENCES  # records from the beginning of the batch on
-        if self._known > _SEQUENCES // 2:
-            # After OUT_OF_ORDER_SEQUENCE_NUMBER, a client may number its records again, which changes their ids.
-            raise Refusal(ErrorCode.NOT_ENOUGH_REPLICAS, "an earlier batch of this producer must be stored first")
+        known = (expected - batch.sequence) % _SEQUENCES  # records from the beginning of the batch on
+        is_early = known > _SEQUENCES // 2
+        gaps.check(self._id, expected, is_early=is_early)
+        self._known = 0 if is_early else known
 
     def _is_new(self) -> bool:
         """Whether the mailbox would know the producer if it had got any record of it."""

@@ -12,8 +12,11 @@ from aiokafka import codec
 from broker_node.protocols.kafka.batches import Refusal, parse_batch, records_of
 from broker_node.protocols.kafka.headers import lines_of, record_of
 from broker_node.protocols.kafka.records import Record
+from broker_node.protocols.kafka.sequences import Gaps
+from mq9.limits import KAFKA_GAP_S
 from mq9.protocol.headers import with_lines
 from mq9.protocol.message import Fetched, StoredMessage
+from mq9.testing.clock import ManualClock
 from tests.protocols.kafka.raw import batch_of
 
 HEADERS = [("a", b"1"), ("a", b"\xff\r\nb: %41"), ("ü =:", b" x "), ("n", None), ("e", b""), ("kafka-key", b"k"), ("a", b"1")]
@@ -43,6 +46,17 @@ def test_damaged_batch_raises_only_refusal(kind: int, compress: Any) -> None:
         with suppress(Refusal):
             for record in records_of(parse_batch(batch_of(ODD, attributes=kind, content=damaged), 4096)):
                 lines_of(record)
+
+
+def test_batch_waits_only_while_the_earlier_one_is_retried() -> None:
+    clock = ManualClock()
+    gaps = Gaps(clock)
+    for _ in range(2):
+        gaps.check(b"p", 5, is_early=False)
+        with pytest.raises(Refusal):
+            gaps.check(b"p", 5, is_early=True)
+        clock.advance(KAFKA_GAP_S + 1)
+    gaps.check(b"p", 5, is_early=True)
 
 
 def test_encoded_header_cannot_be_one_of_the_broker() -> None:

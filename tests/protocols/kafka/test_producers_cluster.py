@@ -12,13 +12,16 @@ import confluent_kafka
 import kafka
 import pytest
 
+import mq9
+from tests.cli.test_worker_conversion import running
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.interop.programs import prepare
 from tests.meta.cluster import until
 from tests.protocols.kafka.clients import ConfluentReader, leaves_sockets
-from tests.protocols.kafka.test_producers import create
+from tests.protocols.kafka.test_producers import create, records, write
 from tests.protocols.kafka.test_programs import JAVA
 from tests.protocols.kafka.test_shared_address import RoundRobin
+from tests.support.ports import free_ports
 from tests.support.server import ServerProcess
 
 pytestmark = leaves_sockets
@@ -51,6 +54,19 @@ def with_java(address: str, is_done: Event, topic: str = TOPIC, compression: str
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         is_done.wait()
         return int(process.communicate(b".")[0])
+
+
+@pytest.mark.slow
+def test_workers_share_the_port(tmp_path: Path) -> None:
+    (tmp_path / "access").write_text("anyone may send, receive, manage >\n")
+    [port], sent = free_ports(1), [bytes(900_000), *(b"%d" % number for number in range(1200))]
+    address = f"127.0.0.1:{port}"
+    with running(tmp_path / "data", "--workers", "2", "--kafka-port", str(port)) as server:
+        for topic in ("a", "b", "c", "d"):
+            with mq9.connect_sync(f"nats://{server.url.rpartition('@')[2]}") as client:
+                client.mailbox_create(topic)
+            assert write(address, topic, records(*sent), {"enable.idempotence": True}) == list(range(1, len(sent) + 1))
+            assert ConfluentReader(address).read_all(topic) == sent
 
 
 @pytest.mark.long
@@ -87,7 +103,7 @@ async def test_killed_leader_loses_and_repeats_nothing(tmp_path: Path, is_balanc
 
                 await until("the records of all producers", has_all)
 
-            writing = asyncio.gather(*[asyncio.to_thread(write, proxy.address, is_done) for write in writers.values()])
+            writing = asyncio.gather(*[asyncio.to_thread(each, proxy.address, is_done) for each in writers.values()])
             try:
                 await read_until([300] * len(writers))
                 for _ in range(2):
