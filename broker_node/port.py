@@ -57,6 +57,7 @@ class Sent(msgspec.Struct, gc=False):
 
 
 _SUCCESS: Final = b'{"error":""'
+_NO_MESSAGE: Final = b'{"from_id":%d,"limit":1}' % (1 << 63)  # a QUERY that finds nothing
 _RETRY_S: Final = 1.0
 _sent: Final = msgspec.json.Decoder(Sent)
 _messages: Final = msgspec.msgpack.Decoder(list[Fetched])
@@ -144,6 +145,17 @@ class Port(NullClient):
         request = Request(self._broker, self, self._broker.route(subject), b"", b"", b"")
         authorize(request)
         return request
+
+    def find_recipient(self, address: bytes, done: Done) -> None:
+        """Whether a mailbox exists. It needs the grant to send there, because a SEND would also reveal this."""
+        route, access = self._broker.route(b"%bMSG.QUERY.%b" % (self._prefix, address)), self.access
+        if access is not None and not access.decide("send", route.argument, is_owner=bool(route.owner_hash)).is_permitted:
+            done(access.forbidden("send", route.argument))
+            return
+        reply_to = self.expect(lambda _, reply: done(failure_in(reply)))
+        request = Request(self._broker, self, route, reply_to, b"", _NO_MESSAGE)
+        request.is_admitted, request.owner_hash = True, route.owner_hash or None
+        self._broker.process(request)
 
     def submit(self, message: Publish, done: Replied, *, ends_with_client: bool = False) -> None:
         """Run a request for the `Api` of an extension that no client can send. The extension checks grants, and decodes."""
