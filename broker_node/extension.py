@@ -51,6 +51,9 @@ class PartitionPart:
     def on_removed(self, mailbox: Mailbox) -> None:
         """A mailbox is removed with the open batch."""
 
+    def on_alarm(self, mailbox: Mailbox) -> None:
+        """An EXPIRY row of the kind ALARM is due, and is deleted with the open batch. It is a timer that survives a restart."""
+
     def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None:
         """Why the part cannot wake a worker for this mailbox, if that is its job."""
         return None
@@ -130,6 +133,10 @@ class Extension:
 
     def start(self) -> None:
         """The broker begins to serve."""
+
+    def resolve(self, subject: bytes) -> Route | None:
+        """The route of a request of `Port.submit`, or of one that another broker has forwarded; None if it is not its own."""
+        return None if self.api is None else self.api.resolve(subject)
 
     def on_client_writable(self, client: Client) -> None:
         """The socket of a client has accepted queued bytes."""

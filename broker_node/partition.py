@@ -392,6 +392,11 @@ class Partition:
         for part in self._attached:
             part.on_removed(mailbox)
 
+    def on_alarm(self, mailbox: Mailbox) -> None:
+        """See `PartitionPart.on_alarm`."""
+        for part in self._attached:
+            part.on_alarm(mailbox)
+
     def is_waiting(self, mailbox: Mailbox, task: bytes, msg_id: int) -> bool:
         """Whether a task has not ended, and needs this message."""
         return self.tasks.is_waiting(mailbox, task, msg_id)
@@ -453,7 +458,8 @@ class Partition:
 
     def on_dead_letter(self, mailbox: Mailbox, group: Group, delivery: Delivery, item: Fetched, reason: str) -> None:
         """The group must not get this message again."""
-        self.dead_letters.move(mailbox, group, delivery, item, reason)
+        if mailbox.keeper is None or not mailbox.keeper.takes_letter(group, delivery, reason):
+            self.dead_letters.move(mailbox, group, delivery, item, reason)
 
     def on_damaged(self, failure: StorageError) -> None:
         """A record cannot be read."""

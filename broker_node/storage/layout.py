@@ -86,6 +86,7 @@ class ExpiryKind(IntEnum):
     DELAYED = 9  # the DELAY_ID key
     UPLOAD = 10  # mailbox u64 | digest of an object
     PARTS = 11  # the OBJECT key of the first part that is not deleted yet
+    ALARM = 12  # mailbox u64: see `PartitionPart.on_alarm`
 
 
 class TaskRow(IntEnum):

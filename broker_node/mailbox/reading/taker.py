@@ -154,6 +154,9 @@ class Taker:
 
     def lease(self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, batch: FetchBatch) -> None:
         """Add the message to the batch, unless it belongs to a task and the group does not get it now."""
+        if mailbox.keeper is not None and mailbox.keeper.withholds(group, delivery, message):
+            batch.rows_skipped += 1
+            return
         if batch.params.lease_ms and message.header.startswith(TASK_START) and mailbox.stream is None:
             found = self.events.on_task_reached(mailbox, group, delivery, message, batch.lease)
             if found is None:
@@ -170,14 +173,14 @@ class Taker:
         """Lease messages that the group reaches for the first time."""
         cursor = group.tiers[tier]
         visible_id = mailbox.visible_id
-        tags = batch.params.tags
+        tags, keeper = batch.params.tags, mailbox.keeper
         while not batch.is_full and cursor.last_delivered_id < visible_id and group.unacked_count < UNACKED_PER_GROUP_MAX:
             start, stop = tier_range(mailbox.id, tier, cursor.last_delivered_id, visible_id)
             rows = mailbox.store.scan(Table.MESSAGE, start, stop, batch.room, batch.budget)
             if not rows:
                 cursor.last_delivered_id = visible_id
                 return
-            if not tags and not cursor.unread_ranges and cursor.last_maybe_delivered_id <= cursor.last_delivered_id:
+            if not (tags or keeper or cursor.unread_ranges) and cursor.last_maybe_delivered_id <= cursor.last_delivered_id:
                 messages, size = read_messages(rows, batch.now_ms)
                 if messages:
                     group.lease_new(batch.lease, messages)
@@ -201,7 +204,7 @@ class Taker:
                     self.events.on_dead_letter(
                         mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER
                     )
-                elif message.header:
+                elif message.header or keeper:
                     self.lease(mailbox, group, delivery, message, batch)
                 else:
                     group.lease(batch.lease, delivery)

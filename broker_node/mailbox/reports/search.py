@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, Protocol
 
 from broker_node.mailbox.mailboxes import Mailboxes
-from broker_node.mailbox.model import QUEUE_PREFIX, Mailbox, StorageBackend
+from broker_node.mailbox.model import INTERNAL_PREFIX, QUEUE_PREFIX, Mailbox, StorageBackend
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.reports.having import DEAD_LETTERS, look_for
@@ -78,7 +78,7 @@ def _find_among_all(partition: Partition, page: Page, search: Search, found: Fou
                 if search.having and not (yield from _has(partition, backend, row, search)):
                     continue
                 mailbox = _live_mailbox(mailboxes, backend, unpack_u64(row[0][:_ID_BYTES]))
-                if mailbox is None or mailbox.definition.is_mqtt_queue != is_of_queues:
+                if not mailbox or mailbox.definition.is_mqtt_queue != is_of_queues or mailbox.address.startswith(INTERNAL_PREFIX):
                     continue
                 if not (is_of_queues or (mailbox.address.startswith(page.prefix) and search.has_text(mailbox.address))):
                     continue

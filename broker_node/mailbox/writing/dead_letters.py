@@ -93,7 +93,7 @@ class DeadLetters:
         """Remove a message from the group, and move it to the dead-letter mailbox if there is one."""
         source = mailbox.definition
         if not source.dead_letter or self.tasks.find_failure(mailbox, group, delivery) is not None:
-            self._stage_removal(mailbox, group, delivery, None)
+            self.stage_removal(mailbox, group, delivery, None)
             self._plan(mailbox)
             return
         tier, msg_id, message, _ = original = self.tasks.input_for(mailbox, item)
@@ -156,7 +156,7 @@ class DeadLetters:
             else:
                 log.warning("a dead letter of mailbox id %d stays there: %s", mailbox.id, _FINAL[failure.code])
             is_copied = failure is None and (original is item or not self._is_deleted(mailbox, original))
-            self._stage_removal(mailbox, group, delivery, original if is_copied else None)
+            self.stage_removal(mailbox, group, delivery, original if is_copied else None)
 
     @staticmethod
     def _is_deleted(mailbox: Mailbox, item: Fetched) -> bool:
@@ -165,7 +165,7 @@ class DeadLetters:
         message = tier_range(mailbox.id, item.tier, item.msg_id - 1, item.msg_id)
         return is_staged or not mailbox.store.keys(Table.MESSAGE, *message, 1)
 
-    def _stage_removal(self, mailbox: Mailbox, group: Group, delivery: Delivery, copied: Fetched | None) -> None:
+    def stage_removal(self, mailbox: Mailbox, group: Group, delivery: Delivery, copied: Fetched | None) -> None:
         """Acknowledge the message, and delete the one that was copied, if the mailbox has no other group."""
         with mailbox.backend.commit.atomic():
             self._fail_task(mailbox, group, delivery)

@@ -221,6 +221,9 @@ class Reclaimer:
             self.mailboxes.ids.expire(backend, kind, key)
         elif kind == ExpiryKind.MAILBOX:
             self._expire_mailbox(backend, key)
+        elif kind == ExpiryKind.ALARM:
+            if (mailbox := self.mailboxes.by_mailbox_id(backend, unpack_u64(key))) is not None:
+                self.mailboxes.events.on_alarm(mailbox)
         elif kind == ExpiryKind.TASK:
             mailbox = self.mailboxes.by_mailbox_id(backend, unpack_u64(key[:8]))
             return self.tasks.on_due(mailbox, key[8:]) if mailbox is not None and not mailbox.is_removed else 0

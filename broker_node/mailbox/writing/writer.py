@@ -37,6 +37,7 @@ from mq9.nats.frames import Publish
 from mq9.protocol.headers import (
     NEW_TASK,
     NO_OPTIONS,
+    TASK_START,
     SendOptions,
     has_only,
     is_for_archive,
@@ -169,7 +170,7 @@ class MessageWriter:
         backend, commit = mailbox.backend, mailbox.backend.commit
         if not backend.is_writable or (self.full_accounts and mailbox.definition.account in self.full_accounts):
             return 0
-        if mailbox.definition.stream:
+        if mailbox.definition.stream or mailbox.keeper is not None:
             return 0
         if backend.in_memory is not None and not backend.has_room(mailbox.definition.account, sum([len(m.payload) for m in run])):
             return 0
@@ -236,6 +237,8 @@ class MessageWriter:
         """
         options, header = new.options, new.header
         tier, expires_ms = options.tier, options.ttl_ms and now_ms - age_ms + options.ttl_ms
+        if expires_ms and mailbox.keeper is not None and not header.startswith(TASK_START):
+            expires_ms = 0
         fields = max(mailbox.last_ms, now_ms), expires_ms, header, options.key, options.tags, new.reply, new.payload
         message = tuple.__new__(StoredMessage, fields)  # in half of the time of its constructor
         has_lines = header and _names_storage_or_key(header)
@@ -309,6 +312,8 @@ class MessageWriter:
         messages that are not needed any more."""
         if mailbox.definition.stream:
             mailbox.check_not_stream()
+        if mailbox.keeper is not None and replaced is None:
+            mailbox.keeper.check_room()
         backend, account = mailbox.backend, mailbox.definition.account
         is_full = not backend.is_writable or (self.full_accounts and account in self.full_accounts)
         if is_full or (backend.in_memory is not None and not backend.has_room(account, size)):
