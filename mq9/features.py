@@ -59,6 +59,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    OPEN_WINDOWS: the window of a client of another broker stays open at the leader. Brokers of level 5 reply once.
    SUBTASKS: tasks have relatives, several files, forms of questions and a kept input, which brokers of level 5 would drop.
    RESTRICTED_FIELDS: an agent has fields for certain users. Brokers of level 5 would register them for everybody.
+   AMQP: the definition of a mailbox has the arguments of its queue. Brokers of level 5 would drop them.
    MAILBOXES_HAVING: a search for mailboxes has the field `having`. Brokers of level 5 would ignore it.
 """
 
@@ -118,3 +119,4 @@ MAILBOXES_HAVING: Final = 6
 SIGNED_CARDS: Final = 6
 OPEN_WINDOWS: Final = 6
 SUBTASKS: Final = 6
+AMQP: Final = 6

@@ -488,6 +488,12 @@ AMQP_CHANNELS_MAX: Final = 2047  #: of one connection; same as RabbitMQ
 AMQP_UNCONFIRMED_MAX: Final = 4096  # publications and acknowledgements of one connection in progress; then it is not read
 AMQP_RUN_MAX: Final = 256  # messages that are stored or fetched together: about one turn of a connection
 AMQP_RETRY_S: Final = 0.5  # pause before a fetch or an acknowledgement is tried again, for example without a leader
+AMQP_BINDINGS_MAX: Final = 10_000  #: of one exchange, whose leader has them in memory
+AMQP_QUEUE_USERS_MAX: Final = 1000  #: consuming connections of one queue, and also its exchanges: one row has all of them
+AMQP_COPIES_MAX: Final = 1000  #: queues that get one message; all copies are in one commit
+AMQP_COPIES_BYTES_MAX: Final = 32 * 1024 * 1024  #: these copies together: half of what may wait for a commit
+AMQP_MATCH_STEPS_MAX: Final = 50_000  # to match a routing key with patterns that are full of wildcards: some milliseconds
+AMQP_OWNER_WAIT_S: Final = 10  #: after so long without a link to a broker, its connections lose their temporary queues
 AMQP_UNACKED_MAX: Final = 65_535  #: deliveries of one channel without an acknowledgement: the largest prefetch count
 
 # --- Kafka clients --------------------------------------------------------------------------------------------

@@ -1,0 +1,335 @@
+"""What one connection does with queues and exchanges. Each step sees the effects of the earlier ones."""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from itertools import groupby, islice
+from typing import Any, Final, NamedTuple, TypeVar
+
+from pamqp.base import Frame
+from pamqp.commands import Exchange, Queue
+
+from broker_node.broker import Broker
+from broker_node.commands.names import resolve
+from broker_node.commands.request import Permission
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.port import Port, Sent
+from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
+from broker_node.protocols.amqp.routing import model
+from broker_node.protocols.amqp.routing.extension import RoutingExtension
+from broker_node.protocols.amqp.routing.model import Ask, Binding, Copies, refused
+from broker_node.protocols.amqp.routing.steps import gather, spawn, wait
+from mq9.access.tenants import with_prefix
+from mq9.errors import Mq9Error, error, from_reply
+from mq9.features import AMQP
+from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_RUN_MAX, HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
+from mq9.nats.frames import Publish
+from mq9.protocol.address import hash_token, new_secret, split_token
+
+T = TypeVar("T")
+Routed = Callable[[bool | Failure], None]
+
+_GENERATED: Final = "amq.gen-"
+_NAMES_MAX: Final = 1024  # whose address a connection remembers
+_FLAGS: Final = ("durable", "exclusive", "auto_delete", "internal", "if_unused", "if_empty")
+
+
+class Source(NamedTuple):
+    """Where a consumer reads."""
+
+    address: bytes
+    messages: int
+    group: str = model.GROUP
+    is_own: bool = False
+
+
+class _Publication(NamedTuple):
+    exchange: str
+    key: str
+    message: Publish
+    done: Routed
+
+
+class _Job(NamedTuple):
+    work: Callable[[], Coroutine[Any, None, object]]
+    done: Callable[[Any], None]
+
+
+def _flags(method: Frame) -> model.Options:
+    return {name: True for name in _FLAGS if getattr(method, name, False)}
+
+
+class Routing:
+    """Each `done` is called once, at once or later, with a result or a `Failure`."""
+
+    def __init__(self, broker: Broker, port: Port, prefix: str) -> None:
+        """`prefix`: that of a tenant, or empty."""
+        self._broker, self._port, self._prefix = broker, port, prefix
+        self._extension = broker.parts[RoutingExtension]
+        self._id = f"{self._extension.node} {secrets.token_hex(8)}"
+        self._extension.open_connections.add(self._id)
+        self._addresses: dict[str, bytes] = {}
+        self._consumers: dict[bytes, int] = {}  # by address, as in `Declared`
+        self._owned: set[bytes] = set()
+        self._steps: deque[_Publication | _Job] = deque()
+        self._is_busy = False
+        self._sends = 0  # without a result
+        self._on_sent_all: Callable[[], None] = ignore_result
+
+    def address(self, queue: str) -> bytes:
+        return self._addresses.get(queue) or model.queue_address(self._prefix, queue)
+
+    def find(self, queue: str, done: Callable[[Any], None]) -> None:
+        """`address`, also for the name of an agent."""
+        self._add(_Job(partial(self._find, queue), done))
+
+    def run(self, method: Frame, done: Callable[[Any], None]) -> None:
+        """A method of the classes Queue and Exchange. The result is its reply."""
+        self._add(_Job(partial(self._run, method), done))
+
+    def open(self, queue: str, done: Callable[[Any], None], *, consumes: bool, exclusive: bool = False) -> None:
+        """Before a consumer begins, and before each `get`. The result is a `Source`."""
+        self._add(_Job(partial(self._open, queue, -1 if exclusive else int(consumes)), done))
+
+    def cancel(self, source: Source, done: Callable[[Any], None]) -> None:
+        self._add(_Job(partial(self._cancel, split_token(source.address)[0]), done))
+
+    def publish(self, exchange: str, key: str, messages: Sequence[tuple[Publish, Routed]]) -> None:
+        """The result says whether a queue has the message."""
+        if not (exchange or self._is_busy) and key in self._addresses:
+            self._send("", Binding(self._addresses[key], key=key), messages)
+        else:
+            self._add(*[_Publication(exchange, key, *each) for each in messages])
+
+    def close(self, done: Callable[[Any], None] = ignore_result) -> None:
+        """End the consumers and the exclusive queues. Publications continue."""
+        self._extension.open_connections.discard(self._id)
+        self._on_sent_all()  # a closed port reports no results
+        self._add(_Job(self._leave, done))
+
+    def _add(self, *steps: _Publication | _Job) -> None:
+        self._steps.extend(steps)
+        if not self._is_busy:
+            self._is_busy = True
+            spawn(self._work(), ignore_result)
+
+    async def _work(self) -> None:
+        while self._steps and not self._broker.is_closed:
+            if isinstance(step := self._steps[0], _Job):
+                await self._sent_all()
+            (result,) = await gather([partial(spawn, step.work() if isinstance(step, _Job) else self._publish(step.exchange))])
+            if self._steps and self._steps[0] is step:
+                self._steps.popleft().done(result)
+        self._is_busy = False
+
+    async def _sent_all(self) -> None:
+        if self._sends and self._id in self._extension.open_connections:
+            await wait(partial(setattr, self, "_on_sent_all"))
+            self._on_sent_all = ignore_result
+
+    async def _call(self, command: str, address: bytes, kind: type[T], name: str = "", **fields: Any) -> T:
+        if self._broker.feature_level < AMQP:
+            raise error("UNAVAILABLE", reason="AMQP needs the newest release on all brokers")
+        address, token = (address, b"") if address.startswith(model.EXCHANGES) else split_token(address)
+        try:
+            return await model.call(
+                self._port, command, address, Ask(name, self._prefix, self._id, hash_token(token), **fields), kind
+            )
+        except Mq9Error as failure:
+            if failure.code != "MAILBOX_NOT_FOUND":
+                raise
+        self._addresses.pop(name, None)
+        raise AmqpError(Code.NOT_FOUND, f"no queue '{name}'")
+
+    async def _find(self, queue: str) -> bytes:
+        """The address of a queue, whose name can be that of an agent."""
+        address, access = self.address(queue), self._port.access
+        if queue not in self._addresses:
+            if queue and not queue.startswith((_GENERATED, "$")) and "~" not in queue:
+                name = with_prefix(self._prefix, queue)
+                found = (await wait(lambda done: resolve(self._broker, name, done, done, self._prefix))).encode()
+                if found and (access is None or any(access.decide(each, found).is_permitted for each in Permission)):
+                    address = address if found == name.encode() else found
+            if len(self._addresses) >= _NAMES_MAX:
+                self._addresses.clear()
+            self._addresses[queue] = address
+        return address
+
+    def _exchange(self, name: str) -> bytes:
+        if not name:
+            raise AmqpError(Code.ACCESS_REFUSED, "operation not permitted on the default exchange")
+        return model.exchange_address(self._prefix, name)
+
+    # --- Methods --------------------------------------------------------------------------------------------------
+
+    async def _run(self, method: Any) -> Frame:
+        if isinstance(method, Queue.Declare):
+            return await self._declare(method)
+        if getattr(method, "arguments", None) and not getattr(method, "passive", False):
+            raise refused(f"the argument '{next(iter(method.arguments))}' is not supported")
+        if isinstance(method, Exchange.Declare):
+            if not method.passive and method.exchange_type not in model.BUILT_IN.values():
+                code = Code.NOT_IMPLEMENTED if method.exchange_type == "headers" else Code.COMMAND_INVALID
+                raise AmqpError(code, f"the exchange type '{method.exchange_type}' is not supported: use direct, fanout or topic")
+            options = None if method.passive else {"type": method.exchange_type, **_flags(method)}
+            await self._call("DECLARE_EXCHANGE", self._exchange(method.exchange), object, method.exchange, options=options)
+            return Exchange.DeclareOk()
+        if isinstance(method, Exchange.Delete):
+            await self._call("DELETE_EXCHANGE", self._exchange(method.exchange), object, method.exchange, options=_flags(method))
+            return Exchange.DeleteOk()
+        if isinstance(method, Exchange.Bind | Exchange.Unbind):
+            raise AmqpError(Code.NOT_IMPLEMENTED, "bindings between exchanges are not supported")
+        address = await self._find(name := method.queue)
+        if isinstance(method, Queue.Delete):
+            count = await self._call("DELETE", address, int, name, options=_flags(method))
+            self._owned.discard(split_token(address)[0])
+            return Queue.DeleteOk(count)
+        if isinstance(method, Queue.Purge):
+            count, until_id = await self._call("PURGE", address, tuple[int, int], name)
+            while until_id:
+                more, until_id = await self._call("PURGE", address, tuple[int, int], name, until_id=until_id)
+                count += more
+            return Queue.PurgeOk(count)
+        self._exchange(method.exchange)
+        is_new = isinstance(method, Queue.Bind)
+        try:
+            await self._call(
+                "BIND" if is_new else "UNBIND", address, object, name, exchange=method.exchange, keys=[method.routing_key]
+            )
+        except AmqpError as failure:
+            if is_new or failure.code != Code.NOT_FOUND:
+                raise
+        return Queue.BindOk() if is_new else Queue.UnbindOk()
+
+    async def _declare(self, method: Queue.Declare) -> Queue.DeclareOk:
+        name, options = method.queue, None
+        if not method.passive:
+            if name.startswith("amq.") and split_token(self.address(name))[0] not in self._owned:
+                raise AmqpError(Code.ACCESS_REFUSED, "names that begin with 'amq.' are reserved")
+            name, options = (
+                name or _GENERATED + new_secret().decode(),
+                _flags(method) | model.check_arguments(method.arguments or {}),
+            )
+        address = await self._find(name)
+        reply = Queue.DeclareOk("", *await self._call("DECLARE", address, tuple[int, int], name, options=options))
+        reply.queue = name  # the constructor rejects names that RabbitMQ accepts
+        if method.exclusive:
+            self._owned.add(split_token(address)[0])
+        return reply
+
+    async def _open(self, queue: str, more: int) -> Source:
+        address = await self._find(queue)
+        count = self._consumers.get(public := split_token(address)[0], 0)
+        if count and more and min(count, more) < 0:
+            raise AmqpError(Code.ACCESS_REFUSED, f"queue '{queue}' in exclusive use")
+        messages = await self._call("OPEN", address, int, queue, consumers=more and count + more)
+        if more:
+            self._consumers[public] = count + more
+        return Source(address, messages)
+
+    async def _cancel(self, address: bytes) -> None:
+        if count := abs(self._consumers.pop(address, 1)) - 1:
+            self._consumers[address] = count
+        await self._call("CANCEL", address, object, consumers=count)
+
+    async def _leave(self) -> None:
+        """If this fails, the leader of a queue finds out later that the connection has ended."""
+        addresses, self._owned, self._consumers = {*self._owned, *self._consumers}, set(), {}
+        for address in addresses:
+            await model.call(self._port, "CANCEL", address, Ask(), object)
+
+    # --- Publishing -----------------------------------------------------------------------------------------------
+
+    async def _publish(self, exchange: str) -> None:
+        """Take the first publications. If their queues cannot be found, all of them get the error."""
+        run: list[_Publication] = []
+        size = 0
+        for step in islice(self._steps, AMQP_RUN_MAX):
+            if isinstance(step, _Job) or step.exchange != exchange or size >= PAYLOAD_BYTES_MAX:
+                break
+            run.append(step)
+            size += len(step.message.header) + len(step.message.payload)
+        try:
+            routes = await self._route(exchange, [each.key for each in run])
+        except (Mq9Error, AmqpError) as failure:
+            for _ in run:
+                self._steps.popleft().done(failure)
+            return
+        routed, size = [], 0
+        for each, bindings in zip(run, routes, strict=False):
+            size += len(bindings) * len(each.message.payload)
+            is_alone = len(bindings) > 1 and any(binding.is_limited for binding in bindings)
+            if routed and (is_alone or size > AMQP_COPIES_BYTES_MAX):
+                break
+            self._steps.popleft()
+            try:
+                self._check(each, len(bindings))
+                routed.append((each, bindings))
+            except (Mq9Error, AmqpError) as failure:
+                each.done(failure)
+        has_copies = any(len(bindings) > 1 for _, bindings in routed)
+
+        def only_queue(item: tuple[_Publication, list[Binding]]) -> Binding | None:
+            """A change of the way waits for a commit, so plain messages go with those for several queues."""
+            each, bindings = item
+            is_direct = len(bindings) == 1 and (not has_copies or bindings[0].is_limited or b"9-" in each.message.header)
+            return bindings[0] if is_direct else None
+
+        for binding, same in groupby(routed, only_queue):
+            if binding is None:
+                await self._store(exchange, list(same))
+            else:
+                self._send(exchange, binding, [(each.message, each.done) for each, _ in same])
+
+    async def _route(self, exchange: str, keys: list[str]) -> list[list[Binding]]:
+        if exchange:
+            return await self._call("ROUTE", self._exchange(exchange), list[list[Binding]], exchange, keys=keys)
+        return [[Binding(await self._find(key), key=key)] for key in keys]
+
+    def _check(self, publication: _Publication, queues: int) -> None:
+        access, message = self._port.access, publication.message
+        if access is not None and publication.exchange:
+            name = self._exchange(publication.exchange).removeprefix(model.EXCHANGES)
+            if not access.is_message_permitted(access.decide("publish", name), len(message.payload)):
+                raise access.forbidden("publish", name)
+            if message.reply and not self._broker.publisher.may_name_reply(access, message.reply):
+                raise access.forbidden("ask for a reply to", message.reply)
+        if len(message.header) > HEADERS_BYTES_MAX:
+            raise refused(f"the properties and headers may have {HEADERS_BYTES_MAX} bytes")
+        model.check_copies(queues, len(message.payload))
+
+    def _send(self, exchange: str, binding: Binding, messages: Sequence[tuple[Publish, Routed]]) -> None:
+        self._sends += len(messages)
+        self._port.send(binding.queue, [(message, partial(self._on_sent, exchange, binding, done)) for message, done in messages])
+
+    def _on_sent(self, exchange: str, binding: Binding, done: Routed, result: Sent | Mq9Error) -> None:
+        if not isinstance(result, Mq9Error):
+            done(True)
+        elif result.code != "MAILBOX_NOT_FOUND":
+            done(result)
+        else:
+            if exchange:
+                self._extension.forget(self._exchange(exchange), binding)
+            else:
+                self._addresses.pop(binding.key, None)
+            done(False)
+        self._sends -= 1
+        if not self._sends:
+            self._on_sent_all()
+
+    async def _store(self, exchange: str, routed: list[tuple[_Publication, list[Binding]]]) -> None:
+        messages = [Copies(bindings, each.message.header, each.message.reply, each.message.payload) for each, bindings in routed]
+        results: Sequence[bool | tuple[str, str] | Failure] = [False] * len(routed)
+        try:
+            if any(each.bindings for each in messages):
+                await self._sent_all()
+                results = await self._call(
+                    "PUBLISH", self._exchange(exchange), list[bool | tuple[str, str]], exchange, messages=messages
+                )
+        except (Mq9Error, AmqpError) as failure:
+            results = [failure] * len(routed)
+        for (each, _), result in zip(routed, results, strict=True):
+            each.done(from_reply(*result) if isinstance(result, tuple) else result)

@@ -1,0 +1,124 @@
+"""The part of AMQP that each broker has, because it may lead queues and exchanges."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from broker_node.broker import Broker
+from broker_node.cluster.extension import ClusterExtension
+from broker_node.commands.forwardable import InternalRequest
+from broker_node.commands.request import Command, Repeat, Request, Route, Scope
+from broker_node.mailbox.mailboxes import ignore_result
+from broker_node.partition import Partition
+from broker_node.port import Port
+from broker_node.protocols.amqp.errors import AmqpError, Code
+from broker_node.protocols.amqp.routing.exchanges import Exchanges
+from broker_node.protocols.amqp.routing.model import EXCHANGES, REQUESTS, Ask, Binding, call
+from broker_node.protocols.amqp.routing.queues import Queues
+from broker_node.protocols.amqp.routing.steps import gather, spawn
+from mq9.errors import Mq9Error, error
+from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_RETRY_S
+
+if TYPE_CHECKING:
+    from broker_node.cluster.routing.mailbox_router import MailboxRouter
+    from broker_node.cluster.view import ClusterView, PeerLink
+
+_CLOSED: Final = b"$mq9.IN.AMQP.CLOSED"  # which of these connections of a broker have ended?
+_UNAUDITED: Final = ("AMQP.ROUTE", "AMQP.OPEN", "AMQP.CANCEL", "AMQP.ADD", "AMQP.REMOVE")  # steps of something with an event
+
+
+def _handle(handler: Callable[..., Coroutine[Any, None, object]], request: Request) -> None:
+    def reply(result: object) -> None:
+        if isinstance(result, Mq9Error):
+            request.fail(result)
+            return
+        if isinstance(result, AmqpError) and request.broker.audit is not None:
+            request.event = request.event or request.new_event()
+            request.event.result = Code(result.code).name
+        request.respond(msgspec.msgpack.encode((result.code, result.text) if isinstance(result, AmqpError) else (0, result)))
+
+    queues, ask = request.partition.parts[Queues], msgspec.msgpack.decode(request.payload, type=Ask)
+    if request.command.name in _UNAUDITED:
+        request.event = None
+    elif request.event is not None:
+        request.event.detail = ask.exchange
+    spawn(handler(queues.exchanges if request.argument.startswith(EXCHANGES) else queues, request, ask), reply)
+
+
+_HANDLERS: Final[dict[str, Callable[..., Coroutine[Any, None, object]]]] = {
+    "DECLARE": Queues.declare, "OPEN": Queues.open, "CANCEL": Queues.cancel, "PURGE": Queues.purge, "DELETE": Queues.delete,
+    "BIND": Queues.bind, "UNBIND": Queues.unbind, "DECLARE_EXCHANGE": Exchanges.declare, "DELETE_EXCHANGE": Exchanges.delete,
+    "ADD": Exchanges.add, "REMOVE": Exchanges.remove, "ROUTE": Exchanges.route, "PUBLISH": Exchanges.store,
+}  # fmt: skip
+
+
+class RoutingExtension(ClusterExtension):
+    """Resolves the requests, and knows which connections exist."""
+
+    def __init__(self, broker: Broker) -> None:
+        super().__init__(broker)
+        broker.parts[RoutingExtension] = self
+        self.own_port = Port(broker, "amqp")
+        self.node = ""
+        self.open_connections: set[str] = set()  # as in `Ask`
+        self._router: MailboxRouter | None = None
+        self._started_s = broker.clock.monotonic_s()
+        self._lost_s: dict[str, float] = {}  # by broker: when its latest link closed
+
+    def open(self, partition: Partition) -> Queues:
+        return Queues(partition, self)
+
+    def resolve(self, subject: bytes) -> Route | None:
+        if not subject.startswith(REQUESTS):
+            return None
+        name, _, address = subject.removeprefix(REQUESTS).partition(b".")
+        handler, repeat = partial(_handle, _HANDLERS[name.decode()]), Repeat.NEVER if name == b"PUBLISH" else Repeat.ALWAYS
+        return Route(subject, Command(handler, Scope.ADDRESS, None, repeat=repeat, name=f"AMQP.{name.decode()}"), address)
+
+    def join(self, router: MailboxRouter, view: ClusterView) -> None:
+        self._router, self.node = router, view.node
+        router.internal_handlers[_CLOSED] = lambda _, body, done: done(
+            None, msgspec.msgpack.encode(set(msgspec.msgpack.decode(body)) - self.open_connections)
+        )
+
+    def on_link_down(self, link: PeerLink) -> None:
+        self._lost_s[link.node] = self.broker.clock.monotonic_s()
+
+    async def find_closed(self, connections: set[str]) -> set[str]:
+        """Ask their brokers which of them have ended."""
+        by_node: dict[str, set[str]] = {}
+        for each in connections:
+            by_node.setdefault(each.rpartition(" ")[0], set()).add(each)
+        return set().union(*await gather([partial(self._ask, node, own) for node, own in by_node.items()]))
+
+    def _ask(self, node: str, connections: set[str], done: Callable[[object], None]) -> None:
+        def on_reply(failure: Mq9Error | None, reply: bytes) -> None:
+            done(() if failure else msgspec.msgpack.decode(reply))
+
+        if self._router is None or node == self.node:
+            done(connections - self.open_connections)
+        elif node in self._router.linked_nodes:
+            self._router.request_node(node, InternalRequest(_CLOSED, msgspec.msgpack.encode(connections), on_reply))
+        else:
+            is_lost = self.broker.clock.monotonic_s() >= self._lost_s.get(node, self._started_s) + AMQP_OWNER_WAIT_S
+            done(connections if is_lost else ())
+
+    def check_reachable(self, connection: str) -> None:
+        """The client that waits for a queue may be the one that has lost this connection, and must try again."""
+        if self._router is not None and connection.rpartition(" ")[0] not in (self.node, *self._router.linked_nodes):
+            raise error("UNAVAILABLE", reason="the queue belongs to a connection whose broker is out of reach, retry")
+
+    def forget(self, exchange: bytes, binding: Binding, done: Callable[[], None] = ignore_result) -> None:
+        """Remove the bindings of a queue that is gone. `done` follows the first attempt."""
+
+        def on_result(result: object) -> None:
+            if isinstance(result, Mq9Error) and result.retryable:
+                self.broker.hooks.call_later(AMQP_RETRY_S, partial(self.forget, exchange, binding))
+            done()
+
+        if not self.broker.is_closed:
+            spawn(call(self.own_port, "REMOVE", exchange, Ask(binding=binding), bool), on_result)

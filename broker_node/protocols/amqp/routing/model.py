@@ -1,0 +1,190 @@
+"""Names, stored records, and requests between brokers. Records are msgpack arrays: append fields with defaults."""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from broker_node.access.control import Need
+from broker_node.commands.request import Request
+from broker_node.mailbox.model import INTERNAL_PREFIX, Definition
+from broker_node.port import Port, failure_in
+from broker_node.protocols.amqp.errors import AmqpError, Code
+from broker_node.protocols.amqp.routing.steps import wait
+from mq9 import limits
+from mq9.access.principal import Author
+from mq9.access.tenants import with_prefix
+from mq9.errors import error
+from mq9.nats.frames import Publish
+
+T = TypeVar("T")
+
+GROUP: Final = "default"  # as in the clients of mq9, so that their workers and AMQP consumers share the messages
+REQUESTS: Final = b"$mq9.AMQP."  # the name of a request and an address follow. No client can send these subjects
+EXCHANGES: Final = INTERNAL_PREFIX + b"amqp."
+BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic")}
+
+_ESCAPED: Final = re.compile(r"[\x00-\x20\x7f*>~%]|\A[$.]|\.(?=\.|\Z)")
+_TOKEN: Final = re.compile(rf"(?<=.)~[A-Za-z0-9_-]{{{limits.OWNER_TOKEN_CHARS_MIN},{limits.OWNER_TOKEN_CHARS_MAX}}}\Z")
+_MS_MAX: Final = 1000 * limits.TTL_S_MAX
+_ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with their values; None: a name
+    "x-message-ttl": range(_MS_MAX + 1),
+    "x-expires": range(1, _MS_MAX + 1),
+    "x-max-length": range(1 << 63),
+    "x-overflow": ("drop-head", "reject-publish"),
+    "x-dead-letter-exchange": None,
+    "x-dead-letter-routing-key": None,
+    "x-delivery-limit": range(-1, limits.MAX_DELIVER_MAX),
+    "x-max-priority": range(256),
+    "x-queue-type": ("classic", "quorum"),
+    "x-queue-mode": ("default", "lazy"),
+    "x-single-active-consumer": (False,),
+}
+OF_EACH_MAILBOX: Final = ("durable", "x-max-priority", "x-queue-type", "x-queue-mode")
+_NAME_BYTES_MAX: Final = 255
+
+Options = dict[str, Any]  # the arguments of a declaration, and those of its flags that are set
+
+
+class Declared(msgspec.Struct, array_like=True):
+    """What the definition of the mailbox of a queue or an exchange contains."""
+
+    options: Options | None = None  # None: another protocol has created the mailbox
+    name: str = ""
+    prefix: str = ""  # of the tenant
+    author: Author | None = None  # dead letters move with its rights
+    birth: str = ""  # tells the bindings of a queue from those of an earlier one with its name
+    owner: str = ""  # the connection that has an exclusive queue
+    consumers: dict[str, int] = {}  # by connection; -1: one exclusive consumer
+    exchanges: list[bytes] = []  # those that may have bindings of the queue
+
+    def get(self, option: str, default: object = None) -> Any:
+        return (self.options or {}).get(option, default)
+
+    def check_same(self, options: Options, what: str) -> None:
+        for name in sorted({*options, *(self.options or ())}):
+            if options.get(name) != self.get(name) and not (self.options is None and name in OF_EACH_MAILBOX):
+                values = f"received {options.get(name, 'none')!r} but current is {self.get(name, 'none')!r}"
+                raise refused(f"inequivalent arg '{name}' for {what}: {values}")
+
+
+class Binding(msgspec.Struct, array_like=True, frozen=True):
+    """The payload of a message in the mailbox of an exchange."""
+
+    queue: bytes
+    birth: str = ""
+    key: str = ""
+    author: Author | None = None
+    account: str = ""
+    is_limited: bool = False  # the queue rejects messages above a length, so each one needs its own check
+
+
+class Copies(msgspec.Struct, array_like=True):
+    """One message for several queues."""
+
+    bindings: list[Binding]
+    header: bytes
+    reply: bytes
+    payload: bytes
+
+
+class Ask(msgspec.Struct, omit_defaults=True):
+    """The body of each request."""
+
+    name: str = ""  # of the queue or the exchange, as its client writes it
+    prefix: str = ""
+    connection: str = ""  # the name of its broker, a space, and a random text
+    owner_hash: bytes = b""
+    options: Options | None = None  # of a declaration that is not passive, or the conditions of a deletion
+    consumers: int = 0  # that the connection has from now on, as in `Declared`
+    until_id: int = 0  # of a purge that continues
+    exchange: str = ""
+    keys: list[str] = []
+    binding: Binding | None = None
+    messages: list[Copies] = []
+
+
+def refused(text: str) -> AmqpError:
+    """An error that closes only the channel."""
+    return AmqpError(Code.PRECONDITION_FAILED, text)
+
+
+def check_arguments(arguments: Options) -> Options:
+    """Those of a queue, without the ones that only name a default."""
+    for name, value in arguments.items():
+        if name not in _ARGUMENTS:
+            raise refused(f"the argument '{name}' is not supported")
+        if (values := _ARGUMENTS[name]) is None:
+            is_valid = isinstance(value, str) and len(value.encode()) <= _NAME_BYTES_MAX
+        else:
+            is_valid = type(value) is type(values[0]) and value in values
+        if not is_valid:
+            raise refused(f"invalid arg '{name}': it must be {'a name' if values is None else f'in {values}'}")
+    if "x-dead-letter-routing-key" in arguments and "x-dead-letter-exchange" not in arguments:
+        raise refused("x-dead-letter-routing-key needs x-dead-letter-exchange")
+    return {
+        name: value for name, value in arguments.items() if value is not False and (name, value) != ("x-queue-type", "classic")
+    }
+
+
+def _address(start: bytes, prefix: str, name: str) -> bytes:
+    address = start + with_prefix(prefix, _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", name) or "%").encode()
+    if len(address) <= limits.ADDRESS_BYTES_MAX_EXTENDED:
+        return address
+    return f"{address[: limits.ADDRESS_BYTES_MAX].decode(errors='ignore')}%%{sha256(address).hexdigest()}".encode()
+
+
+def queue_address(prefix: str, name: str) -> bytes:
+    """The name, with %XX for what an address cannot contain. An owner token stays."""
+    end = token.start() if "~" in name and (token := _TOKEN.search(name)) else len(name)
+    return _address(b"", prefix, name[:end]) + name[end:].encode()
+
+
+def exchange_address(prefix: str, name: str) -> bytes:
+    """That of its internal mailbox."""
+    return _address(EXCHANGES, prefix, name)
+
+
+def declared_in(definition: Definition) -> Declared:
+    """A copy, which the caller may change."""
+    row = dict(definition.attached).get("amqp")
+    return msgspec.msgpack.decode(row, type=Declared) if row else Declared()
+
+
+def with_declared(definition: Definition, declared: Declared) -> Definition:
+    """The inverse of `declared_in`."""
+    attached = dict(definition.attached) | {"amqp": msgspec.msgpack.encode(declared)}
+    return msgspec.structs.replace(definition, attached=tuple(attached.items()))
+
+
+def need(operation: str, address: bytes, *, is_owner: bool = False) -> Need:
+    """Grants name an exchange like a subject."""
+    return Need(operation, address.removeprefix(EXCHANGES), is_owner)
+
+
+def require(request: Request, *needs: Need) -> None:
+    """Raise FORBIDDEN unless the client has one of these rights."""
+    refusals = [refusal for each in needs if (refusal := request.broker.access.refusal(request.author, [each]))]
+    if len(refusals) == len(needs):
+        raise error("FORBIDDEN", reason=refusals[0].reason)
+
+
+async def call(port: Port, name: str, address: bytes, ask: Ask, kind: type[T]) -> T:
+    """Run a request (extension.py) at the leader of a mailbox. Raises its error."""
+    message = Publish(b"%b%b.%b" % (REQUESTS, name.encode(), address), b"_INBOX.amqp", b"", msgspec.msgpack.encode(ask))
+    reply = await wait(lambda done: port.submit(message, lambda _, payload: done(payload)))
+    if reply.startswith(b"{"):
+        raise failure_in(reply) or error("INTERNAL")
+    code, result = msgspec.msgpack.decode(reply)
+    if code:
+        raise AmqpError(code, result)
+    return msgspec.convert(result, kind)
+
+
+def check_copies(count: int, size: int) -> None:
+    """Raise an AmqpError if one commit cannot have so many copies of a message."""
+    if count > limits.AMQP_COPIES_MAX or count * size > limits.AMQP_COPIES_BYTES_MAX:
+        raise refused(f"a message may go to {limits.AMQP_COPIES_MAX} queues, with {limits.AMQP_COPIES_BYTES_MAX} bytes together")
