@@ -197,10 +197,12 @@ def close_frame(channel: int, failure: AmqpError, index: int) -> bytes:
 
 
 def ack_frame(channel: int, tag: int, is_multiple: bool) -> bytes:
+    """basic.ack."""
     return _frame(FRAME_METHOD, channel, _ACK + _TAG.pack(tag, is_multiple))
 
 
 def deliver_frame(channel: int, consumer: str, tag: int, is_repeated: bool, target: Target) -> bytes:
+    """basic.deliver."""
     name, exchange, key = consumer.encode(), target.exchange.encode(), target.key.encode()
     fields = (_DELIVER, len(name), name, _TAG.pack(tag, is_repeated), len(exchange), exchange, len(key), key)
     return _frame(FRAME_METHOD, channel, b"%b%c%b%b%c%b%c%b" % fields)

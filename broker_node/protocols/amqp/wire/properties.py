@@ -39,6 +39,7 @@ def read_properties(data: bytes) -> Values:
 
 
 def write_properties(values: Mapping[bytes, bytes]) -> bytes:
+    """The inverse of `read_properties`."""
     flags, parts = 0, []
     for name, flag, width in _FLAGS:
         if (value := values.get(name)) is not None:
@@ -48,7 +49,7 @@ def write_properties(values: Mapping[bytes, bytes]) -> bytes:
 
 
 def read_table(data: bytes, depth: int = 0, *, is_array: bool = False) -> Values:
-    """The entries, each beginning with its type. Nested ones are checked, because they could stop a consumer. Raises AmqpError."""
+    """The entries, each beginning with its type. Nested ones are checked: they could stop a consumer. Raises AmqpError."""
     if depth > AMQP_TABLE_DEPTH_MAX:
         raise AmqpError(Code.PRECONDITION_FAILED, f"the headers may have {AMQP_TABLE_DEPTH_MAX} levels")
     end, entries = 0, {}
@@ -70,10 +71,12 @@ def read_table(data: bytes, depth: int = 0, *, is_array: bool = False) -> Values
 
 
 def write_table(entries: Mapping[bytes, bytes]) -> bytes:
+    """The inverse of `read_table`."""
     return b"".join([b"%c%b%b" % (len(name), name, value) for name, value in entries.items()])
 
 
 def text_entry(text: bytes) -> bytes:
+    """A value for `write_table`."""
     return b"S%b%b" % (len(text).to_bytes(4), text)
 
 

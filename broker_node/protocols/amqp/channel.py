@@ -1,0 +1,151 @@
+"""One channel: passes each method to publishing.py, deliveries.py or routing/, replies, and closes after an error."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from pamqp import commands
+from pamqp.base import Frame
+from pamqp.commands import Basic, Confirm, Exchange, Queue
+
+from broker_node.mailbox.reading.ack_processor import Outcome
+from broker_node.protocols.amqp.deliveries import Deliveries
+from broker_node.protocols.amqp.errors import AmqpError, Code, Failure, amqp_error
+from broker_node.protocols.amqp.publishing import Publisher
+from broker_node.protocols.amqp.replies import REPLY_QUEUE
+from broker_node.protocols.amqp.wire.codec import Ack, Content, Method, close_frame, content_frames, method_frame
+
+if TYPE_CHECKING:
+    from broker_node.protocols.amqp.connection import AmqpConnection
+
+T = TypeVar("T")
+
+
+class Channel:
+    """After an error, it ignores its input until the client confirms the end."""
+
+    def __init__(self, connection: AmqpConnection, number: int) -> None:
+        self.connection, self.number = connection, number
+        self.is_open = True
+        self.publisher = Publisher(self)
+        self.deliveries = Deliveries(self)
+        self._queue = ""  # the latest declared one, which an empty name stands for
+
+    def process(self, item: Content | Ack | Frame) -> None:
+        try:
+            if isinstance(item, Content):
+                if self.is_open:
+                    self.publisher.add(item)
+            elif isinstance(item, Ack):
+                self.deliveries.settle(item.tag, Outcome.DONE, is_multiple=bool(item.bits & 1))
+            elif isinstance(item, commands.Channel.Close | commands.Channel.CloseOk):
+                self._on_close(item)
+            elif self.is_open:
+                self._on_method(item)
+        except AmqpError as failure:
+            self.publisher.flush()
+            self.fail(failure, item if isinstance(item, Frame) else Basic.Ack if isinstance(item, Ack) else Basic.Publish)
+
+    def _on_method(self, method: Any) -> None:
+        if getattr(method, "queue", None) == "" and (not isinstance(method, Queue.Declare) or method.passive):
+            self._use_latest_queue(method)
+        match method:
+            case Basic.Nack() | Basic.Reject():
+                outcome = Outcome.RETRY if method.requeue else Outcome.DEAD
+                self.deliveries.settle(method.delivery_tag or 0, outcome, is_multiple=getattr(method, "multiple", False))
+            case Basic.Get():
+                self.deliveries.get(method)
+            case Basic.Consume():
+                self.deliveries.consume(method)
+            case Basic.Cancel():
+                self.deliveries.cancel(method.consumer_tag or "")
+                if not self.connection.defer(Method(self.number, method)):
+                    self.reply(method, method.consumer_tag)
+            case Basic.Qos(prefetch_size=0):
+                # Celery raises the count of a running consumer. Its client sets `global` for this only if the server is RabbitMQ.
+                self.deliveries.limit(method.prefetch_count, is_shared=method.global_ or self.connection.lang == "py-amqp")
+                self.reply(method)
+            case Basic.Recover(requeue=True) | Basic.RecoverAsync(requeue=True):
+                self.deliveries.settle(0, Outcome.RETRY, is_multiple=True)
+                self.reply(method)
+            case Confirm.Select():
+                self.publisher.confirms = True
+                self.reply(method)
+            case commands.Channel.Flow(active=True) | Basic.CancelOk():
+                self.reply(method, 1)
+            case _:
+                self._route(method)
+
+    def _use_latest_queue(self, method: Any) -> None:
+        if not self._queue:
+            raise AmqpError(Code.NOT_FOUND, "no previously declared queue")
+        method.queue = self._queue
+        if isinstance(method, Queue.Bind | Queue.Unbind):
+            method.routing_key = method.routing_key or self._queue
+
+    def _route(self, method: Frame) -> None:
+        if isinstance(method, Queue.Declare) and method.queue.startswith(REPLY_QUEUE):
+            self.reply(method, method.queue, 0, 1)
+        elif method.index >> 16 in (Exchange.frame_id, Queue.frame_id) and method.synchronous:
+            self.connection.routing.run(method, self.awaited(method, partial(self._on_routed, method)))
+        else:
+            numbers = ", ".join(f"{name}={value}" for name, value in method if isinstance(value, int))
+            raise AmqpError(Code.NOT_IMPLEMENTED, f"mq9 does not support {method.name}({numbers})")
+
+    def _on_routed(self, method: Frame, reply: Frame) -> None:
+        if isinstance(reply, Queue.DeclareOk):
+            self._queue = reply.queue or ""
+        if not getattr(method, "nowait", False):
+            self.send(type(reply), *(value for _, value in reply))
+
+    def awaited(self, method: Frame, then: Callable[[T], None]) -> Callable[[T | Failure], None]:
+        """The `done` of a step of a method. The connection processes no input until then."""
+
+        def done(result: T | Failure) -> None:
+            if isinstance(result, Failure):
+                self.fail(result, method)
+            else:
+                then(result)
+            self.connection.release()
+
+        self.connection.holds += 1
+        return done
+
+    def reply(self, method: Frame, *values: object) -> None:
+        if method.synchronous and not getattr(method, "nowait", False):
+            self.send(commands.INDEX_MAPPING[method.index + 1], *values)
+
+    def send(self, kind: type[Frame], *values: object) -> None:
+        if self.is_open:
+            self.connection.link.send(method_frame(self.number, kind, *values))
+
+    def send_message(self, method: bytes, properties: bytes, body: bytes) -> None:
+        if self.is_open:
+            self.connection.count_sent(1, len(body))
+            self.connection.link.send(method + content_frames(self.number, properties, body, self.connection.frame_bytes_max))
+
+    def fail(self, failure: Failure, method: Frame | type[Frame]) -> None:
+        """Close the channel or the connection, as the code demands."""
+        if not self.is_open:
+            return
+        failure = amqp_error(failure)
+        if Code.ACCESS_REFUSED <= failure.code <= Code.PRECONDITION_FAILED:
+            self.connection.link.send(close_frame(self.number, failure, method.index))
+            self.close()
+        else:
+            self.connection.end(failure, method.index)
+
+    def _on_close(self, method: Frame) -> None:
+        self.close()
+        if self.connection.defer(Method(self.number, method)):
+            return
+        del self.connection.channels[self.number]
+        self.connection.return_places()
+        if method.synchronous:
+            self.connection.link.send(method_frame(self.number, commands.Channel.CloseOk))
+
+    def close(self) -> None:
+        self.is_open = False
+        self.deliveries.close()

@@ -1,0 +1,37 @@
+"""Attaches AMQP to a broker."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Final
+
+from broker_node.monitor.pages import Page, Server
+from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
+from mq9.settings import Settings
+
+
+class AmqpExtension(ServerExtension):
+    """The port. Its connections have the same limits as those of NATS clients."""
+
+    connections = 0  # of clients that have logged in
+
+    async def listen(self, server: ServerHost) -> None:
+        if server.settings.amqp_port >= 0:
+            from broker_node.protocols.amqp.connection import accept  # noqa: PLC0415  # most brokers do not need it
+
+            await server.listen(partial(accept, self, server), server.settings.amqp_host, "amqp_port")
+
+    @staticmethod
+    def addresses(settings: Settings, ports: Mapping[str, int]) -> Iterator[str]:
+        if "amqp_port" in ports:
+            yield f"amqp=amqp{'s' if settings.tls_cert else ''}://{url_address(settings.amqp_host, ports['amqp_port'])}"
+
+    def metrics(self) -> Iterator[Measure]:
+        yield Measure("mq9_amqp_connections", "Connected AMQP clients. The metrics above count them too.", self.connections)
+
+    def page_fields(self, server: Server, path: str) -> Page:
+        return {"amqp": {"port": server.ports.get("amqp_port", 0), "connections": self.connections}} if path == "/varz" else {}
+
+
+EXTENSION: Final = AmqpExtension

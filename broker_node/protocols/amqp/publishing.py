@@ -1,0 +1,126 @@
+"""The publications of one channel: collects runs, passes them on, and confirms or returns their messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from pamqp.commands import Basic
+
+from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
+from broker_node.protocols.amqp.replies import DIRECT_PREFIX, REPLY_QUEUE, permitted_reply, send_direct
+from broker_node.protocols.amqp.tasks import RESULT_PREFIX, AwaitedTask, opens_task, store_result
+from broker_node.protocols.amqp.wire.codec import Content, Target, ack_frame, method_frame
+from broker_node.protocols.amqp.wire.messages import header_of
+from broker_node.protocols.amqp.wire.properties import Values, read_properties
+from mq9.errors import Mq9Error, RequestError
+from mq9.limits import AMQP_RUN_MAX, HEADERS_BYTES_MAX
+from mq9.nats.frames import Publish
+
+if TYPE_CHECKING:
+    from broker_node.protocols.amqp.channel import Channel
+
+Routed = Callable[[bool | Failure], None]  # False: no queue takes the message
+
+
+@dataclass(slots=True, eq=False)
+class _Run:
+    """Consecutive publications with one target. They are confirmed together."""
+
+    target: Target
+    first_tag: int
+    are_calls: bool  # tasks with `reply_to`
+    count: int = 0
+    ended: int = 0
+    refused: frozenset[int] = frozenset()
+
+
+class Publisher:
+    """`flush` must follow `add` in the same turn."""
+
+    def __init__(self, channel: Channel) -> None:
+        self.confirms = False
+        self._channel = channel
+        self._next_tag = 1
+        self._run: _Run | None = None  # it has not begun
+        self._messages: list[tuple[Publish, Routed]] = []  # of this run
+        self._properties = self._header = self._reply = b""  # of its latest message, which the next one often repeats
+        self._begun: dict[_Run, None] = {}
+
+    def add(self, content: Content) -> None:
+        """Raises AmqpError."""
+        if content.size != len(content.body):
+            raise AmqpError(Code.PRECONDITION_FAILED, f"message size {content.size} is larger than --max-payload")
+        run = self._run
+        if run is None or run.target != content.target or run.count >= AMQP_RUN_MAX or content.properties != self._properties:
+            values = self._values(content)
+            self._properties, self._header = content.properties, header_of(content.target, values)
+            self._reply = permitted_reply(self._channel.connection, values)
+            are_calls = b"reply-to" in values and opens_task(self._header) is not None
+            if run is None or (run.target, run.are_calls) != (content.target, are_calls) or run.count >= AMQP_RUN_MAX:
+                self.flush()
+                self._run = run = _Run(content.target, self._next_tag, are_calls)
+        done = partial(self._on_routed, run, run.first_tag + run.count, content)
+        self._messages.append((Publish(b"", self._reply, self._header, content.body), done))
+        run.count += 1
+
+    def _values(self, content: Content) -> Values:
+        if len(content.properties) > HEADERS_BYTES_MAX:
+            raise AmqpError(Code.PRECONDITION_FAILED, f"the properties may have {HEADERS_BYTES_MAX} bytes")
+        values, connection = read_properties(content.properties), self._channel.connection
+        user = connection.user if connection.access is None else connection.actor.name
+        if values.get(b"user-id", b"") not in (b"", user.encode()):
+            raise AmqpError(Code.PRECONDITION_FAILED, f"user_id property differs from the authenticated user '{user}'")
+        if values.get(b"reply-to") == REPLY_QUEUE.encode():
+            if (direct := self._channel.deliveries.direct) is None:
+                raise AmqpError(Code.PRECONDITION_FAILED, "fast reply consumer does not exist")
+            values[b"reply-to"] = direct.name.encode()
+        return values
+
+    def flush(self) -> None:
+        run, messages = self._run, self._messages
+        self._run, self._messages = None, []
+        if run is not None and self._channel.is_open:
+            self._next_tag += run.count * self.confirms
+            self._begun[run] = None
+            self._channel.connection.add_progress(run.count)
+            self.route(run.target, messages, are_calls=run.are_calls)
+
+    def route(self, target: Target, messages: Sequence[tuple[Publish, Routed]], *, are_calls: bool = False) -> None:
+        """Pass messages to their queues, to a direct consumer, or to the task whose result they are."""
+        connection = self._channel.connection
+        if not target.exchange and target.key.startswith((DIRECT_PREFIX, RESULT_PREFIX)):
+            for message, done in messages:
+                (send_direct if target.key.startswith(DIRECT_PREFIX) else store_result)(connection, target.key, message, done)
+        elif are_calls:
+            for message, done in messages:
+                AwaitedTask(self._channel, target, message).submit(done)
+        else:
+            connection.routing.publish(target.exchange, target.key, messages)
+
+    def _on_routed(self, run: _Run, tag: int, content: Content, result: bool | Failure) -> None:
+        channel, target = self._channel, run.target
+        if isinstance(result, bool):
+            if not result and target.is_mandatory:
+                method = method_frame(channel.number, Basic.Return, Code.NO_ROUTE, "NO_ROUTE", target.exchange, target.key)
+                channel.send_message(method, content.properties, content.body)
+        elif self.confirms and isinstance(result, Mq9Error) and not isinstance(result, RequestError):
+            run.refused |= {tag}
+        else:
+            channel.fail(result, Basic.Publish)
+        run.ended += 1
+        if run.ended == run.count:
+            if self.confirms and channel.is_open:
+                self._confirm(run)
+            del self._begun[run]
+            channel.connection.add_progress(-run.count)
+
+    def _confirm(self, run: _Run) -> None:
+        channel, tags = self._channel, range(run.first_tag, run.first_tag + run.count)
+        if run is next(iter(self._begun)) and not run.refused:
+            channel.connection.link.send(ack_frame(channel.number, tags[-1], run.count > 1))
+        else:
+            for tag in tags:
+                channel.send(Basic.Nack if tag in run.refused else Basic.Ack, tag, 0)

@@ -1,0 +1,90 @@
+"""`reply_to`: which queues a publisher may name, and direct replies, which travel on a subject and are not stored."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from typing import TYPE_CHECKING, Final
+
+from broker_node.base.subjects import SEND_PREFIX
+from broker_node.port import Port
+from broker_node.protocols.amqp.wire.codec import deliver_frame
+from broker_node.protocols.amqp.wire.messages import delivery_of
+from broker_node.protocols.amqp.wire.properties import Values, write_properties
+from broker_node.pubsub.publisher import Terms
+from broker_node.pubsub.sublist import Subscription
+from mq9.access.tenants import inbox_prefix
+from mq9.errors import Mq9Error
+from mq9.limits import HEADERS_BYTES_MAX
+from mq9.nats.frames import Publish
+from mq9.protocol.address import split_token
+from mq9.protocol.headers import cleaned
+from mq9.protocol.priority import NORMAL
+
+if TYPE_CHECKING:
+    from broker_node.protocols.amqp.channel import Channel
+    from broker_node.protocols.amqp.connection import AmqpConnection
+    from broker_node.protocols.amqp.publishing import Routed
+
+REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
+DIRECT_PREFIX: Final = REPLY_QUEUE + "."
+_DIRECT: Final = re.compile(re.escape(DIRECT_PREFIX) + "([0-9a-f]{32})")
+
+
+def _subject_of(connection: AmqpConnection, queue: str) -> bytes:
+    if direct := _DIRECT.fullmatch(queue):
+        return f"{inbox_prefix(connection.tenant) if connection.tenant else '_INBOX'}.amqp.{direct[1]}".encode()
+    return SEND_PREFIX + split_token(connection.routing.address(queue))[0]
+
+
+def permitted_reply(connection: AmqpConnection, values: Values) -> bytes:
+    """The reply subject of a publication. It proves that the publisher does not borrow the rights of the consumer."""
+    if connection.broker.access.policy is None or not values.get(b"reply-to"):
+        return b""
+    subject = _subject_of(connection, values[b"reply-to"].decode(errors="replace"))
+    return subject if connection.broker.publisher.may_name_reply(connection.access, subject) else b""
+
+
+def check_reply(connection: AmqpConnection, values: Values, subject: bytes) -> None:
+    """Remove the `reply_to` of a delivery that lacks this proof."""
+    queue = values.get(b"reply-to")
+    if (
+        queue
+        and connection.broker.access.policy is not None
+        and subject != _subject_of(connection, queue.decode(errors="replace"))
+    ):
+        del values[b"reply-to"]
+
+
+def send_direct(connection: AmqpConnection, queue: str, message: Publish, done: Routed) -> None:
+    """A reply to another channel needs the same grant as one to a NATS client."""
+    if not _DIRECT.fullmatch(queue):
+        done(False)
+        return
+    try:
+        connection.caller.publish(
+            Publish(_subject_of(connection, queue), message.reply, cleaned(message.header), message.payload), Terms()
+        )
+    except Mq9Error as failure:
+        done(failure)
+    else:
+        done(True)
+
+
+class DirectConsumer:
+    """Gets the replies for one channel. It needs no grant, because the broker chooses its subject."""
+
+    def __init__(self, channel: Channel, tag: str) -> None:
+        self.tag, self.name = tag, DIRECT_PREFIX + secrets.token_hex(16)
+        self._channel = channel
+        self.port = Port(channel.connection.broker, "amqp")
+        self.port.subscribe(Subscription(self.port, _subject_of(channel.connection, self.name), b"", b""), self)
+
+    def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
+        self.deliver(Publish(subject, reply, cleaned(header[:HEADERS_BYTES_MAX]), payload))
+
+    def deliver(self, message: Publish) -> None:
+        channel, (target, values) = self._channel, delivery_of(message.header, NORMAL, self.name)
+        check_reply(channel.connection, values, message.reply)
+        method = deliver_frame(channel.number, self.tag, next(channel.deliveries.tags), False, target)
+        channel.send_message(method, write_properties(values), message.payload)
