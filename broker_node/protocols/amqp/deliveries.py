@@ -29,7 +29,7 @@ from broker_node.protocols.amqp.wire.messages import delivery_of
 from broker_node.protocols.amqp.wire.properties import write_properties
 from mq9.errors import Mq9Error, NotFound
 from mq9.limits import AMQP_RETRY_S, AMQP_RUN_MAX, AMQP_UNACKED_MAX, FETCH_MESSAGES_MAX
-from mq9.protocol.headers import TASK_START
+from mq9.protocol.headers import TASK_START, task_in
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:
@@ -50,6 +50,7 @@ class _Consumer:
     prefetch: int
     acknowledges: bool
     held: dict[int, int] = field(default_factory=dict)  # the times of its unacknowledged messages, by their ids
+    done: dict[int, int] = field(default_factory=dict)  # the same of acknowledged ones, until this is durable
     is_asking: bool = False
     is_deleted: bool = False  # the next queue with its name has the same ids
 
@@ -170,8 +171,13 @@ class Deliveries:
             self._on_failed(consumer, result)
             return
         consumer.is_asking, room = False, self._room(consumer)
-        # A lease can end before its connection, for example with its leader. The consumer must not get the message twice.
-        messages = [each for each in result if consumer.held.get(each.msg_id) != each.message.create_ms]
+        # A lease can end before its connection, for example with its leader. Only a task comes twice then, as a new attempt.
+        messages = [
+            each for each in result if consumer.held.get(each.msg_id) != each.message.create_ms or task_in(each.message.header)
+        ]
+        if done := {each.msg_id for each in messages if consumer.done.get(each.msg_id) == each.message.create_ms}:
+            messages = [each for each in messages if each.msg_id not in done]
+            self._report(consumer, Outcome.DONE, list(done))
         consumer.reader.release([each.msg_id for each in messages[room:]])
         if room:
             self._consumers[consumer.tag] = self._consumers.pop(consumer.tag)
@@ -229,10 +235,12 @@ class Deliveries:
             raise AmqpError(Code.PRECONDITION_FAILED, f"unknown delivery tag {tag}")
         for each in list(itertools.takewhile(lambda other: other <= tag or not tag, self._unacked)) if is_multiple else (tag,):
             consumer, msg_id, key = self._unacked.pop(each)
-            consumer.held.pop(msg_id, None)
+            create_ms = consumer.held.pop(msg_id, 0)
+            if outcome is Outcome.DONE and not key and len(consumer.done) < AMQP_UNACKED_MAX:
+                consumer.done[msg_id] = create_ms
             if key:
                 self._connection.flush()  # its result
-                if (attempt := self._connection.attempts.pop(key)).storing:
+                if (attempt := self._connection.attempts.pop(key)).storing or attempt.is_lost:
                     attempt.then.append(partial(self._report, consumer, outcome, [msg_id]))
                     continue
             self._settled.setdefault((consumer, outcome), []).append(msg_id)
@@ -246,9 +254,12 @@ class Deliveries:
 
     def _report(self, consumer: _Consumer, outcome: Outcome, msg_ids: list[int]) -> None:
         def done(failure: Mq9Error | None) -> None:
-            """After DELIVERY_LOST, the queue delivers the messages again."""
+            """After DELIVERY_LOST, the queue delivers the messages again, and `_on_fetched` acknowledges them."""
             self._connection.add_progress(-1)
-            if failure is not None and failure.retryable:
+            if failure is None:
+                for msg_id in msg_ids:
+                    consumer.done.pop(msg_id, None)
+            elif failure.retryable:
                 self._connection.broker.hooks.call_later(AMQP_RETRY_S, partial(self._report, consumer, outcome, msg_ids))
 
         if self._connection.caller.presence.is_connected and not consumer.is_deleted:

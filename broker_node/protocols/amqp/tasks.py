@@ -49,6 +49,7 @@ class Attempt:
     path: bytes  # its address and its id
     number: int
     storing: int = 0  # results
+    is_lost: bool = False  # its result is not stored, so its acknowledgement must not complete the task
     then: list[Callable[[], None]] = field(default_factory=list)  # its acknowledgement, which must not overtake them
 
 
@@ -79,9 +80,10 @@ def store_result(connection: AmqpConnection, reply_to: str, message: Publish, do
             ask()
             return
         if isinstance(outcome, Mq9Error) and not isinstance(outcome, TaskEnded | NotFound):
-            connection.end(amqp_error(outcome), Basic.Publish.index)  # the task must not complete without its result
+            connection.end(amqp_error(outcome), Basic.Publish.index)
         attempt.storing -= 1
-        while attempt.then and not (attempt.storing or connection.has_ended):
+        attempt.is_lost |= not isinstance(outcome, Sent)
+        while attempt.then and not (attempt.storing or attempt.is_lost):
             attempt.then.pop()()
         done(isinstance(outcome, Sent))
 
@@ -128,7 +130,7 @@ class AwaitedTask:
             self._on_ended(task)
         elif task.moved_to or task.state not in ENDED:
             self._address = task.moved_to.encode() or self._address
-            self._connection.broker.hooks.call_later(AMQP_RETRY_S, self.ask)
+            self._connection.broker.hooks.call_later(AMQP_RETRY_S if task.moved_to else 0, self.ask)
         elif (direct := self._channel.deliveries.direct) is not None and direct.name == self._target.key:
             direct.deliver(self._reply(task))
             self._on_ended(True)

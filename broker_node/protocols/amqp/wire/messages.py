@@ -28,7 +28,7 @@ from mq9.protocol.priority import CRITICAL, URGENT
 _PERSISTENT: Final = b"\x02"
 _PRIORITIES: Final = {CRITICAL: b"\x09", URGENT: b"\x05"}  # the lowest one of each tier
 _SHORT_BYTES_MAX: Final = 255
-_KEPT: Final = bytes(range(0x21, 0x7F)).replace(b"%", b"")
+_KEPT: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _LINES: Final = re.compile(rb"\r\n([!-9;-~]{1,255})[ \t]*:([^\r\n]*)")
 _is_name: Final = re.compile(rb"(?i)(?!amqp-|mqtt-|nats-)[a-z0-9!#$%&'*+.^_`|~-]+").fullmatch
 _has_control: Final = re.compile(rb"[\x00-\x1f\x7f]").search
@@ -46,7 +46,7 @@ def header_of(target: Target, properties: Values) -> bytes:
         values |= {b"exchange": target.exchange.encode(), b"routing-key": target.key.encode()}
     for name, value in values.items():
         text = b"%d" % int.from_bytes(value) if name in NUMBERS else quote_from_bytes(value, _KEPT).encode()
-        lines.append(b"amqp-%b: %b\r\n" % (name, text))
+        lines.append(b"amqp-%b: %b\r\n" % (name, text if text == text.strip() else text.replace(b" ", b"%20")))
     if (priority := values.get(b"priority", b"")) >= _PRIORITIES[URGENT]:
         lines.append(b"mq9-priority: %b\r\n" % (b"critical" if priority >= _PRIORITIES[CRITICAL] else b"urgent"))
     if (expiration := values.get(b"expiration")) is not None:
