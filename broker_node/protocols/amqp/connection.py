@@ -249,8 +249,9 @@ class AmqpConnection(BaseSession[Input]):
 
     def _on_own_method(self, method: Any) -> None:
         if isinstance(method, commands.Connection.Close):
-            for channel in self.channels.values():
-                channel.close()
+            if self._expected is None:
+                self._expected = commands.Connection.Close
+                self._leave()
             if not self.defer(Method(0, method)):
                 self.link.send(method_frame(0, commands.Connection.CloseOk))
                 self.link.close()
@@ -343,7 +344,7 @@ class AmqpConnection(BaseSession[Input]):
 
     def check_alive(self, now: float) -> bool:
         self._active_since_ping = False
-        if self._expected is not None and now > self._deadline_s:
+        if not self._parser.channel_max and now > self._deadline_s:
             self.refuse(Refusal.LATE)
         return False
 
@@ -374,14 +375,20 @@ class AmqpConnection(BaseSession[Input]):
         if self._is_open:
             self.extension.connections -= 1
             self.return_places(self._places)
-            self.broker.hooks.call_soon(self._close_channels)  # one of them can be in the middle of a delivery
+            self.broker.hooks.call_soon(self._close_port)  # a channel can be in the middle of a delivery
 
-    def _close_channels(self) -> None:
+    def _close_port(self) -> None:
+        if self._expected is not commands.Connection.Close:
+            self._leave()
+        self.caller.close()
+
+    def _leave(self) -> None:
+        """Return the messages of the client, and delete its exclusive queues."""
         self.flush()
         while self.channels:
             self.channels.popitem()[1].close()
-        self.routing.close()
-        self.caller.close()
+        self.add_progress(1)
+        self.routing.close(lambda _: self.add_progress(-1))
 
     @property
     def label(self) -> str:

@@ -96,7 +96,7 @@ class Publisher:
                 (send_direct if target.key.startswith(DIRECT_PREFIX) else store_result)(connection, target.key, message, done)
         elif are_calls:
             for message, done in messages:
-                AwaitedTask(self._channel, target, message).submit(done)
+                AwaitedTask(self._channel, message.header).submit(target, message, done)
         else:
             connection.routing.publish(target.exchange, target.key, messages)
 

@@ -95,22 +95,25 @@ def store_result(connection: AmqpConnection, reply_to: str, message: Publish, do
 class AwaitedTask:
     """A task that a client has published with `reply_to`. The wait ends with its connection."""
 
-    def __init__(self, channel: Channel, target: Target, message: Publish) -> None:
+    def __init__(self, channel: Channel, header: bytes) -> None:
         self._channel, self._connection = channel, channel.connection
-        self._message = None if target.exchange else message
-        self._address, self._task = self._connection.routing.address(target.key), b""
-        values = delivery_of(message.header, NORMAL, "")[1]
+        self._address = self._task = b""
+        values = delivery_of(header, NORMAL, "")[1]
         self._target = Target("", values[b"reply-to"].decode(errors="replace"))
         self._correlation_id = values.get(b"correlation-id")
 
-    def submit(self, done: Routed) -> None:
-        message, self._message = self._message, None
-        if message is None:
+    def submit(self, target: Target, message: Publish, done: Routed) -> None:
+        if target.exchange:
             done(AmqpError(Code.PRECONDITION_FAILED, "a task with reply_to needs the default exchange"))
         else:
-            self._connection.caller.relay(
-                b"MSG.SEND." + self._address, message.header, message.payload, partial(self._on_sent, done)
-            )
+            self._connection.routing.find(target.key, partial(self._send, message, done))
+
+    def _send(self, message: Publish, done: Routed, address: bytes | Failure) -> None:
+        if isinstance(address, Failure):
+            done(address)
+        else:
+            self._address = address
+            self._connection.caller.relay(b"MSG.SEND." + address, message.header, message.payload, partial(self._on_sent, done))
 
     def _on_sent(self, done: Routed, _: bytes, reply: bytes) -> None:
         if (failure := failure_in(reply)) is not None:

@@ -18,7 +18,7 @@ from tests.cli.conftest import environment
 from tests.conftest import MakeServer
 from tests.support.certificates import Authority, client_context
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]
 
 
 def test_program_of_the_guide(start_server: MakeServer) -> None:

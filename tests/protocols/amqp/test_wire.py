@@ -25,7 +25,7 @@ HEADERS = {
     "none": None, "bytes": bytearray(b"\xff"), "nested": {"list": [1.5, Decimal("0.1"), NOW]},
 }  # fmt: skip
 PROPERTIES: dict[str, Any] = {
-    "content_type": "text/plain; charset=utf-8", "content_encoding": "gzip", "headers": HEADERS, "delivery_mode": 1, "priority": 7,
+    "content_type": "text/plain; charset=utf-8", "content_encoding": "br", "headers": HEADERS, "delivery_mode": 1, "priority": 7,
     "correlation_id": "100%\n", "reply_to": "back", "expiration": "60000", "message_id": "m", "timestamp": NOW,
     "message_type": "t", "user_id": "token", "app_id": "a",
 }  # fmt: skip
