@@ -17,7 +17,6 @@ from mq9.access.tenants import inbox_prefix
 from mq9.errors import Mq9Error
 from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
-from mq9.protocol.address import split_token
 from mq9.protocol.headers import cleaned
 from mq9.protocol.priority import NORMAL
 
@@ -34,7 +33,7 @@ _DIRECT: Final = re.compile(re.escape(DIRECT_PREFIX) + "([0-9a-f]{32})")
 def _subject_of(connection: AmqpConnection, queue: str) -> bytes:
     if direct := _DIRECT.fullmatch(queue):
         return f"{inbox_prefix(connection.tenant) if connection.tenant else '_INBOX'}.amqp.{direct[1]}".encode()
-    return SEND_PREFIX + split_token(connection.routing.address(queue))[0]
+    return SEND_PREFIX + connection.routing.address(queue)
 
 
 def permitted_reply(connection: AmqpConnection, values: Values) -> bytes:
