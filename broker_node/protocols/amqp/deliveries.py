@@ -52,6 +52,7 @@ class _Consumer:
     held: dict[int, int] = field(default_factory=dict)  # the times of its unacknowledged messages, by their ids
     done: dict[int, int] = field(default_factory=dict)  # the same of acknowledged ones, until this is durable
     is_asking: bool = False
+    is_next: bool = False  # others have taken its room. They wait for its next fetch, or a near queue would always win
     is_deleted: bool = False  # the next queue with its name has the same ids
 
 
@@ -112,6 +113,7 @@ class Deliveries:
             self.direct = None
         elif (consumer := self._consumers.pop(tag, None)) is not None:
             self._connection.return_places()
+            self.ask_soon()
             if consumer.is_asking and not self._connection.has_ended:
                 consumer.reader.end_wait(consumer.number)
             self._leave(consumer.source)
@@ -154,8 +156,9 @@ class Deliveries:
 
     def _ask_all(self) -> None:
         self._will_ask = False
-        for consumer in [each for each in self._consumers.values() if not each.is_asking]:
-            if not self._will_ask:  # otherwise one has got messages, and other clients have the next turn
+        consumers = list(self._consumers.values())
+        for consumer in [each for each in consumers if each.is_next][:1] or consumers:
+            if not (consumer.is_asking or self._will_ask):  # if one has got messages, other clients have the next turn
                 self._ask(consumer)
 
     def _ask(self, consumer: _Consumer) -> None:
@@ -163,10 +166,12 @@ class Deliveries:
         consumer.is_asking = room > 0
         if room:
             consumer.reader.fetch(
-                FeedFetch(consumer.number, tiers=ALL_TIERS, limit=room, waits=True), partial(self._on_fetched, consumer)
+                FeedFetch(consumer.number, tiers=ALL_TIERS, limit=room, waits=not consumer.is_next), partial(self._on_fetched, consumer)
             )
 
     def _on_fetched(self, consumer: _Consumer, result: list[Fetched] | Mq9Error) -> None:
+        consumer.is_next = False
+        self.ask_soon()
         if isinstance(result, Mq9Error):
             self._on_failed(consumer, result)
             return
@@ -182,7 +187,8 @@ class Deliveries:
         if room:
             self._consumers[consumer.tag] = self._consumers.pop(consumer.tag)
             self._deliver(consumer, messages[:room])
-            self.ask_soon()
+        else:
+            consumer.is_next = True
 
     def _on_failed(self, consumer: _Consumer, failure: Mq9Error) -> None:
         consumer.is_deleted = isinstance(failure, NotFound)

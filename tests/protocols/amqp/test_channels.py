@@ -64,10 +64,12 @@ def test_urgent_message_overtakes_beyond_the_prefetch(amqp: Port) -> None:
 @pytest.mark.parametrize("product", ["test", "py-amqp"])
 def test_consumers_share_the_prefetch_of_the_channel(amqp: Port, product: str) -> None:
     program, is_global = amqp(product=product), product == "test"
-    program.fill("one", b"1", b"1", b"1")
-    program.fill("two", b"2", b"2", b"2")
+    program.fill("one", *[b"1"] * 9)
+    program.fill("two", *[b"2"] * 9)
+    if isinstance(amqp.scene.host, ClusterBroker):  # one queue answers faster
+        cluster_of(amqp).move(cluster_of(amqp).slot("one"), "a")
     assert bodies(program.send(Basic.Qos(0, 1, is_global), Basic.Consume(0, "one"), Basic.Consume(0, "two"))) == [b"1"]
-    assert {program.call(Basic.Ack(tag)).body for tag in (1, 2)} == {b"1", b"2"}
+    assert [program.call(Basic.Ack(tag)).body for tag in range(1, 9)].count(b"2") in (3, 4, 5)
     assert len(bodies(program.send(Basic.Qos(0, 3, is_global)))) == 2
 
 
@@ -168,6 +170,11 @@ def test_nothing_is_served_before_the_login(amqp: Port) -> None:
     assert Program(amqp).call(b"AMQP\0\1\0\0").minor_version == 9
     assert Program(amqp).send(b"AMQP\0\0\x09\1", Channel.Open())[-1].reply_code == 530
     assert Program(amqp).send(b"AMQP\0\0\x09\1", Connection.Open(), channel=0)[-1].reply_code == 503
+    amqp.scene.grant()
+    guesser = Program(amqp)
+    guesser.call(b"AMQP\0\0\x09\1", Connection.StartOk(response="\0token\0wrong"), Connection.TuneOk(), channel=0)
+    amqp.advance(5)
+    assert guesser.call().reply_code == 403
 
 
 def test_present_grants_decide(amqp: Port) -> None:

@@ -62,7 +62,5 @@ def test_each_kind_of_credentials_names_its_user(tmp_path: Path) -> None:
         assert user_of(pika.PlainCredentials("anna", "a long pässword")) == "anna"
         assert user_of(pika.PlainCredentials("robot", key)) == user_of(pika.PlainCredentials("token", key)) == "robot"
         assert user_of(pika.credentials.ExternalCredentials(), "gate.test") == "gate"
-        with pytest.raises(pika.exceptions.ProbableAuthenticationError, match="403"):
-            user_of(pika.PlainCredentials("anna", key))
     finally:
         hosted.stop()
