@@ -14,6 +14,7 @@ FOLDERS: Final = (
     "protocols.jetstream",
     "protocols.kafka",
     "protocols.mqtt",
+    "protocols.amqp",
     "protocols.http",
     "features.schedules",
     "features.webhooks",

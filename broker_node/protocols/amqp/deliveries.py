@@ -166,7 +166,8 @@ class Deliveries:
         consumer.is_asking = room > 0
         if room:
             consumer.reader.fetch(
-                FeedFetch(consumer.number, tiers=ALL_TIERS, limit=room, waits=not consumer.is_next), partial(self._on_fetched, consumer)
+                FeedFetch(consumer.number, tiers=ALL_TIERS, limit=room, waits=not consumer.is_next),
+                partial(self._on_fetched, consumer),
             )
 
     def _on_fetched(self, consumer: _Consumer, result: list[Fetched] | Mq9Error) -> None:

@@ -7,11 +7,12 @@ from functools import partial
 from typing import Final
 
 from broker_node.monitor.pages import Page, Server
+from broker_node.protocols.amqp.routing.extension import RoutingExtension
 from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
 from mq9.settings import Settings
 
 
-class AmqpExtension(ServerExtension):
+class AmqpExtension(RoutingExtension, ServerExtension):
     """The port. Its connections have the same limits as those of NATS clients."""
 
     connections = 0  # of clients that have logged in
