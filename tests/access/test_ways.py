@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 from uuid import uuid4
@@ -20,6 +22,8 @@ from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.features.federation import world
 from tests.protocols.jetstream.clients import JsClient
+from tests.protocols.speakers import Letter, Refused
+from tests.protocols.visit import visit
 from tests.support.nats_in_process import Listener
 
 OWN: Final = "eve may manage, receive, send own.>\neve may manage $mailboxes\neve may receive $agents\neve may manage $agents.>\n"
@@ -44,7 +48,7 @@ class Site:
 
     def prepare(self, way: Way) -> None:
         """A connection without credentials has the grants of anyone. A stream needs `publish` in place of `send`."""
-        self.user = "anyone" if way in (_mqtt, _mqtt_to_stream, *ONLY_TEXT, _stream) else "eve"
+        self.user = "anyone" if way in (_mqtt, _mqtt_to_stream, *ONLY_TEXT, _stream, *VISITS) else "eve"
         if way in ONLY_TEXT:
             pytest.importorskip("broker_node.features.agent_protocols.nats_agents.extension")
             self.own += "anyone may receive $agents\nanyone may publish agents.>\nanyone may subscribe _INBOX.>\n"
@@ -53,6 +57,9 @@ class Site:
             registry.register(b'{"name": "target", "tags": ["offer:nats", "offer:a2a-mqtt"]}', lambda *_: None)
             while not registry.table:
                 self.brokers[0].loop.run()
+        if way is _amqp_exchange:
+            self.grant("anyone may manage, receive, send >", "anyone may publish, subscribe >")
+            asyncio.run(visit(self.brokers[0], "amqp", lambda speaker: speaker.bind("target", "amq.direct")))
         if way is _schedule:
             self.own += "eve may manage target\n"
         if way in TO_STREAM:
@@ -226,6 +233,32 @@ def _mqtt_to_stream(site: Site, payload: bytes, priority: str) -> None:
     _mqtt(site, payload, priority, "target")
 
 
+def _write(protocol: str, site: Site, payload: bytes, priority: str, to: str = "target", **options: str) -> None:
+    letter = Letter(payload, site.named() | ({} if priority == "normal" else {"mq9-priority": priority}))
+    with suppress(Refused):
+        asyncio.run(visit(site.brokers[0], protocol, lambda speaker: speaker.write(to, letter, **options)))
+
+
+def _amqp(site: Site, payload: bytes, priority: str) -> None:
+    _write("amqp", site, payload, priority)
+
+
+def _amqp_exchange(site: Site, payload: bytes, priority: str) -> None:
+    _write("amqp", site, payload, priority, exchange="amq.direct")
+
+
+def _kafka(site: Site, payload: bytes, priority: str) -> None:
+    _write("kafka", site, payload, priority)
+
+
+def _kafka_to_stream(site: Site, payload: bytes, priority: str) -> None:
+    _write("kafka", site, payload, priority, "$js.S", key="target")
+
+
+def _http(site: Site, payload: bytes, priority: str) -> None:
+    _write("http", site, payload, priority)
+
+
 def _a2a_request(site: Site, payload: bytes, priority: str) -> None:
     body = {"method": "SendMessage", "params": {"message": {"taskId": str(uuid4()), "parts": [{"text": payload.decode()}]}}}
     topic = "$a2a/v1/request/default/default/target"
@@ -277,7 +310,8 @@ def _task_of_peer(site: Site, payload: bytes, priority: str) -> None:
     _peer(site, payload, priority, task="new")
 
 
-TO_STREAM: Final = (_stream, _mqtt_to_stream, _stream_schedule)
+VISITS: Final = (_amqp, _amqp_exchange, _kafka, _kafka_to_stream, _http)  # through a socket
+TO_STREAM: Final = (_stream, _kafka_to_stream, _mqtt_to_stream, _stream_schedule)
 ONLY_TEXT: Final = (_prompt, _a2a_request)  # they pass on no headers
 WAYS: Final[dict[str, Way]] = {
     "SEND": _send,
@@ -293,6 +327,11 @@ WAYS: Final[dict[str, Way]] = {
     "AGENT.SEND": _agent,
     "MQTT": _mqtt,
     "MQTT to a stream": _mqtt_to_stream,
+    "AMQP": _amqp,
+    "AMQP exchange": _amqp_exchange,
+    "Kafka": _kafka,
+    "Kafka to a stream": _kafka_to_stream,
+    "HTTP": _http,
     "JetStream": _stream,
     "schedule of a stream": _stream_schedule,
     "schedule": _schedule,
@@ -303,7 +342,14 @@ WAYS: Final[dict[str, Way]] = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
+def marks_of(way: Way) -> list[pytest.MarkDecorator]:
+    return [pytest.mark.slow] if way in VISITS else []
+
+
+ROWS: Final = [pytest.param(way, id=name, marks=marks_of(way)) for name, way in WAYS.items()]
+
+
+@pytest.mark.parametrize("way", ROWS)
 def test_same_result_on_every_way(site: Site, way: Way) -> None:
     def sent(*grants: str, size: int = 1, priority: str = "normal", times: int = 1) -> list[tuple[int, str]]:
         site.grant(*grants)
@@ -329,7 +375,7 @@ def test_same_result_on_every_way(site: Site, way: Way) -> None:
     assert len(sent("eve may send target rate=2/s", times=3)) == (3 if in_turn else 1 if way in ONLY_TEXT else 2)  # it also reads
 
 
-@pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
+@pytest.mark.parametrize("way", ROWS)
 def test_no_way_stores_a_header_of_the_broker(site: Site, way: Way) -> None:
     """The broker removes the header, or refuses the message. The last message shows that other headers arrive."""
     site.prepare(way)
@@ -385,7 +431,7 @@ def test_groups_of_who_has_created_the_mailbox(site: Site) -> None:
         assert len(site.arrived()) == arrives, group
 
 
-@pytest.mark.parametrize("way", [way for way in WAYS.values() if way is not _agent], ids=lambda way: way.__name__[1:])
+@pytest.mark.parametrize("way", [row for row in ROWS if row.id != "AGENT.SEND"])
 def test_same_result_in_a_cluster(way: Way) -> None:
     """Some of the mailboxes are on the other broker, and then move."""
     cluster = InProcessCluster(**settings_for(way))

@@ -29,6 +29,7 @@ METAS: Final = ("n0", "n1", "n2")
 BROKERS: Final = ("b0", "b1", "b2", "b3")
 PEER: Final = "eu"
 HOSTS: Final = (*METAS, *BROKERS, PEER)
+PROTOCOLS: Final = ("mqtt", "amqp", "http", "kafka")
 REPLICAS: Final = 3
 SLOTS: Final = 16
 POLL_S: Final = 0.5
@@ -70,7 +71,8 @@ class MixedCluster(Cluster):
         )  # fmt: skip
         link = {"cluster_name": "us", "peers": f"{PEER}=nats://{hosts[PEER]}:{port}", "peer_key": key}
         for name in BROKERS:
-            self.add(name, mqtt_host=hosts[name], mqtt_port=free_ports(1)[0], **link)
+            ports = {f"{each}_port": free_ports(1)[0] for each in PROTOCOLS}
+            self.add(name, **{f"{each}_host": hosts[name] for each in PROTOCOLS}, **ports, **link)
         self._servers = {**self.brokers, PEER: self.peer}
 
     @property

@@ -78,6 +78,10 @@ def test_every_checker_notices_sabotage(tmp_path: Path) -> None:
     }  # fmt: skip
     if "protocols.mqtt" not in FOLDERS:
         lost, repeated = (names - {"robot", "DEVICES", "online", "offline"} for names in (lost, repeated))
+    for protocol, name in {"amqp": "fan.left", "http": "web.in", "kafka": "records"}.items():
+        if f"protocols.{protocol}" in FOLDERS:
+            lost.add(name)
+            repeated |= {name} - {"fan.left"}  # AMQP permits repetitions
     assert {name for name, kind in found if kind == "lost"} >= lost
     assert {name for name, kind in found if kind == "repeated"} >= repeated
     assert {name for name, kind in found if kind == "wrongly confirmed"} >= {"register", "fair"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -22,6 +22,7 @@ class Bridge:
 
     def __init__(self, node: InProcessBroker, run: Callable[[], None]) -> None:
         self.url = ""
+        self.before_send: Callable[[Publish], Awaitable[None]] | None = None
         self._node = node
         self._run = run
         self._server: asyncio.Server
@@ -48,6 +49,8 @@ class Bridge:
                     elif isinstance(frame, Subscribe):  # a client that only sends requests has one subscription
                         sid = frame.sid
                     elif isinstance(frame, Publish):
+                        if self.before_send is not None and b".MSG.SEND." in frame.subject:
+                            await self.before_send(frame)
                         broker.on_command(client, frame.subject, frame.reply, frame.header, frame.payload)
                 self._run()
                 for subject, header, payload in client.received:

@@ -6,8 +6,9 @@ import io
 import os
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import redirect_stdout
+from contextlib import closing, redirect_stdout
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,9 +18,13 @@ from mq9.cli import dlq, mailbox
 from mq9.cli.command import MailboxSession
 from mq9.client.running_task import Suspended
 from mq9.client.wire import send_headers
+from mq9.nats.frames import Publish
+from mq9.protocol.headers import header_dict
 from tests.cluster.in_process_cluster import SLOTS
 from tests.features.federation.world import Wire
 from tests.options.scene import GROUP, MESSAGE, PAUSE_S, PLAIN, SESSION, TASK, WORK, Scene, Sending, options_of, payload_of
+from tests.protocols.speakers import Letter, Refused
+from tests.protocols.visit import visit
 
 _SHORT_S: Final = 10  # less than the time limit of the option
 
@@ -194,6 +199,37 @@ async def other_protocol(scene: Scene) -> None:
     scene.advance(PAUSE_S)
 
 
+async def written_with(protocol: str, scene: Scene) -> None:
+    """The message goes through this port first. The SEND of the client is then a duplicate, which only gets the ids."""
+    pytest.importorskip(f"broker_node.protocols.{protocol}.extension")
+    host, replies = scene.site.nodes[0], []
+
+    async def write(send: Publish) -> None:
+        if send.subject.endswith(scene.box.encode()):
+            letter = Letter(send.payload, header_dict(send.header))
+            try:
+                await visit(host, protocol, lambda speaker: speaker.write(scene.box, letter))
+            except Refused as failure:  # the bridge must still reply
+                replies.append({"error": failure})
+            with closing(host.client()) as client:
+                replies.append(client.command(f"MSG.SEND.{scene.box}", send.payload, send.header))
+
+    scene.bridge.before_send = write
+    await scene.send()
+    scene.bridge.before_send = None
+    assert [each.get("duplicate") for each in replies] == [True], replies
+
+
+async def written_and_returned(protocol: str, scene: Scene) -> None:
+    await written_with(protocol, scene)
+    if "delay_s" in scene.sending.options:
+        assert not await scene.is_waiting()
+    scene.wait_until_due()
+    await visit(scene.site.nodes[0], protocol, lambda speaker: speaker.take_and_return(scene.box))
+    scene.attempts += 1
+    scene.advance(PAUSE_S)
+
+
 async def output_of(command: Awaitable[None] | None, stdin: str = "", directory: Path | None = None) -> str:
     """Run a command of `mq9` in this process. With a `directory`, it has a standard input."""
     assert command is not None, "the commands for mailboxes are asynchronous"
@@ -218,6 +254,7 @@ class Event:
     kinds: tuple[str, ...] = (MESSAGE, TASK)
     peers: str = ""
     is_cluster: bool = False
+    is_slow: bool = False
 
 
 EVENTS: Final = {
@@ -236,5 +273,8 @@ EVENTS: Final = {
     "new leader": Event(change_of_leader, is_cluster=True),
     "next agent": Event(next_agent, "AGENT.SEND rejected capability alternatives start-within start_within_ms", (TASK,)),
     "rerun": Event(rerun, "TASK.RETRY", (TASK,)),
-    "other protocol": Event(other_protocol),
+    "other protocol": Event(other_protocol, is_slow=True),
+    "AMQP": Event(partial(written_and_returned, "amqp"), is_slow=True),
+    "HTTP": Event(partial(written_and_returned, "http"), is_slow=True),
+    "Kafka": Event(partial(written_with, "kafka"), is_slow=True),
 }

@@ -69,6 +69,7 @@ class Scene:
         self.interrupt: Callable[[], None] = lambda: None  # repeats the event while an option is at work
         self.wire: Wire | None = None
         self.site: Site
+        self.bridge: Bridge
         self.url: str
         self.sender: mq9.Client
         self.worker: mq9.Client
@@ -83,7 +84,7 @@ class Scene:
         now_ms = self.site.clock.wall_ms() if self.sites else round((time.time() - PAUSE_S) * 1000)
         site = self.site = Site(name, peers, is_cluster=is_cluster, now_ms=now_ms)
         self.sites.append(site)
-        bridge = Bridge(site.nodes[0], self.advance)
+        bridge = self.bridge = Bridge(site.nodes[0], self.advance)
         await bridge.start()
         self._stack.push_async_callback(bridge.close)
         self.url = bridge.url

@@ -49,10 +49,10 @@ def cells(*decisions: str) -> list[tuple[str, str, str]]:
 
 
 def one_kind_quick(cases: list[tuple[str, str, str]]) -> list[object]:
-    """Where a cell has a task, its other kinds are slow tests. So is the event that needs the registry."""
+    """Where a cell has a task, its other kinds are slow tests. So are the events that need the registry or another port."""
     return [
         pytest.param(*each, marks=pytest.mark.slow)
-        if (each[2] != TASK and (*each[:2], TASK) in cases) or each[1] == "other protocol"
+        if (each[2] != TASK and (*each[:2], TASK) in cases) or EVENTS[each[1]].is_slow
         else each
         for each in cases
     ]

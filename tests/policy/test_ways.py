@@ -84,7 +84,7 @@ def _take(site: Site, address: str) -> list[dict[str, Any]]:
     return [each for each in messages if "task" not in each.get("tags", ())]
 
 
-@pytest.mark.parametrize("name", WAYS)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=test_ways.marks_of(way)) for name, way in WAYS.items()])
 def test_same_result_as_the_model(site: Site, name: str) -> None:
     way: Callable[[Site, bytes, str], None] = WAYS[name]
     if name == "AGENT.SEND" and len(site.brokers) > 1:
