@@ -235,8 +235,9 @@ def _mqtt_to_stream(site: Site, payload: bytes, priority: str) -> None:
 
 def _write(protocol: str, site: Site, payload: bytes, priority: str, to: str = "target", **options: str) -> None:
     letter = Letter(payload, site.named() | ({} if priority == "normal" else {"mq9-priority": priority}))
-    with suppress(Refused):
-        asyncio.run(visit(site.brokers[0], protocol, lambda speaker: speaker.write(to, letter, **options)))
+    for host in site.brokers if protocol == "kafka" else site.brokers[:1]:  # only the leader accepts a Kafka producer
+        with suppress(Refused):
+            asyncio.run(visit(host, protocol, lambda speaker: speaker.write(to, letter, **options)))
 
 
 def _amqp(site: Site, payload: bytes, priority: str) -> None:
