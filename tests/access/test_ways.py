@@ -58,7 +58,8 @@ class Site:
             while not registry.table:
                 self.brokers[0].loop.run()
         if way is _amqp_exchange:
-            self.grant("anyone may manage, receive, send >", "anyone may publish, subscribe >")
+            self.own += "anyone may publish, subscribe amq.direct\n"
+            self.grant("anyone may manage, receive target")
             asyncio.run(visit(self.brokers[0], "amqp", lambda speaker: speaker.bind("target", "amq.direct")))
         if way is _schedule:
             self.own += "eve may manage target\n"
