@@ -38,14 +38,23 @@ class Mq9Cluster:
     name = "mq9"
     id_header = "mq9-msg-id"
 
-    def __init__(self, directory: Path, stack: ExitStack, *, brokers: int = 3, replicas: int = 3, slots: int = 256) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        stack: ExitStack,
+        *,
+        brokers: int = 3,
+        replicas: int = 3,
+        slots: int = 256,
+        broker_flags: dict[str, list[str]] | None = None,
+    ) -> None:
         """Start it, with as many meta nodes as replicas; the stack stops it."""
         self._numbers = itertools.count(1)
         self._replicas = replicas
         self._files = cluster_files.prepare(directory, brokers=brokers, metas=replicas, port=0)
         flags = ["--slots", str(slots), "--replication-factor", str(replicas), "--min-in-sync", str(min(2, replicas))]
         self._metas = processes_of(local_cluster.meta_plans(self._files, flags))
-        self._brokers = processes_of(local_cluster.broker_plans(self._files))
+        self._brokers = processes_of(local_cluster.broker_plans(self._files, flags=broker_flags))
         stack.callback(self._stop)
         for processes in (self._metas, self._brokers):
             start_all(processes)
