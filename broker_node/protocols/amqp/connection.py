@@ -247,7 +247,7 @@ class AmqpConnection(BaseSession[Input]):
 
     # --- Login and access -----------------------------------------------------------------------------------------
 
-    def _on_own_method(self, method: Any) -> None:
+    def _on_own_method(self, method: Frame) -> None:
         if isinstance(method, commands.Connection.Close):
             if self._expected is None:
                 self._expected = commands.Connection.Close
@@ -268,7 +268,7 @@ class AmqpConnection(BaseSession[Input]):
                 raise AmqpError(Code.NOT_ALLOWED, f"frame_max must be {FRAME_MIN_SIZE} to {AMQP_FRAME_BYTES_MAX}")
             if method.heartbeat:
                 self._await_beat(method.heartbeat)
-        elif method.virtual_host in ("/", "", self.tenant):
+        elif isinstance(method, commands.Connection.Open) and method.virtual_host in ("/", "", self.tenant):
             self._expected, self._parser.channel_max = None, AMQP_CHANNELS_MAX
             self.link.send(method_frame(0, commands.Connection.OpenOk, ""))
         else:

@@ -205,11 +205,12 @@ class Deliveries:
             self._channel.fail(failure, Basic.Consume)
 
     def _deliver(self, consumer: _Consumer, messages: list[Fetched]) -> None:
-        channel, latest = self._channel, None
+        channel, converted = self._channel, {}
         for item in messages:
             tier, msg_id, message, deliveries = item
-            if latest != (latest := (tier, message.header, message.reply)):
-                target, properties, attempt = self._convert(consumer, item)
+            if (form := (tier, message.header, message.reply)) not in converted:
+                converted[form] = self._convert(consumer, item)
+            target, properties, attempt = converted[form]
             tag = next(self.tags)
             if consumer.acknowledges:
                 self._unacked[tag], consumer.held[msg_id] = (consumer, msg_id, attempt), message.create_ms
@@ -238,6 +239,8 @@ class Deliveries:
 
     def settle(self, tag: int, outcome: Outcome, *, is_multiple: bool) -> None:
         """With `is_multiple`, also all earlier deliveries; 0 then means all."""
+        if self._connection.attempts:
+            self._connection.flush()  # their results come first
         if tag not in self._unacked and (tag or not is_multiple):
             raise AmqpError(Code.PRECONDITION_FAILED, f"unknown delivery tag {tag}")
         for each in list(itertools.takewhile(lambda other: other <= tag or not tag, self._unacked)) if is_multiple else (tag,):
@@ -245,12 +248,10 @@ class Deliveries:
             create_ms = consumer.held.pop(msg_id, 0)
             if outcome is Outcome.DONE and not key and len(consumer.done) < AMQP_UNACKED_MAX:
                 consumer.done[msg_id] = create_ms
-            if key:
-                self._connection.flush()  # its result
-                if (attempt := self._connection.attempts.pop(key)).storing or attempt.is_lost:
-                    attempt.then.append(partial(self._report, consumer, outcome, [msg_id]))
-                    continue
-            self._settled.setdefault((consumer, outcome), []).append(msg_id)
+            if key and ((attempt := self._connection.attempts.pop(key)).storing or attempt.is_lost):
+                attempt.then.append(partial(self._report, consumer, outcome, [msg_id]))
+            else:
+                self._settled.setdefault((consumer, outcome), []).append(msg_id)
         self.ask_soon()
 
     def flush(self) -> None:

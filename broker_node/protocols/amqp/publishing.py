@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from pamqp.commands import Basic
 
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from broker_node.protocols.amqp.channel import Channel
 
 Routed = Callable[[bool | Failure], None]  # False: no queue takes the message
+_WEIGHT_BYTES: Final = 4096  # a large message counts as several, so that at most 16 MiB of one connection wait
 
 
 @dataclass(slots=True, eq=False)
@@ -33,6 +34,7 @@ class _Run:
     first_tag: int
     are_calls: bool  # tasks with `reply_to`
     count: int = 0
+    weight: int = 0  # for AMQP_UNCONFIRMED_MAX
     ended: int = 0
     refused: frozenset[int] = frozenset()
 
@@ -65,6 +67,7 @@ class Publisher:
         done = partial(self._on_routed, run, run.first_tag + run.count, content)
         self._messages.append((Publish(b"", self._reply, self._header, content.body), done))
         run.count += 1
+        run.weight += 1 + (content.size + len(self._header)) // _WEIGHT_BYTES
 
     def _values(self, content: Content) -> Values:
         if len(content.properties) > HEADERS_BYTES_MAX:
@@ -85,7 +88,7 @@ class Publisher:
         if run is not None and self._channel.is_open:
             self._next_tag += run.count * self.confirms
             self._begun[run] = None
-            self._channel.connection.add_progress(run.count)
+            self._channel.connection.add_progress(run.weight)
             self.route(run.target, messages, are_calls=run.are_calls)
 
     def route(self, target: Target, messages: Sequence[tuple[Publish, Routed]], *, are_calls: bool = False) -> None:
@@ -115,7 +118,7 @@ class Publisher:
             if self.confirms and channel.is_open:
                 self._confirm(run)
             del self._begun[run]
-            channel.connection.add_progress(-run.count)
+            channel.connection.add_progress(-run.weight)
 
     def _confirm(self, run: _Run) -> None:
         channel, tags = self._channel, range(run.first_tag, run.first_tag + run.count)

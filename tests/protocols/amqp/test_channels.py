@@ -232,10 +232,12 @@ def test_result_of_a_task_reaches_its_caller(amqp: Port, reply_to: str) -> None:
     assert worker.call(*publication(first)).reply_code == 406
 
 
-def test_result_of_a_canceled_task_is_dropped(amqp: Port) -> None:
+def test_invalid_or_late_result_completes_no_task(amqp: Port) -> None:
     worker, caller = amqp(), amqp.scene.host.client()
     worker.fill("jobs")
     task = caller.send("jobs", b"", task="new")["task"]
+    failing = amqp()
+    assert failing.call(*publication(failing.consume("jobs")[0].properties.reply_to, b"\xff"), Basic.Ack(1)).reply_code == 406
     [message] = worker.consume("jobs")
     caller.command(f"TASK.CANCEL.jobs.{task}", {})
     assert not worker.send(*publication(message.properties.reply_to), Basic.Ack(1))
