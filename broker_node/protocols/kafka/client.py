@@ -16,11 +16,10 @@ from broker_node.client import Client
 from broker_node.commands.forwardable import NO_SLOT
 from broker_node.commands.request import Request, Route
 from broker_node.mailbox.audit_log import AuditEvent
-from broker_node.port import Port, failure_in
+from broker_node.port import Port
 from broker_node.protocols.kafka.futures import finish
 from broker_node.protocols.kafka.messages import GroupProtocol
 from broker_node.protocols.kafka.records import Record
-from broker_node.pubsub.publisher import Done
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity
 from mq9.errors import Mq9Error, NotLoaded
@@ -166,18 +165,11 @@ class KafkaClient:
         )
 
     async def find_to_write(self, topic: str) -> None:
-        """`find` for a client that `may_write`. A SEND would also tell it whether the mailbox exists."""
-        route = self._broker.route(COMMAND_PREFIX + _QUERY + topic.encode())
-        if route.argument.startswith(STREAM_PREFIX) and not self.may_read(topic):
-            return  # only the leader knows whether the client may publish to the subjects of this stream
-
-        def ask(done: Done) -> None:
-            reply_to = self.port.expect(lambda _, reply: done(failure_in(reply)))
-            request = Request(self._broker, self.port, route, reply_to, b"", msgspec.json.encode(_NOTHING))
-            request.is_admitted, request.owner_hash = True, route.owner_hash or None
-            self._broker.process(request)
-
-        await finish(ask)
+        """`find` for a client that `may_write`."""
+        if not topic.encode().startswith(STREAM_PREFIX):
+            await finish(lambda done: self.port.find_recipient(topic.encode(), done))
+        elif self.may_read(topic):  # otherwise the client learns it from the reply to its first batch
+            await self.find(topic)
 
     async def scan(self, partition: Partition, mailbox: Mailbox, scan: Generator[int | NotLoaded, None, T]) -> T:
         """Run a scan of a mailbox, and return its result. Raises the Mq9Error with which it fails."""

@@ -17,6 +17,7 @@ from broker_node.port import Sent
 from broker_node.protocols.kafka.batches import NO_TRANSACTIONS, Batch, Refusal, invalid, parse_batch, records_of
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import ProtocolError
+from broker_node.protocols.kafka.futures import finish
 from broker_node.protocols.kafka.headers import lines_of
 from broker_node.protocols.kafka.messages import (
     ErrorCode,
@@ -122,6 +123,8 @@ class _Append:
             messages = await self._convert(batch, _subjects_of(stream) if stream else None)
             for start in range(0, batch.length, KAFKA_STEP_RECORDS):
                 await self._take_turn()
+                if stream and (barrier := self._broker.publisher.barrier) is not None and not barrier.is_current:
+                    await finish(partial(barrier.hold, messages[start]))  # otherwise the step would see no results
                 self._step(batch, start, messages[start : start + KAFKA_STEP_RECORDS])
                 while self._pending:
                     self._has_results.clear()
