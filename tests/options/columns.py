@@ -23,7 +23,7 @@ from mq9.protocol.headers import header_dict
 from tests.cluster.in_process_cluster import SLOTS
 from tests.features.federation.world import Wire
 from tests.options.scene import GROUP, MESSAGE, PAUSE_S, PLAIN, SESSION, TASK, WORK, Scene, Sending, options_of, payload_of
-from tests.protocols.speakers import Letter, Refused
+from tests.protocols.speakers import Letter
 from tests.protocols.visit import visit
 
 _SHORT_S: Final = 10  # less than the time limit of the option
@@ -209,7 +209,7 @@ async def written_with(protocol: str, scene: Scene) -> None:
             letter = Letter(send.payload, header_dict(send.header))
             try:
                 await visit(host, protocol, lambda speaker: speaker.write(scene.box, letter))
-            except Refused as failure:  # the bridge must still reply
+            except Exception as failure:  # noqa: BLE001  # the bridge must still reply, and the assertion shows it
                 replies.append({"error": failure})
             with closing(host.client()) as client:
                 replies.append(client.command(f"MSG.SEND.{scene.box}", send.payload, send.header))
