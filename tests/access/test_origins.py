@@ -22,6 +22,7 @@ BY_WAY = {
     "admission.DEAD_LETTER": "dead letter", "admission.NEXT_AGENT": "alternative", "admission.SESSION_COPY": "session",
     "admission.RELAYED": "task of a peer", "schedule_set.SCHEDULE": "schedule", "schedules.RUN": "schedule",
     "origins.PARCEL": "peer", "publish.PUBLICATION": "JetStream", "scheduler.RUN": "schedule of a stream",
+    "exchanges.COPY": "AMQP exchange",
 }  # fmt: skip
 BY_ACTIVITY = {
     "admission.TASK_SESSION": "session of a task", "origins.TO_PEER": "messages for a peer",

@@ -58,9 +58,10 @@ class Site:
             while not registry.table:
                 self.brokers[0].loop.run()
         if way is _amqp_exchange:
-            self.own += "anyone may publish, subscribe amq.direct\n"
+            self.own += "anyone may publish, subscribe amq.fanout\nanyone may manage, receive, send own.>\n"
             self.grant("anyone may manage, receive target")
-            asyncio.run(visit(self.brokers[0], "amqp", lambda speaker: speaker.bind("target", "amq.direct")))
+            other = self.own_box()
+            asyncio.run(visit(self.brokers[0], "amqp", lambda speaker: speaker.bind("amq.fanout", other, "target")))
         if way is _schedule:
             self.own += "eve may manage target\n"
         if way in TO_STREAM:
@@ -246,7 +247,7 @@ def _amqp(site: Site, payload: bytes, priority: str) -> None:
 
 
 def _amqp_exchange(site: Site, payload: bytes, priority: str) -> None:
-    _write("amqp", site, payload, priority, exchange="amq.direct")
+    _write("amqp", site, payload, priority, exchange="amq.fanout")
 
 
 def _kafka(site: Site, payload: bytes, priority: str) -> None:

@@ -127,9 +127,10 @@ class Amqp(Speaker):
         login = pika.PlainCredentials("token", self.token)
         return pika.BlockingConnection(pika.ConnectionParameters(HOST, self.port, credentials=login, stack_timeout=TIMEOUT_S))
 
-    def bind(self, box: str, exchange: str) -> None:
+    def bind(self, exchange: str, *boxes: str) -> None:
         with self.connect() as connection:
-            connection.channel().queue_bind(box, exchange)
+            for box in boxes:
+                connection.channel().queue_bind(box, exchange)
 
     def write(self, box: str, *letters: Letter, exchange: str = "") -> None:
         pika = import_module("pika")
@@ -148,9 +149,9 @@ class Amqp(Speaker):
         with self.connect() as connection:
             deliveries = connection.channel().consume(box, inactivity_timeout=TIMEOUT_S)
             messages = [next(deliveries) for _ in range(count)]
-        for _, properties, _ in messages:
-            assert properties.priority == self._NUMBERS.get(properties.headers.get(PRIORITY))
-        return [Letter(body, properties.headers) for _, properties, body in messages]
+        names = {number: {PRIORITY: name} for name, number in self._NUMBERS.items()}
+        assert all(each.priority or each.headers.get(PRIORITY) not in self._NUMBERS for _, each, _ in messages)
+        return [Letter(body, each.headers | names.get(each.priority, {})) for _, each, body in messages]
 
     def take_and_return(self, box: str) -> None:
         with self.connect() as connection:
