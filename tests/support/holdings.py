@@ -73,6 +73,9 @@ OF_REQUESTS: Final[Holdings] = {
     "StreamReader": "watchers",
     "Streams": "last_matches",
     "Trimmer": "waiting",
+    # AMQP
+    "AmqpExtension": "unrouted_bytes",
+    "Bindings": "changing",
     # MQTT
     "Copies": "waiting_bytes _lanes _held _work",
     "SessionBrokers": "_updates _on_told _readings _on_current _held_replies",
@@ -108,6 +111,7 @@ OF_CLIENTS: Final[Holdings] = {
     "Outlet": "_blocked",
     "Hub": "waiting_bytes",
     "MqttSessions": "_connections",
+    "AmqpExtension": "open_connections",
     "SlotSessions": "holders",
     "KafkaServer": "connections",
     "KafkaRelay": "_asked running",

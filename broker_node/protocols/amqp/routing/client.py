@@ -102,6 +102,7 @@ class Routing:
         if not (exchange or self._is_busy) and key in self._addresses:
             self._send("", Binding(self._addresses[key], key=key), messages)
         else:
+            self._extension.unrouted_bytes += sum(len(each.header) + len(each.payload) for each, _ in messages)
             self._add(*[_Publication(exchange, key, *each) for each in messages])
 
     def close(self, done: Callable[[Any], None] = ignore_result) -> None:
@@ -116,13 +117,18 @@ class Routing:
             self._is_busy = True
             spawn(self._work(), ignore_result)
 
+    def _take(self) -> _Publication | _Job:
+        if isinstance(step := self._steps.popleft(), _Publication):
+            self._extension.unrouted_bytes -= len(step.message.header) + len(step.message.payload)
+        return step
+
     async def _work(self) -> None:
         while self._steps and not self._broker.is_closed:
             if isinstance(step := self._steps[0], _Job):
                 await self._sent_all()
             (result,) = await gather([partial(spawn, step.work() if isinstance(step, _Job) else self._publish(step.exchange))])
             if self._steps and self._steps[0] is step:
-                self._steps.popleft().done(result)
+                self._take().done(result)
         self._is_busy = False
 
     async def _sent_all(self) -> None:
@@ -256,15 +262,15 @@ class Routing:
             routes = await self._route(exchange, [each.key for each in run])
         except (Mq9Error, AmqpError) as failure:
             for _ in run:
-                self._steps.popleft().done(failure)
+                self._take().done(failure)
             return
-        routed, size = [], 0
+        routed, size = list[tuple[_Publication, list[Binding]]](), 0
         for each, bindings in zip(run, routes, strict=False):
             size += len(bindings) * len(each.message.payload)
             is_alone = len(bindings) > 1 and any(binding.is_limited for binding in bindings)
             if routed and (is_alone or size > AMQP_COPIES_BYTES_MAX):
                 break
-            self._steps.popleft()
+            self._take()
             try:
                 self._check(each, len(bindings))
                 routed.append((each, bindings))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cache, partial
 from hashlib import sha256
@@ -114,8 +114,8 @@ def _key_of(binding: Binding) -> bytes:
 class Exchanges:
     """The handlers of one partition."""
 
-    def __init__(self, partition: Partition) -> None:
-        self._partition = partition
+    def __init__(self, partition: Partition, forget: Callable[[bytes, Binding], None]) -> None:
+        self._partition, self._forget = partition, forget
         self.tables: dict[int, Bindings] = {}  # by mailbox id; they include staged changes
 
     async def _find(self, request: Request, ask: Ask, options: model.Options | None = None) -> tuple[Mailbox, Bindings]:
@@ -261,4 +261,6 @@ class Exchanges:
         # A later message for one queue takes the direct way, and must not overtake these.
         slots = set() if transfers.is_closed else {transfers.other_slot(mailbox, each.address) for each in admitted}
         await gather([partial(transfers.after_arrival, mailbox, slot) for slot in slots if slot is not None])
+        for binding in {binding for each in ask.messages for binding in each.bindings if binding.queue in gone}:
+            self._forget(mailbox.address, binding)
         return results

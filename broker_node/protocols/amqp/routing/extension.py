@@ -64,6 +64,7 @@ class RoutingExtension(ClusterExtension):
         broker.parts[RoutingExtension] = self
         self.own_port = Port(broker, "amqp")
         self.node = ""
+        self.unrouted_bytes = 0
         self.open_connections: set[str] = set()  # as in `Ask`
         self._router: MailboxRouter | None = None
         self._started_s = broker.clock.monotonic_s()
@@ -71,6 +72,9 @@ class RoutingExtension(ClusterExtension):
 
     def open(self, partition: Partition) -> Queues:
         return Queues(partition, self)
+
+    def waiting_bytes(self) -> int:
+        return self.unrouted_bytes
 
     def resolve(self, subject: bytes) -> Route | None:
         if not subject.startswith(REQUESTS):

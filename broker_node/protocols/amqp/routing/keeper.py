@@ -28,7 +28,7 @@ from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.exchanges import check_queues
 from broker_node.protocols.amqp.routing.model import GROUP, Ask, Binding, Declared, need
 from broker_node.protocols.amqp.routing.steps import spawn
-from broker_node.protocols.amqp.wire.properties import read_table, text_entry, write_table
+from broker_node.protocols.amqp.wire.properties import Values, read_table, text_entry, write_table
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range
 from broker_node.storage.records import message_size
@@ -123,6 +123,7 @@ class QueueKeeper:
         self._exchange: str | None = declared.get("x-dead-letter-exchange")
         self._letters: deque[_Letter] = deque()
         self._timer: Timer | None = None
+        self.idle_until_ms = 0  # no message needs the keeper before this time
 
     def check_room(self) -> None:
         mailbox = self._mailbox
@@ -130,6 +131,7 @@ class QueueKeeper:
             raise error("MAILBOX_FULL", name=mailbox.name, reason=f"{self._length} messages, its x-max-length")
 
     def on_changed(self) -> None:
+        self.idle_until_ms = 0
         self._queues.set_alarm(self._mailbox, self.declared)
         self.plan(0)
 
@@ -175,6 +177,8 @@ class QueueKeeper:
                     break
                 self._drop(_Letter(*first, "maxlen" if end_ms > now_ms else "expired"))
                 steps += 1
+        is_busy = staged or self._letters or any(group.leases for group in mailbox.groups.values())
+        self.idle_until_ms = 0 if is_busy else next_ms
         if steps == STEP or next_ms < NEVER_MS:
             self.plan(0 if steps == STEP else next_ms - now_ms)
         if staged:
@@ -272,7 +276,7 @@ def letter_needs(address: bytes, declared: Declared) -> list[Need]:
     if exchange:
         needs.append(need("publish", model.exchange_address(declared.prefix, exchange)))
     elif key is not None:
-        needs.append(need("send", split_token(model.queue_address(declared.prefix, key))[0]))
+        needs.append(need("send", model.queue_address(declared.prefix, key)))
     return needs
 
 
@@ -282,7 +286,7 @@ def _nested(kind: bytes, content: bytes) -> bytes:
 
 def with_death(header: bytes, queue: Declared, reason: str, time_s: int) -> tuple[str, bytes, list[str]]:
     """The routing key of a dead letter, its header lines, and the queues to which it must not return without a rejection."""
-    lines, table, deaths = header_dict(header), {}, []
+    lines, table, deaths = header_dict(header), Values(), list[Values]()
     with suppress(ValueError, AmqpError):  # each client can write this header
         table = read_table(b64decode(lines.get("amqp-headers", "")))
         rest = table.get(b"x-death", b"")[5:]

@@ -118,11 +118,12 @@ def check_arguments(arguments: Options) -> Options:
         if name not in _ARGUMENTS:
             raise refused(f"the argument '{name}' is not supported")
         if (values := _ARGUMENTS[name]) is None:
-            is_valid = isinstance(value, str) and len(value.encode()) <= _NAME_BYTES_MAX
+            is_valid = isinstance(value, str) and len(value.encode()) <= _NAME_BYTES_MAX and not _TOKEN.search(value)
         else:
             is_valid = type(value) is type(values[0]) and value in values
         if not is_valid:
-            raise refused(f"invalid arg '{name}': it must be {'a name' if values is None else f'in {values}'}")
+            wanted = f"an integer from {values[0]} to {values[-1]}" if isinstance(values, range) else f"one of {values}"
+            raise refused(f"invalid arg '{name}': it must be {wanted if values else 'a name without an owner token'}")
     if "x-dead-letter-routing-key" in arguments and "x-dead-letter-exchange" not in arguments:
         raise refused("x-dead-letter-routing-key needs x-dead-letter-exchange")
     return {

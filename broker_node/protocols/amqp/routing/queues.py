@@ -35,7 +35,7 @@ class Queues(PartitionPart):
 
     def __init__(self, partition: Partition, extension: RoutingExtension) -> None:
         self.partition, self._extension, self.port = partition, extension, extension.own_port
-        self.exchanges = Exchanges(partition)
+        self.exchanges = Exchanges(partition, extension.forget)
         self._opened_ms = partition.clock.wall_ms()
         self._used_ms: dict[int, int] = {}  # this and the next one: by mailbox id
         self._alarms_ms: dict[int, int] = {}
@@ -49,10 +49,11 @@ class Queues(PartitionPart):
             keeper.plan(0)
 
     def on_removed(self, mailbox: Mailbox) -> None:
-        for table in (self._used_ms, self._alarms_ms, self.exchanges.tables):
-            table.pop(mailbox.id, None)
         if mailbox.definition.attached:
-            mailbox.backend.commit.then(lambda failure: failure or spawn(self._unbind_all(mailbox), ignore_result))
+            self._clear_alarm(mailbox)
+            self._used_ms.pop(mailbox.id, None)
+            self.exchanges.tables.pop(mailbox.id, None)
+            mailbox.backend.commit.then(lambda failure: None if failure else spawn(self._unbind_all(mailbox), ignore_result))
 
     def fields_of(self, mailbox: Mailbox) -> dict[str, Any]:
         options = declared_in(mailbox.definition).options
@@ -64,18 +65,20 @@ class Queues(PartitionPart):
         due_ms = self._expires_ms(mailbox, declared)
         if declared.owner or (declared.consumers and (declared.get("auto_delete") or declared.get("x-expires"))):
             due_ms = min(due_ms, now_ms + 1000 * AMQP_OWNER_WAIT_S)
-        if mailbox.keeper is not None and mailbox.messages:
-            due_ms = min(due_ms, now_ms + _MESSAGES_ALARM_MS)
+        if isinstance(mailbox.keeper, QueueKeeper) and mailbox.messages:
+            due_ms = min(due_ms, max(now_ms + _MESSAGES_ALARM_MS, mailbox.keeper.idle_until_ms))
         due_ms, old_ms = max(due_ms, now_ms + 1), self._alarms_ms.get(mailbox.id, 0)
         if due_ms < NEVER_MS and not now_ms < old_ms <= due_ms:
-            if old_ms > now_ms:
-                mailbox.backend.delete_expiry(old_ms, ExpiryKind.ALARM, pack_u64(mailbox.id))
+            self._clear_alarm(mailbox)
             self._alarms_ms[mailbox.id] = due_ms
             mailbox.backend.put_expiry(due_ms, ExpiryKind.ALARM, pack_u64(mailbox.id))
 
-    def on_alarm(self, mailbox: Mailbox) -> None:
-        if (old_ms := self._alarms_ms.pop(mailbox.id, 0)) > self.partition.clock.wall_ms():  # its commit may have failed
+    def _clear_alarm(self, mailbox: Mailbox) -> None:
+        if (old_ms := self._alarms_ms.pop(mailbox.id, 0)) > self.partition.clock.wall_ms():
             mailbox.backend.delete_expiry(old_ms, ExpiryKind.ALARM, pack_u64(mailbox.id))
+
+    def on_alarm(self, mailbox: Mailbox) -> None:
+        self._clear_alarm(mailbox)
         self.set_alarm(mailbox, declared_in(mailbox.definition))
         self.partition.timers.at(0, lambda: spawn(self._visit(mailbox.address, Ask()), ignore_result))
 

@@ -1,0 +1,1 @@
+"""Queues, exchanges and bindings, without frames."""

@@ -1,0 +1,120 @@
+"""Exchanges, bindings, and messages for several queues."""
+
+from __future__ import annotations
+
+from itertools import product
+
+from pamqp.commands import Exchange, Queue
+
+from broker_node.protocols.amqp.routing.exchanges import Bindings
+from broker_node.protocols.amqp.routing.model import Binding, Declared
+from mq9.testing.broker import header_block
+from tests.protocols.amqp.routing.conftest import World
+
+QUEUES = ("q1", "q2", "q3", "q4")
+
+
+def bind_all(connection, exchange="amq.fanout", key=""):
+    for queue in QUEUES:
+        connection.declare(queue)
+        assert connection.bind(queue, exchange, key) == ()
+
+
+def matches(pattern, words):
+    if pattern[:1] == ("#",):
+        return any(matches(pattern[1:], words[start:]) for start in range(len(words) + 1))
+    return pattern[0] in ("*", words[0]) and matches(pattern[1:], words[1:]) if pattern and words else pattern == words
+
+
+def test_topic_patterns_match_like_the_definition():
+    table, patterns = Bindings(Declared({"type": "topic"})), [each for size in range(4) for each in product("ab*#", repeat=size)]
+    for pattern in patterns:
+        table.add(Binding(b"q", key=".".join(pattern)))
+    for removed in ([], patterns[::2], patterns[1::2]):
+        for pattern in removed:
+            table.remove(Binding(b"q", key=".".join(pattern)))
+            patterns.remove(pattern)
+        for words in (each for size in range(5) for each in product("ab", repeat=size)):
+            assert {each.key for each in table.match(".".join(words))} == {
+                ".".join(each) for each in patterns if matches(each, words)
+            }
+    assert (table.by_queue, table.shares.used) == ({}, 0)
+
+
+def test_exchanges_refuse_what_they_cannot_do(one):
+    one.declare("q")
+    assert one.exchange("x", passive=True) == one.publish("x", "") == one.bind("q", "x") == one.bind("no", "amq.topic") == 404
+    assert one.exchange("amq.x") == one.bind("q", "") == one.run(Exchange.Delete, exchange="amq.topic") == 403
+    assert one.exchange("x", "headers") == one.run(Exchange.Bind) == 540
+    assert one.exchange("x", internal=True, auto_delete=True) == one.bind("q", "x") == ()
+    assert one.exchange("x") == one.exchange("y", arguments={"alternate-exchange": "x"}) == 406
+    assert one.run(Exchange.Delete, exchange="x", if_unused=True) == 406
+    assert one.publish("x", "") == 403
+    one.run(Queue.Delete, queue="q")
+    assert one.exchange("x", passive=True) == 404
+
+
+def test_bindings_are_durable_and_end_with_their_queue(world, one):
+    bind_all(one, "amq.direct", "*")
+    assert world.connect().publish("amq.direct", "k") is False
+    world.reopen()
+    one = world.connect()
+    one.run(Queue.Unbind, queue="q1", exchange="amq.direct", routing_key="*")
+    one.run(Queue.Delete, queue="q2")
+    one.host.client().command("MAILBOX.REMOVE.q3")
+    for queue in QUEUES:
+        one.declare(queue)
+    assert world.connect().publish("amq.direct", "*") is True
+    assert [one.bodies(queue) for queue in QUEUES] == [[], [], [], [b"m"]]
+
+
+def test_each_way_to_a_queue_keeps_the_order(one):
+    bind_all(one, "amq.topic", "all")
+    one.bind("q1", "amq.topic", "#")
+    assert all(one.burst([("amq.topic", "all"), ("", "q1"), ("amq.topic", "one"), ("amq.topic", "all")] * 5))
+    assert one.bodies("q1") == [b"%d" % number for number in range(20)]
+
+
+def test_a_message_is_stored_in_all_queues_or_in_none(one):
+    bind_all(one)
+    one.declare("short", x_max_length=2, x_overflow="reject-publish")
+    one.bind("short", "amq.fanout")
+    assert one.publish("amq.fanout", "", header=header_block(task="new")) == 406
+    assert one.burst([("amq.fanout", "")] * 4) == [True, True, False, False]
+    assert [one.bodies(queue) for queue in (*QUEUES, "short")] == [[b"0", b"1"]] * 5
+
+
+def test_an_exchange_lends_no_rights(world):
+    lines = ["bob may subscribe amq.fanout", "bob may manage, receive *", "ann may publish amq.fanout", "ann may send q1"]
+    world.grant(*lines, "eve may send, manage *")
+    ann, bob, eve = map(world.connect, ("ann", "bob", "eve"))
+    bind_all(bob)
+    assert ann.publish("amq.fanout", "") == eve.publish("amq.fanout", "") == eve.bind("q1", "amq.fanout") == 403
+    assert ann.declare("new") == ann.declare("q2") == ann.consume("q1") == ann.run(Queue.Purge, queue="q1") == 403
+    world.grant(*lines, "ann may send *")
+    assert ann.publish("amq.fanout", "") is True
+    assert (ann.declare("q1"), bob.declare("q1")) == (("q1", 0, 0), ("q1", 1, 0))
+    world.grant(*lines[1:], "ann may send *")
+    assert ann.publish("amq.fanout", "") is False
+
+
+def test_tenants_have_their_own_queues_and_exchanges(world):
+    acme, beta = world.connect(prefix="acme."), world.connect(prefix="beta.")
+    bind_all(acme)
+    assert (acme.publish("amq.fanout", ""), beta.publish("amq.fanout", ""), beta.publish("", "q1")) == (True, False, False)
+    assert world.connect().bodies("acme.q1") == [b"m"]
+
+
+def test_content_policy_and_audit_log_see_the_copies(tmp_path):
+    world = World(tmp_path, audit_retention_s=3600)
+    world.grant("ann may manage, send, receive, publish, subscribe >", "ann may receive $audit", "check q2 secret=reject")
+    ann = world.connect("ann")
+    bind_all(ann)
+    assert ann.publish("amq.fanout", "", b"-----BEGIN PRIVATE KEY-----\n" + b"MIIEvQIBADANBgkq" * 4) == 406
+    assert ann.publish("amq.fanout", "") is True
+    assert [ann.bodies(queue) for queue in QUEUES] == [[b"m"]] * 4
+    world.advance(1)
+    events = ann.call(ann.port.call, b"AUDIT.READ.0", {}, dict)["events"]
+    print(*events, sep="\n")
+    ann.close()
+    world.close()
