@@ -74,7 +74,6 @@ OF_REQUESTS: Final[Holdings] = {
     "Streams": "last_matches",
     "Trimmer": "waiting",
     # AMQP
-    "AmqpExtension": "unrouted_bytes",
     "Bindings": "changing",
     # MQTT
     "Copies": "waiting_bytes _lanes _held _work",
@@ -111,7 +110,6 @@ OF_CLIENTS: Final[Holdings] = {
     "Outlet": "_blocked",
     "Hub": "waiting_bytes",
     "MqttSessions": "_connections",
-    "AmqpExtension": "open_connections",
     "SlotSessions": "holders",
     "KafkaServer": "connections",
     "KafkaRelay": "_asked running",

@@ -252,6 +252,8 @@ class Exchanges:
                 raise  # the broker repeats the request
             except Mq9Error as refusal:
                 failure = refusal
+            if failure is not None and request.event is not None:
+                request.event.result = failure.code  # each stored copy has an event of its own
             results.append(bool(offers) if failure is None else (failure.code, failure.text))
         partition.check_open()
         with mailbox.backend.commit.atomic():

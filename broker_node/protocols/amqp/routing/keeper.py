@@ -123,6 +123,7 @@ class QueueKeeper:
         self._exchange: str | None = declared.get("x-dead-letter-exchange")
         self._letters: deque[_Letter] = deque()
         self._timer: Timer | None = None
+        self._served_until_ms = 0  # a consumer was waiting, and gets this time for a burst above the length
         self.idle_until_ms = 0  # no message needs the keeper before this time
 
     def check_room(self) -> None:
@@ -132,6 +133,8 @@ class QueueKeeper:
 
     def on_changed(self) -> None:
         self.idle_until_ms = 0
+        if self._mailbox.long_polls and self.declared.consumers and len(self._mailbox.groups) == 1:
+            self._served_until_ms = self._partition.clock.wall_ms() + _DELIVERY_MS
         self._queues.set_alarm(self._mailbox, self.declared)
         self.plan(0)
 
@@ -168,6 +171,8 @@ class QueueKeeper:
         is_long = not self._rejects and mailbox.messages > self._length
         excess = count_ready(partition, mailbox) - staged - self._length if is_long else 0
         next_ms, steps = NEVER_MS, 0
+        if excess > 0 and now_ms < self._served_until_ms:
+            excess, next_ms = 0, self._served_until_ms
         for tier in reversed(range(TIERS)):
             while steps < STEP and mailbox.counts[tier] and (first := first_ready(partition, mailbox, tier)):
                 message = partition.reader.read(mailbox, tier, first[1].msg_id, now_ms)

@@ -30,6 +30,7 @@ BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic")
 _ESCAPED: Final = re.compile(r"[\x00-\x20\x7f*>~%]|\A[$.]|\.(?=\.|\Z)")
 _TOKEN: Final = re.compile(rf"(?<=.)~[A-Za-z0-9_-]{{{limits.OWNER_TOKEN_CHARS_MIN},{limits.OWNER_TOKEN_CHARS_MAX}}}\Z")
 _MS_MAX: Final = 1000 * limits.TTL_S_MAX
+_HINTS: Final = ("x-queue-master-locator", "x-queue-leader-locator")  # Spring sends one; the slot decides
 _ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with their values; None: a name
     "x-message-ttl": range(_MS_MAX + 1),
     "x-expires": range(1, _MS_MAX + 1),
@@ -41,9 +42,10 @@ _ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with thei
     "x-max-priority": range(256),
     "x-queue-type": ("classic", "quorum"),
     "x-queue-mode": ("default", "lazy"),
+    **dict.fromkeys(_HINTS, ("client-local", "balanced", "min-masters", "least-leaders", "random")),
     "x-single-active-consumer": (False,),
 }
-OF_EACH_MAILBOX: Final = ("durable", "x-max-priority", "x-queue-type", "x-queue-mode")
+OF_EACH_MAILBOX: Final = ("durable", "x-max-priority", "x-queue-type", "x-queue-mode", *_HINTS)
 _NAME_BYTES_MAX: Final = 255
 
 Options = dict[str, Any]  # the arguments of a declaration, and those of its flags that are set

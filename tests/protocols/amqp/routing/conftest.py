@@ -15,6 +15,7 @@ from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.port import Port
 from broker_node.protocols.amqp.errors import amqp_error
 from broker_node.protocols.amqp.routing.client import Routing
+from broker_node.protocols.amqp.routing.extension import RoutingExtension
 from mq9.access.principal import Identity, Principal
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import header_dict
@@ -119,6 +120,8 @@ class World:
 
     def close(self):
         (self.cluster or self.hosts[0]).close()
+        for extension in (host.broker.parts[RoutingExtension] for host in self.hosts):
+            assert (extension.unrouted_bytes, extension.open_connections) == (0, set())
 
 
 @pytest.hookimpl(wrapper=True)
@@ -132,7 +135,7 @@ def pytest_pyfunc_call(pyfuncitem):
 
 @pytest.fixture(params=["server", pytest.param("cluster", marks=pytest.mark.slow)])
 def world(request, tmp_path):
-    world = World(tmp_path if request.param == "server" else None, embedding="none")
+    world = World(tmp_path, embedding="none") if request.param == "server" else World(None)
     yield world
     world.close()
 

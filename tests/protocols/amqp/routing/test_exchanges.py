@@ -8,6 +8,7 @@ from pamqp.commands import Exchange, Queue
 
 from broker_node.protocols.amqp.routing.exchanges import Bindings
 from broker_node.protocols.amqp.routing.model import Binding, Declared
+from mq9.limits import AMQP_COPIES_BYTES_MAX
 from mq9.testing.broker import header_block
 from tests.protocols.amqp.routing.conftest import World
 
@@ -80,6 +81,7 @@ def test_a_message_is_stored_in_all_queues_or_in_none(one):
     one.declare("short", x_max_length=2, x_overflow="reject-publish")
     one.bind("short", "amq.fanout")
     assert one.publish("amq.fanout", "", header=header_block(task="new")) == 406
+    assert one.publish("amq.fanout", "", bytes(AMQP_COPIES_BYTES_MAX // 4)) == 406
     assert one.burst([("amq.fanout", "")] * 4) == [True, True, False, False]
     assert [one.bodies(queue) for queue in (*QUEUES, "short")] == [[b"0", b"1"]] * 5
 
@@ -115,6 +117,7 @@ def test_content_policy_and_audit_log_see_the_copies(tmp_path):
     assert [ann.bodies(queue) for queue in QUEUES] == [[b"m"]] * 4
     world.advance(1)
     events = ann.call(ann.port.call, b"AUDIT.READ.0", {}, dict)["events"]
-    print(*events, sep="\n")
+    assert [each["result"] for each in events if each["command"] == "AMQP.PUBLISH"] == ["POLICY_VIOLATION", "ok"]
+    assert [(each["user"], each["mailbox"]) for each in events if each["command"] == "TRANSFER"] == [("ann", q) for q in QUEUES]
     ann.close()
     world.close()
