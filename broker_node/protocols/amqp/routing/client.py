@@ -99,7 +99,11 @@ class Routing:
 
     def publish(self, exchange: str, key: str, messages: Sequence[tuple[Publish, Routed]]) -> None:
         """The result says whether a queue has the message."""
-        if not (exchange or self._is_busy) and key in self._addresses:
+        if (
+            not (exchange or self._is_busy)
+            and key in self._addresses
+            and not any(model.priority_in(m.header) for m, _ in messages)
+        ):
             self._send("", Binding(self._addresses[key], key=key), messages)
         else:
             self._extension.unrouted_bytes += sum(len(each.header) + len(each.payload) for each, _ in messages)
@@ -259,7 +263,7 @@ class Routing:
             run.append(step)
             size += len(step.message.header) + len(step.message.payload)
         try:
-            routes = await self._route(exchange, [each.key for each in run])
+            routes = await self._route(exchange, run)
         except (Mq9Error, AmqpError) as failure:
             for _ in run:
                 self._take().done(failure)
@@ -290,10 +294,13 @@ class Routing:
             else:
                 self._send(exchange, binding, [(each.message, each.done) for each, _ in same])
 
-    async def _route(self, exchange: str, keys: list[str]) -> list[list[Binding]]:
+    async def _route(self, exchange: str, run: list[_Publication]) -> list[list[Binding]]:
+        keys = [each.key for each in run]
         if exchange:
             return await self._call("ROUTE", self._exchange(exchange), list[list[Binding]], exchange, keys=keys)
-        return [[Binding(await self._find(key), key=key)] for key in keys]
+        with_priority = {each.key for each in run if model.priority_in(each.message.header)}
+        scales = {key: await self._call("SCALE", await self._find(key), int) for key in with_priority}
+        return [[Binding(await self._find(key), key=key, max_priority=scales.get(key, 0))] for key in keys]
 
     def _check(self, publication: _Publication, queues: int) -> None:
         access, message = self._port.access, publication.message
@@ -308,6 +315,8 @@ class Routing:
         model.check_copies(queues, len(message.payload))
 
     def _send(self, exchange: str, binding: Binding, messages: Sequence[tuple[Publish, Routed]]) -> None:
+        if scale := binding.max_priority:
+            messages = [(Publish(b"", m.reply, model.scaled(m.header, scale), m.payload), done) for m, done in messages]
         self._sends += len(messages)
         self._port.send(binding.queue, [(message, partial(self._on_sent, exchange, binding, done)) for message, done in messages])
 

@@ -240,8 +240,9 @@ class Exchanges:
         admitted: list[NewMessage] = []
         results: list[bool | tuple[str, str]] = []
         for each in ask.messages:
+            rest = each.reply, each.payload, request.author, request
             offers = [
-                Offer(COPY, mailbox, binding.queue, each.header, each.reply, each.payload, request.author, request)
+                Offer(COPY, mailbox, binding.queue, model.scaled(each.header, binding.max_priority), *rest)
                 for binding in each.bindings
                 if binding.queue not in gone
             ]

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from broker_node.cluster.view import ClusterView, PeerLink
 
 _CLOSED: Final = b"$mq9.IN.AMQP.CLOSED"  # which of these connections of a broker have ended?
-_UNAUDITED: Final = ("AMQP.ROUTE", "AMQP.OPEN", "AMQP.CANCEL", "AMQP.ADD", "AMQP.REMOVE")  # steps of something with an event
+_UNAUDITED: Final = ("AMQP.ROUTE", "AMQP.OPEN", "AMQP.CANCEL", "AMQP.ADD", "AMQP.REMOVE", "AMQP.SCALE")  # only steps
 
 
 def _handle(handler: Callable[..., Coroutine[Any, None, object]], request: Request) -> None:
@@ -53,6 +53,7 @@ _HANDLERS: Final[dict[str, Callable[..., Coroutine[Any, None, object]]]] = {
     "DECLARE": Queues.declare, "OPEN": Queues.open, "CANCEL": Queues.cancel, "PURGE": Queues.purge, "DELETE": Queues.delete,
     "BIND": Queues.bind, "UNBIND": Queues.unbind, "DECLARE_EXCHANGE": Exchanges.declare, "DELETE_EXCHANGE": Exchanges.delete,
     "ADD": Exchanges.add, "REMOVE": Exchanges.remove, "ROUTE": Exchanges.route, "PUBLISH": Exchanges.store,
+    "SCALE": Queues.max_priority,
 }  # fmt: skip
 
 

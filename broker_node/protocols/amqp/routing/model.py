@@ -19,6 +19,7 @@ from mq9.access.principal import Author
 from mq9.access.tenants import with_prefix
 from mq9.errors import error
 from mq9.nats.frames import Publish
+from mq9.protocol.headers import with_lines, without_lines
 
 T = TypeVar("T")
 
@@ -29,6 +30,8 @@ BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic")
 
 _ESCAPED: Final = re.compile(r"[\x00-\x20\x7f*>~%]|\A[$.]|\.(?=\.|\Z)")
 _TOKEN: Final = re.compile(rf"(?<=.)~[A-Za-z0-9_-]{{{limits.OWNER_TOKEN_CHARS_MIN},{limits.OWNER_TOKEN_CHARS_MAX}}}\Z")
+priority_in: Final = re.compile(rb"\r\namqp-priority: ([1-9][0-9]{0,2})\r").search
+_TIER_LINES: Final = re.compile(rb"(?i)\r\nmq9-priority:[^\r\n]*")
 _MS_MAX: Final = 1000 * limits.TTL_S_MAX
 _HINTS: Final = ("x-queue-master-locator", "x-queue-leader-locator")  # Spring sends one; the slot decides
 _ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with their values; None: a name
@@ -82,6 +85,7 @@ class Binding(msgspec.Struct, array_like=True, frozen=True):
     author: Author | None = None
     account: str = ""
     is_limited: bool = False  # the queue rejects messages above a length, so each one needs its own check
+    max_priority: int = 0
 
 
 class Copies(msgspec.Struct, array_like=True):
@@ -149,6 +153,14 @@ def queue_address(prefix: str, name: str) -> bytes:
 def exchange_address(prefix: str, name: str) -> bytes:
     """That of its internal mailbox."""
     return _address(EXCHANGES, prefix, name)
+
+
+def scaled(header: bytes, max_priority: int) -> bytes:
+    """The header block with the tier for a queue that has x-max-priority."""
+    if not (max_priority and (found := priority_in(header))):
+        return header
+    share, header = int(found[1]) / max_priority, without_lines(header, _TIER_LINES)
+    return header if share < 0.5 else with_lines(header, b"mq9-priority: %b\r\n" % (b"urgent" if share < 0.9 else b"critical"))
 
 
 def declared_in(definition: Definition) -> Declared:

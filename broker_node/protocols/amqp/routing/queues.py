@@ -219,6 +219,10 @@ class Queues(PartitionPart):
             self._save(mailbox, declared)
             await self._commit(mailbox)
 
+    async def max_priority(self, request: Request, _: Ask) -> int:
+        mailbox = self.partition.mailboxes.lookup(request.argument)
+        return int(declared_in(mailbox.definition).get("x-max-priority", 0)) if mailbox else 0
+
     async def purge(self, request: Request, ask: Ask) -> tuple[int, int]:
         """Remove some ready messages. Returns their number, and `until_id` for the next request; 0 at the end."""
         mailbox, _ = await self._find(request, ask, "manage")
@@ -263,8 +267,8 @@ class Queues(PartitionPart):
         declared.birth = declared.birth or secrets.token_hex(8)
         self._save(mailbox, declared)
         await self._commit(mailbox)
-        is_limited = declared.get("x-overflow") == "reject-publish"
-        binding = Binding(mailbox.address, declared.birth, ask.keys[0], request.author, request.account.name, is_limited)
+        rules = declared.get("x-overflow") == "reject-publish", declared.get("x-max-priority", 0)
+        binding = Binding(mailbox.address, declared.birth, ask.keys[0], request.author, request.account.name, *rules)
         await model.call(self.port, "ADD", exchange, Ask(ask.exchange, binding=binding), object)
         if mailbox.is_removed:
             await self._unbind_all(mailbox)

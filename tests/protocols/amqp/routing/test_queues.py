@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from pamqp.commands import Queue
 
+from broker_node.commands.feeds import FeedFetch
+from broker_node.mailbox.reading.group_store import ALL_TIERS
 from mq9.limits import AMQP_OWNER_WAIT_S
 from mq9.testing.broker import header_block
 from tests.protocols.amqp.routing.conftest import deaths_of
@@ -195,3 +197,25 @@ def test_dead_letters_wait_for_the_grants_of_their_author(world):
     world.grant(*lines)
     world.advance(1.1)
     assert bob.bodies("dead") == [b"m"]
+
+
+@pytest.mark.parametrize("exchange", ["", "amq.fanout"])
+def test_priorities_are_relative_to_the_maximum_of_each_queue(one, exchange):
+    for name, maximum in (("small", 2), ("large", 10)):
+        one.declare(name, x_max_priority=maximum)
+        one.bind(name, "amq.fanout")
+    for priority in (b"0", b"1", b"2"):
+        one.publish(exchange, "small", priority, b"NATS/1.0\r\namqp-priority: %b\r\n\r\n" % priority)
+    assert one.bodies("small") == [b"2", b"1", b"0"]
+    assert one.bodies("large") == ([b"0", b"1", b"2"] if exchange else [])
+
+
+def test_a_waiting_consumer_gets_a_burst_above_the_length(world, one):
+    one.declare("q", x_max_length=2, x_queue_leader_locator="client-local")
+    source = one.consume("q")
+    one.port.reader(source.address, source.group).fetch(FeedFetch(1, tiers=ALL_TIERS, waits=True), lambda _: None)
+    world.advance(0)
+    one.burst([("", "q")] * 10)
+    assert len(one.take("q", limit=5)) == 5
+    world.advance(0.2)
+    assert one.bodies("q") == [b"8", b"9"]
