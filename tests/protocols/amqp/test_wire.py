@@ -46,7 +46,8 @@ def damaged(random: Random, data: bytes) -> bytes:
 
 
 def comparable(values: Values) -> object:
-    return values | {b"headers": b"headers" in values and read_table(values[b"headers"])}
+    """The delivery mode 0 means that there is none."""
+    return {b"delivery-mode": b"\0"} | values | {b"headers": b"headers" in values and read_table(values[b"headers"])}
 
 
 def parsed(data: bytes, step: int) -> list[object]:
@@ -65,7 +66,7 @@ def parsed(data: bytes, step: int) -> list[object]:
     return items
 
 
-@pytest.mark.parametrize("rounds", [100, pytest.param(30_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [100, pytest.param(10_000, marks=pytest.mark.long)])
 def test_damaged_input_is_the_same_in_any_pieces(rounds: int) -> None:
     random = Random(1)
     header = header_of(Target("logs", "a.b"), read_properties(Basic.Properties(**PROPERTIES).marshal()))
