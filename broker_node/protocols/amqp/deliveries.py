@@ -26,7 +26,7 @@ from broker_node.protocols.amqp.routing.client import Source
 from broker_node.protocols.amqp.tasks import RESULT_PREFIX, Attempt
 from broker_node.protocols.amqp.wire.codec import Target, deliver_frame, method_frame
 from broker_node.protocols.amqp.wire.messages import delivery_of
-from broker_node.protocols.amqp.wire.properties import write_properties
+from broker_node.protocols.amqp.wire.properties import read_table, write_properties, write_table
 from mq9.errors import Mq9Error, NotFound
 from mq9.limits import AMQP_RETRY_S, AMQP_RUN_MAX, AMQP_UNACKED_MAX, FETCH_MESSAGES_MAX
 from mq9.protocol.headers import TASK_START, task_in
@@ -35,6 +35,7 @@ from mq9.protocol.message import Fetched
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.channel import Channel
 
+_GROWTH: Final = 1.2
 _TASK: Final = re.compile(re.escape(TASK_START) + rb"([\w-]{1,64})\r\nmq9-attempt: (\d{1,9})")
 
 
@@ -51,6 +52,8 @@ class _Consumer:
     acknowledges: bool
     held: dict[int, int] = field(default_factory=dict)  # the times of its unacknowledged messages, by their ids
     done: dict[int, int] = field(default_factory=dict)  # the same of acknowledged ones, until this is durable
+    batch: float = 1  # without a prefetch count: it grows slowly, so that consumers share a few new messages
+    watch: int = 0  # the number of a fetch without tiers, which only the end of the queue answers
     is_asking: bool = False
     is_next: bool = False  # others have taken its room. They wait for its next fetch, or a near queue would always win
     is_deleted: bool = False  # the next queue with its name has the same ids
@@ -114,8 +117,9 @@ class Deliveries:
         elif (consumer := self._consumers.pop(tag, None)) is not None:
             self._connection.return_places()
             self.ask_soon()
-            if consumer.is_asking and not self._connection.has_ended:
-                consumer.reader.end_wait(consumer.number)
+            for number in (consumer.number if consumer.is_asking else 0, consumer.watch):
+                if number and not self._connection.has_ended:
+                    consumer.reader.end_wait(number)
             self._leave(consumer.source)
 
     def _leave(self, source: Source) -> None:
@@ -163,12 +167,25 @@ class Deliveries:
 
     def _ask(self, consumer: _Consumer) -> None:
         room = self._room(consumer)
+        if consumer.prefetch == self._shared_prefetch == AMQP_UNACKED_MAX:
+            room = min(room, int(consumer.batch))
         consumer.is_asking = room > 0
         if room:
             consumer.reader.fetch(
                 FeedFetch(consumer.number, tiers=ALL_TIERS, limit=room, waits=not consumer.is_next),
                 partial(self._on_fetched, consumer),
             )
+        elif not consumer.watch and self._consumers.get(consumer.tag) is consumer:
+            consumer.watch = next(self._connection.numbers)
+            consumer.reader.fetch(FeedFetch(consumer.watch, waits=True), partial(self._on_watched, consumer))
+
+    def _on_watched(self, consumer: _Consumer, result: list[Fetched] | Mq9Error) -> None:
+        """A consumer without room must not continue with the next queue of the same name."""
+        consumer.watch = 0
+        if isinstance(result, Mq9Error) and not result.retryable:
+            self._on_failed(consumer, result)
+        else:
+            self._connection.broker.hooks.call_later(AMQP_RETRY_S, self.ask_soon)
 
     def _on_fetched(self, consumer: _Consumer, result: list[Fetched] | Mq9Error) -> None:
         consumer.is_next = False
@@ -177,6 +194,7 @@ class Deliveries:
             self._on_failed(consumer, result)
             return
         consumer.is_asking, room = False, self._room(consumer)
+        consumer.batch = consumer.batch * _GROWTH if len(result) >= int(consumer.batch) else len(result) or 1
         # A lease can end before its connection, for example with its leader. Only a task comes twice then, as a new attempt.
         messages = [
             each for each in result if consumer.held.get(each.msg_id) != each.message.create_ms or task_in(each.message.header)
@@ -192,7 +210,7 @@ class Deliveries:
             consumer.is_next = True
 
     def _on_failed(self, consumer: _Consumer, failure: Mq9Error) -> None:
-        consumer.is_deleted = isinstance(failure, NotFound)
+        consumer.is_deleted |= isinstance(failure, NotFound)
         if self._consumers.get(consumer.tag) is not consumer:
             return
         if failure.retryable:
@@ -208,7 +226,7 @@ class Deliveries:
         channel, converted = self._channel, {}
         for item in messages:
             tier, msg_id, message, deliveries = item
-            if (form := (tier, message.header, message.reply)) not in converted:
+            if (form := (tier, message.header, message.reply, deliveries)) not in converted:
                 converted[form] = self._convert(consumer, item)
             target, properties, attempt = converted[form]
             tag = next(self.tags)
@@ -227,6 +245,9 @@ class Deliveries:
         """Returns the origin of a message, its properties, and for a task the key of its new `Attempt`."""
         target, values = delivery_of(item.message.header, item.tier, consumer.queue)
         check_reply(self._connection, values, item.message.reply)
+        if item.deliveries > 1:
+            count = {b"x-delivery-count": b"l" + (item.deliveries - 1).to_bytes(8)}
+            values[b"headers"] = write_table(read_table(values.get(b"headers", b"")) | count)
         key = ""
         if task := _TASK.match(item.message.header):
             key = RESULT_PREFIX + secrets.token_hex(8)

@@ -101,16 +101,25 @@ def test_full_socket_leaves_messages_in_the_queue(amqp: Port) -> None:
     assert other.call(Basic.Get(0, "jobs")).name == "Basic.GetEmpty"
 
 
-def test_deleted_queue_cancels_its_consumer(amqp: Port) -> None:
+def test_consumers_without_prefetch_share_a_burst(amqp: Port) -> None:
+    publisher, *workers = amqp(), amqp(), amqp()
+    publisher.fill("jobs")
+    assert not any(each.consume("jobs") for each in workers)
+    publisher.fill("jobs", *[b"x"] * 20)
+    assert [len(each.take()) for each in workers] == [10, 10]
+
+
+@pytest.mark.parametrize("prefetch", [0, 1])
+def test_deleted_queue_cancels_its_consumer(amqp: Port, prefetch: int) -> None:
     program, other = amqp(), amqp()
     program.fill("jobs", b"old")
-    program.consume("jobs")
+    program.consume("jobs", prefetch)
     other.call(Queue.Delete(0, "jobs"))
     assert [(each.name, each.consumer_tag) for each in program.take()] == [("Basic.Cancel", "jobs")]
     other.fill("jobs", b"new")
     other.consume("jobs")
     assert not program.send(Basic.Ack(1))
-    assert other.call(Basic.Nack(1)).body == b"new"
+    assert other.call(Basic.Nack(1)).properties.headers == {"x-delivery-count": 1}
 
 
 @in_cluster
