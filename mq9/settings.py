@@ -13,6 +13,7 @@ import ipaddress
 import tomllib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from itertools import combinations
 from os import PathLike, fspath
 from os.path import isfile
 from pathlib import Path
@@ -372,9 +373,21 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
     check_access(settings)
     check_cluster(settings)
     check_archive(settings)
+    check_ports(settings)
     parse_networks(settings.webhook_networks, flag("webhook_networks"))
     parse_peers(settings.cluster_name, settings.peers, settings.peer_key)
     return settings
+
+
+def check_ports(*brokers: Settings) -> None:
+    """Raise INVALID_REQUEST if two protocols of these brokers have one port. The system does not always refuse this."""
+    names = ("port", "ws_port", "kafka_port", "mqtt_port", "mqtt_ws_port", "amqp_port", "http_port")
+    hosts = {name: name.replace("_ws", "").replace("port", "host") for name in names}
+    used = [(name, getattr(each, hosts[name]), getattr(each, name)) for each in brokers for name in names]
+    hint = ": each broker takes the next port, so leave more room" if len(brokers) > 1 else ""
+    for (name, host, port), (other, other_host, other_port) in combinations(used, 2):
+        if name != other and port == other_port > 0 and (host == other_host or host in WILDCARDS or other_host in WILDCARDS):
+            raise error("INVALID_REQUEST", reason=f"{flag(name)} and {flag(other)} both need the port {port}{hint}")
 
 
 def check_archive(settings: Settings) -> None:

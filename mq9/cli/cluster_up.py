@@ -15,7 +15,7 @@ from mq9.cli import cluster_files, directory_kinds, local_cluster, output
 from mq9.cli.cluster_files import FIRST_BROKER, HOST, ClusterFiles
 from mq9.limits import SLOTS
 from mq9.lmdb_format.lmdb_file import DATA_FILE
-from mq9.settings import FIELDS, WILDCARDS, Settings, env, host_port, resolve
+from mq9.settings import FIELDS, WILDCARDS, Settings, check_ports, env, host_port, resolve
 
 # What the brokers get, whatever the environment and the settings file say. The addresses are only for the check of the settings.
 _OWN: Final = {
@@ -58,7 +58,13 @@ async def run(root: Path, size: Size, flags: Mapping[str, Any], config: str, *, 
             output.note(f"the cluster gets {SLOTS} slots, not {size.slots}: the data of a server has this number")
             size = replace(size, slots=SLOTS)
         files, leaving = _prepare(root, size, ports)
+        check_ports(*(_with_ports(settings, each) for each in files.brokers.values()))
         await _Cluster(settings, files, leaving).run(size.slots, restart=restart)
+
+
+def _with_ports(settings: Settings, ports: Mapping[str, int]) -> Settings:
+    optional: dict[str, Any] = {name: ports.get(purpose, -1) for name, purpose in _OPTIONAL_PORTS.items()}
+    return replace(settings, port=ports["client"], **optional)
 
 
 def _mention_server(directory: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -74,7 +75,7 @@ def test_server(tmp_path: Path, workers: int) -> None:
         _check(ports, ports)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cluster_up(tmp_path: Path) -> None:
     """The writers and the readers use different brokers."""
     prepare_cluster(tmp_path / "data", brokers=2, metas=1)
@@ -93,3 +94,12 @@ async def test_load_balancer(tmp_path: Path, kind: str) -> None:
         others = {name: [front[name], *(int(str(each.values[f"{name}_port"])) for each in cluster.running)] for name in front}
         with balancing(kind, addresses, tmp_path, others) as (front["nats"], _):
             await asyncio.to_thread(_check, front, front)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("command", "distance"), [("server --workers=2", 0), ("cluster up", 2)])
+def test_two_protocols_cannot_have_one_port(tmp_path: Path, command: str, distance: int) -> None:
+    [port] = free_ports(1)
+    flags = ["--port=0", f"--data-dir={tmp_path}", f"--amqp-port={port - distance}", f"--http-port={port}"]
+    result = subprocess.run([*COMMAND, *command.split(), *flags], env=environment(), capture_output=True, timeout=60, check=False)
+    assert f"both need the port {port}".encode() in result.stderr
