@@ -109,10 +109,10 @@ def test_tenants_have_their_own_queues_and_exchanges(world):
 
 def test_content_policy_and_audit_log_see_the_copies(tmp_path):
     world = World(tmp_path, audit_retention_s=3600)
-    world.grant("ann may manage, send, receive, publish, subscribe >", "ann may receive $audit", "check q2 secret=reject")
+    world.grant("ann may manage, send, receive, publish, subscribe >", "ann may receive $audit", "check q2 card=reject")
     ann = world.connect("ann")
     bind_all(ann)
-    assert ann.publish("amq.fanout", "", b"-----BEGIN PRIVATE KEY-----\n" + b"MIIEvQIBADANBgkq" * 4) == 406
+    assert ann.publish("amq.fanout", "", b"4111 1111 1111 1111") == 406
     assert ann.publish("amq.fanout", "") is True
     assert [ann.bodies(queue) for queue in QUEUES] == [[b"m"]] * 4
     world.advance(1)
