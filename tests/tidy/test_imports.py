@@ -40,7 +40,7 @@ LAYERS: Final = {
     "broker_node.monitor broker_node.server_extension": "aiohttp prometheus_client",
     # Extensions. JetStream is below the other protocols, because they use streams.
     "broker_node.protocols.jetstream": "crc32c sortedcontainers",
-    "broker_node.protocols.* broker_node.features.*": "aiohttp anyio cramjam crc32c",
+    "broker_node.protocols.* broker_node.features.*": "aiohttp anyio cramjam crc32c pamqp",
     # Programs.
     "broker_node.installed broker_node.restoration": "lmdb",
     "broker_node.server broker_node.growing_server broker_node.ready broker_node.__main__": "anyio",

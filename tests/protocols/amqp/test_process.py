@@ -38,7 +38,7 @@ def test_restart_keeps_what_is_not_acknowledged(start_server: MakeServer) -> Non
         assert channel.basic_get("jobs", auto_ack=is_done)[2] == body
     assert server.stop() == 0
     with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
-        channel.connection.sleep(30)
+        channel.connection.process_data_events(30)
     with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", server.start().amqp_port)) as connection:
         assert connection.channel().basic_get("jobs")[2] == b"2"
 
