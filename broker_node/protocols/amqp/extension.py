@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from broker_node.monitor.pages import Page, Server
-from broker_node.protocols.amqp.routing.extension import RoutingExtension
+from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from broker_node.server_extension import Measure, ServerExtension, ServerHost, url_address
 from mq9.settings import Settings
 

@@ -19,8 +19,8 @@ from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.port import Port, Sent
 from broker_node.protocols.amqp.errors import AmqpError, Code, Failure
 from broker_node.protocols.amqp.routing import model
-from broker_node.protocols.amqp.routing.extension import RoutingExtension
 from broker_node.protocols.amqp.routing.model import Ask, Binding, Copies, refused
+from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from broker_node.protocols.amqp.routing.steps import gather, spawn, wait
 from mq9.access.tenants import with_prefix
 from mq9.errors import Mq9Error, error, from_reply

@@ -188,7 +188,7 @@ def require(request: Request, *needs: Need) -> None:
 
 
 async def call(port: Port, name: str, address: bytes, ask: Ask, kind: type[T]) -> T:
-    """Run a request (extension.py) at the leader of a mailbox. Raises its error."""
+    """Run a request (requests.py) at the leader of a mailbox. Raises its error."""
     message = Publish(b"%b%b.%b" % (REQUESTS, name.encode(), address), b"_INBOX.amqp", b"", msgspec.msgpack.encode(ask))
     reply = await wait(lambda done: port.submit(message, lambda _, payload: done(payload)))
     if reply.startswith(b"{"):

@@ -23,7 +23,7 @@ from mq9.errors import error
 from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_QUEUE_USERS_MAX
 
 if TYPE_CHECKING:
-    from broker_node.protocols.amqp.routing.extension import RoutingExtension
+    from broker_node.protocols.amqp.routing.requests import RoutingExtension
 
 _KEPT: Final = ("x-message-ttl", "x-max-length", "x-dead-letter-exchange")
 _MESSAGES_ALARM_MS: Final = 2000  # a new leader looks at the messages of such a queue after this time

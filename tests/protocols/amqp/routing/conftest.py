@@ -15,7 +15,7 @@ from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.port import Port
 from broker_node.protocols.amqp.errors import amqp_error
 from broker_node.protocols.amqp.routing.client import Routing
-from broker_node.protocols.amqp.routing.extension import RoutingExtension
+from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from mq9.access.principal import Identity, Principal
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import header_dict
