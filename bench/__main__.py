@@ -15,6 +15,7 @@
     python -m bench.federation           throughput and delay between two clusters
     python -m bench.push                 how long a pushed message takes to a hundred subscribers
     python -m bench.mqtt                 MQTT against mosquitto
+    python -m bench.amqp                 AMQP against the quorum queues of RabbitMQ
     python -m bench.celery_tasks         Celery on mq9 and on Redis: tasks per second, and tasks after a kill -9
     python -m bench.attacks              how long other clients wait while one program attacks the broker
     python -m bench.stream_sizes         the requests of JetStream with a thousand and with a million messages
