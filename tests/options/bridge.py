@@ -49,8 +49,7 @@ class Bridge:
                     elif isinstance(frame, Subscribe):  # a client that only sends requests has one subscription
                         sid = frame.sid
                     elif isinstance(frame, Publish):
-                        if self.before_send is not None and b".MSG.SEND." in frame.subject:
-                            await self.before_send(frame)
+                        await self._announce(frame)
                         broker.on_command(client, frame.subject, frame.reply, frame.header, frame.payload)
                 self._run()
                 for subject, header, payload in client.received:
@@ -61,3 +60,7 @@ class Bridge:
         if broker is self._node.broker:
             client.close()
         writer.close()
+
+    async def _announce(self, frame: Publish) -> None:
+        if self.before_send is not None and b".MSG.SEND." in frame.subject:
+            await self.before_send(frame)

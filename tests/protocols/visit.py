@@ -13,7 +13,7 @@ from mq9.testing.broker import InProcessBroker
 from tests.protocols.speakers import SPEAKERS, RawKafka
 from tests.support.nats_in_process import Listener
 
-_POLL_S: Final = 0.001  # nothing wakes asyncio when the loop of the broker has work
+_POLL_S: Final = 0.001
 
 
 class _Server:
@@ -45,7 +45,7 @@ async def visit(host: InProcessBroker, protocol: str, work: Callable[[Any], obje
     speaker = (RawKafka if protocol == "kafka" else SPEAKERS[protocol])(server.port)
     working = asyncio.ensure_future(asyncio.to_thread(work, speaker))
     while not working.done() or not server.clients.is_empty:
-        await asyncio.sleep(_POLL_S)
+        await asyncio.sleep(_POLL_S)  # nothing wakes asyncio when the loop of the broker has work
         host.loop.run()
     server.listener.close()
     await extension.close_connections(1)
