@@ -10,6 +10,7 @@ from typing import Any, Final
 import pytest
 
 from mq9.testing.broker import InProcessBroker
+from tests.cluster.load import pause
 from tests.protocols.speakers import SPEAKERS, RawKafka
 from tests.support.nats_in_process import Listener
 
@@ -45,7 +46,7 @@ async def visit(host: InProcessBroker, protocol: str, work: Callable[[Any], obje
     speaker = (RawKafka if protocol == "kafka" else SPEAKERS[protocol])(server.port)
     working = asyncio.ensure_future(asyncio.to_thread(work, speaker))
     while not working.done() or not server.clients.is_empty:
-        await asyncio.sleep(_POLL_S)  # nothing wakes asyncio when the loop of the broker has work
+        await pause(_POLL_S)  # nothing wakes asyncio when the loop of the broker has work
         host.loop.run()
     server.listener.close()
     await extension.close_connections(1)
