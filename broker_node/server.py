@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import resource
 import secrets
+import socket
 import ssl
 import string
 from collections.abc import Callable, Collection, Mapping
@@ -101,7 +103,7 @@ class Server:
         self._starting_monitor: MonitorServer | None = None
         self._timing = timing or Timing()
         self._started_s = clock.monotonic_s()
-        self._listeners: list[asyncio.Server] = []
+        self._listeners: dict[asyncio.Server, tuple[str, int, str]] = {}  # with host, port and option
         self._certificates: Renewed[ssl.SSLContext] | None = None  # for clients; None without TLS
         self._end_warnings: EndWarnings | None = None
         self._monitors: list[MetricsServer] = []
@@ -200,8 +202,7 @@ class Server:
                     save_monitor(Path(settings.data_dir), settings.monitor_host, self.monitor_port)
             if settings.metrics_port >= 0:
                 self.metrics_port = await self._start_monitor(settings.metrics_port, "--metrics-port", only_metrics=True)
-            for listener in self._listeners:
-                await listener.start_serving()
+            await self._accept_clients()
         except (OSError, Mq9Error):
             self._stop_listening()
             self._cluster_pages.close()
@@ -246,9 +247,17 @@ class Server:
                 start_serving=False,
                 reuse_port=self.settings.reuse_port,
             )
-        self._listeners.append(listener)
         self.ports[setting] = listener.sockets[0].getsockname()[1]
+        self._listeners[listener] = host, self.ports[setting], flag(setting)
         return self.ports[setting]
+
+    async def _accept_clients(self) -> None:
+        """Another program can take a port between `bind` and `listen`. uvloop would not report this."""
+        for listener, address in self._listeners.items():
+            for bound in listener.sockets:
+                with naming_port_user(*address), socket.socket(fileno=os.dup(bound.fileno())) as copy:
+                    copy.listen(ACCEPT_BACKLOG)
+            await listener.start_serving()
 
     async def _start_monitor(self, port: int, option: str, *, only_metrics: bool = False) -> int:
         """Serve monitoring pages on a port, which `option` selects. Returns the port."""

@@ -15,6 +15,7 @@ import pytest
 from mq9.limits import DESCRIPTORS_RESERVED
 from tests.broker.failed_start import failed_start
 from tests.support.nats_server import NatsServer
+from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.raw import RawClient
 from tests.support.server import COMMAND, HOST, ROOT, TEST_SETTINGS, ServerProcess, environment
@@ -76,6 +77,13 @@ def test_start_error_names_the_port_in_use(start_server: Any, make_server: Any) 
     monitor_failure = make_server(monitor_port=first.ready.monitor_port).start_error()
     assert monitor_failure.code == 1
     assert str(first.ready.monitor_port) in monitor_failure.log
+
+
+@pytest.mark.slow
+def test_port_that_is_taken_during_the_start_is_an_error(make_server: Any) -> None:
+    """The monitor listens after the port for clients is bound, and before that one listens."""
+    (port,) = free_ports(1)
+    assert f"port {port} is in use" in make_server(port=port, monitor_port=port).start_error().log
 
 
 def test_start_error_names_the_server_on_the_port(make_server: Any, nats_server: NatsServer) -> None:
