@@ -79,9 +79,9 @@ def _parameters(function: Function) -> int:
 
 def _may_have_many(where: str, function: Function) -> bool:
     """Tests, Hypothesis rules and commands of the command line: a framework passes their arguments by name."""
-    is_command = where.startswith("mq9/cli/") and any("Annotated" in ast.unparse(arg) for arg in function.args.args)
-    is_rule = any(ast.unparse(decorator).startswith("rule(") for decorator in function.decorator_list)
-    return is_command or is_rule or function.name.startswith("test_")
+    has_options = where.startswith("mq9/cli/") and any("Annotated" in ast.unparse(arg) for arg in function.args.args)
+    is_registered = any(ast.unparse(decorator).startswith(("rule(", "command(")) for decorator in function.decorator_list)
+    return has_options or is_registered or function.name.startswith("test_")
 
 
 def test_parameters() -> None:
