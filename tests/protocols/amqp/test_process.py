@@ -14,7 +14,7 @@ import pytest
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
 from tests.broker.hosted import Hosted
-from tests.cli.conftest import environment
+from tests.cli.conftest import COMMAND, environment
 from tests.conftest import MakeServer
 from tests.support.certificates import Authority, client_context
 
@@ -41,6 +41,27 @@ def test_restart_keeps_what_is_not_acknowledged(start_server: MakeServer) -> Non
         channel.connection.process_data_events(30)
     with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", server.start().amqp_port)) as connection:
         assert connection.channel().basic_get("jobs")[2] == b"2"
+
+
+@pytest.mark.parametrize("options", [[], ["--merge"]])
+def test_backup_has_bindings_and_arguments(start_server: MakeServer, tmp_path: Path, options: list[str]) -> None:
+    first, backup, second = (str(tmp_path / name) for name in ("first", "backup", "second"))
+    server = start_server(amqp_port=0, data_dir=first)
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", server.amqp_port)) as connection:
+        channel = connection.channel()
+        channel.exchange_declare("news", "topic")
+        for queue, arguments in (("all", {}), ("latest", {"x-max-length": 1})):
+            channel.queue_declare(queue, arguments=arguments)
+            channel.queue_bind(queue, "news", "eu.*")
+        channel.basic_publish("news", "eu.de", b"before")
+    for command in (["backup", first, backup], ["restore", *options, backup, second]):
+        subprocess.run([*COMMAND, *command], env=environment(), check=True, timeout=60)
+    server = start_server(amqp_port=0, data_dir=second)
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", server.amqp_port)) as connection:
+        channel = connection.channel()
+        channel.basic_publish("news", "eu.fr", b"after")
+        bodies = [channel.basic_get(queue)[2] for queue in ("all", "all", "latest", "latest")]
+        assert bodies == [b"before", b"after", b"after", None]
 
 
 def test_each_kind_of_credentials_names_its_user(tmp_path: Path) -> None:

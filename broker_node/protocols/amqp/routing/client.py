@@ -307,6 +307,8 @@ class Routing:
         if access is not None and publication.exchange:
             name = self._exchange(publication.exchange).removeprefix(model.EXCHANGES)
             if not access.is_message_permitted(access.decide("publish", name), len(message.payload)):
+                if self._broker.audit is not None:
+                    self._broker.audit.add_refusal(self._port.actor, "PUB", name, "FORBIDDEN")
                 raise access.forbidden("publish", name)
             if message.reply and not self._broker.publisher.may_name_reply(access, message.reply):
                 raise access.forbidden("ask for a reply to", message.reply)

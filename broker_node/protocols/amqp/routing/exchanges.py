@@ -28,6 +28,7 @@ from mq9.protocol.priority import NORMAL
 from mq9.shares import Shares
 
 COPY: Final = Origin(name="a message for several queues", permits=("delay",), grant="send", policy="request")
+_REMOVED_MAX: Final = 256  # bindings in one commit, so that other clients wait only milliseconds
 _TABLES_MAX: Final = 1024  # of one partition in memory
 
 
@@ -205,7 +206,7 @@ class Exchanges:
         own = [each for each in table.by_queue.get(ask.binding.queue, {}).values() if each.birth == ask.binding.birth]
         removed = [each for each in own if not ask.keys or each.key in ask.keys]
         with mailbox.backend.commit.atomic():
-            for binding in removed:
+            for binding in removed[:_REMOVED_MAX]:
                 if (stored := self._partition.writer.stored_for_key(mailbox, _key_of(binding))) is not None:
                     self._partition.deleter.delete(mailbox, stored.row.msg_id, lambda _: table.changing.discard(own[0].queue))
                     table.changing.add(binding.queue)
@@ -213,7 +214,10 @@ class Exchanges:
             if removed and not table.by_queue and table.declared.get("auto_delete"):
                 self._partition.mailboxes.retire(mailbox)
         await self._commit(mailbox)
-        return len(own) > len(removed)
+        if len(removed) <= _REMOVED_MAX:
+            return len(own) > len(removed)
+        self._partition.check_open()
+        return await self.remove(request, ask)
 
     async def route(self, request: Request, ask: Ask) -> list[list[Binding]]:
         """One binding for each queue, for as many of the first keys as one step permits."""

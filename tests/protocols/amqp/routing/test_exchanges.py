@@ -42,6 +42,16 @@ def test_topic_patterns_match_like_the_definition():
     assert (table.by_queue, table.shares.used) == ({}, 0)
 
 
+def test_deleted_queue_loses_hundreds_of_bindings(one):
+    one.run(Exchange.Declare, exchange="news", exchange_type="direct")
+    one.declare("q")
+    for number in range(300):
+        one.bind("q", "news", str(number))
+    assert one.run(Exchange.Delete, exchange="news", if_unused=True) == 406
+    one.run(Queue.Delete, queue="q")
+    assert one.run(Exchange.Delete, exchange="news", if_unused=True) == ()
+
+
 def test_exchanges_refuse_what_they_cannot_do(one):
     one.declare("q")
     assert one.exchange("x", passive=True) == one.publish("x", "") == one.bind("q", "x") == one.bind("no", "amq.topic") == 404
@@ -109,15 +119,21 @@ def test_tenants_have_their_own_queues_and_exchanges(world):
 
 def test_content_policy_and_audit_log_see_the_copies(tmp_path):
     world = World(tmp_path, audit_retention_s=3600)
-    world.grant("ann may manage, send, receive, publish, subscribe >", "ann may receive $audit", "check q2 card=reject")
+    world.grant(
+        "ann may manage, send, receive, publish, subscribe >", "ann may receive $audit", "check q2 card=reject", "bob may send >"
+    )
     ann = world.connect("ann")
     bind_all(ann)
     assert ann.publish("amq.fanout", "", b"4111 1111 1111 1111") == 406
     assert ann.publish("amq.fanout", "") is True
     assert [ann.bodies(queue) for queue in QUEUES] == [[b"m"]] * 4
+    bob = world.connect("bob")
+    assert bob.publish("amq.fanout", "") == 403
+    bob.close()
     world.advance(1)
     events = ann.call(ann.port.call, b"AUDIT.READ.0", {}, dict)["events"]
     assert [each["result"] for each in events if each["command"] == "AMQP.PUBLISH"] == ["POLICY_VIOLATION", "ok"]
     assert [(each["user"], each["mailbox"]) for each in events if each["command"] == "TRANSFER"] == [("ann", q) for q in QUEUES]
+    assert [(each["user"], each["subject"]) for each in events if each["command"] == "PUB"] == [("bob", "amq.fanout")]
     ann.close()
     world.close()
