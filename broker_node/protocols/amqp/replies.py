@@ -7,6 +7,7 @@ import secrets
 from typing import TYPE_CHECKING, Final
 
 from broker_node.base.subjects import SEND_PREFIX
+from broker_node.mailbox.writing.admission import foreign_header
 from broker_node.port import Port
 from broker_node.protocols.amqp.wire.codec import deliver_frame
 from broker_node.protocols.amqp.wire.messages import delivery_of
@@ -17,7 +18,6 @@ from mq9.access.tenants import inbox_prefix
 from mq9.errors import Mq9Error
 from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import cleaned
 from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def send_direct(connection: AmqpConnection, queue: str, message: Publish, done: 
         return
     try:
         connection.caller.publish(
-            Publish(_subject_of(connection, queue), message.reply, cleaned(message.header), message.payload), Terms()
+            Publish(_subject_of(connection, queue), message.reply, foreign_header(message.header), message.payload), Terms()
         )
     except Mq9Error as failure:
         done(failure)
@@ -80,7 +80,7 @@ class DirectConsumer:
         self.port.subscribe(Subscription(self.port, _subject_of(channel.connection, self.name), b"", b""), self)
 
     def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
-        self.deliver(Publish(subject, reply, cleaned(header[:HEADERS_BYTES_MAX]), payload))
+        self.deliver(Publish(subject, reply, foreign_header(header[:HEADERS_BYTES_MAX]), payload))
 
     def deliver(self, message: Publish) -> None:
         channel, (target, values) = self._channel, delivery_of(message.header, NORMAL, self.name)

@@ -12,6 +12,7 @@ from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.broker import Broker
 from broker_node.commands.request import id_owner
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.admission import CLIENT
 from broker_node.partition import Partition
 from broker_node.port import Sent
 from broker_node.protocols.kafka.batches import NO_TRANSACTIONS, Batch, Refusal, invalid, parse_batch, records_of
@@ -37,7 +38,7 @@ from mq9.errors import Mq9Error, RequestError, UnavailableError, error
 from mq9.limits import HEADERS_BYTES_MAX, KAFKA_BATCH_BYTES_MAX, KAFKA_BATCHES_BYTES_MAX, KAFKA_STEP_RECORDS
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import is_valid_publication
-from mq9.protocol.headers import parse_send_headers, with_lines
+from mq9.protocol.headers import with_lines
 from mq9.shares import Shares
 
 _CODES: Final = {
@@ -176,7 +177,7 @@ class _Append:
             if (size := len(header) + len(payload)) > limit:
                 raise error("PAYLOAD_TOO_LARGE", size=size, limit=limit)
             if record.headers and subjects is None and any(name.lower().startswith("mq9-") for name, _ in record.headers):
-                parse_send_headers(header)
+                CLIENT.parse(header)  # an invalid option refuses the whole batch
                 self._has_options = True
             messages.append(Publish(subject, b"", header, payload))
             header_bytes += len(header)
