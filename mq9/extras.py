@@ -6,7 +6,6 @@ mq9 is not on PyPI, so the command must never ask an index for this name.
 from __future__ import annotations
 
 import json
-import re
 import shlex
 import sys
 from collections.abc import Iterator
@@ -20,7 +19,7 @@ def install_command(extra: str) -> str:
     installer = [sys.executable, "-m", "pip", "install"] if find_spec("pip") else ["uv", "pip", "install", "-p", sys.executable]
     words = [*installer, *_arguments(extra)]
     if sys.platform == "win32":  # cmd.exe knows only double quotes
-        return " ".join(f'"{word}"' if re.search(r"[ <>,;&\[]", word) else word for word in words)
+        return " ".join(f'"{word}"' if set(word) & set(" <>,;&[") else word for word in words)
     return shlex.join(words)
 
 
@@ -45,9 +44,11 @@ def _arguments(extra: str) -> list[str]:
 
 def _packages(requirements: list[str], extra: str) -> Iterator[str]:
     for requirement in requirements:
-        package, count = re.subn(rf'(;| and) extra == "{extra}"$', "", requirement)
-        if count and package.startswith("mq9["):
+        if not requirement.endswith(marker := f' extra == "{extra}"'):
+            continue
+        package = requirement.removesuffix(marker).removesuffix(";").removesuffix(" and")
+        if package.startswith("mq9["):
             for included in package.removeprefix("mq9[").removesuffix("]").split(","):
                 yield from _packages(requirements, included)
-        elif count:
+        else:
             yield package

@@ -32,9 +32,13 @@ _WILDCARDS: Final = {b"*": b"*", b">": b">"}
 # The name of a stream or a bucket is one token, so `acme_*` stands for all names that begin with `acme_`.
 _PREFIX_WORDS_MAX: Final = 4
 _NAME_PREFIX: Final = re.compile(rf"(?<!\S)(\$(?:js|KV|O)\.(?:[^\s.*>_]++_){{1,{_PREFIX_WORDS_MAX}}})\*(?![^\s.])")
-has_name_prefix: Final = _NAME_PREFIX.search
 
 _invalid: Final = partial(error, "INVALID_REQUEST")
+
+
+def has_name_prefix(text: str) -> bool:
+    """Whether a pattern in the text selects streams or buckets by the beginning of their names."""
+    return _NAME_PREFIX.search(text) is not None
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,7 +69,7 @@ class RoutingExtension(ClusterExtension):
         self.open_connections: set[str] = set()  # as in `Ask`
         self._router: MailboxRouter | None = None
         self._started_s = broker.clock.monotonic_s()
-        self._lost_s: dict[str, float] = {}  # by broker: when its latest link closed
+        self._awaited: list[str] = []  # brokers whose link has just closed; they may return
 
     def open(self, partition: Partition) -> Queues:
         return Queues(partition, self)
@@ -91,7 +91,8 @@ class RoutingExtension(ClusterExtension):
         )
 
     def on_link_down(self, link: PeerLink) -> None:
-        self._lost_s[link.node] = self.broker.clock.monotonic_s()
+        self._awaited.append(link.node)
+        self.broker.hooks.call_later(AMQP_OWNER_WAIT_S, partial(self._awaited.remove, link.node))
 
     async def find_closed(self, connections: set[str]) -> set[str]:
         """Ask their brokers which of them have ended."""
@@ -109,7 +110,7 @@ class RoutingExtension(ClusterExtension):
         elif node in self._router.linked_nodes:
             self._router.request_node(node, InternalRequest(_CLOSED, msgspec.msgpack.encode(connections), on_reply))
         else:
-            is_lost = self.broker.clock.monotonic_s() >= self._lost_s.get(node, self._started_s) + AMQP_OWNER_WAIT_S
+            is_lost = node not in self._awaited and self.broker.clock.monotonic_s() >= self._started_s + AMQP_OWNER_WAIT_S
             done(connections if is_lost else ())
 
     def check_reachable(self, connection: str) -> None:
