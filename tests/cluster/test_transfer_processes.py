@@ -131,7 +131,12 @@ async def test_dead_letters_arrive_once_while_brokers_are_killed(tmp_path: Path)
 
 @pytest.mark.slow
 async def test_repeated_dead_letters_are_detected(tmp_path: Path) -> None:
-    async with ForgetfulCluster(tmp_path, metas=1) as cluster:
-        lost, repeated = await run(cluster, "transfers without numbers")
+    """Only a kill between an arrival and its confirmation repeats a message. All kills of a run can miss this moment."""
+    for attempt in range(6):
+        (directory := tmp_path / str(attempt)).mkdir()
+        async with ForgetfulCluster(directory, metas=1) as cluster:
+            lost, repeated = await run(cluster, "transfers without numbers")
         assert not lost
-        assert repeated
+        if repeated:
+            break
+    assert repeated
