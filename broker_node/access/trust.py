@@ -1,4 +1,4 @@
-"""The keys that the `trust` lines name, and who has signed an agent.
+"""The keys that the `trust` lines name, and the signer of an agent.
 
 A registration stores *proofs*: the thumbprint of each key that has signed its card, with the user that has presented it. The
 signer is looked up when somebody reads the agent. So a removed key stops counting at once, and no row changes.

@@ -181,7 +181,7 @@ class AgentTable:
     def __init__(self, agents_max: int) -> None:
         self.shares = Shares(agents_max)
         self.on_size: OnSize = lambda _account, _difference: None
-        self.signer_of: Callable[[tuple[str, ...]], str] = lambda _keys: ""  # who is trusted with one of the keys now
+        self.signer_of: Callable[[tuple[str, ...]], str] = lambda _keys: ""  # the trusted signer that has one of the keys
         # By tag: gets each agent with it that may have changed, lost the tag, or gone. It must not use the table at once.
         self.watchers: dict[str, Callable[[Agent], None]] = {}
         self.by_name: dict[str, Agent] = {}

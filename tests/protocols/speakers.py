@@ -32,7 +32,7 @@ class Refused(Exception):
 
 
 class Speaker:
-    """The libraries are imported late, so that other tests do not wait for them."""
+    """Each protocol has a subclass. It imports its library late, so that other tests do not wait for it."""
 
     def __init__(self, port: int, token: str = "") -> None:
         self.port, self.token = port, token

@@ -191,7 +191,7 @@ class Deputy:
     # --- Subjects -------------------------------------------------------------------------------------------------
 
     def listen(self, on_message: Callable[[Publish], None], prefix: bytes = INBOX_PREFIX) -> bytes:
-        """Subscribe to a new subject that nobody can guess, and return it. So this needs no grant."""
+        """Subscribe to a new random subject, and return it. The subject is secret, so this needs no grant."""
         return self.watch(prefix + secrets.token_hex(16).encode(), on_message)
 
     def watch(self, subject: bytes, on_message: Callable[[Publish], None]) -> bytes:

@@ -1,4 +1,4 @@
-"""Decides who has sent a request, and that it was no web page."""
+"""Authenticates a request, and refuses requests from web pages."""
 
 from __future__ import annotations
 
