@@ -13,7 +13,7 @@ ARGS ?=
 BIN := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest
 # Tests run in several processes at the same time, because many of them wait for servers.
-PARALLEL := -n auto --dist worksteal
+PARALLEL := --processes auto
 # Tests start hundreds of processes. Without this, they compile the source each time if the environment sets the variable.
 export PYTHONDONTWRITEBYTECODE :=
 # The threads of numpy use a processor while they wait. A broker sets this too, but pytest imports numpy before it.
@@ -35,12 +35,6 @@ $(VENV)/.installed-dev: pyproject.toml broker_node/base/_loops.c scripts/venv
 	@scripts/venv $(VENV) dev
 	@touch $@ $(VENV)/.installed
 
-# Compiles the tests and their libraries once. Otherwise all processes of the first run do it at the same time.
-$(VENV)/.compiled: $(VENV)/.installed-dev
-	@echo "Compiling the tests"
-	@$(PYTEST) --collect-only >/dev/null 2>&1 || true
-	@touch $@
-
 # Everything that takes long to install. The tests of a part that could not be installed are skipped, except in CI.
 $(VENV)/.installed-slow: $(VENV)/.installed-dev models/pyproject.toml scripts/models
 	@scripts/venv $(VENV) hnsw || true
@@ -60,14 +54,14 @@ hnsw: $(VENV)/.installed ## install hnswlib, for searches among more than 50,000
 models: $(VENV)/.installed ## install the model for agents in other languages than English; downloads 0.5 GB
 	@scripts/models $(VENV)
 
-test: $(VENV)/.compiled ## install and run the tests
+test: $(VENV)/.installed-dev ## install and run the tests
 	$(PYTEST) $(PARALLEL) $(ARGS)
 
 programs: $(VENV)/.installed-dev ## build the clients and tools of other languages; otherwise the first `make slow` does
 	$(BIN)/python -m scripts.build_programs
 
 slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out because they take longer; CI runs both
-	$(PYTEST) $(PARALLEL) -m "(slow or heavy) and not long and not bench" --timeout 600 $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "(slow or heavy) and not long and not bench and not containers" --timeout 600 $(ARGS)
 
 check: lint types test slow ## run lint, type checks and all tests that CI runs
 

@@ -37,7 +37,7 @@ from typing import Any, Final, NamedTuple
 import mq9
 from broker_node.storage.layout import slot_of
 from mq9.errors import CODES, AlreadyExists, NotFound, UnavailableError
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.support.census import leaks
 from tests.support.counted import DIRECTORY_VARIABLE, WRAPPER, count, count_rows
 from tests.support.raw import RawClient, publication
@@ -258,7 +258,7 @@ async def cluster(directory: Path) -> AsyncIterator[Site]:
         await running.settled()
         return [running.brokers[each.primary].port for each in sorted((await running.view()).slots, key=lambda each: each.slot)]
 
-    async with Cluster(directory, metas=1, wrap=lambda _: WRAPPER, meta_settings=DEFAULT_TIMES, **SETTINGS) as running:
+    async with Cluster(directory, metas=1, wrap=lambda _: WRAPPER, **SETTINGS) as running:
         processes = [Process(name, each.pid, each.data_dir, directory) for name, each in running.brokers.items()]
         processes.append(Process("n0", running.process("n0").pid, directory / "meta" / "n0", directory))
         yield Site([each.port for each in running.brokers.values()], processes, leaders)

@@ -33,14 +33,16 @@ from mq9.testing.broker import InProcessBroker
 from tests.cluster.cluster_server import SERVER_FIXTURES, ClusterServer, skip_reason
 from tests.support import nats_server as reference
 from tests.support.file_times import pytest_terminal_summary  # noqa: F401  # a hook
-from tests.support.forked import Templates
-from tests.support.idle import IDLE
-from tests.support.idle_fixture import idle_brokers, pytest_runtest_call_until_idle  # noqa: F401  # for every test
+from tests.support.idle_fixture import (  # noqa: F401  # for every test
+    idle_brokers,
+    pytest_runtest_call_until_idle,
+    server_templates,
+)
 from tests.support.leftovers import pytest_runtest_makereport, pytest_runtest_protocol  # noqa: F401  # hooks of every test
 from tests.support.nats_server import NatsServer
-from tests.support.process import Process, end_processes, running_processes
+from tests.support.process import end_processes, running_processes
 from tests.support.selection import pytest_ignore_collect  # noqa: F401  # a hook
-from tests.support.server import AGENT_KEY, ServerProcess, environment
+from tests.support.server import AGENT_KEY, ServerProcess
 
 MakeServer = Callable[..., ServerProcess]
 Ts = TypeVarTuple("Ts")
@@ -110,11 +112,6 @@ def pytest_runtest_teardown() -> Generator[None, object, object]:
     return (yield from _extend_time_limit())
 
 
-def pytest_xdist_auto_num_workers() -> int:
-    """More processes than processors, because many tests wait for servers."""
-    return (os.cpu_count() or 1) + 2
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite-transcripts", action="store_true", help="update the golden transcripts; review the diff")
     parser.addoption("--cluster", action="store_true", help="run the tests that use a server on a cluster of three brokers")
@@ -133,7 +130,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    Process.templates = Templates(environment({}), IDLE.reporting)  # not before, because pytest and some imports set variables
     gc.freeze()  # otherwise each full collection examines all modules and tests
 
 

@@ -21,7 +21,11 @@ from tests.conftest import (  # noqa: F401  # fixtures of the other tests
     shared_server,
     start_server,
 )
-from tests.support.idle_fixture import idle_brokers, pytest_runtest_call_until_idle  # noqa: F401  # for every test
+from tests.support.idle_fixture import (  # noqa: F401  # for every test
+    idle_brokers,
+    pytest_runtest_call_until_idle,
+    server_templates,
+)
 from tests.support.selection import pytest_ignore_collect  # noqa: F401  # a hook
 from tests.support.server import ServerProcess
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from mq9.cli.cluster_session import change_cluster
 from mq9.text_files import read_text
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.support.process import START_TIMEOUT_S, Process, StartError
 from tests.support.raw import TIMEOUT_S, Frame, RawClient
 from tests.support.server import Ready, ServerProcess
@@ -111,7 +111,7 @@ class ClusterServer(ServerProcess):
         own = {name: value for name, value in values.items() if name not in OWN_SETTINGS}
         if "ws_port" in own:
             own["ws_port"] = 0
-        self.cluster = Cluster(directory, metas=1, meta_settings=DEFAULT_TIMES, **own)
+        self.cluster = Cluster(directory, metas=1, **own)
         self._rng = random.Random(str(directory))
         self._has_started = False
         self._probes = 0

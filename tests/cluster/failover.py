@@ -26,12 +26,12 @@ from mq9.errors import Mq9Error
 from mq9.v1 import meta_pb2 as meta
 from tests.chaos.connection import ClientConnection
 from tests.cluster.load import pause
-from tests.cluster.processes import TUNED, Cluster
+from tests.cluster.processes import DEFAULT_TIMES, Cluster
 
 SLOTS: Final = 256
 MAILBOXES: Final = tuple(f"box.{number}" for number in range(24))
 REPLY_S: Final = 1.0
-DEFAULTS: Final = {"heartbeat_s": 0.5, "lease_s": 2.5, "session_s": 4.0}
+TUNED: Final = {"heartbeat_s": 0.25, "lease_s": 1.0, "session_s": 1.8}  # an operator can choose these for a faster failover
 
 
 async def send(link: ClientConnection, mailbox: str, name: str) -> bool:
@@ -149,11 +149,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.cluster.failover", description=__doc__)
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--tuned", action="store_true", help=f"as {TUNED}")
-    for name, value in DEFAULTS.items():
+    for name, value in DEFAULT_TIMES.items():
         parser.add_argument("--" + name.replace("_", "-"), type=float, default=None, help=f"default {value:g}")
     flags = vars(parser.parse_args())
-    base = TUNED if flags["tuned"] else DEFAULTS
-    settings = {name: flags[name] if flags[name] is not None else base[name] for name in DEFAULTS}
+    base = TUNED if flags["tuned"] else DEFAULT_TIMES
+    settings = {name: flags[name] if flags[name] is not None else base[name] for name in DEFAULT_TIMES}
     with tempfile.TemporaryDirectory(prefix="mq9-failover-") as directory:
         asyncio.run(measure(Path(directory), flags["kills"], settings))
     return 0

@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol
 
 from tests.cluster.load import pause
-from tests.cluster.processes import TUNED, Cluster
+from tests.cluster.processes import DEFAULT_TIMES, Cluster
 
 SENDS: Final = 200  # acknowledged sends that prove that the cluster works
-AFTER_SESSION_S: Final = 1.5 * TUNED["session_s"]  # longer than a session
+AFTER_SESSION_S: Final = 1.5 * DEFAULT_TIMES["session_s"]  # longer than a session
 
 
 class Progress(Protocol):

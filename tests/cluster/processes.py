@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from broker_node.storage.layout import slot_of
+from meta_service.settings import FIELDS
 from mq9.certificates import cluster_tls
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
@@ -41,10 +42,8 @@ from tests.support.server import COMMAND, HOST, ServerProcess
 
 SETTLE_S: Final = 60.0
 SLOTS: Final = 32  # enough for three brokers, and faster than the default of 256
-# Shorter than the defaults, as an operator can choose them: there are more changes of leaders in less time.
-TUNED: Final[dict[str, Any]] = {"heartbeat_s": 0.25, "lease_s": 1.0, "session_s": 1.8}
-# The defaults, for tests in which no lease may end: with TUNED, a pause of half a second can end one.
-DEFAULT_TIMES: Final = {"heartbeat_s": 0.5, "lease_s": 2.5, "session_s": 4.0}
+# All clusters have these times, unless their test is about other ones: a busy machine can end a shorter lease.
+DEFAULT_TIMES: Final[dict[str, Any]] = {name: FIELDS[name].default for name in ("heartbeat_s", "lease_s", "session_s")}
 CLIENT_PORT, PEER_PORT, MONITOR_PORT = 4222, 9324, 8222  # if each process has its own host
 
 
@@ -77,7 +76,7 @@ class Cluster:
         self.token = secrets.token_hex(16)
         names = [f"n{number}" for number in range(metas)]
         places = {name: Place(network.hosts[name], 9423, 9323) for name in names} if network is not None else None
-        whole = {"slots": SLOTS, **TUNED, **(meta_settings or {})}
+        whole = {"slots": SLOTS, **(meta_settings or {})}
         self.metas = MetaCluster(
             directory / "meta", metas, places=places, wrap=self._wrap,
             secret=secrets.token_hex(16), token=self.token,

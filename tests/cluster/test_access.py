@@ -10,7 +10,7 @@ import pytest
 import mq9
 from mq9.access.identities import new_api_key
 from tests.cluster.cluster_server import ClusterServer
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 from tests.support.issuer import Issuer
 
@@ -51,7 +51,7 @@ async def test_document_applies_on_all_brokers(tmp_path: Path) -> None:
     planner_key, planner = new_api_key("planner")
     worker_key, worker = new_api_key("worker")
     document = f"{planner}\n{worker}\nworker may receive >\n"
-    async with Cluster(tmp_path, metas=1, meta_settings=DEFAULT_TIMES, token=TOKEN) as cluster:
+    async with Cluster(tmp_path, metas=1, token=TOKEN) as cluster:
         urls = [broker.url for broker in cluster.brokers.values()]
 
         async def documents() -> set[str]:

@@ -11,7 +11,7 @@ import pytest
 
 import mq9
 from mq9.access import operator_key
-from tests.cluster.processes import DEFAULT_TIMES, SLOTS, Cluster
+from tests.cluster.processes import SLOTS, Cluster
 
 BOXES: Final = [f"box{number}" for number in range(12)]
 SENDS_PER_KILL: Final = 600
@@ -77,7 +77,7 @@ async def test_next_leader_has_the_same_log(tmp_path: Path) -> None:
 @pytest.mark.anyio
 async def test_cluster_that_stops_keeps_its_last_events(tmp_path: Path) -> None:
     """A QUERY changes nothing, so its event still waits for a commit when the brokers stop."""
-    async with Cluster(tmp_path, metas=1, meta_settings=DEFAULT_TIMES, audit_retention_s=86_400) as cluster:
+    async with Cluster(tmp_path, metas=1, audit_retention_s=86_400) as cluster:
         broker = cluster.brokers["b0"]
         async with mq9.connect(broker.url) as client:
             for box in BOXES:

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.faults import SENDS
+from tests.cluster.faults import AFTER_SESSION_S, SENDS
 from tests.cluster.load import Load, pause
 from tests.cluster.namespaces import Network, unavailable
 from tests.cluster.processes import Cluster
@@ -17,9 +17,6 @@ from tests.cluster.replicas import wait_until_equal
 pytestmark = pytest.mark.anyio
 
 DAY_S: Final = 86_400
-# Long enough that only broken links cause elections and end leases, and not a machine that is busy for half a second.
-TIMES: Final = {"lease_s": 1.5, "session_s": 2.4}
-AFTER_SESSION_S: Final = 1.5 * TIMES["session_s"]
 
 NetworkFault = Callable[[Cluster, Load, Network], Awaitable[None]]
 
@@ -160,7 +157,7 @@ async def isolate_meta_leader(cluster: Cluster, load: Load, network: Network) ->
 
 
 async def run_faults(directory: Path, network: Network, faults: tuple[NetworkFault, ...]) -> None:
-    async with Cluster(directory, network=network, meta_settings=TIMES, dedup_window_s=DAY_S) as cluster:
+    async with Cluster(directory, network=network, dedup_window_s=DAY_S) as cluster:
         load = Load(cluster)
         await load.begin()
         try:

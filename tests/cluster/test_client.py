@@ -13,7 +13,7 @@ from broker_node.storage.layout import slot_of
 from mq9.client.consumer import ConsumeOptions
 from mq9.v1 import meta_pb2 as meta
 from tests.client.proxy import Proxy
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 
 pytestmark = pytest.mark.anyio
@@ -23,7 +23,7 @@ BOX = "moves"
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with Cluster(tmp_path, metas=1, meta_settings=DEFAULT_TIMES) as started:
+    async with Cluster(tmp_path, metas=1) as started:
         yield started
 
 

@@ -40,10 +40,10 @@ def run(*arguments: str) -> str:
     return finished.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.real_cluster
 @pytest.mark.timeout(TIMEOUT_S)
 def test_tests_of_one_server_pass_on_three_brokers() -> None:
-    output = run(*SELECTION, "-k", f"not ({OWN_SERVER})")
+    output = run(*SELECTION, "-m", "interop or not (slow or long)", "-k", f"not ({OWN_SERVER})")
     passed = re.search(r"(\d+) passed", output)
     assert passed is not None
     assert int(passed[1]) > 50, output

@@ -10,7 +10,7 @@ import pytest
 from mq9.v1 import meta_pb2 as meta
 from tests.chaos.actors import Consumer
 from tests.cluster.load import Load
-from tests.cluster.processes import DEFAULT_TIMES, SLOTS, Cluster
+from tests.cluster.processes import SLOTS, Cluster
 from tests.meta.cluster import until
 
 pytestmark = pytest.mark.anyio
@@ -38,7 +38,7 @@ async def lead_everything(cluster: Cluster, name: str) -> None:
 
 @pytest.mark.slow
 async def test_clients_do_not_notice_that_leaders_are_distributed(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, metas=1, meta_settings=DEFAULT_TIMES) as cluster:
+    async with Cluster(tmp_path, metas=1) as cluster:
         await lead_everything(cluster, "b0")
         await cluster.settled()
         load = Load(cluster, agents=False)

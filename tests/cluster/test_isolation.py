@@ -24,7 +24,7 @@ from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.load import pause
 from tests.cluster.namespaces import Network, unavailable
-from tests.cluster.processes import TUNED, Cluster
+from tests.cluster.processes import DEFAULT_TIMES, Cluster
 from tests.meta.cluster import until
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
@@ -32,7 +32,7 @@ from tests.support.server import ServerProcess
 pytestmark = pytest.mark.anyio
 
 # 1.5 times the time from the last answered heartbeat until the broker redirects its clients.
-AFTER_PATIENCE_S = 1.5 * (1 + PATIENCE_LEASES) * TUNED["lease_s"]
+AFTER_PATIENCE_S = 1.5 * (1 + PATIENCE_LEASES) * DEFAULT_TIMES["lease_s"]
 ATTEMPTS_MAX = 10  # of one request, including rejections and broken connections
 
 

@@ -26,7 +26,7 @@ from mq9.limits import FORWARD_WAITING_MAX, FORWARDS_MAX
 from mq9.meta.summary import balancing_transfers
 from mq9.nats.frames import Publish
 from tests.cluster.in_process_cluster import InProcessCluster
-from tests.cluster.processes import DEFAULT_TIMES, SETTLE_S, Cluster
+from tests.cluster.processes import SETTLE_S, Cluster
 from tests.cluster.small_limits import PLACE_BYTES
 from tests.meta.cluster import until
 from tests.support.ports import free_ports
@@ -202,7 +202,7 @@ async def test_small_limits_of_real_brokers(tmp_path: Path) -> None:
         command = [sys.executable, "-m", "tests.cluster.small_limits", str(places)]  # noqa: RUF012  # as in the base class
 
     settings: dict[str, Any] = dict.fromkeys(("max_connections", "max_subscriptions", "max_mailboxes", "max_agents"), places)
-    times = DEFAULT_TIMES | {"lease_s": 10.0, "session_s": 15.0}  # a new leader would begin to count again
+    times = {"lease_s": 10.0, "session_s": 15.0}  # a new leader would begin to count again
     others: dict[str, Any] = {"mqtt_port": 0, "mqtt_host": "127.0.0.1", "webhook_networks": "localhost", "sync": False}
     async with SmallCluster(tmp_path, metas=1, meta_settings=times, **settings, **others) as cluster:
 

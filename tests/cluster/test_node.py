@@ -30,10 +30,7 @@ from tests.support.server import ServerProcess
 pytestmark = pytest.mark.anyio
 
 SLOTS = 8
-SETTINGS: dict[str, Any] = {
-    "slots": SLOTS, "replication_factor": 3, "min_in_sync": 2, "heartbeat_s": 0.2, "lease_s": 1.5, "session_s": 3.0,
-    "barrier_s": 0.05,
-}  # fmt: skip
+SETTINGS: dict[str, Any] = {"slots": SLOTS, "replication_factor": 3, "min_in_sync": 2, "barrier_s": 0.05}
 
 
 class BrokerProcesses:

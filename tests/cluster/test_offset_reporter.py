@@ -14,7 +14,7 @@ from broker_node.storage.layout import group_key, pack_u64, slot_of
 from broker_node.storage.records import seal
 from mq9.meta.client import MetaClient
 from mq9.v1 import meta_pb2
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.meta.cluster import STORE, MetaCluster, bootstrapped, until
 from tests.support.raw import RawClient
 
@@ -92,7 +92,7 @@ async def wait_for_floor(meta: MetaClient, slot: int, floor: int) -> None:
 
 @pytest.mark.slow
 async def test_acknowledged_offsets_reach_the_meta_service(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, metas=1, meta_settings=DEFAULT_TIMES) as cluster:
+    async with Cluster(tmp_path, metas=1) as cluster:
         with cluster.brokers[cluster.names[0]].dial() as client:
             client.connect()
             assert not client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": BOX.decode()})["error"]

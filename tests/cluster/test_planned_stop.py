@@ -11,7 +11,7 @@ import nats
 import pytest
 from nats.aio.client import Client
 
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.anyio, pytest.mark.timeout(600)]
 
@@ -22,7 +22,7 @@ STREAMS = [f"S{number}" for number in range(8)]
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path, metas=1, embedding="none", meta_settings=DEFAULT_TIMES)
+    cluster = Cluster(tmp_path, metas=1, embedding="none")
     for broker in cluster.brokers.values():
         del broker.values["lame_duck_close_s"]
     for name in ("b1", "b2"):

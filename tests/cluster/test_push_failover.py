@@ -24,7 +24,7 @@ import pytest
 
 from tests.chaos.result import report
 from tests.cluster.load import pause
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 from tests.support.raw import Closed, Frame, RawClient, header_block
 from tests.support.server import ServerProcess
@@ -137,8 +137,7 @@ async def run_rounds(directory: Path, stop: StopBroker, *, is_owner: bool = True
     """Repeat `work_and_stop` with the owner of the mailbox, or with another broker."""
     jobs = count()
     received: list[Frame] = []
-    times = None if stop is ServerProcess.kill else DEFAULT_TIMES
-    async with Cluster(directory, metas=1, meta_settings=times) as cluster:
+    async with Cluster(directory, metas=1) as cluster:
         await asyncio.to_thread(make, cluster.brokers["b0"], BOX)
         for _ in range(ROUNDS):
             owner = await cluster.owner(BOX)
@@ -170,7 +169,7 @@ async def test_stopped_broker_loses_and_repeats_nothing(tmp_path: Path, is_owner
 @pytest.mark.slow
 async def test_stopping_broker_waits_for_a_slow_remote_member(tmp_path: Path) -> None:
     received: list[Frame] = []
-    async with SlowlyStoppingCluster(tmp_path, metas=1, meta_settings=DEFAULT_TIMES) as cluster:
+    async with SlowlyStoppingCluster(tmp_path, metas=1) as cluster:
         await asyncio.to_thread(make, cluster.brokers["b0"], BOX)
         owner = cluster.brokers[await cluster.owner(BOX)]
         other = next(broker for broker in cluster.running if broker is not owner)

@@ -23,7 +23,7 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 from mq9.lmdb_format.pages import PageReader
 from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.cluster.replicas import wait_until_equal
 from tests.storage.damage import flip_text, overwrite
 
@@ -102,7 +102,7 @@ async def test_replica_repairs_its_files(tmp_path: Path) -> None:
         "journal": (lambda data: flip_text(data / JOURNAL_FILE, b"journal 05"), "the commits before the damage"),
         "data": (lambda data: os.truncate(data / DATA_FILE, 3 * 4096), "an empty disk"),
     }
-    async with Cluster(tmp_path, metas=1, meta_settings={**DEFAULT_TIMES, "slots": 4}) as cluster:
+    async with Cluster(tmp_path, metas=1, meta_settings={"slots": 4}) as cluster:
         broker = cluster.brokers["b1"]
         for box, (damage, state) in damages.items():
             await send(cluster, box)

@@ -18,7 +18,7 @@ from tests.support.raw import RawClient
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
-TIMES = {"heartbeat_s": 0.5, "lease_s": 2.5, "session_s": 4.0}  # the defaults
+
 BOXES = [f"box{number}" for number in range(64)]
 SLOTS = 8  # in the test with a slow disk
 LIMIT_S = 90.0
@@ -41,7 +41,7 @@ async def create_boxes(cluster: Cluster, name: str) -> None:
 async def test_busy_brokers_take_over_the_slots_of_another_one(tmp_path: Path) -> None:
     """They have a twentieth of a processor each. If they lost their leases because of the additional work, they would never
     finish it."""
-    async with Cluster(tmp_path, metas=1, meta_settings={**TIMES, "slots": 256}) as cluster:
+    async with Cluster(tmp_path, metas=1, meta_settings={"slots": 256}) as cluster:
         await create_boxes(cluster, "b0")
         pids = [cluster.process(name).pid for name in ("b0", "b1")]
         sessions = {name: page["cluster"]["incarnation"] for name in ("b0", "b1") if (page := await cluster.varz(name))}
@@ -72,7 +72,7 @@ def is_left_out(view: meta.Delta, name: str) -> bool:
 async def test_cluster_does_not_wait_for_one_slow_disk(tmp_path: Path) -> None:
     """The slow broker leads nothing and is in no in-sync set, until its disk is fast again."""
     machine = Machine(tmp_path / "machine")
-    cluster = Cluster(tmp_path, metas=1, meta_settings={**TIMES, "slots": SLOTS})
+    cluster = Cluster(tmp_path, metas=1, meta_settings={"slots": SLOTS})
     cluster.add("b2", environment=machine.environment)
     async with cluster:
         await create_boxes(cluster, "b0")

@@ -16,7 +16,7 @@ import pytest
 import mq9
 from broker_node.storage.layout import slot_of
 from mq9.meta.summary import balancing_transfers
-from tests.cluster.processes import DEFAULT_TIMES, SETTLE_S, Cluster
+from tests.cluster.processes import SETTLE_S, Cluster
 from tests.conftest import MakeServer
 from tests.meta.cluster import until
 
@@ -39,7 +39,7 @@ async def site(request: pytest.FixtureRequest, start_server: MakeServer, tmp_pat
         server = start_server()
         yield Site(server.url, "box", {"broker": server.pid})
         return
-    async with Cluster(tmp_path, metas=1, meta_settings=DEFAULT_TIMES | {"lease_s": 10.0, "session_s": 15.0}) as cluster:
+    async with Cluster(tmp_path, metas=1, meta_settings={"lease_s": 10.0, "session_s": 15.0}) as cluster:
 
         async def is_balanced() -> bool:
             view = await cluster.view()

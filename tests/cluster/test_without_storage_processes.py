@@ -23,7 +23,7 @@ from mq9.clock import SystemClock
 from mq9.meta.summary import summary
 from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.cluster.test_audit_processes import read_log
 from tests.cluster.test_certificates import SecureCluster
 from tests.cluster.test_node import metrics, page
@@ -41,7 +41,7 @@ if "protocols.mqtt" in FOLDERS:
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(300)]
 
 SLOTS: Final = 4
-ONE_COPY: Final = {"slots": SLOTS, "replication_factor": 1, "min_in_sync": 1, **DEFAULT_TIMES}
+ONE_COPY: Final = {"slots": SLOTS, "replication_factor": 1, "min_in_sync": 1}
 DOMAIN: Final = "mq9-broker.default.svc.cluster.local"
 
 
@@ -143,7 +143,7 @@ async def test_it_serves_all_protocols_and_writes_no_file(tmp_path: Path) -> Non
 
 
 async def test_they_come_and_go_and_the_slots_stay(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    two = {"slots": SLOTS, "replication_factor": 2, **DEFAULT_TIMES}
+    two = {"slots": SLOTS, "replication_factor": 2}
     async with Cluster(tmp_path, metas=1, brokers=2, meta_settings=two, audit_retention_s=3600, token=TOKEN) as cluster:
         async with cluster.client() as admin:
             await admin.admin(meta.AdminRequest(configure=meta.Configure(rebalance=False)))

@@ -60,7 +60,7 @@ def send_form(port: int) -> str:
         return web.getresponse().read().decode()
 
 
-@pytest.mark.slow
+@pytest.mark.real_cluster
 @pytest.mark.timeout(400)
 def test_tutorial(tmp_path: Path) -> None:
     port, (monitor, web) = first_of_three_ports(), free_ports(2)

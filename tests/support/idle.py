@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -130,11 +130,20 @@ class IdleCheck:
     def __init__(self) -> None:
         self.limit_s = float(os.environ.get("MQ9_TEST_IDLE_S", LIMIT_S))  # less finds tests that wait for a timeout here
         self.unfinished: Iterable[str] = ()  # the counters that the present test may leave
-        self._reports, self.reporting = socket.socketpair(type=socket.SOCK_DGRAM)
-        self._lock = threading.Lock()  # of `_reports`
+        self._lock = threading.Lock()  # of the socket that receives
         self._brokers: list[Broker] = []  # with the clock of the test
         self._servers: list[Server] = []  # in threads
         self._after_close: Held = {}
+
+    @cached_property
+    def _sockets(self) -> tuple[socket.socket, socket.socket]:
+        """The first test creates them, because the processes that run tests must not share them."""
+        return socket.socketpair(type=socket.SOCK_DGRAM)
+
+    @property
+    def reporting(self) -> socket.socket:
+        """The socket on which processes of brokers reply."""
+        return self._sockets[1]
 
     def enable(self) -> None:
         """Observe the brokers of this process. Benchmarks use the same clusters without this."""
@@ -223,9 +232,10 @@ class IdleCheck:
         return left
 
     def _receive(self, timeout_s: float) -> tuple[int, Held] | None:
-        self._reports.settimeout(timeout_s)
+        reports = self._sockets[0]
+        reports.settimeout(timeout_s)
         try:
-            pid, left = json.loads(self._reports.recv(_REPORT_BYTES_MAX))
+            pid, left = json.loads(reports.recv(_REPORT_BYTES_MAX))
         except (TimeoutError, BlockingIOError):
             return None
         if not pid:

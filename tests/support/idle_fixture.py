@@ -1,4 +1,4 @@
-"""Runs the checks of idle.py for every test. tests/conftest.py imports the fixture and the hook."""
+"""Runs the checks of idle.py for every test. tests/conftest.py imports the fixtures and the hook."""
 
 from __future__ import annotations
 
@@ -6,8 +6,16 @@ from collections.abc import Generator, Iterator
 
 import pytest
 
+from tests.support.forked import Templates
 from tests.support.idle import IDLE
-from tests.support.process import running_processes, watched_pids
+from tests.support.process import Process, running_processes, watched_pids
+from tests.support.server import environment
+
+
+@pytest.fixture(scope="session", autouse=True)
+def server_templates() -> None:
+    """Servers that a template has started reply to the checks. The environment is final only after the collection."""
+    Process.templates = Templates(environment({}), IDLE.reporting)
 
 
 @pytest.fixture(autouse=True)

@@ -7,28 +7,39 @@ run. So a port that is free now is still free when the server starts, also after
 
 from __future__ import annotations
 
-import os
-import random
 import socket
-from itertools import count
+from collections.abc import Iterator
+from itertools import cycle, islice
 from pathlib import Path
+from random import SystemRandom
 from typing import Final
 
 from mq9.cli.cluster_files import ClusterFiles, broker_names
 
 FIRST: Final = 10_000
-# pytest-xdist runs tests in several processes. Each process gets every n-th port.
-_WORKERS: Final = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-_WORKER: Final = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-_PORTS: Final = 10_000 // _WORKERS * _WORKERS
-_numbers = count(_WORKER + _WORKERS * random.randrange(_PORTS), _WORKERS)  # random, because several runs may use one machine
+COUNT: Final = 10_000
+
+
+def _share(number: int, processes: int) -> Iterator[int]:
+    """The first port is random, because several runs may use one machine."""
+    ports = range(FIRST + number, FIRST + COUNT, processes)
+    return islice(cycle(ports), SystemRandom().randrange(len(ports)), None)
+
+
+_ports = _share(0, 1)
+
+
+def use_share(number: int, processes: int) -> None:
+    """This process is one of several that run tests. Each one gets every n-th port."""
+    global _ports
+    _ports = _share(number, processes)
 
 
 def free_ports(number: int) -> list[int]:
     """Ports of the loopback addresses that no server uses."""
     ports: list[int] = []
     while len(ports) < number:
-        port = FIRST + next(_numbers) % _PORTS
+        port = next(_ports)
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))

@@ -14,7 +14,7 @@ import pytest
 
 import mq9
 from tests.cli.test_worker_conversion import running
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.interop.programs import prepare
 from tests.meta.cluster import until
 from tests.protocols.kafka.clients import ConfluentReader, leaves_sockets
@@ -87,7 +87,7 @@ async def test_killed_leader_loses_and_repeats_nothing(tmp_path: Path, is_balanc
     writers, is_done = {b"librdkafka": with_librdkafka, b"python": with_python, b"java": with_java}, Event()
     async with RoundRobin() as proxy:
         settings: dict[str, Any] = {"kafka_port": 0, "kafka_advertise": proxy.address if is_balanced else ""}
-        async with Cluster(tmp_path, metas=1, meta_settings={"slots": 6, **DEFAULT_TIMES}, **settings) as cluster:
+        async with Cluster(tmp_path, metas=1, meta_settings={"slots": 6}, **settings) as cluster:
             proxy.cluster = cluster
             await asyncio.to_thread(create, cluster.running[0], TOPIC)
             stored: dict[Any, list[int]] = {key: [] for key in writers}

@@ -16,7 +16,7 @@ from broker_node.protocols.kafka.codec import Input, decode
 from broker_node.protocols.kafka.messages import ErrorCode
 from mq9.access.identities import new_api_key
 from tests.client.proxy import Proxy
-from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.cluster.processes import Cluster
 from tests.cluster.test_without_storage_processes import ONE_COPY, linked, start
 from tests.meta.cluster import until
 from tests.protocols.kafka.clients import READERS, ConfluentReader, leaves_sockets
@@ -50,7 +50,7 @@ async def balancer(tmp_path: Path) -> AsyncIterator[RoundRobin]:
     """In front of three brokers with storage, and of `front` without. Each mailbox contains its name."""
     async with RoundRobin() as proxy:
         settings: dict[str, Any] = {"kafka_port": 0, "kafka_advertise": proxy.address}
-        async with Cluster(tmp_path, metas=1, meta_settings={"slots": 6, **DEFAULT_TIMES}, **settings) as cluster:
+        async with Cluster(tmp_path, metas=1, meta_settings={"slots": 6}, **settings) as cluster:
             proxy.cluster = cluster
             await spread(cluster)
             front = await start(cluster, "front")
