@@ -26,7 +26,7 @@ from meta_service.watch_cache import WatchCache
 from mq9 import limits
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
-from mq9.features import SHARDS, WITHOUT_STORAGE
+from mq9.features import SHARDS, STORED_VIEWS, WITHOUT_STORAGE
 from mq9.meta.rpc import CODE_KEY, LEADER_KEY, RPCS, SERVICE, serialize
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
@@ -205,10 +205,13 @@ class Api:
         op = request.WhichOneof("op")
         if op is None:
             await self._abort(context, error("INVALID_REQUEST", reason="an admin request without an operation"))
-        if op in {"balance", "reshape", "transfer"} and not self._sessions.is_leader:
+        if op in {"balance", "reshape", "transfer", "learn", "rebuild"} and not self._sessions.is_leader:
             await self._redirect(context, self._engine.status().leader)
         if op == "reshape" and self._cache.view.config.feature_level < SHARDS:  # older nodes could not apply the command
             refusal = meta.SlotResult(outcome=meta.REFUSED, text="not all brokers know shards yet")
+            return meta.AdminReply(rev=self._cache.rev, result=refusal)
+        if op in {"learn", "rebuild"} and self._engine.feature_level < STORED_VIEWS:
+            refusal = meta.SlotResult(outcome=meta.REFUSED, text="start all meta nodes, with the newest release")
             return meta.AdminReply(rev=self._cache.rev, result=refusal)
         if op == "transfer" and request.transfer.slot in self._cache.view.slots:
             self._sessions.balancer.on_transfer(self._cache.view.slots[request.transfer.slot], self._clock.monotonic_s())

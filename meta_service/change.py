@@ -9,9 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Final
 
+from mq9.features import STORED_VIEWS
+from mq9.limits import META_RUNS_MAX
 from mq9.meta.shards import shard_of, shards_in
+from mq9.meta.versions import runs_of
 from mq9.v1 import meta_pb2 as meta
+
+# A restored service does not know which epochs, versions and incarnations it has given out. It skips so many of them.
+SKIPPED_NUMBERS: Final = 1000
 
 
 @dataclass(slots=True)
@@ -30,6 +37,10 @@ class View:
     def shards(self) -> list[meta.Slot]:
         """The first slot of each shard, in their order."""
         return sorted(shards_in(self.slots.values()), key=lambda slot: slot.slot)
+
+    def runs(self) -> list[meta.ViewVersion]:
+        """The changes that this view contains (mq9/meta/versions.py)."""
+        return runs_of(self.config, self.brokers.values(), self.slots.values())
 
     def is_serving(self, broker: str) -> bool:
         """Whether the broker is known and not fenced."""
@@ -51,15 +62,18 @@ class Refused(Exception):
 class Change:
     """The copies that one command changes."""
 
-    def __init__(self, view: View, rev: int) -> None:
+    def __init__(self, view: View, rev: int, run: int = 0) -> None:
+        """`run` is the id of the meta process that has proposed the command."""
         self.before = view
         self.rev = rev
+        self.run = run
         self.config_after: meta.ClusterConfig | None = None
         self.brokers: dict[str, meta.Broker] = {}
         self.slots: dict[int, meta.Slot] = {}
         self.marks: dict[int, meta.LogPosition] = {}
         self.forgotten: list[str] = []  # names of removed brokers
         self.compared: set[int] = set()  # slots whose new leader has the newest log of their replicas
+        self.learned: dict[int, meta.Slot] = {}  # slots whose earlier state is that in the view of a broker
         self.may_lose_data = False  # new slots have no data, and an operator may give data up
 
     def config(self) -> meta.ClusterConfig:
@@ -73,6 +87,19 @@ class Change:
     def has_feature(self, level: int) -> bool:
         """Whether the cluster has reached a level of mq9/features.py, with the changes so far."""
         return (self.config_after or self.before.config).feature_level >= level
+
+    def version(self) -> meta.ViewVersion:
+        """The version of this change. Empty below the feature level STORED_VIEWS."""
+        if not self.run or not self.has_feature(STORED_VIEWS):
+            return meta.ViewVersion()
+        runs = (self.config_after or self.before.config).runs
+        number = runs[-1].number + (runs[-1].run != self.run) if runs else 1
+        return meta.ViewVersion(number=number, run=self.run, rev=self.rev)
+
+    def stamp(self, field: meta.ViewVersion) -> None:
+        """Set a field of a changed message to the version of this change, if it has one."""
+        if (version := self.version()).number:
+            field.CopyFrom(version)
 
     def peek_broker(self, name: str) -> meta.Broker | None:
         """The broker with the changes so far. The caller must not change it."""
@@ -115,8 +142,29 @@ class Change:
             raise Refused(meta.STALE, f"slot {number} is at epoch {slot.epoch}, version {slot.ver}")
         return self.slot(number)
 
-    def copy_to_shards(self) -> None:
-        """The rule has ended: give the other slots of each changed shard the state of the first one."""
+    def finish(self) -> None:
+        """The rule has ended: add what follows from its changes."""
+        for slot in self.slots.values():
+            if slot.slot not in self.before.slots or slot.epoch != self.before.slots[slot.slot].epoch:
+                self.stamp(slot.epoch_began)
+        self._list_run()
+        self._copy_to_shards()
+
+    def _list_run(self) -> None:
+        """The first change of a run ends the run before it."""
+        version, listed = self.version(), (self.config_after or self.before.config).runs
+        has_changed = self.config_after is not None or self.brokers or self.slots
+        if has_changed and version.number and not (listed and listed[-1].number == version.number):
+            self.set_runs([*self.before.runs(), version])
+
+    def set_runs(self, runs: list[meta.ViewVersion]) -> None:
+        """Replace the list of runs."""
+        config = self.config()
+        config.ClearField("runs")
+        config.runs.extend(runs[-META_RUNS_MAX:])
+
+    def _copy_to_shards(self) -> None:
+        """Give the other slots of each changed shard the state of the first one."""
         for first in shards_in(self.slots.values()):
             for place, number in enumerate(shard_of(first)[1:], 1):
                 copy = self.slots[number] = meta.Slot()
@@ -148,6 +196,19 @@ def start_epoch(slot: meta.Slot, leader: str, hold_ms: int = 0) -> None:
     slot.hold_ms = max(hold_ms, slot.hold_ms) if hold_ms else 0
 
 
+def start_epoch_by_data(change: Change, slot: meta.Slot, leader: str) -> None:
+    """Elect a broker that has restarted with its data.
+
+    The meta service may have been restored since the last such election. Then a broker that is still off can have entries in the
+    next epochs, and two different entries must never have the same epoch and offset.
+    """
+    version = change.version()
+    if version.number and slot.used.run != version.run:
+        slot.epoch += SKIPPED_NUMBERS
+    start_epoch(slot, leader)
+    change.stamp(slot.used)
+
+
 def holders(slot: meta.Slot) -> list[str]:
     """The brokers that have stored every committed entry of the slot."""
     return [*slot.isr, *slot.eligible]
@@ -157,7 +218,7 @@ def check(change: Change) -> None:
     """Check the invariants of the slots that a command changed. Raises RuleBroken; docs/contributing/meta-service.md has the
     numbers."""
     for number, after in sorted(change.slots.items()):
-        before = change.before.slots.get(number) or meta.Slot()
+        before = change.learned.get(number) or change.before.slots.get(number) or meta.Slot()
         is_clean = not change.may_lose_data and number - after.slots_before not in change.compared
         for invariant, holds in _invariants(before, after, is_clean=is_clean).items():
             if not holds:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from meta_service.change import Change, Refused, holders, start_epoch
+from meta_service.change import Change, Refused, holders, start_epoch_by_data
 from mq9.features import VERIFIED_REPLICAS
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
@@ -101,5 +101,5 @@ def _elect(change: Change, slot: meta.Slot, result: pb.CommandResult) -> None:
     slot.eligible[:] = [name for name in holders(slot) if name not in isr and name not in lacking]
     slot.isr[:] = isr
     slot.epoch = max(slot.epoch, newest[0])  # the meta service itself may have been restored to an older state
-    start_epoch(slot, isr[0])
+    start_epoch_by_data(change, slot, isr[0])
     change.compared.add(slot.slot)

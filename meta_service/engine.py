@@ -114,6 +114,7 @@ class Engine:
         self._events = events
         self.failure: BaseException | None = None
         self.proposals = 0  # since the start
+        self._run_id = 1 + secrets.randbits(63)  # see mq9/meta/versions.py
         self._peer_levels = dict.fromkeys(options.peers, 0)  # the feature levels that the peers have announced
         self.disk = Disk(options.directory, sync=options.sync)
         try:
@@ -162,6 +163,7 @@ class Engine:
         if command.HasField("register"):
             command.register.feature_level = min(command.register.feature_level, self.feature_level)
         command.version = 2 if command.register.feature_level else 1
+        command.run = self._run_id
         self.proposals += 1
         body = command.SerializeToString()
         if len(body) > limits.META_COMMAND_BYTES_MAX:
@@ -323,12 +325,18 @@ class Engine:
 
     # --- TransportEvents ----------------------------------------------------------------------------------------------
 
+    @property
+    def _founding_id(self) -> bytes:
+        """A rebuild changes the id of the cluster. A node that has not got this entry yet must still be accepted."""
+        config = self.state.view.config
+        return config.founding_id or config.cluster_id
+
     def node_info(self) -> NodeInfo:
-        return NodeInfo(self.raft.admission.is_blank, self.state.view.config.cluster_id, FEATURE_LEVEL, self.raft.progress)
+        return NodeInfo(self.raft.admission.is_blank, self._founding_id, FEATURE_LEVEL, self.raft.progress)
 
     def on_hello(self, peer: str, info: NodeInfo) -> str:
         config = self.state.view.config
-        if config.cluster_id and info.cluster_id and config.cluster_id != info.cluster_id:
+        if self._founding_id and info.cluster_id and self._founding_id != info.cluster_id:
             return f"{peer} has the data of another cluster"
         if info.feature_level < config.feature_level:
             return f"{peer} runs an older release than the cluster"

@@ -21,7 +21,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Container, Iterable
 
-from meta_service.change import Change, Refused, holders, start_epoch
+from meta_service.change import Change, Refused, holders, start_epoch, start_epoch_by_data
 from mq9 import limits
 from mq9.features import MOVES_KEEP_COPIES, SHARDS, VERIFIED_REPLICAS
 from mq9.v1 import meta_pb2 as meta
@@ -107,6 +107,8 @@ def register(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
     _check_names(op.node, op.peer_address, op.client_address)
     if not change.before.is_bootstrapped:
         raise Refused(meta.REFUSED, "the cluster does not exist yet")
+    if change.before.config.is_rebuilding:
+        raise Refused(meta.REFUSED, "the meta service is being rebuilt, and waits for a broker with data")
     before = change.before.brokers.get(op.node)
     if before is None and len(change.before.brokers) >= limits.META_BROKERS_MAX:
         raise Refused(meta.REFUSED, f"there are {limits.META_BROKERS_MAX} brokers")
@@ -126,6 +128,7 @@ def register(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
         drain=is_draining, state=meta.DRAINING if is_draining else meta.ALIVE, feature_level=op.feature_level,
     )  # fmt: skip
     _raise_feature_level(change)
+    change.stamp(change.brokers[op.node].registered)
     for slot in change.before.shards():
         number = slot.slot
         if before is None or op.node not in holders(slot):
@@ -190,7 +193,7 @@ def _rejoin(change: Change, number: int, node: str, lost_disk: bytes) -> None:
     """
     slot = change.peek_slot(number)
     if _has_one_replica(slot) and lost_disk in {b"", DAMAGED_DISK}:  # such a broker starts only if an operator accepts the loss
-        start_epoch(change.slot(number), node)
+        start_epoch_by_data(change, change.slot(number), node)
         return
     if slot.primary == node or (slot.primary and not change.is_serving(slot.primary)):
         if not _elect_without(change, number, node):
@@ -198,11 +201,15 @@ def _rejoin(change: Change, number: int, node: str, lost_disk: bytes) -> None:
     elif slot.primary and node in slot.isr:
         _remove_from_isr(change, number, node)
     if lost_disk:
-        after = change.slot(number)
-        if others := {*holders(after)} - {node}:
-            _keep_holders(after, others)
-        else:
-            after.lost_disk = lost_disk
+        remove_holder(change.slot(number), node, lost_disk)
+
+
+def remove_holder(slot: meta.Slot, node: str, lost_disk: bytes) -> None:
+    """A holder that does not lead has lost this disk. If it is the last one, the slot waits for the disk."""
+    if others := {*holders(slot)} - {node}:
+        _keep_holders(slot, others)
+    else:
+        slot.lost_disk = lost_disk
 
 
 def _rejoin_with_data(change: Change, number: int, node: str) -> None:
@@ -237,7 +244,10 @@ def _rejoin_lost_slot(change: Change, number: int, op: meta.RegisterRequest) -> 
     if change.peek_slot(number).lost_disk == op.disk_id and not (is_verified and op.has_lost_data):
         slot = change.slot(number)
         slot.lost_disk = b""
-        start_epoch(slot, "" if is_verified and not _has_one_replica(slot) else op.node)
+        if is_verified and not _has_one_replica(slot):
+            start_epoch(slot, "")
+        else:
+            start_epoch_by_data(change, slot, op.node)
 
 
 def fence(change: Change, op: pb.Fence) -> pb.CommandResult:
@@ -305,6 +315,7 @@ def forget(change: Change, op: meta.ForgetBroker) -> pb.CommandResult:
 def configure(change: Change, op: meta.Configure) -> pb.CommandResult:
     """Change the configuration of the cluster. Later commands move the slots accordingly."""
     config = change.config()
+    change.stamp(config.configured)
     config.replication_factor = op.replication_factor or config.replication_factor
     config.min_in_sync = op.min_in_sync or config.min_in_sync
     if op.HasField("rebalance"):
@@ -339,6 +350,7 @@ def assign(change: Change, op: pb.Assign) -> pb.CommandResult:
         slot.slots_after = len(others)
         slot.replicas[:] = slot.isr[:] = each.replicas
         start_epoch(slot, each.replicas[0])
+        change.stamp(slot.used)
     change.may_lose_data = True
     return pb.CommandResult(outcome=meta.OK)
 
@@ -381,6 +393,7 @@ def _alter_one(change: Change, op: meta.AlterIsrRequest, each: meta.IsrChange) -
         raise Refused(meta.REFUSED, "only a broker that has been in sync can be eligible")
     after = change.slot(each.slot)
     after.isr[:] = each.isr
+    change.stamp(after.used)
     if change.has_feature(VERIFIED_REPLICAS):
         after.eligible[:] = dict.fromkeys(each.eligible)
 
@@ -417,7 +430,7 @@ def unclean_elect(change: Change, op: meta.UncleanElect) -> pb.CommandResult:
     slot.lost_disk = b""
     if slot.slot in change.before.marks:
         change.marks[slot.slot] = meta.LogPosition()
-    start_epoch(slot, op.to)
+    start_epoch_by_data(change, slot, op.to)
     change.may_lose_data = True
     return _one(slot)
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from meta_service import elections, offsets, reshaping, rules
+from meta_service import elections, learning, offsets, reshaping, rules
 from meta_service.change import Change, Refused, View, check
 from meta_service.disk import BROKERS, CLIENTS, CONFIG, NODE, SLOTS, STATE_TABLES, Disk, Snapshot
 from meta_service.journal import INDEX
@@ -43,6 +43,7 @@ RULES: dict[str, Callable[[Change, Any], pb.CommandResult]] = {
     "start_move": rules.start_move, "finish_move": rules.finish_move, "cancel_move": rules.cancel_move,
     "unclean_elect": rules.unclean_elect, "configure": rules.configure, "elect": rules.elect,
     "depose": rules.demote, "positions": elections.report, "reshape": reshaping.reshape,
+    "learn": learning.learn, "rebuild": learning.rebuild,
 }  # fmt: skip  # by the name of the operation in MetaCommand; a rule gets the message of the operation
 
 
@@ -139,22 +140,21 @@ class State:
         elif op == "offsets":
             result = offsets.commit(self._disk, self.view.slots, command.offsets)
         elif op in RULES:
-            result = self._run_rule(index, op, getattr(command, op))
+            result = self._run_rule(Change(self.view, index, command.run), op, getattr(command, op))
         else:
             result = pb.CommandResult(outcome=meta.INVALID, text="a command without an operation")
         result.rev = index
         return result
 
-    def _run_rule(self, index: int, op: str, argument: object) -> pb.CommandResult:
-        change = Change(self.view, index)
+    def _run_rule(self, change: Change, op: str, argument: object) -> pb.CommandResult:
         try:
             result = RULES[op](change, argument)
-            change.copy_to_shards()
+            change.finish()
             check(change)
         except Refused as refused:
             return pb.CommandResult(outcome=refused.outcome, text=str(refused))
         except Exception:  # a rule fails in the same way on every node, and the entry must not stop all of them
-            log.exception("entry %d (%s) broke a rule; it changes nothing", index, op)
+            log.exception("entry %d (%s) broke a rule; it changes nothing", change.rev, op)
             return pb.CommandResult(outcome=meta.REFUSED, text=f"{op} failed; the log of the meta service has the reason")
         self._store(change)
         return result

@@ -61,13 +61,14 @@ Add the level to the list below, and compare the level of the cluster with it wh
    RESTRICTED_FIELDS: an agent has fields for certain users. Brokers of level 5 would register them for everybody.
    AMQP: the definition of a mailbox has the arguments of its queue. Brokers of level 5 would drop them.
    MAILBOXES_HAVING: a search for mailboxes has the field `having`. Brokers of level 5 would ignore it.
+7. STORED_VIEWS: brokers keep their view, and a restored meta service learns it. Meta nodes of level 6 do not know these commands.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 6  # of this release
+FEATURE_LEVEL: Final = 7  # of this release
 OWNER_TOKENS: Final = 2
 ACCESS_DOCUMENT: Final = 2
 ACCOUNTS: Final = 2
@@ -112,6 +113,7 @@ MQTT_FILTER_COPIES: Final = 5
 AGENT_NAMES: Final = 6
 TASK_FLOWS: Final = 6
 SHARDS: Final = 6
+STORED_VIEWS: Final = 7
 RESTRICTED_FIELDS: Final = 6
 TENANTS: Final = 6
 MAILBOX_PATTERNS: Final = 6

@@ -388,6 +388,7 @@ META_MAP_BYTES: Final = 1 << 36  # the map uses address space, not disk space
 META_CLIENTS_REMEMBERED_MAX: Final = 4096  # replies kept for repeated requests; the least recently used one is dropped first
 META_FLOORS_PER_COMMAND_MAX: Final = 10_000  # the meta node applies this many floors in one step of 16 ms
 META_FLOORS_PER_CHUNK: Final = 2_000  # floors in one GetOffsets message
+META_RUNS_MAX: Final = 64  # changes of the leading meta process that a view lists; a broker that has missed more counts as behind
 META_BROKERS_MAX: Final = 1_000  #: each broker has a heartbeat stream and a watch stream
 META_SLOTS_MAX: Final = 4_096  #: the complete slot table is in memory and in every snapshot
 META_NAME_BYTES_MAX: Final = 256  # name of a broker, zone or address

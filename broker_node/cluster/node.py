@@ -27,6 +27,7 @@ from broker_node.cluster.membership.isolation import IsolationDetector
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.membership.readiness import Readiness
 from broker_node.cluster.membership.shortages import Shortages
+from broker_node.cluster.membership.view_check import ViewCheck
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
 from broker_node.cluster.routing import audit_relay
@@ -94,6 +95,7 @@ class ClusterNode:
             settings, clock, disk_identity.disk_id(broker.store), broker.lag_reporter, self,
             has_archive_problem=lambda: objects is not None and bool(objects.problem),
         )  # fmt: skip
+        self.session.view_check = ViewCheck(settings.node_id, broker.store)
         self.session.has_lost_data = broker.store.may_lack_commits
         if broker.timekeeper is not None and broker.timekeeper.is_continued:
             self.session.time.resume(broker.timekeeper.doubt_ms)
@@ -119,6 +121,7 @@ class ClusterNode:
             "appends": self.replicator.on_appends,
             "acks": self.replicator.on_acks,
             "copies": self.replicator.on_copies,
+            "releases": self.replicator.on_releases,
             "messages": self._interest.on_messages,
             "discovers": self._coordinator.on_requests,
             "discovered": self._coordinator.on_replies,
@@ -418,6 +421,8 @@ class ClusterNode:
         """The reason why this broker does not serve its slots; empty if it does."""
         if self.session.failure is not None:
             return f"this broker is not a member of the cluster any more: {self.session.failure.text}"
+        if self.session.view_check.problem:
+            return self.session.view_check.problem
         if not self.session.lease_holds():
             redirected = ", and clients are sent to other brokers" if self.isolation.is_isolated else ""
             return f"the lease has ended: the meta service is out of reach, or has ended the session{redirected}"

@@ -252,6 +252,19 @@ async def forget(session: ClusterSession, node: Node) -> None:
     output.result({"node": node}, f"{node} is removed", as_json=session.json)
 
 
+@command(app, "rebuild")
+async def rebuild(session: ClusterSession) -> None:
+    """Rebuild a meta service that has lost all its data, from the disks of the brokers.
+
+    Start all meta nodes with empty directories, run this command, and start the brokers that do not run. The first broker brings
+    the shards, the settings, and the users with their grants. No message is copied.
+    """
+    async with session.client() as client:
+        await change_cluster(client, rebuild={})
+    text = "the meta service takes its state from the brokers: start those that do not run, and see `mq9 cluster status`"
+    output.result({"rebuilding": True}, text, as_json=session.json)
+
+
 @command(app, "transfer")
 async def transfer(session: ClusterSession, slot: SlotNumber, node: Node) -> None:
     """Make another in-sync replica the leader of a slot and its shard."""

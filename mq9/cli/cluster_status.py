@@ -82,7 +82,8 @@ class ClusterStatus:
         holders = {name for slot in self.view.slots if not slot.primary for name in (*slot.isr, *slot.eligible)}
         awaited = sorted(holders.intersection(fenced))
         too_few = shortage(self.view.config, self.view.brokers, self.view.slots)
-        texts = {
+        texts: dict[str, object] = {
+            "the meta service is being rebuilt: start the brokers with their data": self.view.config.is_rebuilding,
             f"{len(slots.not_writable)} slots accept no messages": slots.not_writable,
             too_few: too_few,
             f"{len(slots.lost)} slots lost their last in-sync replica: return its disk, {ELECT}": slots.lost,

@@ -16,7 +16,7 @@ import asyncio
 import secrets
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Self, TypeVar
 
@@ -139,11 +139,13 @@ class MetaClient:
         self._leader = self._addresses[(place + 1) % len(self._addresses)]
         return self._leader
 
-    async def watch(self, from_rev: int = 0, cluster_id: bytes = b"", *, silence_s: float = 3.0) -> AsyncIterator[meta.Delta]:
+    async def watch(
+        self, from_rev: int = 0, cluster_id: bytes = b"", *, silence_s: float = 3.0, begins_full: bool = False
+    ) -> AsyncGenerator[meta.Delta, None]:
         """Yield changes without end. Continue with another node if one ends the stream or is silent for
-        `silence_s`."""
+        `silence_s`. With `begins_full`, each stream begins with the whole view, so that the caller can notice a restore."""
         while True:
-            request = meta.WatchRequest(from_rev=from_rev, cluster_id=cluster_id)
+            request = meta.WatchRequest(from_rev=0 if begins_full else from_rev, cluster_id=cluster_id)
             address = self._leader
             await self._close_if_failed(address)
             call = self._stub("Watch", address)(request, metadata=self._metadata())

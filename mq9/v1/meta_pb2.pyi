@@ -39,8 +39,18 @@ class RequestId(_message.Message):
     seq: int
     def __init__(self, client: _Optional[str] = ..., seq: _Optional[int] = ...) -> None: ...
 
+class ViewVersion(_message.Message):
+    __slots__ = ("number", "run", "rev")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    REV_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    run: int
+    rev: int
+    def __init__(self, number: _Optional[int] = ..., run: _Optional[int] = ..., rev: _Optional[int] = ...) -> None: ...
+
 class Broker(_message.Message):
-    __slots__ = ("id", "incarnation", "disk_id", "peer_address", "client_address", "zone", "weight", "state", "drain", "mod_rev", "feature_level", "without_storage", "tls_name")
+    __slots__ = ("id", "incarnation", "disk_id", "peer_address", "client_address", "zone", "weight", "state", "drain", "mod_rev", "feature_level", "without_storage", "tls_name", "registered")
     ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     DISK_ID_FIELD_NUMBER: _ClassVar[int]
@@ -54,6 +64,7 @@ class Broker(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_STORAGE_FIELD_NUMBER: _ClassVar[int]
     TLS_NAME_FIELD_NUMBER: _ClassVar[int]
+    REGISTERED_FIELD_NUMBER: _ClassVar[int]
     id: str
     incarnation: int
     disk_id: bytes
@@ -67,10 +78,11 @@ class Broker(_message.Message):
     feature_level: int
     without_storage: bool
     tls_name: str
-    def __init__(self, id: _Optional[str] = ..., incarnation: _Optional[int] = ..., disk_id: _Optional[bytes] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., state: _Optional[_Union[BrokerState, str]] = ..., drain: _Optional[bool] = ..., mod_rev: _Optional[int] = ..., feature_level: _Optional[int] = ..., without_storage: _Optional[bool] = ..., tls_name: _Optional[str] = ...) -> None: ...
+    registered: ViewVersion
+    def __init__(self, id: _Optional[str] = ..., incarnation: _Optional[int] = ..., disk_id: _Optional[bytes] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., state: _Optional[_Union[BrokerState, str]] = ..., drain: _Optional[bool] = ..., mod_rev: _Optional[int] = ..., feature_level: _Optional[int] = ..., without_storage: _Optional[bool] = ..., tls_name: _Optional[str] = ..., registered: _Optional[_Union[ViewVersion, _Mapping]] = ...) -> None: ...
 
 class Slot(_message.Message):
-    __slots__ = ("slot", "epoch", "ver", "primary", "replicas", "isr", "adding", "removing", "lost_disk", "hold_ms", "mod_rev", "eligible", "reports", "slots_before", "slots_after", "origin", "origin_epoch")
+    __slots__ = ("slot", "epoch", "ver", "primary", "replicas", "isr", "adding", "removing", "lost_disk", "hold_ms", "mod_rev", "eligible", "reports", "slots_before", "slots_after", "origin", "origin_epoch", "used", "epoch_began")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     VER_FIELD_NUMBER: _ClassVar[int]
@@ -88,6 +100,8 @@ class Slot(_message.Message):
     SLOTS_AFTER_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    USED_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_BEGAN_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     ver: int
@@ -105,7 +119,9 @@ class Slot(_message.Message):
     slots_after: int
     origin: bytes
     origin_epoch: int
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., ver: _Optional[int] = ..., primary: _Optional[str] = ..., replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., lost_disk: _Optional[bytes] = ..., hold_ms: _Optional[int] = ..., mod_rev: _Optional[int] = ..., eligible: _Optional[_Iterable[str]] = ..., reports: _Optional[_Iterable[_Union[ReplicaReport, _Mapping]]] = ..., slots_before: _Optional[int] = ..., slots_after: _Optional[int] = ..., origin: _Optional[bytes] = ..., origin_epoch: _Optional[int] = ...) -> None: ...
+    used: ViewVersion
+    epoch_began: ViewVersion
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., ver: _Optional[int] = ..., primary: _Optional[str] = ..., replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., lost_disk: _Optional[bytes] = ..., hold_ms: _Optional[int] = ..., mod_rev: _Optional[int] = ..., eligible: _Optional[_Iterable[str]] = ..., reports: _Optional[_Iterable[_Union[ReplicaReport, _Mapping]]] = ..., slots_before: _Optional[int] = ..., slots_after: _Optional[int] = ..., origin: _Optional[bytes] = ..., origin_epoch: _Optional[int] = ..., used: _Optional[_Union[ViewVersion, _Mapping]] = ..., epoch_began: _Optional[_Union[ViewVersion, _Mapping]] = ...) -> None: ...
 
 class LogPosition(_message.Message):
     __slots__ = ("epoch", "offset")
@@ -128,7 +144,7 @@ class ReplicaReport(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., position: _Optional[_Union[LogPosition, _Mapping]] = ..., waited_ms: _Optional[int] = ...) -> None: ...
 
 class ClusterConfig(_message.Message):
-    __slots__ = ("cluster_id", "slots", "replication_factor", "min_in_sync", "last_incarnation", "removed_rev", "mod_rev", "rebalance", "feature_level", "access")
+    __slots__ = ("cluster_id", "slots", "replication_factor", "min_in_sync", "last_incarnation", "removed_rev", "mod_rev", "rebalance", "feature_level", "access", "runs", "configured", "is_rebuilding", "founding_id")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
@@ -139,6 +155,10 @@ class ClusterConfig(_message.Message):
     REBALANCE_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
+    RUNS_FIELD_NUMBER: _ClassVar[int]
+    CONFIGURED_FIELD_NUMBER: _ClassVar[int]
+    IS_REBUILDING_FIELD_NUMBER: _ClassVar[int]
+    FOUNDING_ID_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     slots: int
     replication_factor: int
@@ -149,7 +169,23 @@ class ClusterConfig(_message.Message):
     rebalance: bool
     feature_level: int
     access: str
-    def __init__(self, cluster_id: _Optional[bytes] = ..., slots: _Optional[int] = ..., replication_factor: _Optional[int] = ..., min_in_sync: _Optional[int] = ..., last_incarnation: _Optional[int] = ..., removed_rev: _Optional[int] = ..., mod_rev: _Optional[int] = ..., rebalance: _Optional[bool] = ..., feature_level: _Optional[int] = ..., access: _Optional[str] = ...) -> None: ...
+    runs: _containers.RepeatedCompositeFieldContainer[ViewVersion]
+    configured: ViewVersion
+    is_rebuilding: bool
+    founding_id: bytes
+    def __init__(self, cluster_id: _Optional[bytes] = ..., slots: _Optional[int] = ..., replication_factor: _Optional[int] = ..., min_in_sync: _Optional[int] = ..., last_incarnation: _Optional[int] = ..., removed_rev: _Optional[int] = ..., mod_rev: _Optional[int] = ..., rebalance: _Optional[bool] = ..., feature_level: _Optional[int] = ..., access: _Optional[str] = ..., runs: _Optional[_Iterable[_Union[ViewVersion, _Mapping]]] = ..., configured: _Optional[_Union[ViewVersion, _Mapping]] = ..., is_rebuilding: _Optional[bool] = ..., founding_id: _Optional[bytes] = ...) -> None: ...
+
+class KnownView(_message.Message):
+    __slots__ = ("version", "config", "brokers", "shards")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    CONFIG_FIELD_NUMBER: _ClassVar[int]
+    BROKERS_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    version: ViewVersion
+    config: ClusterConfig
+    brokers: _containers.RepeatedCompositeFieldContainer[Broker]
+    shards: _containers.RepeatedCompositeFieldContainer[Slot]
+    def __init__(self, version: _Optional[_Union[ViewVersion, _Mapping]] = ..., config: _Optional[_Union[ClusterConfig, _Mapping]] = ..., brokers: _Optional[_Iterable[_Union[Broker, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
     __slots__ = ("request", "node", "disk_id", "peer_address", "client_address", "zone", "weight", "feature_level", "has_lost_data", "without_storage", "tls_name")
@@ -492,7 +528,7 @@ class GetOffsetsReply(_message.Message):
     def __init__(self, rev: _Optional[int] = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ...) -> None: ...
 
 class AdminRequest(_message.Message):
-    __slots__ = ("request", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "balance", "reshape")
+    __slots__ = ("request", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "balance", "reshape", "learn", "rebuild")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
     FORGET_FIELD_NUMBER: _ClassVar[int]
@@ -504,6 +540,8 @@ class AdminRequest(_message.Message):
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     BALANCE_FIELD_NUMBER: _ClassVar[int]
     RESHAPE_FIELD_NUMBER: _ClassVar[int]
+    LEARN_FIELD_NUMBER: _ClassVar[int]
+    REBUILD_FIELD_NUMBER: _ClassVar[int]
     request: RequestId
     drain: Drain
     forget: ForgetBroker
@@ -515,7 +553,9 @@ class AdminRequest(_message.Message):
     configure: Configure
     balance: Balance
     reshape: Reshape
-    def __init__(self, request: _Optional[_Union[RequestId, _Mapping]] = ..., drain: _Optional[_Union[Drain, _Mapping]] = ..., forget: _Optional[_Union[ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[Configure, _Mapping]] = ..., balance: _Optional[_Union[Balance, _Mapping]] = ..., reshape: _Optional[_Union[Reshape, _Mapping]] = ...) -> None: ...
+    learn: KnownView
+    rebuild: Rebuild
+    def __init__(self, request: _Optional[_Union[RequestId, _Mapping]] = ..., drain: _Optional[_Union[Drain, _Mapping]] = ..., forget: _Optional[_Union[ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[Configure, _Mapping]] = ..., balance: _Optional[_Union[Balance, _Mapping]] = ..., reshape: _Optional[_Union[Reshape, _Mapping]] = ..., learn: _Optional[_Union[KnownView, _Mapping]] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ...) -> None: ...
 
 class Drain(_message.Message):
     __slots__ = ("node", "cancel")
@@ -590,6 +630,10 @@ class UncleanElect(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., ver: _Optional[int] = ..., to: _Optional[str] = ...) -> None: ...
 
 class Balance(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Rebuild(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 

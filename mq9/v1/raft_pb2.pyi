@@ -178,11 +178,12 @@ class SnapshotRow(_message.Message):
     def __init__(self, table: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class MetaCommand(_message.Message):
-    __slots__ = ("version", "client", "seq", "now_ms", "barrier", "found", "register", "fence", "alter_isr", "offsets", "assign", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "elect", "depose", "positions", "reshape")
+    __slots__ = ("version", "client", "seq", "now_ms", "run", "barrier", "found", "register", "fence", "alter_isr", "offsets", "assign", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "elect", "depose", "positions", "reshape", "learn", "rebuild")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
     NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
     BARRIER_FIELD_NUMBER: _ClassVar[int]
     FOUND_FIELD_NUMBER: _ClassVar[int]
     REGISTER_FIELD_NUMBER: _ClassVar[int]
@@ -202,10 +203,13 @@ class MetaCommand(_message.Message):
     DEPOSE_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     RESHAPE_FIELD_NUMBER: _ClassVar[int]
+    LEARN_FIELD_NUMBER: _ClassVar[int]
+    REBUILD_FIELD_NUMBER: _ClassVar[int]
     version: int
     client: str
     seq: int
     now_ms: int
+    run: int
     barrier: Barrier
     found: Found
     register: _meta_pb2.RegisterRequest
@@ -225,7 +229,9 @@ class MetaCommand(_message.Message):
     depose: Depose
     positions: _meta_pb2.PositionsRequest
     reshape: _meta_pb2.Reshape
-    def __init__(self, version: _Optional[int] = ..., client: _Optional[str] = ..., seq: _Optional[int] = ..., now_ms: _Optional[int] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., found: _Optional[_Union[Found, _Mapping]] = ..., register: _Optional[_Union[_meta_pb2.RegisterRequest, _Mapping]] = ..., fence: _Optional[_Union[Fence, _Mapping]] = ..., alter_isr: _Optional[_Union[_meta_pb2.AlterIsrRequest, _Mapping]] = ..., offsets: _Optional[_Union[_meta_pb2.CommitOffsetsRequest, _Mapping]] = ..., assign: _Optional[_Union[Assign, _Mapping]] = ..., drain: _Optional[_Union[_meta_pb2.Drain, _Mapping]] = ..., forget: _Optional[_Union[_meta_pb2.ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[_meta_pb2.TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[_meta_pb2.StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[_meta_pb2.FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[_meta_pb2.CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[_meta_pb2.UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[_meta_pb2.Configure, _Mapping]] = ..., elect: _Optional[_Union[Elect, _Mapping]] = ..., depose: _Optional[_Union[Depose, _Mapping]] = ..., positions: _Optional[_Union[_meta_pb2.PositionsRequest, _Mapping]] = ..., reshape: _Optional[_Union[_meta_pb2.Reshape, _Mapping]] = ...) -> None: ...
+    learn: _meta_pb2.KnownView
+    rebuild: _meta_pb2.Rebuild
+    def __init__(self, version: _Optional[int] = ..., client: _Optional[str] = ..., seq: _Optional[int] = ..., now_ms: _Optional[int] = ..., run: _Optional[int] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., found: _Optional[_Union[Found, _Mapping]] = ..., register: _Optional[_Union[_meta_pb2.RegisterRequest, _Mapping]] = ..., fence: _Optional[_Union[Fence, _Mapping]] = ..., alter_isr: _Optional[_Union[_meta_pb2.AlterIsrRequest, _Mapping]] = ..., offsets: _Optional[_Union[_meta_pb2.CommitOffsetsRequest, _Mapping]] = ..., assign: _Optional[_Union[Assign, _Mapping]] = ..., drain: _Optional[_Union[_meta_pb2.Drain, _Mapping]] = ..., forget: _Optional[_Union[_meta_pb2.ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[_meta_pb2.TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[_meta_pb2.StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[_meta_pb2.FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[_meta_pb2.CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[_meta_pb2.UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[_meta_pb2.Configure, _Mapping]] = ..., elect: _Optional[_Union[Elect, _Mapping]] = ..., depose: _Optional[_Union[Depose, _Mapping]] = ..., positions: _Optional[_Union[_meta_pb2.PositionsRequest, _Mapping]] = ..., reshape: _Optional[_Union[_meta_pb2.Reshape, _Mapping]] = ..., learn: _Optional[_Union[_meta_pb2.KnownView, _Mapping]] = ..., rebuild: _Optional[_Union[_meta_pb2.Rebuild, _Mapping]] = ...) -> None: ...
 
 class Barrier(_message.Message):
     __slots__ = ()

@@ -323,3 +323,5 @@ class Broker:
             self.replicator.on_copies(link, [message])
         elif kind == "acks":
             self.replicator.on_acks(link, [message])
+        elif kind == "releases":
+            self.replicator.on_releases(link, [message])

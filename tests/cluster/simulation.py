@@ -8,7 +8,7 @@ heartbeats continue; a paused process sends none.
 
     python -m tests.cluster.simulation --runs 1000 [--seed 1] [--steps 400]
 
-storage_faults.py adds disks that lose and change data.
+storage_faults.py adds disks that lose and change data, and restores.py a meta service that returns to an older state.
 """
 
 from __future__ import annotations
@@ -87,6 +87,8 @@ class World:
         self.heartbeat_s: dict[str, float] = {}
         self.view = MetaView()
         self.rev = 0
+        self.run_id = 1  # of the process of the meta service
+        self.lost_revs = 0  # a restored service counts so many revisions less than `rev`
         self.changed_rev = 0  # the last command that changed something
         self.min_in_sync = min(MIN_IN_SYNC, self.replicas)
         found = raft.Found(
@@ -126,10 +128,10 @@ class World:
     def command(self, rule: Callable[[Change, Any], raft.CommandResult], op: Any) -> raft.CommandResult:
         """Commit a command in the meta service. Every broker learns of its effects some time later."""
         self.rev += 1
-        change = Change(self.view, self.rev)
+        change = Change(self.view, self.rev - self.lost_revs, self.run_id)
         try:
             result = rule(change, op)
-            change.copy_to_shards()
+            change.finish()
             check(change)
         except Refused as refused:
             return raft.CommandResult(outcome=refused.outcome, text=str(refused))
@@ -138,6 +140,8 @@ class World:
         self.view.brokers.update(change.brokers)
         self.view.slots.update(change.slots)
         self.view.marks.update(change.marks)
+        for name in change.forgotten:
+            del self.view.brokers[name]
         for _ in change.compared:
             self.count("compared")
         if not (change.config_after or change.brokers or change.slots):
@@ -158,6 +162,8 @@ class World:
             if not self.reaches_meta(broker.name):
                 self.at(self.now_s + 0.2, lambda: broker.run(on_arrived))
                 return
+            if not self.accepts_view(broker, MetaView(config, brokers, slots)):
+                return
             session.config, session.rev = config, rev
             session.brokers.update(brokers)
             newer = [slot for slot in slots.values() if session.slots.get(slot.slot, meta.Slot()).ver < slot.ver]
@@ -169,13 +175,24 @@ class World:
 
         self.at(self.now_s + broker.lag_s + self.random.expovariate(50), lambda: broker.run(on_arrived))
 
+    def newest_view(self) -> MetaView:
+        """The view that says who has the data."""
+        return self.view
+
+    def accepts_view(self, broker: Broker, view: MetaView) -> bool:
+        """Whether a running broker applies this view."""
+        return True
+
+    def may_register(self, broker: Broker) -> bool:
+        return self.reaches_meta(broker.name)
+
     def reaches_meta(self, name: str) -> bool:
         return frozenset((name, "meta")) not in self.partitioned
 
     def _fence_silent(self) -> None:
         for name, heartbeat_s in list(self.heartbeat_s.items()):
-            broker = self.view.brokers[name]
-            if broker.state != meta.FENCED and self.now_s - heartbeat_s > SESSION_S:
+            broker = self.view.brokers.get(name)
+            if broker is not None and broker.state != meta.FENCED and self.now_s - heartbeat_s > SESSION_S:
                 self.count("fenced")
                 self.command(rules.fence, raft.Fence(node=name, incarnation=broker.incarnation))
         self.at(self.now_s + 0.2, self._fence_silent)
@@ -199,7 +216,7 @@ class World:
         name, session = broker.name, broker.session
         session.incarnation = 0  # the heartbeats stop
         broker.end_lease()
-        if not self.reaches_meta(name):
+        if not self.may_register(broker):
             self.at(self.now_s + 0.3, lambda: broker.run(lambda: self._register(broker)))
             return
         broker.replicator.close()  # a new session leads none of the slots of the one before
@@ -240,7 +257,7 @@ class World:
 
     def _on_heartbeat(self, broker: Broker, incarnation: int, sent_s: float) -> None:
         """A heartbeat has reached the meta service. The reply can be late, also later than the end of the session."""
-        known = self.view.brokers[broker.name]
+        known = self.view.brokers.get(broker.name, meta.Broker())
         is_renewed = known.incarnation == incarnation and known.state != meta.FENCED
         if is_renewed:
             self.heartbeat_s[broker.name] = self.now_s
@@ -392,6 +409,8 @@ class World:
             if result.outcome == meta.OK:
                 self.count("moves ended")
             return
+        if not slot.replicas:
+            return  # the meta service is in a state from before the first assignment
         new = [name for name in NODES if name not in slot.replicas]
         old = slot.primary if slot.primary and self.random.random() < 0.5 else self.random.choice(list(slot.replicas))
         start = meta.StartMove(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, add=new, remove=[old])
@@ -428,7 +447,7 @@ class World:
         if is_written and key in self.removing:
             return  # it may be removed on some brokers already
         excused = self.wiped | self.damaged
-        isr = [name for name in holders(self.view.slots[slot]) if name not in excused]
+        isr = [name for name in holders(self.newest_view().slots[slot]) if name not in excused]
         for name in isr:
             if (self.stores[name].get(Table.MESSAGE, key) is not None) is not is_written:
                 raise InvariantError(f"a change of {key.hex()} in slot {slot} was acknowledged and is not on {name} of {isr}")
@@ -476,6 +495,8 @@ class World:
         for name, broker in self.view.brokers.items():
             if broker.state == meta.FENCED or broker.incarnation != self.brokers[name].session.incarnation:
                 return False  # the in-sync sets may contain a session that is about to end
+        if any(broker.replicator.releases.waiting for broker in self.brokers.values()):
+            return False
         for slot in self.view.shards():
             if not slot.primary or slot.adding or len(slot.isr) < len(slot.replicas):
                 return False

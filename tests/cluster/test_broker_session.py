@@ -260,21 +260,28 @@ async def test_older_delta_is_ignored(single: MetaCluster, tmp_path: Path) -> No
 
 
 async def test_new_cluster_at_the_same_address_is_rejected(single: MetaCluster, tmp_path: Path) -> None:
-    broker = Broker(single, tmp_path)
+    broker, other = Broker(single, tmp_path), Broker(single, tmp_path, "other")
     try:
         await broker.start_with_settings()
         single.kill("n0")
         shutil.rmtree(single.data("n0"))
         single.start("n0")
 
+        async def waits() -> bool:
+            return "mq9 cluster rebuild" in broker.view_check.problem
+
         async def failed() -> Mq9Error | None:
             return broker.failure
 
-        assert "another cluster" in (await until("the broker to detect it", failed)).text
+        await until("the broker to wait for a rebuild", waits)
+        await other.start_with_settings()
+        assert "another cluster" in (await until("the broker to give up", failed)).text
         assert not broker.lease_holds()
         assert broker.leases[-1] is False
+        assert list(other.brokers) == ["other"]
     finally:
         await broker.close()
+        await other.close()
 
 
 async def test_exception_in_an_event_handler_does_not_end_the_session(single: MetaCluster, tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ class Pods:
     def apply(self, rule: Callable[[Change, Any], object], op: object) -> None:
         change = Change(self.view, 1)
         rule(change, op)
-        change.copy_to_shards()
+        change.finish()
         self.view.config.CopyFrom(change.config_after or self.view.config)
         self.view.brokers.update(change.brokers)
         self.view.slots.update(change.slots)

@@ -20,8 +20,8 @@ from tests.support.server import ROOT
 pytestmark = pytest.mark.anyio
 
 # The commit of the previous release and its feature level: change both after each release.
-PREVIOUS: Final = "b7770a9"
-PREVIOUS_LEVEL: Final = 2
+PREVIOUS: Final = "fc89770d"
+PREVIOUS_LEVEL: Final = 6
 PACKAGES: Final = ("mq9", "broker_node", "meta_service")
 
 

@@ -51,7 +51,7 @@ class Planned:
                 raise
             return
         check(change)
-        change.copy_to_shards()
+        change.finish()
         self.rev += 1
         self.view.config = change.config_after or self.view.config
         self.view.brokers.update(change.brokers)

@@ -17,7 +17,7 @@ import logging
 import shutil
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import Any, Final, Protocol
 
 import anyio
@@ -30,6 +30,7 @@ from broker_node.cluster.membership.heartbeats import HeartbeatThread
 from broker_node.cluster.membership.isr_client import IsrClient
 from broker_node.cluster.membership.lease import Lease
 from broker_node.cluster.membership.offset_reporter import OffsetReporter
+from broker_node.cluster.membership.view_check import ViewCheck
 from broker_node.cluster.membership.without_storage import check_cluster_level
 from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.cluster.transport.tasks import uncancelled
@@ -39,6 +40,7 @@ from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.features import FEATURE_LEVEL
 from mq9.limits import SLOTS
 from mq9.meta.client import Access, MetaClient
+from mq9.meta.versions import is_behind, known_view
 from mq9.peer_status import PeerStatus
 from mq9.settings import Settings, meta_addresses
 from mq9.v1 import meta_pb2 as meta
@@ -102,11 +104,13 @@ class BrokerSession:
         self.time = ClusterTime(clock)
         self._disk_id = b"" if self.without_storage else disk_id  # without one, a restart need not wait for the old session
         self.has_lost_data = False  # the next registration says that the disk has lost commits
+        self.view_check = ViewCheck(self.node)  # the node replaces it with one that knows the disk
         self._heartbeat_s = 0.0
         self._registered_s = float("-inf")
         self._lease = Lease(clock.monotonic_s)
         self._had_lease = False
         self._must_reregister = False
+        self._is_registering = False
         self._wake_heartbeat = asyncio.Event()  # the session has ended
         self._times: deque[tuple[float, float, int, int]] = deque()  # in replies to heartbeats; see `ClusterTime.observe`
         self._is_elsewhere = False  # the meta service belongs to another cluster
@@ -125,7 +129,7 @@ class BrokerSession:
         try:
             if (refusal := await wait.until(self._join)) is not None:
                 raise refusal
-            self._apply(await wait.until(self.client.view))
+            self._apply(await wait.until(self._first_view))
             self._runner = asyncio.create_task(self._run())
             await wait.until(self._get_first_lease)
         except BaseException:  # whatever the reason is, no task may keep running
@@ -137,9 +141,7 @@ class BrokerSession:
 
     async def _join(self) -> Mq9Error | None:
         """One attempt to register. Returns the error if the meta service has rejected this broker."""
-        view = await self.client.view(deadline_s=START_ATTEMPT_S)
-        if not view.config.cluster_id:
-            raise error("UNAVAILABLE", reason="the meta nodes have not created the cluster yet")
+        view = await self._first_view()
         check_view(view, self._settings)
         if self.without_storage:
             check_cluster_level(view)
@@ -150,6 +152,12 @@ class BrokerSession:
             await self.client.view(deadline_s=START_ATTEMPT_S)
             return failure
         return None
+
+    async def _first_view(self) -> meta.Delta:
+        view = await self.client.view(deadline_s=START_ATTEMPT_S)
+        if not view.config.cluster_id:
+            raise error("UNAVAILABLE", reason="the meta nodes have not created the cluster yet")
+        return await self.view_check.at_start(self.client, view)
 
     async def _get_first_lease(self) -> None:
         with anyio.move_on_after(START_ATTEMPT_S):
@@ -343,16 +351,33 @@ class BrokerSession:
         log.warning("the session of %s, incarnation %d, has ended", self.node, self.incarnation)
         self._end_lease()
         self._offset_reporter.close()
-        self._must_reregister = False
+        self._must_reregister, self._is_registering = False, True
         await asyncio.sleep(self._registered_s + REGISTER_PAUSE_S - self._clock.monotonic_s())
-        while True:
+        logged = ""
+        while self._is_registering:
             try:
+                await self._catch_up()
                 await self._register()
             except Mq9Error as failure:
-                log.warning("cannot register again: %s", failure)
+                if self._is_elsewhere:
+                    raise
+                if failure.text != logged:
+                    logged = failure.text
+                    log.warning("cannot register again: %s", failure)
+                await asyncio.sleep(REGISTER_PAUSE_S)
             else:
-                return
-            await asyncio.sleep(REGISTER_PAUSE_S)
+                self._is_registering = False
+
+    async def _catch_up(self) -> None:
+        """Get the present view. A restored service counts revisions again, so a lease could be valid for an older one."""
+        known = self._known()  # before the read: the watch can bring newer changes meanwhile
+        view = await self.client.view()
+        if known is None or (not self._is_ours(view) and any(slot.replicas for slot in view.slots)):
+            self._apply(view)
+            return
+        view = await self.view_check.teach(self.client, view, known)
+        if not self._is_behind(view):
+            self._apply(view)
 
     # --- The lease ------------------------------------------------------------------------------------------------
 
@@ -390,19 +415,43 @@ class BrokerSession:
 
     async def _watch(self) -> None:
         while True:
-            assert self.config is not None, "`start` fetches the first view before the watch begins"
             try:
-                async for delta in self.client.watch(self.rev, self.config.cluster_id):
-                    self._apply(delta)
+                await self._follow_changes()
+                await self._compare_views()
             except Mq9Error as failure:  # a wrong token or too many streams: an operator can correct both
                 if self._is_elsewhere:
                     raise
                 log.warning("cannot watch the meta service: %s", failure)
             await asyncio.sleep(REGISTER_PAUSE_S)
 
+    async def _follow_changes(self) -> None:
+        """Returns if a meta node sends a view that lacks a known change."""
+        async with aclosing(self.client.watch(begins_full=True)) as deltas:
+            async for delta in deltas:
+                if delta.full and self._is_behind(delta):
+                    return
+                self._apply(delta)
+
+    async def _compare_views(self) -> None:
+        """Find out whether only that node lags, or the whole service. Then the registration offers it the view."""
+        known = self._known()
+        if is_behind(view := await self.client.view(), known):
+            if not self._is_registering:
+                self.reregister()
+        elif not self._is_behind(view):
+            self._apply(view)
+
+    def _known(self) -> meta.KnownView | None:
+        assert self.config is not None, "`start` fetches the first view before the session runs"
+        return known_view(self.config, self.brokers.values(), self.slots.values())
+
+    def _is_behind(self, view: meta.Delta) -> bool:
+        return is_behind(view, self._known())
+
     def _apply(self, delta: meta.Delta) -> None:
         """Apply a change to the view. A change that is older than the view comes from a meta node that lags, and is ignored."""
-        if delta.rev < self.rev and self._is_ours(delta):
+        is_restored = delta.full and self.config is not None and bool(self.config.runs) and not self._is_behind(delta)
+        if delta.rev < self.rev and self._is_ours(delta) and not is_restored:
             return
         if not self._is_ours(delta):
             self._is_elsewhere = True

@@ -25,17 +25,20 @@ from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Session
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.position_reporter import PositionReporter
+from broker_node.cluster.replication.releases import Releases, may_release
 from broker_node.cluster.replication.shard_logs import ShardLogs
 from broker_node.cluster.replication.slot_commit import ignore
 from broker_node.cluster.replication.slot_log import SlotLog
 from broker_node.cluster.replication.slow_brokers import SlowBrokers
+from broker_node.cluster.replication.stored_view import StoredView
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import COPIES_PER_PEER_MAX
-from mq9.meta.shards import describe_shard, shard_of, shards_in
+from mq9.meta.shards import shard_of, shards_in
+from mq9.meta.versions import known_view
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
@@ -92,6 +95,8 @@ class Replicator:
         self._repair_s = 0.0  # time for repairs since the last tick
         self._open_s = 0.0  # time for opening shards since the last tick
         self._positions = PositionReporter(self, self.leaders, self._log)
+        self._stored_view = StoredView()
+        self.releases = Releases(self, self._on_released)
         commit.set_hooks(before_seal=self._before_seal, on_failure=self._on_commit_failed)
 
     # --- For leaders and followers (host.py) ----------------------------------------------------------------------
@@ -168,6 +173,9 @@ class Replicator:
         self.session.reregister()
         epochs = {slot: follower.epoch for slot, follower in self.followers.items()}
         self.followers.clear()
+        self._to_recheck.update(self.releases.waiting)
+        self.releases.waiting.clear()
+        self._stored_view.reset(self.store)
         self._logs = ShardLogs(self.store)
         self._follow_shards()
         for slot, epoch in epochs.items():
@@ -296,6 +304,7 @@ class Replicator:
 
     def on_slots_changed(self, slots: Iterable[meta.Slot]) -> None:
         """These slots are new or have changed."""
+        self._store_view()
         slots = list(slots)
         shards = [slot for slot in shards_in(slots) if slot.replicas]
         if not all(map(self._logs.fits, shards)):
@@ -308,6 +317,13 @@ class Replicator:
         probes, self._early_probes = self._early_probes, {}
         for link, probe in probes.values():
             self.on_appends(link, [probe])
+
+    def _store_view(self) -> None:
+        session = self.session
+        assert session.config is not None, "the state of the cluster contains its configuration"
+        known = known_view(session.config, session.brokers.values(), session.slots.values())
+        if self._stored_view.stage(self.commit.batch, known):
+            self.commit.then(ignore)
 
     @cached_property
     def _logs(self) -> ShardLogs:
@@ -324,10 +340,12 @@ class Replicator:
                     self.followers.pop(number).end()
                 self._opening.discard(number)
                 self._to_recheck.discard(number)
+                self.releases.remove(number)
 
     def _on_slot_changed(self, slot: meta.Slot) -> None:
         self._note_primary(slot)
         number, node = slot.slot, self.session.node
+        self.releases.remove(number)
         leader = self.leaders.get(number)
         if leader is not None and (slot.epoch > leader.epoch or slot.primary != node):
             self._end(leader)
@@ -349,7 +367,7 @@ class Replicator:
         elif node in (*slot.replicas, *slot.adding, *slot.isr):
             self._follower(number, slot.epoch)
         elif follower is not None or not self._log(number).is_empty:
-            self._release(self._follower(number, slot.epoch), slot.ver)
+            self.releases.add(self._follower(number, slot.epoch))
 
     def _note_primary(self, slot: meta.Slot) -> None:
         """Remember former leaders: this broker must not serve the shard while one of them may."""
@@ -408,20 +426,6 @@ class Replicator:
         leader = self.leaders[number] = Leader(self, slot, follower.log)
         leader.begin()
 
-    def _release(self, follower: Follower, ver: int) -> None:
-        """Delete the data of a shard that this broker does not have any more, in version `ver` of the shard.
-
-        If a leader has sent something in a newer version, this broker is a replica again, and must keep the
-        data.
-        """
-        if ver < follower.ver:
-            return
-        if follower.is_wiping:  # for a snapshot
-            self._to_recheck.add(follower.slot)
-            return
-        log.info("deleting the data of %s, which has moved", describe_shard(follower.log.shard))
-        follower.wipe(lambda: self._on_released(follower), forget=True)
-
     def _on_released(self, follower: Follower) -> None:
         if self.followers.get(follower.slot) is follower and follower.log.is_empty:
             del self.followers[follower.slot]
@@ -475,6 +479,15 @@ class Replicator:
                 elif leader.slot not in self.serving:
                     self._serve_if_possible(leader)
 
+    def on_releases(self, link: PeerLink, messages: Iterable[peer.Release]) -> None:
+        """Another broker asks whether it may delete its data of shards, or has replied to this question."""
+        for message in messages:
+            if message.is_confirmed:
+                self.releases.on_confirmed(message)
+            elif (leader := self.leaders.get(message.slot)) is not None and may_release(leader, link.node, message):
+                message.is_confirmed = True
+                link.send("releases", message)
+
     def _follower_for(self, slot: int, epoch: int) -> Follower | None:
         """The follower for a message of a leader in `epoch`.
 
@@ -519,6 +532,7 @@ class Replicator:
             self._on_slot_changed(self.session.slots[slot])
         if self._logs.sweep(self.commit.batch):
             self.commit.then(ignore)
+        self.releases.tick()
         self._positions.report()
 
     @property

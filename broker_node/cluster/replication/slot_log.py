@@ -127,6 +127,16 @@ def stored_shard(store: Store, slot: int) -> range:
         return range(slot, slot + 1)
 
 
+def stored_epoch(store: Store, slot: int) -> int | None:
+    """The newest epoch in the log that begins at this slot, without reading its entries. None: its data is not complete."""
+    key = slot_range(slot)[0]
+    try:
+        row = _decode_slot(unseal(key, store.get(_SLOT, key) or b""))
+    except (StorageError, msgspec.MsgspecError):
+        return None
+    return None if row.needs_snapshot or not row.history else row.history[-1][0]
+
+
 class SlotLog:
     """The log of one shard on this broker. It includes staged entries, so it can be ahead of the store.
 

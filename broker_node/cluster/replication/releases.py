@@ -1,0 +1,82 @@
+"""Deletes the data of shards that have moved away, when their leader has confirmed that the replicas hold it (decision 0100).
+
+A view alone is no proof: it can be older than the disk. Without a reply, the data stays, and the broker asks again.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from typing import Final
+
+from broker_node.cluster.replication.follower import Follower
+from broker_node.cluster.replication.host import Host
+from broker_node.cluster.replication.leader import Leader, State
+from mq9.meta.shards import describe_shard
+from mq9.v1 import meta_pb2 as meta
+from mq9.v1 import peer_pb2 as peer
+
+log = logging.getLogger("mq9.cluster")
+
+ASK_S: Final = 0.5  # between two questions about the same shard
+
+
+class Releases:
+    """The shards of which this broker has data, although it is no replica."""
+
+    def __init__(self, host: Host, on_deleted: Callable[[Follower], None]) -> None:
+        self._host = host
+        self._on_deleted = on_deleted
+        self.waiting: dict[int, Follower] = {}  # by first slot
+        self._due_s = -math.inf
+
+    def add(self, follower: Follower) -> None:
+        """The view does not name this broker in the shard."""
+        self.waiting[follower.slot] = follower
+        self._due_s = -math.inf
+
+    def remove(self, slot: int) -> None:
+        """This broker is a replica again, or the shard was split or merged."""
+        self.waiting.pop(slot, None)
+
+    def tick(self) -> None:
+        """Ask the leaders."""
+        if not self.waiting or self._host.now_s() < self._due_s:
+            return
+        self._due_s = self._host.now_s() + ASK_S
+        for slot, follower in self.waiting.items():
+            view = self._host.session.slots[slot]
+            self._host.send(view.primary, "releases", _question(view, follower))
+
+    def on_confirmed(self, reply: peer.Release) -> None:
+        """Delete the data, unless something has changed since the question.
+
+        If a leader has sent something in a newer version of the shard, this broker is a replica again.
+        """
+        follower = self.waiting.get(reply.slot)
+        if follower is None or follower.is_wiping or reply.ver < follower.ver:
+            return
+        question = _question(self._host.session.slots[reply.slot], follower)
+        question.is_confirmed = True
+        if reply == question:
+            del self.waiting[reply.slot]
+            log.info("deleting the data of %s, which other brokers hold", describe_shard(follower.log.shard))
+            follower.wipe(lambda: self._on_deleted(follower), forget=True)
+
+
+def _question(view: meta.Slot, follower: Follower) -> peer.Release:
+    return peer.Release(slot=view.slot, ver=view.ver, epoch=follower.log.last_epoch, offset=follower.log.last)
+
+
+def may_release(leader: Leader, node: str, question: peer.Release) -> bool:
+    """Whether enough replicas that run have stored everything that the broker `node` has, or newer entries."""
+    view = leader.view
+    if view.ver < question.ver or node in leader.replicas or leader.damage is not None:
+        return False
+    if leader.committed < leader.epoch_start_offset or (leader.epoch, leader.committed) < (question.epoch, question.offset):
+        return False
+    holding = [
+        each for each in leader.replicas.values() if each.state is State.REPLICATE and each.match_offset >= leader.committed
+    ]
+    return 1 + len(holding) >= min(leader.host.min_in_sync(), len(view.replicas))

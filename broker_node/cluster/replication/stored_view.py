@@ -1,0 +1,76 @@
+"""The newest view of this broker on its disk (decision 0100). It protects the data against a meta service with an older state.
+
+A view is staged before everything that the broker does because of it. So the rows on the disk are never newer than this view.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from broker_node.cluster.replication.shard_logs import stored_shards
+from broker_node.cluster.replication.slot_log import stored_epoch
+from broker_node.storage.interface import Batch, Store, Table
+from broker_node.storage.records import seal, unseal
+from mq9.errors import StorageError
+from mq9.meta.shards import shard_of, shards_in
+from mq9.v1 import meta_pb2 as meta
+
+log = logging.getLogger("mq9.cluster")
+
+VIEW_KEY: Final = b"view"  # META: a KnownView without its access document
+ACCESS_KEY: Final = b"view_access"  # META: that document, which is large and seldom changes
+
+
+class StoredView:
+    """Writes these two rows."""
+
+    def __init__(self) -> None:
+        self._version = meta.ViewVersion()  # this and the next one: as they were staged last
+        self._access: str | None = None
+
+    def stage(self, batch: Batch, known: meta.KnownView | None) -> bool:
+        """Stage a view, and take its access document out of it. Returns whether the view is new."""
+        if known is None or known.version == self._version:
+            return False
+        self._version = known.version
+        if known.config.access != self._access:
+            self._access = known.config.access
+            batch.put(Table.META, ACCESS_KEY, seal(ACCESS_KEY, self._access.encode()))
+        known.config.ClearField("access")
+        batch.put(Table.META, VIEW_KEY, seal(VIEW_KEY, known.SerializeToString()))
+        return True
+
+    def reset(self, store: Store) -> None:
+        """What was staged is lost. A disk without room must not get the same large document again."""
+        stored = load_view(store)
+        self._version, self._access = (stored.version, stored.config.access) if stored else (meta.ViewVersion(), None)
+
+
+def load_view(store: Store) -> meta.KnownView | None:
+    """The view in this store. None if there is none, or if it is damaged: the other brokers have it too."""
+    try:
+        view, access = store.get_many([(Table.META, VIEW_KEY), (Table.META, ACCESS_KEY)])
+        if view is None or access is None:
+            return None
+        known = meta.KnownView.FromString(unseal(VIEW_KEY, view))
+        known.config.access = unseal(ACCESS_KEY, access).decode()
+    except (StorageError, DecodeError, UnicodeDecodeError) as failure:
+        log.warning("the stored view of the cluster cannot be read: %s", failure)
+        return None
+    return known
+
+
+def endangered_shard(store: Store, node: str, view: meta.Delta) -> range | None:
+    """For a store without a view: a shard whose log is newer than `view`, and in which the broker could not use its rows."""
+    logs = {shard: stored_epoch(store, shard.start) for shard in stored_shards(store)}
+    epochs = {slot: epoch for shard, epoch in logs.items() if epoch is not None for slot in shard}
+    for record in shards_in(view.slots):
+        shard = shard_of(record)
+        is_newer = any(epochs.get(slot, 0) > record.epoch for slot in shard)
+        is_usable = node in (*record.replicas, *record.adding) and all(slot in epochs for slot in shard)
+        if is_newer and not is_usable:
+            return shard
+    return None

@@ -1,0 +1,178 @@
+"""The rules by which the meta service learns a newer view from a broker, after a restore or a rebuild (decision 0100).
+
+The view of the broker and that of the service have a common past, and each has changes that the other lacks. Most changes of a
+restored service say nothing about data: it fences brokers that do not register, and elects others that are just as absent. Only
+`Slot.used` proves that running brokers have worked with a shard.
+
+    the service has used the shard     result
+    not without the broker's knowing   it takes the record of the broker, without a leader: the replicas compare their logs
+    yes, with the data of that record  it keeps its record
+    yes, perhaps with older data       it refuses the view, and the broker keeps its data until an operator decides
+
+As in rules.py, the functions are pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+
+from meta_service.change import SKIPPED_NUMBERS, Change, Refused, holders, start_epoch
+from meta_service.rules import remove_holder
+from mq9.features import FEATURE_LEVEL, STORED_VIEWS
+from mq9.meta.shards import describe_shard, shard_of
+from mq9.meta.versions import contains
+from mq9.v1 import meta_pb2 as meta
+from mq9.v1 import raft_pb2 as pb
+
+Runs = list[meta.ViewVersion]
+
+
+def rebuild(change: Change, _: meta.Rebuild) -> pb.CommandResult:
+    """Let a new service take the cluster of the next broker that offers its view."""
+    if not change.before.is_bootstrapped:
+        raise Refused(meta.REFUSED, "the meta nodes have not created their state yet: start all of them")
+    if any(slot.replicas for slot in change.before.slots.values()):
+        raise Refused(
+            meta.REFUSED, "this meta service has a cluster with data; a rebuild needs meta nodes with empty directories"
+        )
+    config = change.config()
+    config.is_rebuilding, config.feature_level = True, max(config.feature_level, STORED_VIEWS)
+    for name in sorted(change.before.brokers):  # otherwise they would get the slots
+        _forget(change, name)
+    return pb.CommandResult(outcome=meta.OK)
+
+
+def learn(change: Change, known: meta.KnownView) -> pb.CommandResult:
+    """Add the changes that only a broker knows. Its view changes nothing if the service has them all."""
+    _check_view(change, known)
+    own_runs, known_runs = change.before.runs(), [*known.config.runs[:-1], known.version]
+    if change.before.config.is_rebuilding:
+        own_runs = []  # of the empty cluster that the service has had so far
+    if contains(own_runs, known.version):
+        return pb.CommandResult(outcome=meta.OK)
+    used = {slot.slot: slot for slot in change.before.slots.values() if not contains(known_runs, slot.used)}
+    active = {name for name, broker in change.before.brokers.items() if not contains(known_runs, broker.registered)}
+    active.update(name for slot in used.values() for name in slot.isr)
+    replaced = {each.id: each.disk_id for each in known.brokers if each.id in active and _has_other_disk(change, each)}
+    for shards in _groups(change, known):
+        if any(number in used for shard in shards for number in shard_of(shard)):
+            for shard in shards:
+                _check_kept(change, shard, own_runs, active - replaced.keys())
+        else:
+            for shard in shards:
+                _take_shard(change, shard, replaced)
+    _take_brokers(change, known, active)
+    _take_config(change, known.config, is_own_newer=_has_newer_settings(change, known, own_runs, is_used=bool(used)))
+    _join_runs(change, [*own_runs, *known_runs])
+    change.may_lose_data = True  # the holders are those that the broker knows
+    return pb.CommandResult(outcome=meta.OK)
+
+
+def _check_view(change: Change, known: meta.KnownView) -> None:
+    own, config = change.before.config, known.config
+    if config.cluster_id != own.cluster_id and not own.is_rebuilding:
+        raise Refused(meta.REFUSED, "the view is of another cluster")
+    if config.slots != own.slots:
+        raise Refused(meta.REFUSED, f"the cluster has {config.slots} slots: start empty meta nodes with --slots {config.slots}")
+    if config.feature_level > FEATURE_LEVEL:
+        raise Refused(meta.REFUSED, f"the cluster uses feature level {config.feature_level}: give the meta nodes a newer mq9")
+    ranges = [shard_of(shard) for shard in known.shards]
+    has_each_slot_once = [0, *(each.stop for each in ranges)] == [*(each.start for each in ranges), config.slots]
+    replicas = {name for shard in known.shards for name in (*shard.replicas, *shard.adding)}
+    has_versions = config.feature_level >= STORED_VIEWS and config.runs and known.version.number
+    if not (config.cluster_id and has_versions and has_each_slot_once and replicas <= {each.id for each in known.brokers}):
+        raise Refused(meta.INVALID, "a view needs a cluster, a version, all slots and all their replicas")
+
+
+def _has_other_disk(change: Change, known: meta.Broker) -> bool:
+    return change.before.brokers[known.id].disk_id != known.disk_id
+
+
+# --- Shards -----------------------------------------------------------------------------------------------------------
+
+
+def _groups(change: Change, known: meta.KnownView) -> Iterator[list[meta.Slot]]:
+    """The shards of the broker, between the borders that both views have. One decision applies to all shards of a group."""
+    starts = [index for index, shard in enumerate(known.shards) if not change.before.slots[shard.slot].slots_before]
+    for start, stop in pairwise((*starts, len(known.shards))):
+        yield list(known.shards[start:stop])
+
+
+def _check_kept(change: Change, known: meta.Slot, own_runs: Runs, active: set[str]) -> None:
+    """Raises Refused unless the broker can follow the present leaders of these slots without the loss of a committed entry."""
+    own = [change.before.slots[number] for number in shard_of(known)]
+    has_data = contains(own_runs, known.used) or not active.isdisjoint(holders(known))
+    has_skipped = min(slot.epoch for slot in own) > known.epoch + SKIPPED_NUMBERS // 2
+    if not has_data or not (has_skipped or contains(own_runs, known.epoch_began)):
+        serving = ", ".join(sorted({name for slot in own for name in slot.isr}))
+        reason = f"the cluster has continued {describe_shard(shard_of(known))} on {serving}, perhaps with older data"
+        raise Refused(meta.STALE, reason)
+
+
+def _take_shard(change: Change, known: meta.Slot, replaced: dict[str, bytes]) -> None:
+    """`replaced` has the disks that brokers had in that view, and do not have any more."""
+    own = [change.before.slots[number] for number in shard_of(known)]
+    change.learned.update(dict.fromkeys(shard_of(known), known))
+    slot = change.slots[known.slot] = meta.Slot()
+    slot.CopyFrom(known)
+    slot.mod_rev = change.rev
+    slot.ver = max(each.ver for each in (known, *own)) + SKIPPED_NUMBERS
+    slot.epoch = max(each.epoch for each in (known, *own)) + SKIPPED_NUMBERS
+    start_epoch(slot, "")
+    for name, disk in replaced.items():
+        if name in holders(slot) and not slot.lost_disk:
+            remove_holder(slot, name, disk)
+
+
+# --- Brokers and settings ---------------------------------------------------------------------------------------------
+
+
+def _take_brokers(change: Change, known: meta.KnownView, active: set[str]) -> None:
+    """The `active` brokers keep their sessions. All others must register, and compare their own view before."""
+    offered = {broker.id: broker for broker in known.brokers}
+    kept = (slot for slot in change.before.slots.values() if slot.slot not in change.learned)
+    replicas = {name for slot in kept for name in (*slot.replicas, *slot.adding)}
+    for name in sorted(change.before.brokers.keys() | offered.keys()):
+        own, other = change.before.brokers.get(name), offered.get(name)
+        if name in active:
+            continue
+        if other is None and name not in replicas:
+            _forget(change, name)
+            continue
+        broker = change.brokers[name] = meta.Broker()
+        broker.CopyFrom(max(filter(None, (other, own)), key=lambda each: each.incarnation))
+        broker.state, broker.mod_rev = meta.FENCED, change.rev
+
+
+def _forget(change: Change, name: str) -> None:
+    change.forgotten.append(name)
+    change.config().removed_rev = change.rev
+
+
+def _has_newer_settings(change: Change, known: meta.KnownView, own_runs: Runs, *, is_used: bool) -> bool:
+    """Whether the users and the other settings of the service stay. If both sides have changed them, those in use stay."""
+    if change.before.config.is_rebuilding:
+        return False
+    is_changed_here = not contains([*known.config.runs[:-1], known.version], change.before.config.configured)
+    return contains(own_runs, known.config.configured) or (is_changed_here and is_used)
+
+
+def _take_config(change: Change, known: meta.ClusterConfig, *, is_own_newer: bool) -> None:
+    config = change.config()
+    if config.is_rebuilding:
+        config.founding_id, config.cluster_id, config.is_rebuilding = config.cluster_id, known.cluster_id, False
+    if not is_own_newer:
+        config.replication_factor, config.min_in_sync = known.replication_factor, known.min_in_sync
+        config.rebalance, config.access = known.rebalance, known.access
+        config.configured.CopyFrom(known.configured)
+    config.feature_level = max(config.feature_level, known.feature_level)
+    config.last_incarnation = max(config.last_incarnation, known.last_incarnation) + SKIPPED_NUMBERS
+    config.removed_rev = change.rev  # so that each watcher gets the whole view
+
+
+def _join_runs(change: Change, runs: Runs) -> None:
+    """The view contains the changes of both sides from now on, and this change begins a new run."""
+    last = {(each.number, each.run): each for each in sorted(runs, key=lambda each: (each.number, each.run, each.rev))}
+    new = meta.ViewVersion(number=max(last)[0] + 1, run=change.run, rev=change.rev)
+    change.set_runs([*last.values(), new])
