@@ -32,7 +32,7 @@ _MARKS: Final = {
     "pika": _SLOW,
     "aio_pika": _SLOW,
 }
-_CLUSTER_COMMANDS: Final = ({"cluster", "up"}, {"--workers"}, {"-m", "meta_service"})  # words of a command line
+_CLUSTER_COMMANDS: Final = ({"cluster", "up"}, {"--workers"})  # words of a command line
 _OWN: Final = ("tests.", "sdk.")
 _ONLY_WITH_OPTION: Final = "tests.conftest._server"  # it starts a cluster only with --cluster
 
@@ -40,23 +40,24 @@ _ONLY_WITH_OPTION: Final = "tests.conftest._server"  # it starts a cluster only 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects tests by their marks
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     for item in items:
-        for mark in marks_for(item):
+        for mark in _marks_for(item):
             item.add_marker(mark)
 
 
-def marks_for(item: pytest.Function) -> set[str]:
+def _marks_for(item: pytest.Function) -> set[str]:
     """The names of the marks."""
     fixtures = [each.func for definitions in item._fixtureinfo.name2fixturedefs.values() for each in definitions]
     parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
     roots = [item.function, *fixtures, *(each for each in parameters if isinstance(each, FunctionType | type))]
-    marks = {mark for root in roots for mark in _marks_of(root)}
+    marks = {mark for root in roots for mark in marks_of(root)}
     if item.get_closest_marker("interop") or item.get_closest_marker("real_cluster"):
         marks.update(_SLOW)
     return marks
 
 
 @cache
-def _marks_of(root: object) -> frozenset[str]:
+def marks_of(root: object) -> frozenset[str]:
+    """The marks for the users of a function or a class."""
     marks: set[str] = set()
     seen, stack = {root}, [root]
     while stack:
