@@ -33,9 +33,7 @@ def rebuild(change: Change, _: meta.Rebuild) -> pb.CommandResult:
     if not change.before.is_bootstrapped:
         raise Refused(meta.REFUSED, "the meta nodes have not created their state yet: start all of them")
     if any(slot.replicas for slot in change.before.slots.values()):
-        raise Refused(
-            meta.REFUSED, "this meta service has a cluster with data; a rebuild needs meta nodes with empty directories"
-        )
+        raise Refused(meta.REFUSED, "this service has a cluster with data; a rebuild needs meta nodes with empty directories")
     config = change.config()
     config.is_rebuilding, config.feature_level = True, max(config.feature_level, STORED_VIEWS)
     for name in sorted(change.before.brokers):  # otherwise they would get the slots

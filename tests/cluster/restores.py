@@ -1,7 +1,7 @@
 """The simulated cluster with a meta service that returns to any older state, or loses all its data and is rebuilt.
 
-The brokers run, or crash with it and return in any order. The older state can be from before the first broker has joined, and from
-before any move, split or merge.
+The brokers run, or crash with it and return in any order. The older state can be from before the first broker has joined, and
+from before any move, split or merge.
 
     python -m tests.cluster.restores --runs 10000 [--seed 1] [--steps 200]
 """

@@ -93,7 +93,7 @@ def test_change_copies_no_message(kind, wiped):
     world.settle()
     assert is_done(world, kind)
     batches = [batch for name, start in starts.items() for batch in world.commits[name][start:]]
-    assert {table for batch in batches for table in batch.tables} == {Table.SLOT, Table.SLOT_LOG}
+    assert {table for batch in batches for table in batch.tables} == {Table.META, Table.SLOT, Table.SLOT_LOG}
     assert wiped == []
 
 

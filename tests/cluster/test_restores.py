@@ -1,4 +1,4 @@
-"""No older state of the meta service destroys data, and the service learns the newer one. The simulation finds each removed repair.
+"""No older state of the meta service destroys data, and the service learns the newer one.
 
 python -m tests.cluster.restores --runs 10000    # takes longer
 """
@@ -24,7 +24,7 @@ from tests.cluster import restores
 from tests.cluster.restores import RestoredWorld
 from tests.cluster.simulated_broker import InvariantError
 from tests.cluster.simulation import NODES, SESSION_S
-from tests.cluster.test_simulation import finish_move, move
+from tests.cluster.test_simulation import Mutant, finish_move, move
 from tests.fuzz.seeds import seeds
 
 PARTS_IN_CI, PARTS = 2, 500
@@ -102,7 +102,7 @@ def without_messages(batch: Batch) -> Batch:
     return batch
 
 
-def test_broker_with_an_empty_disk_that_registers_first_is_no_holder() -> None:
+def test_first_broker_with_an_empty_disk_is_no_holder() -> None:
     """The meta node and b were on the same machine."""
     world, backup = moved_after_backup()
     kill_all(world)
@@ -126,7 +126,7 @@ def test_late_broker_does_not_undo_newer_users() -> None:
     assert (world.counts["learned"], world.view.config.access) == (2, "user ann")
 
 
-def test_broker_keeps_its_data_if_the_cluster_has_continued_without_it() -> None:
+def test_broker_keeps_its_data_if_others_have_continued() -> None:
     """b and c have missed all changes after the backup, and start long before the others."""
     world = RestoredWorld(1)
     write(world)
@@ -164,7 +164,7 @@ def test_replica_keeps_its_data_until_the_leader_confirms() -> None:
 
 def restore_without_stored_views(patch: pytest.MonkeyPatch) -> RestoredWorld:
     """As below the feature level for stored views. Only d starts."""
-    patch.setattr(StoredView, "stage", lambda *_: False)
+    store_no_view(patch)
     world, backup = moved_after_backup()
     kill_all(world)
     world.restore(backup)
@@ -223,18 +223,26 @@ def test_service_refuses_wrong_views_and_a_rebuild_of_its_data() -> None:
 # --- Removed repairs --------------------------------------------------------------------------------------------------
 
 
+def store_no_view(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StoredView, "stage", lambda *_: False)
+
+
+def confirm_no_release(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(replicator, "may_release", lambda *_: False)
+
+
+def delete_without_a_confirmation(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Releases, "add", lambda _, follower: follower.wipe(lambda: None, forget=True))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("owner", "name", "mutant"),
-    [(StoredView, "stage", lambda *_: False), (replicator, "may_release", lambda *_: False)],
-    ids=["no stored view", "no leader confirms"],
-)
-def test_simulation_detects_a_removed_repair(owner: object, name: str, mutant: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(owner, name, mutant)
+@pytest.mark.parametrize("mutant", [store_no_view, confirm_no_release])
+def test_simulation_detects_a_removed_repair(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+    mutant(monkeypatch)
     with pytest.raises(InvariantError):
         list(map(restores.run, range(PART_SCHEDULES)))
 
 
 def test_deletion_without_a_confirmation_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Releases, "add", lambda _, follower: follower.wipe(lambda: None, forget=True))
+    delete_without_a_confirmation(monkeypatch)
     assert not restore_without_stored_views(monkeypatch)._content("d", 0)

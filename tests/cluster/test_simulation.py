@@ -231,6 +231,7 @@ def test_in_sync_sets_stay_complete_if_all_disks_are_slow() -> None:
 def world_with_message() -> tuple[simulation.World, str]:
     """Slot 0 contains a message. The name is that of the broker that is no replica of the slot."""
     world = simulation.World(1)
+    world.reply_s = (0.01,)
     world.run(3)
     slot = world.view.slots[0]
     world.brokers[slot.primary].partitions[0].write()

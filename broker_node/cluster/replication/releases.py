@@ -76,7 +76,6 @@ def may_release(leader: Leader, node: str, question: peer.Release) -> bool:
         return False
     if leader.committed < leader.epoch_start_offset or (leader.epoch, leader.committed) < (question.epoch, question.offset):
         return False
-    holding = [
-        each for each in leader.replicas.values() if each.state is State.REPLICATE and each.match_offset >= leader.committed
-    ]
+    running = (each for each in leader.replicas.values() if each.state is State.REPLICATE)
+    holding = [each for each in running if each.match_offset >= leader.committed]
     return 1 + len(holding) >= min(leader.host.min_in_sync(), len(view.replicas))
