@@ -46,6 +46,7 @@ class _Member:
     restarts: int = 0  # since the last session that was stable
     asked_s: float = float("-inf")  # the last time that it asked for its plan
     kept: frozenset[int] | None = None  # slots that it does not hand over now; None until it has asked
+    is_full: bool = False  # its disk, when it asked
 
     @property
     def quiet_s(self) -> float:
@@ -67,7 +68,7 @@ class _HandOver:
 class Balancer:
     """The plan of the leading meta node. A new leader begins with an empty one."""
 
-    kept_changes: int = 0  # rises when a broker names other slots that it keeps
+    kept_changes: int = 0  # rises when a broker names other slots that it keeps, and when its disk fills or has room again
     _members: dict[str, _Member] = field(default_factory=dict)
     _planned: dict[int, _HandOver] = field(default_factory=dict)
     _failed_until_s: dict[int, float] = field(default_factory=dict)  # slots that were not handed over in time
@@ -84,8 +85,8 @@ class Balancer:
         if member is None or member.incarnation != request.incarnation:
             return meta.HandOverReply()
         kept = frozenset(request.kept)
-        self.kept_changes += kept != member.kept
-        member.asked_s, member.kept = now_s, kept
+        self.kept_changes += (kept, request.is_full) != (member.kept, member.is_full)
+        member.asked_s, member.kept, member.is_full = now_s, kept, request.is_full
         mine = [each for each in self._planned.values() if each.shard.primary == request.node and not self._kept_of(each.shard)]
         reply = meta.HandOverReply(reshapes=self._reshapes.get(request.node, ()))
         for planned in mine[:SHARDS_PER_BROKER]:
@@ -103,6 +104,10 @@ class Balancer:
         asked = {each.incarnation for each in self._members.values() if each.kept is not None}
         known = {name for name, broker in view.brokers.items() if broker.incarnation in asked}
         return {slot for each in view.shards() for slot in (self._kept_of(each) if each.primary in known else shard_of(each))}
+
+    def full_brokers(self) -> set[str]:
+        """The brokers that have no room for new messages."""
+        return {name for name, member in self._members.items() if member.is_full}
 
     def _kept_of(self, shard: meta.Slot) -> frozenset[int]:
         member = self._members.get(shard.primary)
@@ -189,12 +194,16 @@ class Balancer:
             return []
         shards, fixed = view.shards(), {*self._planned, *self._failed_until_s}
         fixed.update(each.slot for each in shards if self._kept_of(each) or (each.slot, each.epoch) in self._chosen_until_s)
+        full = self.full_brokers()
+        relieved = [(each, to) for each in shards if each.slot not in fixed and (to := _leader_with_room(view, each, full))]
+        if relieved:
+            return relieved
         if follows_plan(view.config):
             return [
                 (shard, to)
                 for shard in shards
                 if shard.slot not in fixed and shard_of(shard)[-1] in plan.targets[shard.slot].slots
-                if (to := plan.next_leader(shard)) and view.is_serving(to)
+                if (to := plan.next_leader(shard)) and view.is_serving(to) and to not in full
             ]
         # A broker that has only just started gets its share soon. Nobody waits for one that restarts again and again.
         names = [name for name, each in self._members.items() if self._is_ready(name, now_s) or each.quiet_s <= QUIET_S]
@@ -215,3 +224,12 @@ class Balancer:
                 continue
             counts[slot.primary] += 1
         return changes
+
+
+def _leader_with_room(view: View, shard: meta.Slot, full: set[str]) -> str:
+    """A replica under which the shard would accept new messages, while its leader is full; otherwise empty."""
+    if shard.primary not in full:
+        return ""
+    others = [name for name in (*shard.replicas, *shard.adding) if name in shard.isr and name not in full]
+    candidates = (name for name in others if view.is_serving(name) and not view.brokers[name].drain)
+    return next(candidates, "") if len(others) >= view.config.min_in_sync else ""

@@ -328,6 +328,7 @@ DISK_RESERVE_FRACTION: Final = 0.05  #: SEND stops when less than max(5 %, 1 GiB
 DISK_RESERVE_BYTES: Final = 1024 * 1024 * 1024  #: the 1 GiB of the line above
 MAP_BYTES_INITIAL: Final = 256 * 1024 * 1024  # enough for small installations; the map grows automatically
 MAP_BYTES_MAX: Final = 1 << 42  # the map uses address space, not disk space
+FOLLOWER_RESERVE_FRACTION: Final = 0.25  #: a follower may fill so much of its reserve with new messages, until the leaders know
 MAP_RESERVE_BYTES: Final = 64 * 1024 * 1024  # the map grows when less than this is free, because LMDB needs free pages to delete
 BALLAST_BYTES: Final = 16 * 1024 * 1024  # preallocated in the data file, so that deletes still work on a full disk
 JOURNAL_BYTES: Final = 32 * 1024 * 1024  # for two commits of the largest size; the journal begins with 1 MiB

@@ -46,7 +46,7 @@ from mq9.policy.checks import is_policy_line
 from mq9.settings import WILDCARDS, check_cluster, host_port
 from mq9.text_files import lines_of
 from mq9.v1 import meta_pb2 as meta
-from mq9.v1.peer_pb2 import PeerBatch, PeerHello, Standing
+from mq9.v1.peer_pb2 import ENOUGH_ROOM, PeerBatch, PeerHello, Standing
 
 if TYPE_CHECKING:
     from broker_node.base.loop_hooks import Cancellable
@@ -229,6 +229,7 @@ class ClusterNode:
         if self._pauses is not None:
             self._pauses.tick()
         self.replicator.tick()
+        self._peer_statuses.set_room(self.replicator.rooms.get(self.node, ENOUGH_ROOM))
         self.isolation.update()
         for slot, failure in self._broker.lag_reporter.step(self.router.partitions_here.slots):
             self.router.partitions_here.on_damaged(slot, failure)
@@ -271,6 +272,8 @@ class ClusterNode:
 
     def _on_standings(self, link: Link, standings: Iterable[Standing]) -> None:
         self._peer_statuses.on_standings(link, standings)
+        if (standing := self._peer_statuses.received.get(link)) is not None:
+            self.replicator.on_room(link.node, standing.room)
         self._update_websockets()
 
     def _update_websockets(self) -> None:

@@ -76,6 +76,9 @@ class Commit(Protocol):
     def seal(self) -> object:
         """Close the open batch, or close it when the atomic block ends: it has as many rows as one commit may have."""
 
+    def have_replicas_room(self) -> bool:
+        """Whether the other brokers that must store a change have room for new messages."""
+
 
 _WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4  # completions per transaction; one change has about four rows
 _IDLE: Final = -1
@@ -215,6 +218,10 @@ class GroupCommit:
     def atomic(self) -> AbstractContextManager[None]:
         """See `Commit.atomic`. No commit starts during the block, because nothing else runs on the loop."""
         return self._atomic
+
+    def have_replicas_room(self) -> bool:
+        """There are none."""
+        return True
 
     def on_atomic_end(self) -> None:
         """An atomic block ends."""

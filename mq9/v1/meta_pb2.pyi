@@ -470,14 +470,16 @@ class SlotFloors(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., forget: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class HandOverRequest(_message.Message):
-    __slots__ = ("node", "incarnation", "kept")
+    __slots__ = ("node", "incarnation", "kept", "is_full")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
+    IS_FULL_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     kept: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., kept: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_full: bool
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., kept: _Optional[_Iterable[int]] = ..., is_full: _Optional[bool] = ...) -> None: ...
 
 class HandOver(_message.Message):
     __slots__ = ("slot", "epoch", "to")

@@ -7,6 +7,15 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class Room(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    ENOUGH_ROOM: _ClassVar[Room]
+    IN_RESERVE: _ClassVar[Room]
+    NO_ROOM: _ClassVar[Room]
+ENOUGH_ROOM: Room
+IN_RESERVE: Room
+NO_ROOM: Room
+
 class PeerBatch(_message.Message):
     __slots__ = ("hello", "interests", "appends", "acks", "copies", "gone", "forwards", "replies", "messages", "subs", "credits", "discovers", "discovered", "pushes", "standings", "releases")
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -58,7 +67,7 @@ class PeerHello(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., min_version: _Optional[int] = ...) -> None: ...
 
 class Standing(_message.Message):
-    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment", "is_stopping")
+    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment", "is_stopping", "room")
     class Stage(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SERVES: _ClassVar[Standing.Stage]
@@ -76,6 +85,7 @@ class Standing(_message.Message):
     WEBSOCKET_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MOMENT_FIELD_NUMBER: _ClassVar[int]
     IS_STOPPING_FIELD_NUMBER: _ClassVar[int]
+    ROOM_FIELD_NUMBER: _ClassVar[int]
     lease: bool
     stage: Standing.Stage
     backlog: bytes
@@ -83,19 +93,26 @@ class Standing(_message.Message):
     websocket_address: str
     moment: bytes
     is_stopping: bool
-    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ..., is_stopping: _Optional[bool] = ...) -> None: ...
+    room: Room
+    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ..., is_stopping: _Optional[bool] = ..., room: _Optional[_Union[Room, str]] = ...) -> None: ...
 
 class Position(_message.Message):
-    __slots__ = ("offset", "history", "log_start", "needs_snapshot")
+    __slots__ = ("offset", "history", "log_start", "needs_snapshot", "knows_spans", "copy", "part")
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     NEEDS_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_SPANS_FIELD_NUMBER: _ClassVar[int]
+    COPY_FIELD_NUMBER: _ClassVar[int]
+    PART_FIELD_NUMBER: _ClassVar[int]
     offset: int
     history: _containers.RepeatedCompositeFieldContainer[EpochStart]
     log_start: int
     needs_snapshot: bool
-    def __init__(self, offset: _Optional[int] = ..., history: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., log_start: _Optional[int] = ..., needs_snapshot: _Optional[bool] = ...) -> None: ...
+    knows_spans: bool
+    copy: int
+    part: int
+    def __init__(self, offset: _Optional[int] = ..., history: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., log_start: _Optional[int] = ..., needs_snapshot: _Optional[bool] = ..., knows_spans: _Optional[bool] = ..., copy: _Optional[int] = ..., part: _Optional[int] = ...) -> None: ...
 
 class EpochStart(_message.Message):
     __slots__ = ("epoch", "start")
@@ -134,7 +151,7 @@ class Append(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., previous: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[bytes] = ..., committed: _Optional[int] = ..., history: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., repair: _Optional[bool] = ..., probe: _Optional[int] = ..., incarnation: _Optional[int] = ..., ver: _Optional[int] = ..., origin_epoch: _Optional[int] = ...) -> None: ...
 
 class AppendAck(_message.Message):
-    __slots__ = ("slot", "epoch", "offset", "result", "position", "probe", "keys", "incarnation")
+    __slots__ = ("slot", "epoch", "offset", "result", "position", "probe", "keys", "incarnation", "differs", "has_no_later_rows")
     class Result(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACCEPTED: _ClassVar[AppendAck.Result]
@@ -157,6 +174,8 @@ class AppendAck(_message.Message):
     PROBE_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    DIFFERS_FIELD_NUMBER: _ClassVar[int]
+    HAS_NO_LATER_ROWS_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     offset: int
@@ -165,10 +184,12 @@ class AppendAck(_message.Message):
     probe: int
     keys: bytes
     incarnation: int
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., offset: _Optional[int] = ..., result: _Optional[_Union[AppendAck.Result, str]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., probe: _Optional[int] = ..., keys: _Optional[bytes] = ..., incarnation: _Optional[int] = ...) -> None: ...
+    differs: bool
+    has_no_later_rows: bool
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., offset: _Optional[int] = ..., result: _Optional[_Union[AppendAck.Result, str]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., probe: _Optional[int] = ..., keys: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., differs: _Optional[bool] = ..., has_no_later_rows: _Optional[bool] = ...) -> None: ...
 
 class CopyRows(_message.Message):
-    __slots__ = ("slot", "epoch", "copy", "part", "first", "last", "rows", "keeps_rows", "offset")
+    __slots__ = ("slot", "epoch", "copy", "part", "first", "last", "rows", "keeps_rows", "offset", "span", "digest", "size", "has_only_keys")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     COPY_FIELD_NUMBER: _ClassVar[int]
@@ -178,6 +199,10 @@ class CopyRows(_message.Message):
     ROWS_FIELD_NUMBER: _ClassVar[int]
     KEEPS_ROWS_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
+    SPAN_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    HAS_ONLY_KEYS_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     copy: int
@@ -187,7 +212,23 @@ class CopyRows(_message.Message):
     rows: bytes
     keeps_rows: bool
     offset: int
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., copy: _Optional[int] = ..., part: _Optional[int] = ..., first: _Optional[bool] = ..., last: _Optional[bool] = ..., rows: _Optional[bytes] = ..., keeps_rows: _Optional[bool] = ..., offset: _Optional[int] = ...) -> None: ...
+    span: Span
+    digest: bytes
+    size: int
+    has_only_keys: bool
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., copy: _Optional[int] = ..., part: _Optional[int] = ..., first: _Optional[bool] = ..., last: _Optional[bool] = ..., rows: _Optional[bytes] = ..., keeps_rows: _Optional[bool] = ..., offset: _Optional[int] = ..., span: _Optional[_Union[Span, _Mapping]] = ..., digest: _Optional[bytes] = ..., size: _Optional[int] = ..., has_only_keys: _Optional[bool] = ...) -> None: ...
+
+class Span(_message.Message):
+    __slots__ = ("first_table", "start", "last_table", "stop")
+    FIRST_TABLE_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    LAST_TABLE_FIELD_NUMBER: _ClassVar[int]
+    STOP_FIELD_NUMBER: _ClassVar[int]
+    first_table: int
+    start: bytes
+    last_table: int
+    stop: bytes
+    def __init__(self, first_table: _Optional[int] = ..., start: _Optional[bytes] = ..., last_table: _Optional[int] = ..., stop: _Optional[bytes] = ...) -> None: ...
 
 class Release(_message.Message):
     __slots__ = ("slot", "ver", "epoch", "offset", "is_confirmed")

@@ -72,6 +72,7 @@ class Link:
         world = self.world
         data = message.SerializeToString()
         self._last_s = max(self._last_s, self.owner.clock.monotonic_s() + world.random.expovariate(200))
+        self._last_s += world.sending_s(self, message)
         world.at(self._last_s, lambda: self.other.on_arrived(kind, type(message).FromString(data)))
 
     def send_row(self, kind: str, row: Struct, size: int) -> None:
@@ -323,5 +324,7 @@ class Broker:
             self.replicator.on_copies(link, [message])
         elif kind == "acks":
             self.replicator.on_acks(link, [message])
+        elif kind == "standings":
+            self.replicator.on_room(link.node, message.room)
         elif kind == "releases":
             self.replicator.on_releases(link, [message])

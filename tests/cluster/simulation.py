@@ -8,7 +8,8 @@ heartbeats continue; a paused process sends none.
 
     python -m tests.cluster.simulation --runs 1000 [--seed 1] [--steps 400]
 
-storage_faults.py adds disks that lose and change data, and restores.py a meta service that returns to an older state.
+storage_faults.py adds disks that lose and change data, full_disks.py disks that fill, slow_links.py links that break
+again and again, and restores.py a meta service that returns to an older state.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from google.protobuf.message import Message
 
 from broker_node.cluster.replication import leader, slot_log, snapshot
 from broker_node.cluster.replication.shard_logs import stored_shards
@@ -299,6 +301,10 @@ class World:
             self.links[key] = link
             broker.replicator.on_link_up(link)
 
+    def sending_s(self, link: Link, message: Message) -> float:
+        """How long a message occupies this direction of a link."""
+        return 0.0
+
     def close_link(self, key: tuple[str, str]) -> None:
         link = self.links.pop(key, None)
         if link is None:
@@ -383,8 +389,12 @@ class World:
                     keys = [key for key in self.written if self.slot_of[key] == slot]
                     if keys:
                         partition.remove(self.random.choice(sorted(keys)))
-                else:
+                elif self.accepts_messages(broker, slot):
                     partition.write()
+
+    def accepts_messages(self, broker: Broker, slot: int) -> bool:
+        """Whether the broker that serves a slot has room for a message."""
+        return True
 
     def _wipe_if_allowed(self, name: str) -> None:
         """Lose a disk, if all other brokers run and have all data."""
@@ -476,11 +486,17 @@ class World:
 
     def calm_down(self) -> None:
         """End all faults, and wait until nothing changes any more."""
+        self.end_faults()
+        self._wait_until_quiet()
+
+    def end_faults(self) -> None:
         self.reply_s = (0.01,)
         self.heal()
         for name in NODES:
             self.start(name)
             self.brokers[name].lag_s = self.brokers[name].sync_s = 0
+
+    def _wait_until_quiet(self) -> None:
         quiet_s = 0
         for _ in range(SETTLE_S):
             self.run(self.now_s + 1)

@@ -78,6 +78,7 @@ class StubHost:
         self.commit = GroupCommit(self.store, self.clock, call_soon=call_soon, call_soon_threadsafe=call_soon, mode="inline")
         self.commit.set_hooks(before_seal=self._before_seal)
         self.slow_brokers = SlowBrokers(name)
+        self.rooms: dict[str, peer.Room] = {}
         self.sent: list[tuple[str, str, Any]] = []
         self.isr_requests: list[list[str]] = []
         self._to_seal: list[Leader] = []

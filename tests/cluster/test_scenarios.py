@@ -172,6 +172,10 @@ class Scenario:
 def _describe(message: Any) -> str:
     """A message in one line."""
     match message:
+        case peer.CopyRows() if message.digest:
+            return f"the digest of part {message.part} of a snapshot"
+        case peer.AppendAck(differs=True):
+            return f"part {message.offset} differs"
         case peer.CopyRows():
             return f"part {message.part} of a snapshot{', the last one' if message.last else ''}"
         case peer.AppendAck(result=peer.AppendAck.PART_STORED) if not message.HasField("position"):

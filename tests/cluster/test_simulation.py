@@ -16,9 +16,10 @@ import pytest
 
 from broker_node.cluster.membership.lease import Lease
 from broker_node.cluster.replication.follower import Follower
-from broker_node.cluster.replication.leader import Leader, Replica
+from broker_node.cluster.replication.leader import Leader
+from broker_node.cluster.replication.replica import Replica
 from broker_node.cluster.replication.replicator import Replicator
-from broker_node.cluster.replication.snapshot import SnapshotTransfer
+from broker_node.cluster.replication.snapshot import Kind, SnapshotTransfer
 from broker_node.cluster.view import PeerLink
 from meta_service import rules
 from mq9.v1 import meta_pb2 as meta
@@ -61,9 +62,9 @@ def test_schedules_contain_every_kind_of_fault() -> None:
     snapshots: Counter[bool] = Counter()
     init: Any = SnapshotTransfer.__init__
 
-    def count(self: SnapshotTransfer, *arguments: Any, keeps_rows: bool = False) -> None:
-        snapshots[keeps_rows] += 1
-        init(self, *arguments, keeps_rows=keeps_rows)
+    def count(self: SnapshotTransfer, *arguments: Any, kind: Kind) -> None:
+        snapshots[kind is Kind.CHANGES] += 1
+        init(self, *arguments, kind=kind)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(SnapshotTransfer, "__init__", count)

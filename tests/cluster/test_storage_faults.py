@@ -11,8 +11,9 @@ from itertools import permutations
 
 import pytest
 
-from broker_node.cluster.replication.leader import Leader, Replica
+from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.position_reporter import PositionReporter
+from broker_node.cluster.replication.replica import Replica
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import slot_range
 from meta_service import elections, rules

@@ -33,6 +33,7 @@ class Planned:
         self.view, self.rev, self.now_s = View(), 0, 0.0
         self.done: Counter[str] = Counter()  # the commands of each kind, and the slots that were "copied"
         self.kept: set[int] = set()
+        self.full: set[str] = set()
         self.can_reshape = True
         self.change_meta_leader()
         self.apply("found", pb.Found(cluster_id=b"c", slots=slots, replication_factor=copies, min_in_sync=1))
@@ -76,6 +77,7 @@ class Planned:
 
     def ask(self, name: str) -> meta.HandOverReply:
         request = meta.HandOverRequest(node=name, incarnation=self.view.brokers[name].incarnation, kept=self.kept)
+        request.is_full = name in self.full
         return self.planner.balancer.on_request(request, self.now_s)
 
     def turn(self) -> bool:

@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from broker_node.cluster.membership.broker_session import BrokerSession
-from broker_node.cluster.replication.leader import Leader, State
+from broker_node.cluster.replication.leader import Leader
+from broker_node.cluster.replication.replica import State
 from broker_node.cluster.replication.replicator import Replicator
 from broker_node.cluster.replication.reshaping import STORE_S, Reshaping
 from broker_node.partition import Partition
@@ -80,6 +81,7 @@ class HandOvers:
         self._kept_until_s = {slot: until_s for slot, until_s in self._kept_until_s.items() if now_s < until_s}
         session = self._session
         request = meta.HandOverRequest(node=session.node, incarnation=session.incarnation, kept=self._kept_until_s)
+        request.is_full = session.node in self._slots.rooms
         for partition in filter(None, map(self._find, self._slots.leaders)):
             request.kept.extend(partition.kept_slots())
         return await session.client.plan_hand_overs(request)

@@ -1,5 +1,5 @@
-"""The status that brokers send each other: whether the lease is valid, how far a broker has stopped, its backlog, and the
-addresses of its other listeners.
+"""The status that brokers send each other: whether the lease is valid, how far a broker has stopped, its backlog, the room on
+its disk, and the addresses of its other listeners.
 
 A broker sends its status when a link opens and when the status changes. Messages on a link keep their order.
 So a broker that receives a status has also received everything that was sent before it.
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from broker_node.mailbox.reports.lag_reporter import Backlog
-from mq9.v1.peer_pb2 import Standing
+from mq9.v1.peer_pb2 import ENOUGH_ROOM, Room, Standing
 
 if TYPE_CHECKING:
     from broker_node.cluster.transport.link import Link
@@ -36,6 +36,7 @@ class PeerStatuses:
         self._stage = Standing.SERVES
         self._is_stopping = False
         self._backlog = b""
+        self._room = ENOUGH_ROOM
         self.addresses: dict[str, Any] = {}  # by field of `Standing`; this and the next one are set before the first link opens
         self.websocket_address = ""
         self.moment = b""  # of the backup, if this is the first start after a restore
@@ -74,9 +75,15 @@ class PeerStatuses:
     def _send(self, link: Link) -> None:
         status = Standing(
             lease=self._lease_holds(), stage=self._stage, backlog=self._backlog, is_stopping=self._is_stopping,
-            websocket_address=self.websocket_address, moment=self.moment, **self.addresses,
+            websocket_address=self.websocket_address, moment=self.moment, room=self._room, **self.addresses,
         )  # fmt: skip
         link.send("standings", status)
+
+    def set_room(self, room: Room) -> None:
+        """Send how much room the disk of this broker has, if that has changed."""
+        if room != self._room:
+            self._room = room
+            self.broadcast()
 
     def addresses_in(self, field: str) -> dict[str, str]:
         """The addresses of the other brokers in a field of `Standing`, by name."""

@@ -7,6 +7,7 @@
     first part    the data of the shard is not being deleted                PART_STORED          none
     first part    ... and if it keeps the rows, it follows a probe         PART_STORED          none
     other part    it is the next part of the same snapshot                 PART_STORED          none
+    digest        the same, and the rows here have this digest             PART_STORED          ... with `differs`
     any           its epoch is not older than the newest known one                              STALE_EPOCH
     any           this release knows the tables of its rows                                     FAILED
 
@@ -18,7 +19,8 @@ tests/cluster/scenarios contains examples as text, which the tests run: how a fo
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from broker_node.cluster.replication.host import Host
@@ -34,6 +36,7 @@ from broker_node.cluster.replication.slot_log import (
     unpack_history,
 )
 from broker_node.cluster.replication.snapshot import copy_history
+from broker_node.cluster.replication.spans import NEXT, KeyRange, has_rows_after, has_same_rows, ranges_in
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.interface import TABLE_COUNT, Table
 from broker_node.storage.layout import sequence_key, shard_range
@@ -45,6 +48,7 @@ log = logging.getLogger("mq9.cluster")
 _DELETED_ROWS_MAX: Final = 5000  # in one commit
 _ACCEPTED: Final = peer.AppendAck.ACCEPTED
 _TABLES: Final = frozenset(range(TABLE_COUNT))
+_WIPED_TABLES: Final = (*SLOT_TABLES, Table.SLOT_LOG)
 
 
 class Follower:
@@ -144,6 +148,7 @@ class Follower:
         position = peer.Position(
             offset=self.log.last, log_start=self.log.log_start, needs_snapshot=self.log.needs_snapshot or self.is_wiping
         )
+        position.knows_spans, position.copy, position.part = True, self._snapshot, self._part
         position.history.extend(pack_history(self.log.history))
         common = common_point(self.log.history, self.log.last, unpack_history(probe.history), probe.offset)
         if common + 1 < self.log.log_start:
@@ -204,23 +209,62 @@ class Follower:
                 self._store_part(link, message)
         elif message.first:
             self._snapshot, self._part = message.copy, 0
-            self.wipe(lambda: self._store_part(link, message))
-        elif message.part == self._part:
+            self.wipe(lambda: self._store_part(link, message), keeps_rows=message.HasField("span"))
+        else:
             self._store_part(link, message)
 
-    def _store_part(self, link: PeerLink, message: peer.CopyRows) -> None:
-        if message.copy == self._snapshot and (rows := self._read_rows(link, message.rows)) is not None:
-            self._part = message.part + 1
-            batch = self.host.commit.batch
-            batch.update(rows)
-            if message.offset:
-                self.log.truncate(batch, self._common)
-                self.log.restart(batch, message.offset, needs_snapshot=True, history=copy_history(self.epoch))
-            self.host.commit.then(self._on_part_durable, link, message.copy, message.part)
+    def _expects(self, message: peer.CopyRows) -> bool:
+        return (message.epoch, message.copy, message.part) == (self.epoch, self._snapshot, self._part)
 
-    def _on_part_durable(self, failure: Mq9Error | None, link: PeerLink, snapshot: int, part: int) -> None:
-        if failure is None and snapshot == self._snapshot:
-            self._reply(link, peer.AppendAck.PART_STORED, part, snapshot)
+    def _store_part(self, link: PeerLink, message: peer.CopyRows) -> None:
+        if not self._expects(message) or (rows := self._read_rows(link, message.rows)) is None:
+            return
+        if message.digest and not has_same_rows(self.host.store, self.log.shard, message):
+            self._reply_to_part(link, message, differs=True)
+        elif message.HasField("span") and not message.digest:
+            self._replace_rows(None, link, message, rows, deque(ranges_in(message.span, self.log.shard)))
+        else:
+            self._stage_part(link, message, rows)
+
+    def _replace_rows(
+        self, failure: Mq9Error | None, link: PeerLink, message: peer.CopyRows, rows: Rows, ranges: deque[KeyRange]
+    ) -> None:
+        """Delete the rows in `ranges` that the part does not have, in as many commits as that needs. Then stage the part."""
+        if failure is not None or not self._expects(message):
+            return
+        left = _DELETED_ROWS_MAX
+        while ranges and left > 0:
+            table, start, stop = ranges.popleft()
+            keys = self.host.store.keys(table, start, stop, _DELETED_ROWS_MAX)
+            for key in keys:
+                if key not in rows.get(table, ()):
+                    self.host.commit.batch.delete(table, key)
+                    left -= 1
+            if len(keys) == _DELETED_ROWS_MAX:
+                ranges.appendleft((table, keys[-1] + NEXT, stop))
+        if ranges:
+            self.host.commit.then(self._replace_rows, link, message, rows, ranges)
+        else:
+            self._stage_part(link, message, {} if message.has_only_keys else rows)
+
+    def _stage_part(self, link: PeerLink, message: peer.CopyRows, rows: Rows) -> None:
+        self._part = message.part + 1
+        batch = self.host.commit.batch
+        batch.update(rows)
+        if message.offset:
+            self.log.truncate(batch, self._common)
+            self.log.restart(batch, message.offset, needs_snapshot=True, history=copy_history(self.epoch))
+        self.host.commit.then(self._on_part_durable, link, message)
+
+    def _on_part_durable(self, failure: Mq9Error | None, link: PeerLink, message: peer.CopyRows) -> None:
+        if failure is None and (message.epoch, message.copy) == (self.epoch, self._snapshot):
+            self._reply_to_part(link, message, differs=False)
+
+    def _reply_to_part(self, link: PeerLink, message: peer.CopyRows, *, differs: bool) -> None:
+        ack = peer.AppendAck(slot=self.slot, epoch=self.epoch, result=peer.AppendAck.PART_STORED, differs=differs)
+        ack.probe, ack.offset, ack.incarnation = message.copy, message.part, self.host.session.incarnation
+        ack.has_no_later_rows = message.HasField("span") and not has_rows_after(self.host.store, self.log.shard, message.span)
+        link.send("acks", ack)
 
     def invalidate(self) -> None:
         """The data here is damaged. Store that, so that this broker needs a snapshot even after a restart."""
@@ -228,8 +272,8 @@ class Follower:
         self.log.restart(self.host.commit.batch, 0, needs_snapshot=True)
         self.host.commit.then(ignore)
 
-    def wipe(self, then: Callable[[], None], *, forget: bool = False) -> None:
-        """Delete all data of the shard, in several commits, and call `then`.
+    def wipe(self, then: Callable[[], None], *, forget: bool = False, keeps_rows: bool = False) -> None:
+        """Delete all data of the shard, in several commits, and call `then`. With `keeps_rows`, only its log and its counters.
 
         The first commit stores that the data is incomplete. With `forget`, the last one deletes this row too.
         """
@@ -237,21 +281,21 @@ class Follower:
         if forget:
             self._snapshot = 0
         self.log.restart(self.host.commit.batch, 0, needs_snapshot=True)
-        self.host.commit.then(self._wipe_step, then, forget)
+        self.host.commit.then(self._wipe_step, (Table.SLOT_LOG,) if keeps_rows else _WIPED_TABLES, then, forget)
 
-    def _wipe_step(self, failure: Mq9Error | None, then: Callable[[], None], forget: bool) -> None:
+    def _wipe_step(self, failure: Mq9Error | None, tables: Sequence[Table], then: Callable[[], None], forget: bool) -> None:
         if failure is not None or self._is_ended:
             self.is_wiping = False
             return
         batch = self.host.commit.batch
         room = _DELETED_ROWS_MAX
-        for table in (*SLOT_TABLES, Table.SLOT_LOG):
+        for table in tables:
             keys = self.host.store.keys(table, *shard_range(self.log.shard), room) if room else []
             for key in keys:
                 batch.delete(table, key)
             room -= len(keys)
         if room < _DELETED_ROWS_MAX:
-            self.host.commit.then(self._wipe_step, then, forget)
+            self.host.commit.then(self._wipe_step, tables, then, forget)
             return
         for slot in self.log.shard:
             batch.delete(Table.META, sequence_key(slot))

@@ -11,6 +11,7 @@ from broker_node.cluster.replication.slow_brokers import SlowBrokers
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
 from mq9.v1 import meta_pb2 as meta
+from mq9.v1 import peer_pb2 as peer
 
 if TYPE_CHECKING:
     from broker_node.cluster.replication.leader import Leader
@@ -55,6 +56,7 @@ class Host(Protocol):
     commit: GroupCommit
     now_s: Callable[[], float]  # monotonic
     slow_brokers: SlowBrokers  # the leaders add what they measure
+    rooms: dict[str, peer.Room]  # the brokers that are short of room, maybe this one too
     uncommitted_bytes: int  # of all changes that leaders here have not committed; the leaders count them
 
     def send(self, node: str, kind: str, message: Message) -> bool:

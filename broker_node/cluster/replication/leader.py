@@ -10,6 +10,7 @@ What the leader does for a replica depends on the state of the replica:
     SNAPSHOT     receives a copy in parts              PART_STORED, the last one -> send a repair; REPLICATE
     REPLICATE    receives every entry when it is made  ACCEPTED -> `match_offset` grows
                                                        MISMATCH -> send a probe; PROBE
+    FULL         has no room (room.py)                 it has room, or FULL_RETRY_S has passed -> send a probe; PROBE
     any                                                the link is closed or full, or FAILED -> UNREACHABLE
 
 A repair contains the present values of all rows in which the replica differs. During a snapshot, the
@@ -32,13 +33,13 @@ import math
 from collections import deque
 from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from enum import Enum, auto
 from typing import Final
 
 import msgspec
 
 from broker_node.cluster.replication.host import Host
+from broker_node.cluster.replication.replica import Replica, State
+from broker_node.cluster.replication.room import count_with_room
 from broker_node.cluster.replication.slot_commit import SlotCommit, ignore, outcome_unknown
 from broker_node.cluster.replication.slot_log import (
     Difference,
@@ -50,7 +51,7 @@ from broker_node.cluster.replication.slot_log import (
     pack_history,
     unpack_history,
 )
-from broker_node.cluster.replication.snapshot import SnapshotTransfer, copy_history
+from broker_node.cluster.replication.snapshot import Kind, SnapshotTransfer, copy_history
 from broker_node.cluster.view import ReplicaState
 from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
@@ -65,43 +66,12 @@ log = logging.getLogger("mq9.cluster")
 PROBE_RETRY_S: Final = 1.0
 SNAPSHOT_RETRY_S: Final = 10.0  # without a reply to a part
 UNREACHABLE_LAG_S_MAX: Final = 0.3  # a member without a link delays commits no longer than this
+FULL_RETRY_S: Final = 3.0  # between two probes of a replica without room
+KEYS_REST_FACTOR: Final = 9  # it gets the keys of the shard during at most a tenth of the time
 ISR_RETRY_S: Final = 0.5  # between two requests to change the in-sync set
 
 _GROUP, _TRASH = Table.GROUP, Table.TRASH  # each entry needs them, and reading a member of an enum is slow
-
-
-class State(Enum):
-    """What the leader does for a replica; see the table above."""
-
-    UNREACHABLE = auto()
-    PROBE = auto()
-    SNAPSHOT = auto()
-    REPLICATE = auto()
-
-
 _REPLICATE: Final = State.REPLICATE
-
-
-@dataclass(slots=True)
-class Replica:
-    """Another broker that has the shard, or is to get it."""
-
-    node: str
-    since_s: float  # when it entered its state; in SNAPSHOT, when it stored the last part
-    behind_since_s: float  # since when it has not acknowledged the next entry
-    state: State = State.UNREACHABLE
-    is_in_sync: bool = False  # in the view of the meta service
-    is_complete: bool = False  # its last reply to a probe says that it needs no snapshot
-    incarnation: int = 0  # the process that `match_offset` is valid for
-    match_offset: int = 0  # stored up to here, with the same entries as the leader; <= log.last
-    probe: int = 0  # number of the last probe; replies to earlier ones are ignored
-    snapshot: SnapshotTransfer | None = None  # in SNAPSHOT only
-    timed: tuple[int, float] | None = None  # the offset of an entry without a reply, and when it was made
-
-    def enter(self, state: State, now_s: float) -> None:
-        self.state, self.since_s, self.timed = state, now_s, None
-        if state is not State.SNAPSHOT:
-            self.snapshot = None
 
 
 class Entry(msgspec.Struct):
@@ -292,7 +262,8 @@ class Leader:
             return
         if incarnation != replica.incarnation:
             replica.incarnation, replica.match_offset = incarnation, 0  # the new process may have lost data
-            replica.is_complete = False
+            replica.is_complete, replica.common_offset = False, 0
+            replica.interrupted = replica.snapshot = None
         self._probes += 1
         replica.probe = self._probes
         last = self.log.last
@@ -321,7 +292,8 @@ class Leader:
         elif ack.result == peer.AppendAck.MISMATCH and replica.state is State.REPLICATE:
             self._probe(replica)
         elif ack.result == peer.AppendAck.FAILED:
-            replica.enter(State.UNREACHABLE, self.host.now_s())
+            replica.rejections += replica.state is State.REPLICATE
+            replica.enter(State.FULL if self._lacks_room(node) else State.UNREACHABLE, self.host.now_s())
         return False
 
     @contextmanager
@@ -336,7 +308,7 @@ class Leader:
     def _on_accepted(self, replica: Replica, offset: int, now_s: float) -> None:
         if replica.state is not _REPLICATE or offset <= replica.match_offset:
             return
-        replica.match_offset = offset
+        replica.match_offset, replica.rejections = offset, 0
         replica.behind_since_s = now_s
         if replica.timed is not None and offset >= replica.timed[0]:
             if replica.is_in_sync or replica.node in self.host.slow_brokers.names:  # others still catch up
@@ -350,11 +322,16 @@ class Leader:
         if replica.state is not State.PROBE or ack.probe != replica.probe:
             return
         position, history = ack.position, unpack_history(ack.position.history)
-        replica.is_complete = not position.needs_snapshot
+        replica.is_complete, replica.knows_spans = not position.needs_snapshot, position.knows_spans
+        replica.is_empty = replica.is_complete and not position.offset
+        if self._resume(replica, position):
+            return
         common = common_point(self.log.history, self.log.last, history, position.offset)
-        if history == copy_history(self.epoch) and len(self.shard) > 1:
+        replica.common_offset = common
+        is_left_out = self._is_left_out(replica.node) and replica not in self._members
+        if history == copy_history(self.epoch) and self._can_keep_rows(replica) and not self._lacks_room(replica.node):
             self._begin_copy(replica, Difference(position.offset, {}, is_complete=False))
-        elif position.needs_snapshot or ack.offset != common:
+        elif position.needs_snapshot or ack.offset != common or is_left_out:
             self._send_snapshot(replica)
         else:
             self._repair(replica, common, ack.keys)
@@ -383,8 +360,7 @@ class Leader:
             self._send_snapshot(replica)
             return
         copy = replica.snapshot
-        # A holder must stay complete, and the replica of a single slot may run a release that cannot keep its rows.
-        needs_one_step = replica.node in self._holders() or len(self.shard) == 1
+        needs_one_step = replica.node in self._holders() or not self._can_keep_rows(replica)  # a holder must stay complete
         changes = self.log.changes(
             common, also, copy.changes_bytes if copy else REPAIR_BYTES_MAX if needs_one_step else COPY_BYTES
         )
@@ -392,10 +368,14 @@ class Leader:
             self._send_repair(replica, common, changes)
         elif copy is not None:
             self._send_part(replica, copy, copy.part_with(changes))
-        elif needs_one_step:
+        elif needs_one_step or self._lacks_room(replica.node):
             self._send_snapshot(replica)
         else:
             self._begin_copy(replica, changes)
+
+    def _can_keep_rows(self, replica: Replica) -> bool:
+        """The replica of a single slot may run a release that cannot."""
+        return len(self.shard) > 1 or replica.knows_spans
 
     def _send_repair(self, replica: Replica, common: int, changes: Difference) -> None:
         offset = changes.offset
@@ -409,36 +389,97 @@ class Leader:
                 self._send_entry(replica, self._append(entry.offset - 1, entry.offset, encode(entry.rows)))
         replica.behind_since_s = self.host.now_s()
 
+    # --- Snapshots ------------------------------------------------------------------------------------------------
+
     def _send_snapshot(self, replica: Replica) -> None:
-        """Begin a snapshot, if that is possible now. Otherwise `tick` tries again."""
-        replica.enter(State.UNREACHABLE, self.host.now_s())
-        if replica.node in self._holders():  # its data is deleted first, so it must not count as one
+        """Begin a snapshot, if that is possible now. Otherwise `tick` tries again. A replica without room gets only the keys."""
+        now_s, is_full = self.host.now_s(), self._lacks_room(replica.node)
+        if is_full and (now_s < replica.next_keys_s or replica.freed_offset == self.log.last):
+            replica.enter(State.FULL, now_s)
+            return
+        replica.enter(State.UNREACHABLE, now_s)
+        if replica.node in self._holders():  # its data becomes incomplete, so it must not count as one
             self._request_isr((node for node in self.view.isr if node != replica.node), ineligible={replica.node})
         elif self.host.may_send_snapshot(replica.node):
-            replica.enter(State.SNAPSHOT, self.host.now_s())
+            replica.enter(State.SNAPSHOT, now_s)
             self._probes += 1
-            replica.probe = self._probes
-            copy = replica.snapshot = SnapshotTransfer(replica.probe, self.epoch, self.log, self.local_durable_offset)
-            log.info("sending a snapshot of %s to %s, which is too far behind", describe_shard(self.shard), replica.node)
+            replica.probe, replica.next_keys_s = self._probes, now_s
+            kind = Kind.KEYS if is_full else Kind.SPANS if replica.knows_spans else Kind.ROWS
+            copy = replica.snapshot = SnapshotTransfer(replica.probe, self.epoch, self.log, self.local_durable_offset, kind=kind)
+            copy.compares &= not replica.is_empty
+            if not is_full:
+                log.info("sending a snapshot of %s to %s, which is too far behind", describe_shard(self.shard), replica.node)
             self._send_part(replica, copy, copy.next_part())
 
     def _begin_copy(self, replica: Replica, changes: Difference) -> None:
         """Send the first part of the changes to a replica that keeps its rows."""
         replica.enter(State.SNAPSHOT, self.host.now_s())
-        copy = replica.snapshot = SnapshotTransfer(replica.probe, self.epoch, self.log, changes.offset, keeps_rows=True)
+        copy = replica.snapshot = SnapshotTransfer(replica.probe, self.epoch, self.log, changes.offset, kind=Kind.CHANGES)
         self._send_part(replica, copy, copy.part_with(changes))
 
+    def _resume(self, replica: Replica, position: peer.Position) -> bool:
+        """Continue an interrupted snapshot. False: there is none that the replica expects, and has the room for."""
+        copy = replica.interrupted
+        if copy is None or position.copy != copy.number or position.part not in {copy.part - 1, copy.part}:
+            return False
+        if (copy.kind is Kind.KEYS) != self._lacks_room(replica.node):
+            return False
+        replica.enter(State.SNAPSHOT, self.host.now_s())
+        replica.snapshot, replica.probe = copy, copy.number
+        if position.part == copy.part:
+            self._continue_snapshot(replica, copy)
+        else:
+            self._send_part(replica, copy, copy.latest)
+        return True
+
     def _send_part(self, replica: Replica, copy: SnapshotTransfer, part: peer.CopyRows) -> None:
-        copy.unsent = None if self.host.send(replica.node, "copies", part) else part
+        copy.is_unsent = not self.host.send(replica.node, "copies", part)
+        replica.since_s = self.host.now_s()
 
     def _on_part_stored(self, replica: Replica, snapshot: SnapshotTransfer, ack: peer.AppendAck) -> None:
         if (ack.probe, ack.offset) != (snapshot.number, snapshot.part - 1):
             return
         replica.since_s = self.host.now_s()
-        if snapshot.has_read_tables:
-            self._repair(replica, snapshot.offset, b"")
-        else:
+        snapshot.compares &= not ack.has_no_later_rows
+        if not ack.differs:
+            self._continue_snapshot(replica, snapshot)
+        elif snapshot.latest.digest:
+            self._send_part(replica, snapshot, snapshot.with_rows())
+
+    def _continue_snapshot(self, replica: Replica, snapshot: SnapshotTransfer) -> None:
+        """The replica has stored the newest part."""
+        now_s = self.host.now_s()
+        snapshot.is_unsent = False
+        if (snapshot.kind is Kind.KEYS) != self._lacks_room(replica.node):
+            replica.enter(State.FULL, now_s)  # its room has changed: after the next probe, it gets the other kind
+        elif not snapshot.has_read_tables:
             self._send_part(replica, snapshot, snapshot.next_part())
+        elif snapshot.kind is Kind.KEYS:
+            replica.enter(State.FULL, now_s)
+            replica.interrupted, replica.freed_offset = None, snapshot.offset
+            replica.next_keys_s = now_s + KEYS_REST_FACTOR * (now_s - replica.next_keys_s)
+        else:
+            self._repair(replica, snapshot.offset, b"")
+
+    # --- Room -----------------------------------------------------------------------------------------------------
+
+    def has_room(self) -> bool:
+        """Whether enough members of the in-sync set can store new messages, or none of them is short of room."""
+        rooms, isr = self.host.rooms, self.view.isr
+        return not rooms or count_with_room(rooms, isr) >= min(self.host.min_in_sync(), len(isr))
+
+    def waits_for_room(self) -> bool:
+        """Whether a holder has every committed entry, and has had no room for the next ones."""
+        full = (each for each in self.replicas.values() if each.state is State.FULL and each.rejections and each.is_complete)
+        has_all = (each for each in full if max(each.match_offset, each.common_offset) >= self.committed)
+        return self.committed >= self.epoch_start_offset and any(each.node in self._holders() for each in has_all)
+
+    def _lacks_room(self, node: str) -> bool:
+        return self.host.rooms.get(node) == peer.NO_ROOM
+
+    def _is_left_out(self, node: str) -> bool:
+        """Whether a replica has no room, and the shard accepts new messages without it."""
+        return self._lacks_room(node) and count_with_room(self.host.rooms, self.view.isr) >= self.host.min_in_sync()
 
     # --- The in-sync set ------------------------------------------------------------------------------------------
 
@@ -530,7 +571,7 @@ class Leader:
             replica = self.replicas.get(node)
             if replica is None or len(isr) <= self.host.min_in_sync():
                 continue
-            limit_s = UNREACHABLE_LAG_S_MAX if replica.state is State.UNREACHABLE else REPLICA_LAG_S_MAX
+            limit_s = UNREACHABLE_LAG_S_MAX if replica.state in {State.UNREACHABLE, State.FULL} else REPLICA_LAG_S_MAX
             lag_s = now_s - max(replica.behind_since_s, self._oldest_s(now_s))
             if (replica.match_offset < self.log.last and lag_s > limit_s) or self._is_dispensable(node):
                 isr.remove(node)
@@ -538,8 +579,9 @@ class Leader:
             log.info("slot %d continues with the in-sync set %s instead of %s", self.slot, isr, list(self.view.isr))
 
     def _is_dispensable(self, node: str) -> bool:
-        """Whether a replica is slow, and the other members of the in-sync set are enough and work."""
-        if node not in self.host.slow_brokers.names or node in self.view.adding:
+        """Whether a replica is slow or has no room, and the other members of the in-sync set are enough and work."""
+        is_slow = node in self.host.slow_brokers.names and node not in self.view.adding
+        if not (is_slow or self._is_left_out(node)):
             return False
         others = [self.replicas[other] for other in self.view.isr if other not in {node, self.node}]
         return len(others) + 1 >= self.host.min_in_sync() and all(other.state is State.REPLICATE for other in others)
@@ -559,18 +601,7 @@ class Leader:
         if self.pending_isr_change is not None and now_s - self.isr_change_sent_s >= ISR_RETRY_S:
             self._send_isr_change(self.pending_isr_change)
         for replica in self.replicas.values():
-            incarnation, age_s = self.host.link_incarnation(replica.node), now_s - replica.since_s
-            if (
-                (replica.state is State.UNREACHABLE and incarnation)
-                or (replica.state is State.PROBE and age_s > PROBE_RETRY_S)
-                or (replica.state is State.SNAPSHOT and age_s > SNAPSHOT_RETRY_S)
-                or (replica.state is State.REPLICATE and incarnation != replica.incarnation)
-            ):
-                self._probe(replica)
-            elif replica.snapshot is not None and replica.snapshot.unsent is not None:
-                self._send_part(replica, replica.snapshot, replica.snapshot.unsent)
-            elif replica.state is State.REPLICATE and replica.node not in self.view.isr:
-                self._expand_isr(replica)
+            self._retry(replica, now_s)
         self._shrink_isr(now_s)
         if self._has_eligible:
             self._advance()
@@ -579,13 +610,31 @@ class Leader:
         is_short = now_s >= self._short_since_s + SHORTAGE_WAIT_S  # from then on, the replies name this cause
         return (is_short and bool(self.pending)) or now_s - self._oldest_s(now_s) > UNCOMMITTED_S_MAX
 
+    def _retry(self, replica: Replica, now_s: float) -> None:
+        incarnation, age_s = self.host.link_incarnation(replica.node), now_s - replica.since_s
+        full_s = FULL_RETRY_S * min(max(replica.rejections - 1, 1), 10)  # each rejected commit disturbs all shards of that broker
+        if (
+            (replica.state is State.UNREACHABLE and incarnation)
+            or (replica.state is State.PROBE and age_s > PROBE_RETRY_S)
+            or (replica.state is State.SNAPSHOT and age_s > SNAPSHOT_RETRY_S)
+            or (replica.state is State.REPLICATE and incarnation != replica.incarnation)
+            or (replica.state is State.FULL and (age_s > full_s or not self._lacks_room(replica.node)))
+        ):
+            self._probe(replica)
+        elif replica.snapshot is not None and replica.snapshot.is_unsent:
+            self._send_part(replica, replica.snapshot, replica.snapshot.latest)
+        elif replica.state is State.REPLICATE and self._is_left_out(replica.node) and replica not in self._members:
+            replica.enter(State.FULL, now_s)
+        elif replica.state is State.REPLICATE and replica.node not in self.view.isr:
+            self._expand_isr(replica)
+
     def _is_settled(self, now_s: float) -> bool:
         """Whether there is nothing to retry, which is usual: all replicas are in sync, and no entry is late."""
         return (
             now_s - self._oldest_s(now_s) <= REPLICA_LAG_S_MAX
             and self.pending_isr_change is None
             and self._isr_size == 1 + len(self.replicas)
-            and not self.host.slow_brokers.names
+            and not (self.host.slow_brokers.names or self.host.rooms)
             and all(
                 replica.state is State.REPLICATE and replica.incarnation == self.host.link_incarnation(replica.node)
                 for replica in self.replicas.values()

@@ -12,7 +12,8 @@ from typing import Final
 
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Host
-from broker_node.cluster.replication.leader import Leader, State
+from broker_node.cluster.replication.leader import Leader
+from broker_node.cluster.replication.replica import State
 from mq9.meta.shards import describe_shard
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer

@@ -14,6 +14,7 @@ A shard has the number of its first slot.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cached_property
@@ -26,6 +27,7 @@ from broker_node.cluster.replication.host import Session
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.position_reporter import PositionReporter
 from broker_node.cluster.replication.releases import Releases, may_release
+from broker_node.cluster.replication.room import room_in
 from broker_node.cluster.replication.shard_logs import ShardLogs
 from broker_node.cluster.replication.slot_commit import ignore
 from broker_node.cluster.replication.slot_log import SlotLog
@@ -35,7 +37,7 @@ from broker_node.cluster.view import PeerLink
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
 from mq9.clock import Clock
-from mq9.errors import Mq9Error, StorageError
+from mq9.errors import Mq9Error
 from mq9.limits import COPIES_PER_PEER_MAX
 from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.versions import known_view
@@ -50,6 +52,7 @@ OPEN_S_PER_TICK: Final = 0.05
 LEFT_OUT_PERIODS_MAX: Final = 10  # seconds without a place in any in-sync set of the other leaders
 ALONE_PERIODS_MAX: Final = 5  # seconds without a link to another broker
 HAND_OVER_INTERVAL_S: Final = 30.0  # a broker that cannot commit gives up its shards no more often than this
+STORE_VIEW_RETRY_S: Final = 5.0  # a disk that has rejected a commit would reject the next one too
 _UNKNOWN: Final = meta.Slot()
 
 
@@ -73,6 +76,7 @@ class Replicator:
         self.now_s = clock.monotonic_s
         self.uncommitted_bytes = 0
         self.slow_brokers = SlowBrokers(session.node)
+        self.rooms: dict[str, peer.Room] = {}
         self.leaders: dict[int, Leader] = {}
         self.followers: dict[int, Follower] = {}
         self.serving: set[int] = set()  # shards whose partition is open
@@ -96,6 +100,7 @@ class Replicator:
         self._open_s = 0.0  # time for opening shards since the last tick
         self._positions = PositionReporter(self, self.leaders, self._log)
         self._stored_view = StoredView()
+        self._store_view_s = math.inf  # after a failed commit
         self.releases = Releases(self, self._on_released)
         commit.set_hooks(before_seal=self._before_seal, on_failure=self._on_commit_failed)
 
@@ -165,17 +170,21 @@ class Replicator:
     def _on_commit_failed(self, failure: Mq9Error) -> None:
         """The disk rejected a commit, and staged entries are lost: give up all shards, and read the logs.
 
-        Replicas may have stored these entries. Then the next leader keeps them.
+        Replicas may have stored these entries. Then the next leader keeps them. A broker that only follows keeps its
+        session if its disk is full: the leaders learn that, and wait until it has room.
         """
         log.error("a commit failed (%s): this broker gives up %d slots", failure.text, len(self.leaders))
+        keeps_session = failure.code == "STORAGE_FULL" and not (self.leaders or self._opening)
         self._to_seal = []
         self.close()
-        self.session.reregister()
+        if not keeps_session:
+            self.session.reregister()
         epochs = {slot: follower.epoch for slot, follower in self.followers.items()}
         self.followers.clear()
         self._to_recheck.update(self.releases.waiting)
         self.releases.waiting.clear()
         self._stored_view.reset(self.store)
+        self._store_view_s = self.now_s() + STORE_VIEW_RETRY_S
         self._logs = ShardLogs(self.store)
         self._follow_shards()
         for slot, epoch in epochs.items():
@@ -267,13 +276,14 @@ class Replicator:
         """
         node = self.session.node
         sets = [slot.isr for slot in self.session.slots.values() if slot.primary not in {"", node} and node in slot.replicas]
-        self._left_out_periods = 0 if not sets or any(node in isr for isr in sets) else self._left_out_periods + 1
+        is_left_out = bool(sets) and not any(node in isr for isr in sets) and node not in self.rooms
+        self._left_out_periods = self._left_out_periods + 1 if is_left_out else 0
         if node in self.slow_brokers.names or self._left_out_periods > LEFT_OUT_PERIODS_MAX:
             self._give_up_slots("this broker is much slower than the others", self.min_in_sync())
 
-    def _hand_over_damaged(self, leader: Leader, failure: StorageError) -> None:
-        """A record cannot be read here, and another broker has all data: it leads, and sends a snapshot."""
-        log.error("slot %d is damaged here (%s): another broker leads it, and sends a copy", leader.slot, failure.text)
+    def _replace_copy(self, leader: Leader, problem: str) -> None:
+        """The data here is of no use, and another broker has all committed entries: it leads, and sends a snapshot."""
+        log.error("slot %d %s: another broker leads it, and sends a copy", leader.slot, problem)
         self._end(leader)
         self.followers[leader.slot].invalidate()
         self.session.reregister()
@@ -319,7 +329,7 @@ class Replicator:
             self.on_appends(link, [probe])
 
     def _store_view(self) -> None:
-        session = self.session
+        session, self._store_view_s = self.session, math.inf
         assert session.config is not None, "the state of the cluster contains its configuration"
         known = known_view(session.config, session.brokers.values(), session.slots.values())
         if self._stored_view.stage(self.commit.batch, known):
@@ -445,6 +455,13 @@ class Replicator:
             for leader in self.leaders.values():
                 leader.on_link_down(link.node)
 
+    def on_room(self, node: str, room: peer.Room) -> None:
+        """A broker has so much room on its disk."""
+        if room == peer.ENOUGH_ROOM:
+            self.rooms.pop(node, None)
+        else:
+            self.rooms[node] = room
+
     def on_appends(self, link: PeerLink, messages: Iterable[peer.Append]) -> None:
         """Leaders on another broker sent entries, repairs and probes."""
         for message in messages:
@@ -515,6 +532,9 @@ class Replicator:
     def tick(self) -> None:
         """Called every TICK_S."""
         self._repair_s = self._open_s = 0.0
+        self.on_room(self.session.node, room_in(self.store.stat()))
+        if self.now_s() >= self._store_view_s:
+            self._store_view()
         self._run_repairs()
         if self.leaders and self.slow_brokers.update(self.now_s(), self.min_in_sync()):
             self._hand_over_if_alone()
@@ -522,11 +542,13 @@ class Replicator:
         for leader in list(self.leaders.values()):
             if leader.tick():
                 self._stop_serving(leader)
-                if not any(map(self.link_incarnation, leader.view.isr)):
+                if leader.waits_for_room():  # clients can delete when another leader has undone these entries
+                    self._replace_copy(leader, "has entries that are not committed, and for which the replicas have no room")
+                elif not any(map(self.link_incarnation, leader.view.isr)):
                     self._let_others_lead(leader.view, "no other replica can be reached")
             self._serve_if_possible(leader)
             if leader.damage is not None and not leader.is_ended and leader.has_intact_replica():
-                self._hand_over_damaged(leader, leader.damage)
+                self._replace_copy(leader, f"is damaged here ({leader.damage.text})")
         slots, self._to_recheck = self._to_recheck, set()
         for slot in slots:
             self._on_slot_changed(self.session.slots[slot])

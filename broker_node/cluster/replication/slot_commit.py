@@ -76,6 +76,10 @@ class SlotCommit:
         """See `Commit.seal`."""
         self._leader.host.commit.seal()
 
+    def have_replicas_room(self) -> bool:
+        """See `Commit.have_replicas_room`."""
+        return self._leader.has_room()
+
     def take(self) -> tuple[Batch, list[Completion]]:
         """Return everything that is staged, and start a new batch."""
         self._before_seal()

@@ -4,20 +4,31 @@ Each part contains the rows as they are when the part is read. Together the part
 that the shard ever had. At the end, the leader sends the present values of all keys that changed after
 `offset`, in further parts if they are many. Then the copy is exact. A replica that is far behind, but not further than the log,
 gets only these parts.
+
+The replica keeps its rows. While it has some that are not compared yet, each part begins as a digest, and its rows follow only if
+they differ. So any leader can continue a copy, and a damaged row costs one part (decision 0102).
 """
 
 from __future__ import annotations
 
-from typing import Final
+from enum import Enum, auto
 
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, Difference, History, Rows, SlotLog, encode
-from broker_node.storage.interface import Table
+from broker_node.cluster.replication.spans import NEXT, digest_of
+from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import sequence_key, shard_range
 from broker_node.storage.records import unseal
 from mq9.limits import COPY_BYTES, COPY_ROWS, REPAIR_BYTES_MAX
 from mq9.v1 import peer_pb2 as peer
 
-_NEXT: Final = b"\0"  # appended to a key: the smallest key after it
+
+class Kind(Enum):
+    """What the parts contain."""
+
+    ROWS = auto()  # all rows, for a replica of an older release, which deletes its own first
+    SPANS = auto()  # the rows that differ
+    CHANGES = auto()  # only the changes after an entry
+    KEYS = auto()  # no values: a replica without room deletes the rows that the leader has deleted
 
 
 def copy_history(epoch: int) -> History:
@@ -26,20 +37,23 @@ def copy_history(epoch: int) -> History:
 
 
 class SnapshotTransfer:
-    """One snapshot for one replica. `number` identifies it, and `part` counts the parts that were sent."""
+    """One snapshot for one replica. `number` identifies it, and `part` counts the parts that were made."""
 
-    def __init__(self, number: int, epoch: int, log: SlotLog, offset: int, *, keeps_rows: bool = False) -> None:
+    def __init__(self, number: int, epoch: int, log: SlotLog, offset: int, *, kind: Kind = Kind.ROWS) -> None:
         self.number = number
+        self.kind = kind
         self.offset = offset  # the copy will lack only the changes after this entry
         self.part = 0
-        self.unsent: peer.CopyRows | None = None  # waits for room on the link
+        self.latest = peer.CopyRows()  # the newest part
+        self.is_unsent = False  # it waits for room on the link
+        self.compares = kind is Kind.SPANS  # the replica may have rows after the newest part
         self._epoch = epoch
         self._log = log
         self._store = log.store
-        self._keeps_rows = keeps_rows
         self._appended_bytes = log.appended_bytes  # when the last part was read
-        self._tables = [] if keeps_rows else list(SLOT_TABLES)  # the first one is being read
+        self._tables = [] if kind is Kind.CHANGES else list(SLOT_TABLES)  # the first one is being read
         self._start, self._stop = shard_range(log.shard)
+        self._held_rows: Rows = {}  # of the newest part, if it has only their digest
 
     @property
     def has_read_tables(self) -> bool:
@@ -53,34 +67,65 @@ class SnapshotTransfer:
 
     def next_part(self) -> peer.CopyRows:
         """Read the next part. Raises DATA_DAMAGED if a record cannot be read."""
-        rows: dict[int, dict[bytes, bytes]] = {}
-        size = 0
-        for key in map(sequence_key, self._log.shard) if self.part == 0 else ():
-            if (value := self._store.get(Table.META, key)) is not None:
-                rows.setdefault(Table.META, {})[key] = value
-        while size < COPY_BYTES and self._tables:
-            table = self._tables[0]
-            found = self._store.scan(table, self._start, self._stop, COPY_ROWS, COPY_BYTES - size)
-            if not found:
-                del self._tables[0]
-                self._start = shard_range(self._log.shard)[0]
-                continue
-            rows.setdefault(int(table), {}).update(found)
-            for key, value in found:
-                unseal(key, value)  # damaged records must not reach another broker
-                size += len(key) + len(value)
-            self._start = found[-1][0] + _NEXT
-        return self._pack(rows)
+        span = peer.Span(first_table=self._tables[0], start=self._start)
+        counters = self._counters() if self.part == 0 else {}
+        rows, size = self._read_rows()
+        span.last_table, span.stop = (self._tables[0], self._start) if self._tables else (SLOT_TABLES[-1], self._stop)
+        if self.compares and rows:
+            self._held_rows = counters | rows
+            part = self._pack(counters)
+            part.digest, part.size = digest_of(rows), size
+        else:
+            part = self._pack(counters | rows)
+        if self.kind is not Kind.ROWS:
+            part.span.CopyFrom(span)
+        return part
+
+    def with_rows(self) -> peer.CopyRows:
+        """The newest part again, because the replica has other rows than its digest."""
+        self.latest.rows, self.latest.digest = encode(self._held_rows), b""
+        self._held_rows = {}
+        return self.latest
 
     def part_with(self, changes: Difference) -> peer.CopyRows:
         """The next part after those with the tables."""
         self.offset = changes.offset
         return self._pack(changes.rows)
 
+    def _counters(self) -> dict[int, dict[bytes, bytes]]:
+        keys = map(sequence_key, self._log.shard)
+        found = {key: value for key in keys if (value := self._store.get(Table.META, key)) is not None}
+        return {Table.META: found} if found else {}
+
+    def _read_rows(self) -> tuple[dict[int, dict[bytes, bytes]], int]:
+        """The next rows of the tables, and their size."""
+        rows: dict[int, dict[bytes, bytes]] = {}
+        size = 0
+        while size < COPY_BYTES and self._tables:
+            if found := self._scan(self._tables[0], COPY_BYTES - size):
+                rows.setdefault(int(self._tables[0]), {}).update(found)
+                size += sum(len(key) + len(value) for key, value in found)
+                self._start = found[-1][0] + NEXT
+            else:
+                del self._tables[0]
+                self._start = shard_range(self._log.shard)[0]
+        return rows, size
+
+    def _scan(self, table: Table, bytes_max: int) -> list[Row]:
+        if self.kind is Kind.KEYS:
+            return [(key, b"") for key in self._store.keys(table, self._start, self._stop, COPY_ROWS)]
+        found = self._store.scan(table, self._start, self._stop, COPY_ROWS, bytes_max)
+        for key, value in found:
+            unseal(key, value)  # damaged records must not reach another broker
+        return found
+
     def _pack(self, rows: Rows) -> peer.CopyRows:
         part, self.part = self.part, self.part + 1
         self._appended_bytes = self._log.appended_bytes
-        return peer.CopyRows(
+        has_only_keys = self.kind is Kind.KEYS
+        self.latest = peer.CopyRows(
             slot=self._log.slot, epoch=self._epoch, copy=self.number, part=part, first=part == 0, last=self.has_read_tables,
-            rows=encode(rows), keeps_rows=self._keeps_rows, offset=self.offset if self.has_read_tables else 0,
+            rows=encode(rows), keeps_rows=self.kind is Kind.CHANGES, has_only_keys=has_only_keys,
+            offset=self.offset if self.has_read_tables and not has_only_keys else 0,
         )  # fmt: skip
+        return self.latest
