@@ -130,6 +130,14 @@ class ServedPartitions:
         if leader is not None and not keeps_memory:
             self.drop_memory(leader.shard)
 
+    def pause(self, slot: int) -> None:
+        """Stop serving a shard that this broker still leads. Its agents are loaded again, because changes of them may fail."""
+        if (partition := self._partitions.get(slot)) is not None:
+            partition.save_parts()
+        shard = self._leaders[slot].shard
+        self.close(slot, keeps_memory=True)
+        self._broker.registry.unload_shard(shard)
+
     def _free_closed(self) -> None:
         """Closed partitions are in reference cycles. Let the next garbage collection examine old objects too, which it otherwise
         does once an hour (mq9/program.py)."""

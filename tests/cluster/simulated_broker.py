@@ -188,6 +188,7 @@ class Broker:
         self._lease_timer_s = 0.0
         self._calls: deque[Callable[[], object]] = deque()  # that wait for the event loop; the first one may run now
         self.partitions: dict[int, Partition] = {}
+        self.memory: dict[int, Leader] = {}  # slots with mailboxes in memory, and the leader that has served them last
         self._shards: dict[int, range] = {}
         self.commit = GroupCommit(
             cast("Store", SlowStore(self)),
@@ -256,6 +257,7 @@ class Broker:
         for slot in leader.shard:
             if slot in self.partitions:
                 raise InvariantError(f"{self.name} opened slot {slot} twice")
+            self._open_memory(slot, leader)
             self.world.check_complete(self.name, slot)
             self.world.at(self.clock.monotonic_s(), partial(self.world.check_one_serves, slot))
         try:
@@ -264,12 +266,28 @@ class Broker:
             leader.report_damage(failure)
         self.clock.ahead_s += self.world.random.choice((0, 0, 0.02, OPEN_S_PER_TICK, 0.5))
 
+    def _open_memory(self, slot: int, leader: Leader) -> None:
+        """Mailboxes in memory outlast a pause, but not another leader."""
+        if slot in self.memory and self.memory[slot] is not self.world.last_leaders[slot]:
+            raise InvariantError(f"{self.name} serves old memory mailboxes of slot {slot}")
+        if slot not in self.memory and self.world.last_leaders.get(slot) is leader:
+            raise InvariantError(f"{self.name} has lost the memory mailboxes of slot {slot} without a change of the leader")
+        self.memory[slot] = self.world.last_leaders[slot] = leader
+
     def drop_memory(self, shard: range) -> None:
-        """There are no mailboxes in memory."""
+        for slot in shard:
+            self.memory.pop(slot, None)
+
+    def pause(self, slot: int) -> None:
+        self.world.count("paused")
+        self.close(slot, keeps_memory=True)
 
     def close(self, slot: int, *, keeps_memory: bool = False) -> None:
-        for each in self._shards.pop(slot):
+        shard = self._shards.pop(slot)
+        for each in shard:
             self.partitions.pop(each, None)
+        if not keeps_memory:
+            self.drop_memory(shard)
 
     def request_isr(self, change: meta.IsrChange, on_result: OnResult) -> None:
         request = meta.AlterIsrRequest(node=self.name, incarnation=self.session.incarnation, changes=[change])

@@ -71,6 +71,7 @@ class World:
     removing: set[bytes] = field(default_factory=set)
     removed: set[bytes] = field(default_factory=set)  # acknowledged
     unanswered: Counter[Partition] = field(default_factory=Counter)  # changes without a result
+    last_leaders: dict[int, leader.Leader] = field(default_factory=dict)  # that have served each slot
     counts: dict[str, int] = field(default_factory=dict)  # what has happened how often
 
     def __post_init__(self) -> None:

@@ -78,6 +78,9 @@ class SingleReplicator:
     def open(self, leader: Leader) -> None:
         self.served[leader.slot] = leader.commit
 
+    def pause(self, slot: int) -> None:
+        self.close(slot)
+
     def drop_memory(self, shard: range) -> None:
         """There are no mailboxes in memory."""
 

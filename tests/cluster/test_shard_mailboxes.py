@@ -227,3 +227,17 @@ def test_requests_in_the_last_commit_succeed(cluster: InProcessCluster, name: st
     assert [[message.get("deliveries", 1) for message in each["messages"]] for each in found[:2]] == [[1], [1]]
     assert [b"mq9-deliveries: 2" in header for header, payload in client.replies(window) if payload] == [False]
     assert [fetch(cluster["a"].client(), box) for box in BOXES] == [[]] * len(BOXES)
+
+
+def test_memory_mailboxes_outlast_a_pause_of_their_leader(cluster: InProcessCluster) -> None:
+    """The leader had no lease for a while."""
+    client = create(cluster, storage="memory")
+    for box in BOXES:
+        client.send(box, b"a value")
+    before = counted(cluster, "a")
+    cluster["a"].router.partitions_here.pause(0)
+    cluster["a"].commits.pop(0).close()
+    cluster.advance(4)
+    cluster["a"].open_slot(0)
+    assert [len(fetch(client, box)) for box in BOXES] == [1] * len(BOXES)
+    assert counted(cluster, "a") == before

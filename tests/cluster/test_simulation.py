@@ -25,7 +25,7 @@ from meta_service import rules
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 from tests.cluster import simulation
-from tests.cluster.simulated_broker import InvariantError
+from tests.cluster.simulated_broker import Broker, InvariantError
 from tests.fuzz.seeds import seeds
 
 SCHEDULES = 1000
@@ -224,6 +224,29 @@ def test_in_sync_sets_stay_complete_if_all_disks_are_slow() -> None:
     for _ in range(100):
         write_until(world, partial(has_time, world, world.now_s + 0.5))
         assert all(len(slot.isr) == simulation.REPLICAS for slot in world.view.slots.values())
+
+
+def pause_meta_service() -> simulation.World:
+    """No broker gets a reply for longer than its lease, and the service fences nobody."""
+    world = simulation.World(1)
+    world.reply_s = (0.01,)
+    world.run(3)
+    world.reply_s = (4.0,)
+    world.run(7)
+    assert not any(broker.partitions for broker in world.brokers.values())
+    world.settle()
+    return world
+
+
+def test_memory_mailboxes_outlast_a_pause_of_the_meta_service() -> None:
+    assert sorted(slot for broker in pause_meta_service().brokers.values() for slot in broker.memory) == [0, 1, 2]
+
+
+def test_loss_of_memory_mailboxes_in_a_pause_is_detected() -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Broker, "pause", Broker.close)
+        with pytest.raises(InvariantError, match="lost the memory mailboxes"):
+            pause_meta_service()
 
 
 # --- A broker that learns of changes late -------------------------------------------------------------------------------

@@ -63,6 +63,8 @@ class Partitions(Protocol):
 
     def close(self, slot: int, *, keeps_memory: bool = False) -> None: ...
 
+    def pause(self, slot: int) -> None: ...
+
     def drop_memory(self, shard: range) -> None: ...
 
 
@@ -237,8 +239,12 @@ class Replicator:
             self._serve_if_possible(leader)
 
     def _stop_serving(self, leader: Leader) -> None:
+        """The lease has ended, or entries wait in vain. The memory mailboxes stay until the shard has another epoch."""
         if leader.slot in self.serving:
-            self._close(leader.slot)
+            self.serving.discard(leader.slot)
+            self._partitions.pause(leader.slot)
+            if not leader.commit.is_idle:  # these changes can belong to changes in memory, so they must not be dropped
+                self.commit.seal()
             leader.on_partition_closed()
 
     def _let_others_lead(self, slot: meta.Slot, reason: str) -> None:
