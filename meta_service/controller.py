@@ -7,15 +7,16 @@ and of two leaders that plan at the same time, only one can succeed. The most ur
 - A move ends when its new replicas are in sync. It is cancelled if a new replica stops.
 - A leader that is drained, or that the end of a move removes, hands over to the member of the in-sync set that the plan ranks
   first. balancer.py changes leaders for balance alone, and has shards split and merged.
-- Shards move to their targets, a few at a time, while every shard has enough in-sync replicas.
+- Shards move to their targets, a few at a time, while every shard has enough in-sync replicas. None moves to a full disk.
 - The replicas of a shard get the order of the plan. Elections follow it, and so does the plan of the next leading meta node.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from itertools import groupby, islice
+from types import MappingProxyType
 
 from meta_service.change import View
 from meta_service.placement import Targets, move_to
@@ -27,16 +28,23 @@ from mq9.v1 import raft_pb2 as pb
 MOVES_PER_BROKER_MAX = 2  # to a broker, and the same number from it, at a time: copying uses the disk and network of clients
 FIRST_COPIES_PER_BROKER_MAX = 32  # the same for slots that wait for their second replica; a leader sends only a few at once
 ASSIGNMENTS_PER_COMMAND_MAX = 512
+_NONE: Mapping[int, Target] = MappingProxyType({})
 
 
-def plan(view: View, targets: Targets, kept: Container[int] = ()) -> list[pb.MetaCommand]:
-    """The commands to propose now; empty if everything is in its place. Clients need the slots in `kept` at their leader."""
+def plan(
+    view: View, targets: Targets, kept: Container[int] = (), *, full: Container[str] = (), late: Mapping[int, Target] = _NONE
+) -> list[pb.MetaCommand]:
+    """The commands to propose now; empty if everything is in its place.
+
+    Clients need the slots in `kept` at their leader. The brokers in `full` get no shards. Those in `late` move without a split.
+    """
     if not view.is_bootstrapped:
         return []
     wanted = targets.get(view)
     return [
         *_assign(_first_replicas(view, wanted)), *_end_moves(view), *_hand_over(view, wanted),
-        *_start_moves(view, wanted, kept if wanted.is_optional else ()), *_assign(_orders(view, wanted)),
+        *_start_moves(view, wanted, kept if wanted.is_optional else (), full=full, late=late),
+        *_assign(_orders(view, wanted)),
     ]  # fmt: skip
 
 
@@ -112,17 +120,21 @@ def _is_removed_next(view: View, slot: meta.Slot) -> bool:
     return slot.primary in slot.removing and all(name in slot.isr for name in slot.adding) and _can_finish(view, slot)
 
 
-def _start_moves(view: View, wanted: ShardPlan, kept: Container[int]) -> Iterator[pb.MetaCommand]:
+def _start_moves(
+    view: View, wanted: ShardPlan, kept: Container[int], *, full: Container[str], late: Mapping[int, Target]
+) -> Iterator[pb.MetaCommand]:
     assigned = [slot for slot in view.shards() if slot.replicas]
     if not view.config.rebalance or any(len(slot.isr) < min(view.config.min_in_sync, len(slot.replicas)) for slot in assigned):
         return
     adding = Counter(name for slot in assigned for name in slot.adding)
     removing = Counter(name for slot in assigned for name in slot.removing)
     for slot in assigned:
-        if slot.adding or slot.removing or not slot.primary or not (target := _next_target(view, slot, wanted, kept)):
+        if slot.adding or slot.removing or not slot.primary:
+            continue
+        if not (target := _next_target(view, slot, wanted, kept) or late.get(slot.slot)):
             continue
         add, remove = move_to(target, slot, view.config)
-        if not (add or remove) or not all(view.is_serving(name) for name in add):
+        if not (add or remove) or not all(view.is_serving(name) and name not in full for name in add):
             continue
         limit = FIRST_COPIES_PER_BROKER_MAX if len(slot.replicas) == 1 and not remove else MOVES_PER_BROKER_MAX
         if any(count >= limit for count in [*(adding[name] for name in add), *(removing[name] for name in remove)]):

@@ -14,6 +14,7 @@ from meta_service import controller
 from meta_service.balancer import Balancer
 from meta_service.change import View
 from meta_service.engine import Engine
+from meta_service.late_splits import LateSplits
 from meta_service.placement import Targets
 from meta_service.sessions import Sessions
 from meta_service.watch_cache import WatchCache
@@ -34,6 +35,7 @@ class Planner:
         self.balancer = balancer
         self.targets = Targets()
         self._plan = ShardPlan()
+        self._late_splits = LateSplits(self._plan)
         self._settled: tuple[int, int] | None = None  # the state for which the controller has planned nothing
 
     def has_work(self, rev: int) -> bool:
@@ -43,9 +45,13 @@ class Planner:
     def turn(self, view: View, rev: int, now_s: float) -> list[pb.MetaCommand]:
         """The commands to propose now."""
         balancer, commands = self.balancer, []
-        if has_work := self.has_work(rev):
+        if has_work := self.has_work(rev) or now_s >= self._late_splits.due_s:
             self._plan = self.targets.get(view)
-            commands = controller.plan(view, self.targets, balancer.may_be_kept(view))
+            if self._late_splits.plan is not self._plan:
+                self._late_splits = LateSplits(self._plan)
+            kept, full = balancer.may_be_kept(view), balancer.full_brokers()
+            late = self._late_splits.targets(view, now_s, kept=kept, full=full)
+            commands = controller.plan(view, self.targets, kept, full=full, late=late)
             self._settled = None if commands else (rev, balancer.kept_changes)
         commands = [
             each

@@ -1,0 +1,66 @@
+"""Moves a whole shard when its split takes long, so that a new broker gets data at once (decision 0103). Pure logic.
+
+A split needs all replicas in sync, and its leader must first sort the idempotency ids by slot. That takes minutes for millions of
+ids, and it needs room. A move needs neither, and it gives room to the broker that it removes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Container
+from typing import Final
+
+from meta_service.change import View
+from meta_service.placement import move_to
+from mq9.meta.shard_plan import ShardPlan, Target, follows_plan
+from mq9.meta.shards import shard_of
+from mq9.v1 import meta_pb2 as meta
+
+SPLIT_WAIT_S: Final = 8.0  # an ordinary split needs one or two seconds
+
+
+class LateSplits:
+    """For one plan. Each shard moves at most once in this way, so the moves come to an end."""
+
+    def __init__(self, plan: ShardPlan) -> None:
+        self.plan = plan
+        self.due_s = math.inf  # when the next split is late
+        self._since_s: dict[range, float] = {}  # the shards whose parts have different targets
+        self._moved: set[range] = set()
+
+    def targets(self, view: View, now_s: float, *, kept: Container[int], full: Collection[str]) -> dict[int, Target]:
+        """Where the late shards should move, by their first slot. Call it after each change of the view, and at `due_s`."""
+        is_wanted = follows_plan(view.config) and not self.plan.is_optional
+        mixed = {shard_of(each): each for each in view.shards() if is_wanted and self._is_mixed(view, each)}
+        self._moved.update(shard for shard, slot in mixed.items() if slot.adding)
+        self._since_s = {shard: self._since_s.get(shard, now_s) for shard in mixed if shard not in self._moved}
+        deadlines = {shard: since_s + SPLIT_WAIT_S for shard, since_s in self._since_s.items()}
+        self.due_s = min((each for each in deadlines.values() if each > now_s), default=math.inf)
+        late = [mixed[shard] for shard, deadline_s in deadlines.items() if deadline_s <= now_s]
+        return self._choose(view, late, kept, full) if late else {}
+
+    def _is_mixed(self, view: View, slot: meta.Slot) -> bool:
+        """While a replica is off, a move would leave fewer running copies."""
+        places = {frozenset(self.plan.targets[number].replicas) for number in shard_of(slot)}
+        return len(places) > 1 and bool(slot.replicas) and all(map(view.is_serving, slot.replicas))
+
+    def _choose(self, view: View, late: list[meta.Slot], kept: Container[int], full: Collection[str]) -> dict[int, Target]:
+        """Each shard goes to the target of one of its parts. Targets that relieve a full broker come first, then large ones."""
+        shares = Counter(name for target in self.plan.targets for name in target.replicas)
+        held = Counter(name for slot in view.slots.values() for name in (*slot.replicas, *slot.adding))
+        chosen = {}
+        for slot in late:
+            shard, ranks = shard_of(slot), {}
+            must_stay = any(number in kept for number in shard)
+            for target, size in Counter(self.plan.targets[number] for number in shard).items():
+                add, remove = move_to(target, slot, view.config)
+                relieves = any(name in full for name in remove)
+                is_useful = relieves or all(not held[name] or held[name] + len(shard) / 2 <= shares[name] for name in add)
+                is_possible = all(view.is_serving(name) and name not in full for name in add)
+                if add and is_useful and is_possible and not (must_stay and slot.primary in remove):
+                    ranks[target] = relieves, size
+            if ranks:
+                chosen[slot.slot] = max(ranks, key=ranks.__getitem__)
+                held.update(dict.fromkeys(move_to(chosen[slot.slot], slot, view.config)[0], len(shard)))
+        return chosen
