@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Mapping
-from contextvars import Context
 from functools import partial
 from typing import Any, Final, NoReturn, Self, Unpack
 
 from mq9.client.agent import Agent
 from mq9.client.background import acquire, call_on, process_number, run_on
+from mq9.client.closing import Closing
 from mq9.client.commands import TIMEOUT_S
 from mq9.client.connection import DEFAULT_URL, ConnectOptions, server_list
 from mq9.client.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer, runs_caller
@@ -53,6 +53,7 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         urls = server_list((os.environ.get("MQ9_URL") or DEFAULT_URL) if servers is None else servers)
         super().__init__(urls, timeout_s, with_environment(urls, options, os.environ))
         self._reading: Reading | None = None  # from the first mailbox that the program reads
+        self._closing = Closing(self._finish_work, self._close_now)
 
     async def connect(self) -> None:
         """Connect now. `async with` and `await` call this method."""
@@ -227,28 +228,37 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         Consumers handle the message that they have started, acknowledge what is handled, and return the rest
         to the group. Running calls get their replies, `fetch` waits for no more messages, and new calls are rejected. After
         `timeout_s`, the client closes in any case. A function of a worker can call this too: the client then closes when the
-        function has ended.
+        function has ended. Any number of callers can wait for the end; the earliest timeout counts.
         """
-        if self._connection.is_closed:
+        if self._connection.is_closed and not self._closing.has_begun:
             return
+        self._closing.begin(timeout_s)
         if runs_caller(self):
-            self._draining = asyncio.create_task(self.drain(timeout_s), context=Context())
             return
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._end_reading(is_handled=True)
-                self._is_closing = True
-                await self._connection.wait_idle()
-        except TimeoutError:
-            pass
-        finally:
-            await self.close()
+        for consumer in tuple(self._reading.consumers) if self._reading else ():
+            if consumer.waits_for_caller:  # its loop cannot end while the caller waits here
+                await consumer.stop()
+        await self._wait_closed()
 
     async def close(self) -> None:
-        """Close now, and return unacknowledged messages to their groups."""
+        """Close now, and return unacknowledged messages to their groups. This also shortens a `drain`."""
+        self._closing.begin(0)
+        await self._wait_closed()
+
+    async def _wait_closed(self) -> None:
+        try:
+            await self._closing.wait()
+        finally:
+            receive_loops.uninstall()  # only the main thread can do this
+
+    async def _finish_work(self) -> None:
+        await self._end_reading(is_handled=True)
+        self._is_closing = True
+        await self._connection.wait_idle()
+
+    async def _close_now(self) -> None:
         await self._end_reading(is_handled=False)
         await super().close()
-        receive_loops.uninstall()
 
     async def _end_reading(self, *, is_handled: bool) -> None:
         """End the consumers. Acknowledge the messages of `receive`, or return them to their groups."""
@@ -267,9 +277,8 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         call_on(reading.loop, reading.keeper.close)
         if reading.client is not self:
             await run_on(reading.loop, reading.client.close())
-        if self._reading is reading:  # otherwise another call of `close` was faster
-            self._reading = None
-            reading.release()
+        self._reading = None
+        reading.release()
 
 
 connect: Final = Client

@@ -230,6 +230,11 @@ class Consumer:
         if self._failure is not None:
             raise self._failure
 
+    @property
+    def waits_for_caller(self) -> bool:
+        """Whether the current task has a message from the `async for` loop of this consumer."""
+        return self._loop_task is asyncio.current_task()
+
     async def drain(self) -> None:
         """Finish the running work, then stop.
 
@@ -238,7 +243,7 @@ class Consumer:
         calls `drain`, it does not wait for itself.
         """
         self.stop_fetching()
-        if self._function is None and self._loop_task in (None, asyncio.current_task()):
+        if self._function is None and (self._loop_task is None or self.waits_for_caller):
             await self.stop()
         elif self.is_running and _running_for.get() is not self:
             await self._ended.wait()  # the workers end by themselves; a loop in another task stops the consumer
@@ -590,6 +595,8 @@ class Consumer:
     async def ack(self, message: Message) -> bool:
         """Acknowledge one message. Returns once the acknowledgement is durable.
         Returns False if another worker has the message, or will get it."""
+        if self._reading.loop.is_closed():
+            self._client._check_open()  # noqa: SLF001  # raises the usual error
         return await run_on(self._reading.loop, self._ack(message))
 
     async def _ack(self, message: Message) -> bool:

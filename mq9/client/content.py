@@ -10,13 +10,13 @@ import asyncio
 import io
 import os
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Generator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self
 
-from mq9.client.background import acquire, release, running_loop
-from mq9.client.calls import Call
+from mq9.client.background import running_loop
+from mq9.client.blocking import FinishedBytes, also_blocking, finished, run_in_background
 from mq9.client.reference import PartChecker, Reference, too_large
 from mq9.errors import Mq9Error, error
 
@@ -53,11 +53,16 @@ class Download:
         """The same for a thread that may wait."""
         if self.store.would_deadlock():
             raise error("INVALID_REQUEST", reason="this would block the client: use `async for` or `await content.aread()`")
-        thread = acquire()
-        try:
-            return Call(thread.loop, self.read()).result()
-        finally:
-            release(thread)
+        return run_in_background(self.read())
+
+
+def may_block(store: ObjectStore | None) -> bool:
+    """Whether the caller has no event loop, and can wait for a download from this store.
+
+    A program that calls `run_until_complete` has not started the loop of its client yet.
+    """
+    loop = None if store is None else store._connection.loop  # noqa: SLF001  # for this package
+    return running_loop() is None and (loop is None or loop.is_running() or loop.is_closed())
 
 
 class _Source(io.RawIOBase):
@@ -106,10 +111,16 @@ class Content(io.BufferedReader):
     async def __aexit__(self, *_: object) -> None:
         self.close()
 
+    def _blocks_caller(self) -> bool:
+        download = self._source.download
+        return may_block(None if download is None else download.store)
+
+    @also_blocking(FinishedBytes)
     async def aread(self) -> bytes:
         """All of the content."""
         return b"".join([chunk async for chunk in self])
 
+    @also_blocking(FinishedBytes)
     async def load(self, hint: str) -> bytes:
         """All of the content, for the client itself. Above the limit, raises PAYLOAD_TOO_LARGE with the hint."""
         if self.size > LOADED_BYTES_MAX:
@@ -125,21 +136,15 @@ class Content(io.BufferedReader):
             while chunk := self.read1(1 << 21):
                 file.write(chunk)
             _flush(file)
-        return _Done()
+        return finished()
 
+    @also_blocking(finished)
     async def asave(self, path: str | os.PathLike[str]) -> None:
         """As `save`, and never blocks the event loop for long."""
         with _replacing(path) as file:
             async for chunk in self:
                 await asyncio.to_thread(file.write, chunk)
             await asyncio.to_thread(_flush, file)
-
-
-class _Done:
-    """The result of a call that has done its work. A program can await it, or ignore it."""
-
-    def __await__(self) -> Generator[None, None, None]:
-        yield from ()
 
 
 def _flush(file: BinaryIO) -> None:

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from mq9.client.content import Content, Download
+from mq9.client.blocking import FinishedBytes, also_blocking
+from mq9.client.content import Content, Download, may_block
 from mq9.client.reference import Reference, read_reference
 from mq9.errors import Mq9Error, error
 
@@ -57,6 +58,10 @@ class File:
         """All of the content, in a function without `async`."""
         return self.open().read()
 
+    def _blocks_caller(self) -> bool:
+        return may_block(self.store)
+
+    @also_blocking(FinishedBytes)
     async def aread(self) -> bytes:
         """All of the content."""
         return await self.open().aread()

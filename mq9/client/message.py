@@ -9,13 +9,16 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Awaitable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 
 import msgspec
 
-from mq9.client.content import Content, Download
+from mq9.client.background import running_loop
+from mq9.client.blocking import Finished, FinishedFlag, also_blocking, finished
+from mq9.client.calls import BackgroundLoop
+from mq9.client.content import Content, Download, may_block
 from mq9.client.files import File, stored_file, with_files
 from mq9.client.older_forms import RenamedAttribute
 from mq9.client.reference import FILES, OBJECT, is_one_reference, read_reference, too_large
@@ -26,6 +29,8 @@ from mq9.protocol.address import public_address
 if TYPE_CHECKING:
     from mq9.client.objects import ObjectStore
     from mq9.client.sealing import Head
+
+Kind = TypeVar("Kind", bound="Message")
 
 
 class Priority(StrEnum):
@@ -75,6 +80,8 @@ class Message:
     and `value`, `text` and `json` raise NOT_SEALED.
 
     The `payload` of a large file is only a reference. Use `size`, `open` and `save`, which work for all messages.
+
+    Code without `async` calls all methods without `await`.
     """
 
     msg_id: int
@@ -99,6 +106,7 @@ class Message:
     _head: Head | None = field(default=None, repr=False, compare=False)
     _objects: ObjectStore | None = field(default=None, repr=False, compare=False)
     _address: str = field(default="", repr=False, compare=False)
+    _is_sync: bool = field(default=False, repr=False, compare=False)  # a synchronous client has returned it
 
     @property
     def mail_address(self) -> str:
@@ -167,6 +175,13 @@ class Message:
         """Write the content to a file, which appears only when it is complete. With `async`, await the result."""
         return self.open().save(path)
 
+    def _blocks_caller(self) -> bool:
+        """A synchronous client also serves a thread that has an event loop, for example in a notebook."""
+        if self._is_sync:
+            return not isinstance(running_loop(), BackgroundLoop)
+        return may_block(self._objects)
+
+    @also_blocking(lambda message: _copy(message, _FinishedMessage))
     async def loaded(self) -> Message:
         """The message with its content as the payload. Raises PAYLOAD_TOO_LARGE above 256 MiB."""
         if not self.is_reference:
@@ -176,6 +191,7 @@ class Message:
         headers = {name: value for name, value in self.headers.items() if name.lower() != cause}
         return replace(self, payload=payload, headers=headers)
 
+    @also_blocking(FinishedFlag)
     async def ack(self) -> bool:
         """Acknowledge this message now. Returns once the acknowledgement is durable.
 
@@ -184,6 +200,7 @@ class Message:
         """
         return await self._received_by().ack(self)
 
+    @also_blocking(finished)
     async def nack(self, *, delay_s: float | None = None, reason: str = "") -> None:
         """Return this message to the group. The broker delivers it again after `delay_s` seconds.
         Without `delay_s`, it waits longer after each delivery.
@@ -201,6 +218,24 @@ class Message:
             reason = "this message was read without a lease, so it cannot be acknowledged; use Client.receive or Client.consume"
             raise error("INVALID_REQUEST", reason=reason)
         return self._source
+
+
+class _FinishedMessage(Message, Finished):
+    """What `loaded` returns to code without `async`."""
+
+    __slots__ = ()
+
+    def plain(self) -> Message:
+        return _copy(self, Message)
+
+    def __eq__(self, other: object) -> bool:
+        return self.plain() == other
+
+    __hash__ = Message.__hash__
+
+
+def _copy(message: Message, kind: type[Kind]) -> Kind:
+    return kind(*(getattr(message, each.name) for each in fields(message)))
 
 
 class Mailbox(str):

@@ -191,6 +191,7 @@ class Inbox:
 
     async def ack(self, message: Message) -> bool:
         """Acknowledge the message. Returns False if another worker has it, or will get it."""
+        self._client._check_open()  # noqa: SLF001  # after that, the loop may have ended
         return await run_on(self._loop, self._acknowledge(message))
 
     async def _acknowledge(self, message: Message) -> bool:
@@ -204,6 +205,7 @@ class Inbox:
 
     async def nack(self, message: Message, *, delay_s: float | None = None, reason: str = "") -> None:
         """Return the message to the group; see `Message.nack`."""
+        self._client._check_open()  # noqa: SLF001  # as above
         await run_on(self._loop, self._return(message, outcome="retry", delay_s=delay_s, reason=reason))
 
     async def _return(self, message: Message, **options: Any) -> None:
@@ -227,7 +229,8 @@ class Inbox:
             log.log(level, "message %d of %s may come again: %s", message.msg_id, public_address(self._mail_address), failure)
 
     def _forget(self, message: Message) -> None:
-        if message is self._message:
+        current = self._message  # `Message.loaded` returns a copy
+        if current is not None and (current.msg_id, current.fence) == (message.msg_id, message.fence):
             self._message = None
 
     async def close(self, *, is_handled: bool) -> None:

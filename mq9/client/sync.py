@@ -23,6 +23,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
 from mq9.client import green
 from mq9.client.agent import Agent
 from mq9.client.background import acquire, process_number, release, running_loop
+from mq9.client.blocking import run_in_background
 from mq9.client.calls import Call
 from mq9.client.client import DRAIN_TIMEOUT_S, Client
 from mq9.client.commands import TIMEOUT_S
@@ -54,6 +55,25 @@ def _sync(
     return call
 
 
+def _with_sync_messages(
+    method: Callable[Params, Coroutine[Any, Any, list[Message]]],
+) -> Callable[Params, Coroutine[Any, Any, list[Message]]]:
+    @wraps(method)
+    async def call(*args: Params.args, **kwargs: Params.kwargs) -> list[Message]:
+        messages = await method(*args, **kwargs)
+        for message in messages:
+            _sync_message(message)
+        return messages
+
+    return call
+
+
+def _sync_message(message: Message) -> Message:
+    """The message, whose methods from now on wait for their results."""
+    message._is_sync = True  # noqa: SLF001  # for this package
+    return message
+
+
 class SyncClient:
     """A connected `Client` whose methods wait.
     Use it in a `with` block or close it, because it owns a thread."""
@@ -65,7 +85,8 @@ class SyncClient:
         self._client.objects.is_sync = True
         self._process = process_number()
         self._thread = acquire()
-        self._is_closed = False
+        self._closed = green.thread_lock()  # is locked for ever at the end
+        self._readers: dict[Consumer, object] = {}  # see `_reading`
         try:
             self._run(self._client.connect())
         except BaseException:  # also after Ctrl-C, the thread must end
@@ -78,32 +99,41 @@ class SyncClient:
 
     def _run(self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run `work` on the background thread and return its result. Ctrl-C cancels it."""
-        if self._process != process_number():  # the client was created before a `fork`
-            self._process, self._thread = process_number(), acquire()
-        if self._is_closed or self._thread.is_current:
+        self._check_thread(work)
+        if self.is_closed:
             work.close()
-            raise error("INVALID_REQUEST", reason="the client is closed, or was called from its own thread")
+            raise error("INVALID_REQUEST", reason="the client is closed")
         token = calling_thread.set(green.current())  # the task on the loop gets a copy of this context
         call = Call(self._thread.loop, work)
         calling_thread.reset(token)
         return call.result()
+
+    def _check_thread(self, work: Coroutine[Any, Any, object]) -> None:
+        if self._process != process_number():  # the client was created before a `fork`
+            self._process, self._thread = process_number(), acquire()
+        if self._thread.is_current:
+            work.close()
+            raise error("INVALID_REQUEST", reason="the client was called from its own thread")
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
+            for consumer in self._consumers_of_caller():  # the program still has the iterator of a loop that it has left
+                self._run_unless_closed(consumer.stop())
             self.drain()
         else:
             self.close()
 
     @property
     def is_closed(self) -> bool:
-        return self._is_closed
+        return self._closed.locked()
 
     def drain(self, timeout_s: float = DRAIN_TIMEOUT_S) -> None:
         """Finish the running work, then close; see `Client.drain`."""
-        if runs_caller(self._client):  # a function of a worker must not wait for itself
+        # A function, the body of a loop, and a signal handler that interrupts them must not wait for themselves.
+        if runs_caller(self._client) or self._consumers_of_caller():
             threading.Thread(target=Context().run, args=(self.drain, timeout_s), name="mq9-drain").start()
         else:
             self._close(self._client.drain(timeout_s))
@@ -113,19 +143,36 @@ class SyncClient:
         self._close(self._client.close())
 
     def _close(self, work: Coroutine[Any, Any, None]) -> None:
-        if self._is_closed:
-            work.close()  # avoids the warning that it was never awaited
-            return
         try:
-            self._run(work)
+            self._run_unless_closed(work)
         finally:
             self._end()
 
+    def _run_unless_closed(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run work that is right also while another thread closes the client, and releases the background thread."""
+        if self.is_closed:
+            work.close()  # avoids the warning that it was never awaited
+        else:
+            self._check_thread(work)
+            run_in_background(work)
+
     def _end(self) -> None:
-        if not self._is_closed:
-            self._is_closed = True
+        if self._closed.acquire(blocking=False):  # only the first caller gets it
             release(self._thread)
-            receive_loops.uninstall()
+        receive_loops.uninstall()
+
+    @contextmanager
+    def _reading(self, consumer: Consumer) -> Iterator[None]:
+        """In this block, the calling thread or greenlet runs the consumer."""
+        self._readers[consumer] = green.current()
+        try:
+            yield
+        finally:
+            self._readers.pop(consumer, None)
+
+    def _consumers_of_caller(self) -> list[Consumer]:
+        readers = self._readers.copy()
+        return [consumer for consumer, reader in readers.items() if consumer.is_running and reader is green.current()]
 
     mailbox_create: Final = _sync(Client.mailbox_create)
     mailbox_list: Final = _sync(Client.mailbox_list)
@@ -134,10 +181,10 @@ class SyncClient:
     mailbox_remove: Final = _sync(Client.mailbox_remove)
     group_remove: Final = _sync(Client.group_remove)
     send: Final = _sync(Client.send)
-    fetch: Final = _sync(Client.fetch)
+    fetch: Final = _sync(_with_sync_messages(Client.fetch))
     ack: Final = _sync(Client.ack)
     nack: Final = _sync(Client.nack)
-    query: Final = _sync(Client.query)
+    query: Final = _sync(_with_sync_messages(Client.query))
     delete: Final = _sync(Client.delete)
     agent_register: Final = _sync(Client.agent_register)
     agent_report: Final = _sync(Client.agent_report)
@@ -162,7 +209,8 @@ class SyncClient:
     ) -> Message:
         """The next message of a mailbox; see `Client.receive`."""
         receive_loops.install()
-        return self._run(self._client.receive(mail_address, group_name=group_name, timeout_s=timeout_s, sealed_only=sealed_only))
+        receiving = self._client.receive(mail_address, group_name=group_name, timeout_s=timeout_s, sealed_only=sealed_only)
+        return _sync_message(self._run(receiving))
 
     def consume(self, mail_address: str, **options: Unpack[ConsumeOptions]) -> SyncConsumer:
         """Read a mailbox in a loop: `for message in client.consume(address)`; see `Client.consume`."""
@@ -181,7 +229,9 @@ class SyncClient:
         """
 
         async def work() -> None:
-            await self._client.work(mail_address, function, concurrency=concurrency, **options)
+            consumer = self._client.work(mail_address, function, concurrency=concurrency, **options)
+            with self._reading(consumer):
+                await consumer
 
         if green.library():
             with green.private_loop(), asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
@@ -194,7 +244,8 @@ class SyncClient:
 
     def watch(self, mail_address: str, *, urgent_first: bool = False, **start: Unpack[StartOptions]) -> Iterator[Message]:
         """All messages of a mailbox in order, and then new ones as they arrive; see `Client.watch`."""
-        return self.iterate(self._client.watch(mail_address, urgent_first=urgent_first, **start))
+        messages = self.iterate(self._client.watch(mail_address, urgent_first=urgent_first, **start))
+        return (_sync_message(message) for message in messages)
 
     def iterate(self, items: AsyncIterator[Result]) -> Iterator[Result]:
         """The items of an asynchronous iterator of the client."""
@@ -307,15 +358,15 @@ class SyncConsumer:
         self._consumer = consumer
 
     def __iter__(self) -> Iterator[Message]:
-        with LoopSignals(self._consumer.hold) as signals:
+        with LoopSignals(self._consumer.hold) as signals, self._client._reading(self._consumer):  # noqa: SLF001  # for this module
             try:
                 messages = self._client.iterate(aiter(self._consumer))
-                while True:
+                while not self._client.is_closed:
                     with signals.waiting():
                         message = next(messages, None)
                     if message is None:
                         break
-                    yield message
+                    yield _sync_message(message)
             finally:
                 self.stop()
             signals.finish()
@@ -336,5 +387,4 @@ class SyncConsumer:
 
     def stop(self) -> None:
         """Stop; see `Consumer.stop`. Further calls have no effect, also after the client is closed."""
-        if not self._client.is_closed:
-            self._client.run(lambda _: self._consumer.stop())
+        self._client._run_unless_closed(self._consumer.stop())  # noqa: SLF001  # for this module

@@ -1,8 +1,12 @@
-"""The end of `async with mq9.connect()` waits 30 s for running functions. The tests move the clock of the event loop."""
+"""How a client closes: it waits 30 s for running functions, and all callers of `drain` and `close` share this."""
 
 from __future__ import annotations
 
 import asyncio
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 
 import pytest
 
@@ -47,3 +51,114 @@ def test_end_of_the_block_waits_for_a_slow_function(shared_server: ServerProcess
 
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         assert runner.run(main()) == state
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("second", "state"), [("drain", "completed"), ("close", "submitted"), ("impatient", "submitted")])
+async def test_all_callers_wait_for_one_end(shared_server, client, box, second, state):
+    started, finished = asyncio.Event(), asyncio.Event()
+
+    async def slow(_):
+        started.set()
+        await finished.wait()
+
+    async def end(call):
+        await call
+        return worker.is_connected
+
+    task, worker = await client.submit(box, "job"), await mq9.connect(shared_server.url)
+    worker.work(box, slow).start()
+    await started.wait()
+    other = worker.drain(0.001) if second == "impatient" else getattr(worker, second)()
+    ending = asyncio.gather(end(worker.drain()), end(worker.drain()), end(other))
+    if second == "drain":
+        assert (await task.status()).state == "working"
+        finished.set()
+    assert await ending == [False] * 3
+    assert (await task.status()).state == state
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("method", "state"), [("drain", "completed"), ("close", "submitted")])
+async def test_function_ends_its_own_client(shared_server, client, box, method, state):
+    async def last(_):
+        await getattr(worker, method)()
+
+    task = await client.submit(box, "job")
+    async with mq9.connect(shared_server.url) as worker:
+        await worker.work(box, last)
+    assert not worker.is_connected
+    assert (await task.status()).state == state
+
+
+@pytest.mark.anyio
+async def test_body_of_an_async_loop_drains(shared_server, client, box):
+    await client.send(box, "job")
+    worker = await mq9.connect(shared_server.url)
+    async for message in worker.consume(box):
+        await message.ack()
+        await worker.drain(3600)
+        assert not worker.is_connected
+
+
+@pytest.mark.anyio
+async def test_cancelled_drain_closes_at_once(shared_server, client, box):
+    started = asyncio.Event()
+
+    async def endless(_):
+        started.set()
+        await asyncio.Event().wait()
+
+    await client.send(box, "job")
+    worker = await mq9.connect(shared_server.url)
+    worker.work(box, endless).start()
+    await started.wait()
+    draining = asyncio.create_task(worker.drain(3600))
+    await client.mailbox_info(box)
+    draining.cancel()
+    await asyncio.wait([draining])
+    assert draining.cancelled()
+    assert not worker.is_connected
+
+
+def test_threads_close_a_synchronous_client_together(shared_server):
+    for _ in range(5):
+        client, together = mq9.connect_sync(shared_server.url), threading.Barrier(5)
+        box = client.mailbox_create(ttl_s=600)
+        client.send(box, "job")
+
+        def end(call, client=client, together=together):
+            together.wait()
+            call()
+            return client.is_closed
+
+        def read(client=client, box=box, together=together):
+            for _ in client.consume(box):
+                together.wait()
+
+        with ThreadPoolExecutor(5) as threads:
+            reading = threads.submit(read)
+            assert all(threads.map(end, [client.drain, client.drain, client.drain, client.close]))
+            reading.result()
+
+
+@pytest.mark.parametrize("caller", ["loop", "function", "signal handler"])
+def test_synchronous_caller_of_drain_finishes_its_message(shared_server, caller):
+    async def interrupted(_):
+        # The handler runs outside of the function, as it does for a signal from another process.
+        asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGUSR1, context=Context())
+        await asyncio.sleep(0)
+
+    earlier = signal.signal(signal.SIGUSR1, lambda *_: worker.drain(3600))
+    with mq9.connect_sync(shared_server.url) as client:
+        box = client.mailbox_create(ttl_s=600)
+        client.send(box, "job")
+        with mq9.connect_sync(shared_server.url) as worker:
+            if caller == "loop":
+                for _ in worker.consume(box):
+                    worker.drain(3600)
+            else:
+                worker.work(box, interrupted if caller == "signal handler" else lambda _: worker.drain(3600))
+        signal.signal(signal.SIGUSR1, earlier)
+        assert worker.is_closed
+        assert client.mailbox_info(box).groups[0].lag == 0

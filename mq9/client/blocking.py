@@ -1,0 +1,112 @@
+"""Lets code without `async` call the `async` methods of messages, files and contents.
+
+Both kinds of code get the same objects. Nobody would await the coroutine in a program without `async`, so the call would do
+nothing. There, the method does its work and returns the result. This result can also be awaited, for programs that pass it to
+`asyncio.run` or `SyncClient.run`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator
+from functools import wraps
+from types import MethodType
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, TypeVar, cast
+
+from mq9.client.background import acquire, release
+from mq9.client.calls import Call
+
+Params = ParamSpec("Params")
+Result = TypeVar("Result")
+
+
+def run_in_background(work: Coroutine[Any, Any, Result]) -> Result:
+    """Run `work` on the background thread, and wait for its result. The thread stays until then, also if its clients close."""
+    thread = acquire()
+    try:
+        return Call(thread.loop, work).result()
+    finally:
+        release(thread)
+
+
+class Finished:
+    """The result of a call that has done its work. For asyncio, it is a coroutine that returns `plain()` at once."""
+
+    __slots__ = ()
+
+    def plain(self) -> Any:
+        """The result in its ordinary type."""
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        yield from ()
+        return self.plain()
+
+    def send(self, _value: object) -> NoReturn:
+        raise StopIteration(self.plain())
+
+    def throw(self, failure: Any, *_: object) -> NoReturn:
+        raise failure
+
+    def close(self) -> None:
+        """Nothing runs."""
+
+
+class FinishedFlag(Finished, int):
+    """True or False. No class can extend `bool`."""
+
+    def plain(self) -> bool:
+        return bool(self)
+
+    def __repr__(self) -> str:
+        return repr(bool(self))
+
+
+class FinishedBytes(Finished, bytes):
+    """The content of a file."""
+
+    def plain(self) -> bytes:
+        return bytes(self)
+
+
+def finished(_result: None = None) -> Finished:
+    """For a method without a result."""
+    return Finished()
+
+
+class Blockable(Protocol):
+    """An object with methods that `also_blocking` has decorated."""
+
+    def _blocks_caller(self) -> bool:
+        """Whether the caller has no `async`, and the work can proceed while it waits."""
+
+
+Owner = TypeVar("Owner", bound=Blockable)
+
+
+class MaybeCoroutine(Coroutine[Any, Any, Result], Generic[Result]):
+    """For type checkers, which report a plain `Coroutine` that nobody awaits."""
+
+
+class _Method:
+    """On its class, this stays an `async` function, so that `unittest.mock` and other tools treat it as one."""
+
+    def __init__(self, method: Callable[..., Coroutine[Any, Any, Any]], finish: Callable[[Any], Finished]) -> None:
+        @wraps(method)
+        def call(owner: Blockable, /, *args: Any, **kwargs: Any) -> Any:
+            work = method(owner, *args, **kwargs)
+            return finish(run_in_background(work)) if owner._blocks_caller() else work  # noqa: SLF001  # for this module
+
+        self._method = method
+        self._call = call
+
+    def __get__(self, owner: Blockable | None, _kind: type | None = None) -> Callable[..., Any]:
+        return self._method if owner is None else MethodType(self._call, owner)
+
+
+def also_blocking(
+    finish: Callable[[Any], Finished],
+) -> Callable[
+    [Callable[Concatenate[Owner, Params], Coroutine[Any, Any, Result]]],
+    Callable[Concatenate[Owner, Params], MaybeCoroutine[Result]],
+]:
+    """A decorator for an `async` method. `finish` makes its result awaitable."""
+    return lambda method: cast("Any", _Method(method, finish))

@@ -1,0 +1,76 @@
+"""One task closes a client. All callers of `drain` and `close` wait for this task, from any event loop.
+
+The task belongs to none of them, because closing cancels the functions of workers, which can be callers too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from typing import Any
+
+from mq9.client import green
+from mq9.client.background import Signal
+
+Stage = Callable[[], Coroutine[Any, Any, None]]
+
+
+class Closing:
+    """The end of one client: `finish` lets its work end, and `close` runs after that, or when a caller will not wait longer."""
+
+    def __init__(self, finish: Stage, close: Stage) -> None:
+        self._finish = finish
+        self._close = close
+        self._lock = green.thread_lock()
+        self._task: asyncio.Task[None] | None = None
+        self._may_close = Signal()
+        self._ended = Signal()
+
+    @property
+    def has_begun(self) -> bool:
+        return self._task is not None
+
+    def begin(self, timeout_s: float) -> None:
+        """Begin unless another caller has. `finish` gets at most `timeout_s` from now."""
+        if self._ended.is_set():
+            return
+        if timeout_s > 0:
+            asyncio.get_running_loop().call_later(timeout_s, self._may_close.set)
+        else:
+            self._may_close.set()
+        with self._lock:
+            if self._task is None or not self._task.get_loop().is_running():  # a loop that has stopped would never close
+                self._task = asyncio.create_task(self._run(), context=Context())
+
+    async def wait(self) -> None:
+        """Wait until the client is closed. If the caller is cancelled, the client closes at once."""
+        try:
+            await self._ended.wait()
+        except asyncio.CancelledError:
+            self.begin(0)
+            await self._ended.wait()
+            raise
+        if self._task is not None and self._task.done() and not self._task.cancelled():
+            self._task.result()
+
+    async def _run(self) -> None:
+        try:
+            if not self._may_close.is_set():
+                await self._finish_in_time()
+        finally:  # also when the event loop ends, and cancels all its tasks
+            try:
+                await self._close()
+            finally:
+                self._ended.set()
+
+    async def _finish_in_time(self) -> None:
+        finishing = asyncio.create_task(self._finish())
+        finishing.add_done_callback(lambda _: self._may_close.set())
+        try:
+            await self._may_close.wait()
+        finally:
+            finishing.cancel()
+            await asyncio.wait([finishing])
+        if not finishing.cancelled():
+            finishing.result()
