@@ -236,7 +236,7 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands):
         if runs_caller(self):
             return
         for consumer in tuple(self._reading.consumers) if self._reading else ():
-            if consumer.waits_for_caller:  # its loop cannot end while the caller waits here
+            if consumer._waits_for_caller:  # noqa: SLF001  # its loop cannot end while the caller waits here
                 await consumer.stop()
         await self._wait_closed()
 

@@ -231,7 +231,7 @@ class Consumer:
             raise self._failure
 
     @property
-    def waits_for_caller(self) -> bool:
+    def _waits_for_caller(self) -> bool:
         """Whether the current task has a message from the `async for` loop of this consumer."""
         return self._loop_task is asyncio.current_task()
 
@@ -243,7 +243,7 @@ class Consumer:
         calls `drain`, it does not wait for itself.
         """
         self.stop_fetching()
-        if self._function is None and (self._loop_task is None or self.waits_for_caller):
+        if self._function is None and (self._loop_task is None or self._waits_for_caller):
             await self.stop()
         elif self.is_running and _running_for.get() is not self:
             await self._ended.wait()  # the workers end by themselves; a loop in another task stops the consumer

@@ -147,7 +147,7 @@ def test_synchronous_caller_of_drain_finishes_its_message(shared_server, caller)
     async def interrupted(_):
         # The handler runs outside of the function, as it does for a signal from another process.
         asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGUSR1, context=Context())
-        await asyncio.sleep(0)
+        await asyncio.to_thread(int)  # lets the event loop run
 
     earlier = signal.signal(signal.SIGUSR1, lambda *_: worker.drain(3600))
     with mq9.connect_sync(shared_server.url) as client:

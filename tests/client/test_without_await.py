@@ -7,7 +7,6 @@ import contextlib
 import inspect
 import io
 from functools import partial
-from unittest import mock
 
 import pytest
 
@@ -78,7 +77,7 @@ def test_wrappers_have_no_async_method():
 
 
 @pytest.mark.parametrize("payload", [b"small", CONTENT], ids=["inline", "object"])
-def test_no_method_of_what_a_synchronous_client_returns_gives_a_coroutine(sync, box, walk, payload):
+def test_synchronous_client_gives_no_coroutine(sync, box, walk, payload):
     sync.send(box, io.BytesIO(payload))
     assert walk(sync.fetch(box)) == walk(sync.query(box)) == walk(next(sync.watch(box))) == []
     assert walk(sync.receive(box, group_name="single")) == []
@@ -87,7 +86,7 @@ def test_no_method_of_what_a_synchronous_client_returns_gives_a_coroutine(sync, 
         break
 
 
-def test_no_method_of_what_a_function_gets_or_returns_gives_a_coroutine(sync, box, walk):
+def test_function_and_its_caller_get_no_coroutine(sync, box, walk):
     found = []
 
     def function(value: dict, task):
@@ -183,5 +182,6 @@ def test_mistakes_raise_at_once(shared_server):
             message.ack()
 
 
-def test_mock_of_a_message_can_be_awaited():
-    assert isinstance(mock.create_autospec(mq9.Message, instance=True).ack, mock.AsyncMock)
+def test_class_still_has_async_methods():
+    """Libraries for mocks decide by this whether a program can await the method."""
+    assert inspect.iscoroutinefunction(mq9.Message.ack)
