@@ -10,7 +10,7 @@ import pytest
 from anyio.lowlevel import checkpoint
 
 import mq9
-from sdk.conformance.broker import scripted_broker
+from sdk.conformance.broker import NO_MESSAGES, scripted_broker
 from sdk.conformance.driver import DEADLINE_S, Driver, DriverError
 from tests.client.server import MESSAGE, TOO_MANY_WAIT, ScriptedServer
 from tests.conftest import MakeServer
@@ -65,7 +65,12 @@ async def test_order_after_cancelled_receive(sdk: Driver, nats_server: NatsServe
         receiving = asyncio.create_task(client.receive("box"))
         for _ in range(20):  # time for a FETCH that comes too early
             await client.send("other", "x")
-        assert unanswered.empty() or time.monotonic() > patient_until_s
+        if not unanswered.empty() and time.monotonic() > patient_until_s:
+            sdk.cancel_running()
+            await asyncio.gather(receiving, return_exceptions=True)
+            broker.answer = lambda _: NO_MESSAGES
+            pytest.skip("the machine was too slow: the client had stopped waiting for the reply to its release")
+        assert unanswered.empty()
         await broker.respond(release, {"error": ""})
         command, fetch = await unanswered.get()
         assert command == "FETCH"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
@@ -166,18 +167,20 @@ async def test_time_limit(client: Any, mailbox: Mailbox) -> None:
 async def test_next_attempt_arrives_early(client: Any, mailbox: Mailbox) -> None:
     """Y4: the limit of the broker ends first. The client returns the next attempt while the function still runs."""
     mailbox.add(1, {"mq9-attempt-timeout": "1"})
+    runs_until_s = time.monotonic() + 1
     worker = await client.work(BOX, concurrency=2)
     first = await worker.event("run")
     mailbox.add(1, {"mq9-attempt-timeout": "1"}, fence="again", deliveries=2)
     outcomes: list[Any] = [asyncio.ensure_future(each) for each in (mailbox.next("MSG.ACK"), worker.event("run"))]
     done, (other,) = await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
     other.cancel()
-    if outcomes[0] in done:
-        assert (outcomes[0].result()["outcome"], outcomes[0].result()["fence"]) == ("release", "again")
-    else:  # a slow machine: the first attempt had ended
-        assert outcomes[1].result().message.fence == "again"
+    may_have_ended = time.monotonic() > runs_until_s
     await first.event("stopped")
     mailbox.broker.answer = lambda _: NO_MESSAGES
+    if outcomes[0] not in done and may_have_ended:
+        pytest.skip("the machine was too slow: the first attempt had ended before the next one arrived")
+    assert outcomes[0] in done, "both attempts run at the same time"
+    assert (outcomes[0].result()["outcome"], outcomes[0].result()["fence"]) == ("release", "again")
 
 
 @pytest.mark.parametrize("limit", ["mq9-attempt-timeout", "mq9-rate-limit"])

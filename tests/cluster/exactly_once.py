@@ -50,6 +50,8 @@ class Pipeline:
         self.is_sending = True
         self.is_over = False
         self._requests = itertools.count(1)
+        self._finished: set[tuple[str, int]] = set()  # mailbox and msg_id of the acknowledged messages
+        self._late_report: asyncio.Event | None = None  # the next worker that gets messages must report them too late
 
     async def connect(self) -> Client:
         servers = [broker.url for broker in self.cluster.brokers.values()]
@@ -117,6 +119,18 @@ class Pipeline:
 
         await until(f"{more} more outputs", is_reached, PATIENCE_S)
 
+    async def report_too_late(self) -> None:
+        """A worker keeps its messages until another one has finished them, and then finishes them too."""
+        self._late_report = reported = asyncio.Event()
+        await asyncio.wait_for(reported.wait(), 2 * PATIENCE_S)
+
+    async def _finish_second(self, client: Client, source: str, target: str, messages: list[dict[str, Any]]) -> None:
+        async def is_finished() -> bool:
+            return all((source, message["msg_id"]) in self._finished for message in messages)
+
+        await until("another worker to finish the messages", is_finished, PATIENCE_S)
+        await self._finish(client, source, target, messages)
+
     async def _send(self, client: Client, lane: int) -> None:
         while self.is_sending:
             number = self.sent[lane]
@@ -131,6 +145,11 @@ class Pipeline:
         while not self.is_over:
             messages = (await self.command(client, f"MSG.FETCH.{source}{lane}", fetch)).get("messages")
             if not messages:
+                continue
+            if reported := self._late_report:
+                self._late_report = None
+                await self._finish_second(client, f"{source}{lane}", f"{target}{lane}", messages)
+                reported.set()
                 continue
             accident = self.rng.random()
             if accident < 0.005:
@@ -180,6 +199,7 @@ class Pipeline:
             self.counts["rejected acknowledgements"] += 1
             return
         assert not reply["error"], reply
+        self._finished.update((source, msg_id) for msg_id in body["msg_ids"])
         if target.startswith("out"):
             self.arrived += len(messages)
 

@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 from tests.cluster.load import pause
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
+from tests.meta.cluster import until
 
 SENDS: Final = 200  # acknowledged sends that prove that the cluster works
 AFTER_SESSION_S: Final = 1.5 * DEFAULT_TIMES["session_s"]  # longer than a session
@@ -62,6 +63,18 @@ async def kill_quickly(cluster: Cluster, load: Progress) -> None:
     await start(cluster, name)
     await cluster.settled()
     await load.acknowledged(SENDS)
+
+
+async def return_from_fault_point(cluster: Cluster) -> None:
+    """Wait until a broker has been killed at the fault point of faulty_brokers.py, and start it again."""
+
+    async def killed() -> str | None:
+        return next((name for name, broker in cluster.brokers.items() if not broker.running), None)
+
+    name = await until("a broker to reach the fault point", killed)
+    cluster.kill(name)  # closes its pipe
+    await start(cluster, name)
+    await cluster.settled()
 
 
 async def kill_two_in_turn(cluster: Cluster, load: Progress) -> None:

@@ -8,12 +8,20 @@ numbers     a slot stores messages of other slots again when it receives them ag
 fences      a lease accepts every fencing token
 patience    not faulty: a broker that stops waits longer for the reports of pushed messages, so that a test
 can be slow
+correct     not faulty, for the fault point
+
+All these brokers have a fault point: if the directory of the cluster has the file CRASH_AT_ARRIVAL, the next broker that has
+stored messages of another slot deletes the file, and is killed before it confirms them.
 """
 
 from __future__ import annotations
 
 import os
+import signal
 import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
 
 from broker_node.__main__ import run
 from broker_node.cluster import node
@@ -28,6 +36,8 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.writing.transfers import Transfers
 from mq9.settings import resolve
 from mq9.v1 import meta_pb2 as meta
+
+CRASH_AT_ARRIVAL: Final = "crash-at-arrival"
 
 
 class EndlessSession(BrokerSession):
@@ -68,6 +78,19 @@ class ImpatientLeader(Leader):
         super()._advance()
 
 
+def add_fault_point(trigger: Path) -> None:
+    confirm = Transfers._on_stored
+
+    def on_stored(transfers: Transfers, failure: object, *arguments: object) -> None:
+        if failure is None:
+            with suppress(FileNotFoundError):
+                trigger.unlink()
+                os.kill(os.getpid(), signal.SIGKILL)
+        confirm(transfers, failure, *arguments)
+
+    setattr(Transfers, "_on_stored", on_stored)  # noqa: B010  # only this process has the fault point
+
+
 def main(rule: str) -> int:
     if rule == "lease":
         setattr(node, "BrokerSession", EndlessSession)  # noqa: B010  # this makes the broker faulty
@@ -82,9 +105,11 @@ def main(rule: str) -> int:
         setattr(Group, "fenced", lambda group, _, msg_id: group.by_id.get(msg_id) or Delivery(0, 0, msg_id))  # noqa: B010  # see above
     elif rule == "patience":
         setattr(node, "SETTLE_S", 30.0)  # noqa: B010  # see above
-    else:
+    elif rule != "correct":
         raise SystemExit(f"no such rule: {rule}")
-    return run(resolve({}, os.environ))
+    settings = resolve({}, os.environ)
+    add_fault_point(Path(settings.data_dir).parents[1] / CRASH_AT_ARRIVAL)
+    return run(settings)
 
 
 if __name__ == "__main__":

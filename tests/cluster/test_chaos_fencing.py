@@ -119,9 +119,10 @@ async def test_paused_owner_without_a_lease_is_detected(tmp_path: Path) -> None:
         assert await delivered_by_paused_owner(cluster, has_long_session=True)
 
 
-async def lost_with_the_owner(cluster: Cluster) -> tuple[int, list[str]]:
+async def lost_with_the_owner(cluster: Cluster, *, replies: int = 0) -> tuple[int, list[str]]:
     """Send to a mailbox while all brokers but its owner are paused. Then kill all, and wipe the owner.
 
+    `replies`: the owner gets the time to reply to this many of these messages.
     Returns the number of acknowledged messages, and those of them that are lost.
     """
     with cluster.brokers["b0"].dial() as client:
@@ -138,8 +139,9 @@ async def lost_with_the_owner(cluster: Cluster) -> tuple[int, list[str]]:
             cluster.pause(name)
         for number in range(COUNT):
             client.pub(f"$mq9.AI.MSG.SEND.{BOX}".encode(), b"after.%d" % number, reply=b"replies.%d" % number)
+        frames = [await asyncio.to_thread(client.next_frame) for _ in range(replies)]
         await pause(0.3)  # shorter than a session: at its end, the paused replicas leave the in-sync set
-        frames = client.flush()
+        frames += client.flush()
         assert inbox
         acknowledged += [f"after.{frame.subject.rpartition(b'.')[2].decode()}" for frame in frames if not frame.json()["error"]]
     cluster.kill(owner)
@@ -164,6 +166,6 @@ async def test_acknowledged_messages_survive_their_owner(tmp_path: Path) -> None
 @pytest.mark.slow
 async def test_ack_before_replication_is_detected(tmp_path: Path) -> None:
     async with ClusterWithoutReplication(tmp_path, metas=1, meta_settings=LONG_SESSIONS) as cluster:
-        count, lost = await lost_with_the_owner(cluster)
+        count, lost = await lost_with_the_owner(cluster, replies=COUNT)
         assert count == 2 * COUNT
         assert lost

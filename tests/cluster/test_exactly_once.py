@@ -11,6 +11,7 @@ import pytest
 
 from tests.cluster import faults
 from tests.cluster.exactly_once import Pipeline
+from tests.cluster.faulty_brokers import CRASH_AT_ARRIVAL
 from tests.cluster.processes import Cluster
 
 # If a paused broker does not reply, nats-py forgets the connection without closing it.
@@ -59,10 +60,20 @@ async def test_each_input_causes_one_output_for_long(tmp_path: Path) -> None:
         assert await run(cluster, [rng.choice(faults.FAULTS) for _ in range(LONG_FAULTS)], LONG_INPUTS) == (0, 0)
 
 
+async def _report_too_late(_: Cluster, pipeline: Pipeline) -> None:
+    await pipeline.report_too_late()
+
+
+async def _crash_at_arrival(cluster: Cluster, pipeline: Pipeline) -> None:
+    (cluster.directory / CRASH_AT_ARRIVAL).touch()
+    await faults.return_from_fault_point(cluster)
+    await pipeline.acknowledged(faults.SENDS)
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("faulty", [ClusterWithoutFences, ForgetfulCluster])
-async def test_violations_are_detected(tmp_path: Path, faulty: type[Cluster]) -> None:
-    """Without it, the tests above prove little. It needs a kill at the right moment, which is likely but not certain."""
+@pytest.mark.parametrize(("faulty", "fault"), [(ClusterWithoutFences, _report_too_late), (ForgetfulCluster, _crash_at_arrival)])
+async def test_violations_are_detected(tmp_path: Path, faulty: type[Cluster], fault: faults.Fault) -> None:
+    """Without it, the tests above prove little."""
     async with faulty(tmp_path, metas=1) as cluster:
-        _, repeated = await run(cluster, [faults.kill_quickly] * 3, inputs=10_000)
+        _, repeated = await run(cluster, [fault])
         assert repeated

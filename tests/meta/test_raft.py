@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -288,9 +289,13 @@ def test_only_a_quiet_commit_is_not_announced(bench: Bench, is_quiet: bool) -> N
 
 
 def test_a_node_rests_until_its_next_step(bench: Bench) -> None:
+    deadline_s = time.monotonic() + TUNING.election_min_s
     bench.append(1, (1, 0), (1, b"a"))
     rest_s = bench.node.rest_s()
-    assert rest_s is None or rest_s <= TUNING.election_max_s  # None: a busy machine has missed the deadline
+    if rest_s is None and time.monotonic() > deadline_s:
+        pytest.skip("the machine was too slow: the time for an election has come")
+    assert rest_s is not None
+    assert rest_s <= TUNING.election_max_s
     bench.node._SyncObj__raftElectionDeadline = 0
     assert bench.node.rest_s() is None  # it looks for a leader
     bench.lead()

@@ -62,32 +62,37 @@ def test_query_matches_expected_documents(index: TextIndex, query: str, docs: li
 
 
 def test_prefix_of_name_ranks_below_exact_word(index: TextIndex) -> None:
-    assert found(index, "translator triage") == [5, 2] or found(index, "translator triage") == [2, 5]
+    assert found(index, "transl triage") == [2, 5]
+    assert found(index, "translator gith") == [5, 2]
     scores = dict(index.search("transl", 10, prefixes=True)[0])
     assert scores[5] < dict(index.search("translator", 10, prefixes=True)[0])[5]
     assert found(index, "transl", prefixes=False) == []
 
 
 @pytest.mark.parametrize(
-    "query",
+    ("query", "docs"),
     [
-        "it's",
-        "c++:",
-        'an "unbalanced quote',
-        "AND",
-        "OR NOT (",
-        "name:x",
-        "[1 TO 2]",
-        "a^b~2 *?",
-        "\\",
-        "\x00",
-        "",
-        "   ",
-        "+" * 5000,
+        ("triage's", {2}),
+        ("c++: triage", {2}),
+        ('one "unbalanced triage', {2}),
+        ('"bugs triage"', {2}),  # no phrase
+        ("triage AND pollution", {1, 2}),
+        ("triage OR NOT (pollution", {1, 2}),
+        ("+triage -pollution", {1, 2}),
+        ("name:pollution", {1}),  # the word is not in the name
+        ("[pollution TO triage]", {1, 2}),
+        ("triage^0 pollutoin~2 contr*", {2}),
+        ("*", set()),
+        ("\\triage", {2}),
+        ("\x00triage", {2}),
+        ("AND", set()),
+        ("", set()),
+        ("   ", set()),
+        pytest.param("+" * 5000, set(), id="many signs"),
     ],
 )
-def test_query_syntax_is_plain_text(index: TextIndex, query: str) -> None:
-    index.search(query, 10, prefixes=True)
+def test_query_syntax_is_plain_text(index: TextIndex, query: str, docs: set[int]) -> None:
+    assert set(found(index, query)) == docs
 
 
 @pytest.mark.fuzz
@@ -109,7 +114,7 @@ def test_index_replaces_and_removes_documents() -> None:
     index.change([(1, CardText("a", "apples")), (2, CardText("b", "bananas"))], ())
     index.change([(3, CardText("a", "cherries"))], [1])
     assert found(index, "apples") == []
-    assert found(index, "cherries bananas") == [2, 3] or found(index, "cherries bananas") == [3, 2]
+    assert sorted(found(index, "cherries bananas")) == [2, 3]
     index.change((), [2, 3, 99])
     assert index.documents == 0
 
