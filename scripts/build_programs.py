@@ -12,11 +12,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from sdk.conformance import sdks
-from tests.deploy.rendering import CHECK, HELM
+from tests.deploy.rendering import CHECK, HELMS
 from tests.interop.programs import NATS_CLI, PROGRAMS, Program, prepare
 
 # The client for C# is last, because scripts/system-packages may still be installing .NET.
-ALL = (CHECK, sdks.RUST_PACKAGE, HELM, sdks.JAVA_PACKAGE, NATS_CLI, *PROGRAMS, *sdks.PROGRAMS.values())
+ALL = (CHECK, sdks.RUST_PACKAGE, *HELMS, sdks.JAVA_PACKAGE, NATS_CLI, *PROGRAMS, *sdks.PROGRAMS.values())
 
 
 def build(program: Program) -> str:

@@ -13,8 +13,8 @@ import pytest
 from scripts.dist import PARTS, PATH, ROOT, VERSION
 from sdk.conformance.sdks import DOTNET, PROGRAMS
 from tests.conftest import MakeServer
-from tests.deploy.rendering import HELM, KUBERNETES
-from tests.interop.programs import COPY_JARS, JVM, UNREACHABLE, prepare
+from tests.deploy.rendering import HELMS, KUBERNETES
+from tests.interop.programs import COPY_JARS, JVM, UNREACHABLE, Program, prepare
 from tests.support.process import Process
 from tests.support.server import parse_ready
 
@@ -91,8 +91,9 @@ def test_python_package(package: str, tmp_path: Path) -> None:
         server.stop()
 
 
-def test_chart(tmp_path: Path) -> None:
-    path = f"{Path(prepare(HELM)[0]).parent}{os.pathsep}{PATH}"
+@pytest.mark.parametrize("helm", HELMS, ids=lambda helm: helm.name)
+def test_chart(tmp_path: Path, helm: Program) -> None:
+    path = f"{Path(prepare(helm)[0]).parent}{os.pathsep}{PATH}"
     build("chart", tmp_path, PATH=path)
     assert "kind: StatefulSet" in shell(f"helm template chart/mq9-{VERSION}.tgz --kube-version {KUBERNETES}", tmp_path, PATH=path)
 

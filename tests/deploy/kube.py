@@ -9,9 +9,21 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-from tests.deploy.rendering import KUBERNETES
+from tests.deploy.rendering import KUBERNETES, Manifest, rendered
 
-_KINDS = {"v1": ("Secret", "Pod", "PersistentVolumeClaim"), "apps/v1": ("StatefulSet",)}
+# Helm 4 asks the API for the kind of each manifest, and not only for those of `lookup`.
+_KINDS = {
+    "v1": ("ConfigMap", "PersistentVolumeClaim", "Pod", "Secret", "Service", "ServiceAccount"),
+    "apps/v1": ("Deployment", "StatefulSet"),
+    "networking.k8s.io/v1": ("NetworkPolicy",),
+    "policy/v1": ("PodDisruptionBudget",),
+}
+
+
+def upgraded(objects: list[Manifest], values: Manifest) -> list[Manifest]:
+    """The manifests of an upgrade in a cluster with these objects. The API has no schemas for the validation of Helm 4."""
+    with kubernetes(objects) as address:
+        return rendered(values, "--dry-run=server", "--is-upgrade", "--disable-openapi-validation", "--kube-apiserver", address)
 
 
 def _prefix(version: str) -> str:
@@ -22,11 +34,12 @@ def _prefix(version: str) -> str:
 def kubernetes(objects: list[dict[str, Any]]) -> Iterator[str]:
     """Start an API that contains only these objects, and return its address."""
     major, minor = KUBERNETES.split(".")
-    apps = {"groupVersion": "apps/v1", "version": "v1"}
+    names = [version.removesuffix("/v1") for version in _KINDS if "/" in version]
+    groups = [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in names]
     pages: dict[str, Any] = {
         "/version": {"major": major, "minor": minor, "gitVersion": f"v{KUBERNETES}.0"},
         "/api": {"kind": "APIVersions", "versions": ["v1"]},
-        "/apis": {"kind": "APIGroupList", "apiVersion": "v1", "groups": [{"name": "apps", "versions": [apps]}]},
+        "/apis": {"kind": "APIGroupList", "apiVersion": "v1", "groups": groups},
     }
     for version, kinds in _KINDS.items():
         resources = [{"name": f"{kind.lower()}s", "namespaced": True, "kind": kind, "verbs": ["get"]} for kind in kinds]

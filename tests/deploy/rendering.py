@@ -1,6 +1,7 @@
 """Renders the chart with the real Helm, and reads the compose file with the loader of Compose.
 
-Both tools are built from Go modules once. Helm compiles for minutes, so it comes from conda-forge if micromamba is installed.
+If micromamba is installed, Helm 3 and Helm 4 come from conda-forge, and each test uses both. Otherwise Helm 3 is built from its
+Go module, as the other tool is.
 """
 
 from __future__ import annotations
@@ -40,15 +41,20 @@ _COMPILED_HELM = Program(
     ("{build}/helm",),
     root=TOOLS,
 )
-_PACKAGE = ("--override-channels", "--channel=conda-forge", "kubernetes-helm=3.19.0")  # the release for KUBERNETES
-_PACKAGED_HELM = Program(
-    "helm",
-    "helm",
-    fetch=(("micromamba", "create", "--yes", "--prefix={source}/package", *_PACKAGE),),
-    command=("{source}/package/bin/helm",),
-    root=TOOLS,
-)
-HELM = _PACKAGED_HELM if shutil.which("micromamba") else _COMPILED_HELM
+
+
+def _packaged_helm(version: str) -> Program:
+    package = ("--override-channels", "--channel=conda-forge", f"kubernetes-helm={version}")
+    return Program(
+        f"helm {version}",
+        "helm",
+        fetch=(("micromamba", "create", "--yes", "--prefix={source}/package", *package),),
+        command=("{source}/package/bin/helm",),
+        root=TOOLS,
+    )
+
+
+HELMS = (_packaged_helm("3.19.0"), _packaged_helm("4.2.0")) if shutil.which("micromamba") else (_COMPILED_HELM,)
 CHECK = Program(
     "the checker of manifests and compose files",
     "check",
@@ -87,12 +93,28 @@ def run(program: Program, *arguments: str, stdin: str = "", home: Path | None = 
 
 
 def rendered(values: Manifest, *arguments: str, release: str = "box", namespace: str = "agents") -> list[Manifest]:
-    """All manifests of the chart with these values. The strict checker must accept them."""
-    text = run(
-        HELM, "template", release, str(CHART), "--namespace", namespace, "--values", "-", *arguments, stdin=json.dumps(values)
-    )
-    run(CHECK, "manifests", stdin=text)
-    return [document for document in yaml.load_all(text, yaml.CSafeLoader) if document]
+    """All manifests of the chart with these values. The strict checker must accept them, and all versions of Helm must agree."""
+    command = ("template", release, str(CHART), "--namespace", namespace, "--kube-version", KUBERNETES, "--values", "-")
+    texts, rejections = [], []
+    for helm in HELMS:
+        try:
+            texts.append(run(helm, *command, *arguments, stdin=json.dumps(values)))
+        except RejectedError as rejection:
+            rejections.append(rejection)
+    if rejections:
+        assert not texts, f"only one version of Helm rejects the values: {rejections}"
+        assert len({frozenset(str(each).splitlines()) for each in rejections}) == 1, rejections
+        raise rejections[0]
+    run(CHECK, "manifests", stdin=texts[0])
+    first, *others = ([document for document in yaml.load_all(text, yaml.CSafeLoader) if document] for text in texts)
+    for other in others:
+        assert _without_secrets(other) == _without_secrets(first)
+    return first
+
+
+def _without_secrets(manifests: list[Manifest]) -> list[Manifest]:
+    """Each run of Helm generates other values for them."""
+    return [each | {"data": sorted(each["data"])} if each["kind"] == "Secret" else each for each in manifests]
 
 
 def of_kind(manifests: Sequence[Manifest], kind: str, component: str = "") -> list[Manifest]:

@@ -18,12 +18,12 @@ from meta_service.settings import FIELDS as META_FIELDS
 from meta_service.settings import parse_members
 from meta_service.settings import resolve as resolve_meta
 from mq9.settings import FIELDS, Settings, meta_addresses, resolve
-from tests.deploy.kube import kubernetes
+from tests.deploy.kube import upgraded
 from tests.deploy.rendering import (
     BUILDS_TOOLS,
     CHART,
     CHECK,
-    HELM,
+    HELMS,
     Manifest,
     RejectedError,
     environment,
@@ -33,6 +33,7 @@ from tests.deploy.rendering import (
     run,
     selects,
 )
+from tests.interop.programs import Program
 
 COMPONENT = "app.kubernetes.io/component"
 ANYBODY = "anybody"
@@ -464,8 +465,9 @@ def test_invalid_values_are_rejected_with_their_path(values: dict[str, Any], pat
     assert path in str(failure.value)
 
 
-def test_helm_lint_reports_no_problem() -> None:
-    assert "0 chart(s) failed" in run(HELM, "lint", str(CHART), "--strict")
+@pytest.mark.parametrize("helm", HELMS, ids=lambda helm: helm.name)
+def test_helm_lint_reports_no_problem(helm: Program) -> None:
+    assert "0 chart(s) failed" in run(helm, "lint", str(CHART), "--strict")
 
 
 def test_checker_rejects_invalid_manifests() -> None:
@@ -498,7 +500,6 @@ def test_generated_secrets_are_long_and_unique() -> None:
 def test_upgrade_keeps_the_existing_secrets(mode: str) -> None:
     values = {"auth": {"mode": mode}}
     installed = of_kind(rendered(values), "Secret")
-    with kubernetes(installed) as address:
-        upgraded = of_kind(rendered(values, "--dry-run=server", "--is-upgrade", "--kube-apiserver", address), "Secret")
-    assert _data(upgraded) == _data(installed)
-    assert {each["metadata"]["annotations"]["helm.sh/resource-policy"] for each in upgraded} == {"keep"}
+    secrets = of_kind(upgraded(installed, values), "Secret")
+    assert _data(secrets) == _data(installed)
+    assert {each["metadata"]["annotations"]["helm.sh/resource-policy"] for each in secrets} == {"keep"}

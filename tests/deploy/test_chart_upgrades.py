@@ -13,7 +13,7 @@ from meta_service.settings import MetaSettings
 from meta_service.settings import resolve as resolve_meta
 from mq9.v1 import meta_pb2 as meta
 from tests.deploy.composition import program_path
-from tests.deploy.kube import kubernetes
+from tests.deploy.kube import upgraded
 from tests.deploy.rendering import BUILDS_TOOLS, Manifest, RejectedError, environment, of_kind, rendered
 from tests.meta.cluster import MetaCluster, bootstrapped
 from tests.meta.test_state import register
@@ -45,11 +45,6 @@ def _meta_settings(manifests: list[Manifest], **flags: int) -> MetaSettings:
     (numbers,) = of_kind(manifests, "ConfigMap", "meta")
     assert container["envFrom"] == [{"configMapRef": {"name": numbers["metadata"]["name"]}}]
     return resolve_meta(flags, numbers["data"] | environment(container, "box-mq9-meta-0"))
-
-
-def _upgraded(objects: list[Manifest], values: Manifest) -> list[Manifest]:
-    with kubernetes(objects) as address:
-        return rendered(values, "--dry-run=server", "--is-upgrade", "--kube-apiserver", address)
 
 
 @pytest.mark.parametrize(
@@ -96,9 +91,9 @@ def test_number_of_brokers_changes_no_pod(values: Manifest, limits: tuple[int, i
 @pytest.mark.parametrize("before", [_brokers(2), {"meta": {"settings": {"replication_factor": 2}}}])
 def test_checks_know_the_installed_replication(before: Manifest) -> None:
     objects = _installed(before)
-    assert _upgraded(objects, _brokers(2))
+    assert upgraded(objects, _brokers(2))
     with pytest.raises(RejectedError, match="has 2 replicas"):
-        _upgraded(objects, _brokers(1))
+        upgraded(objects, _brokers(1))
 
 
 @pytest.mark.parametrize(
@@ -133,8 +128,8 @@ def test_contradicting_values_are_refused(values: Manifest, text: str) -> None:
 def test_harmful_upgrades_are_refused(values: Manifest, text: str) -> None:
     objects = _installed({})
     with pytest.raises(RejectedError, match=text):
-        _upgraded(objects, values)
-    assert _upgraded(objects, values | {"upgradeChecks": False})
+        upgraded(objects, values)
+    assert upgraded(objects, values | {"upgradeChecks": False})
 
 
 @pytest.mark.parametrize(
@@ -143,43 +138,43 @@ def test_harmful_upgrades_are_refused(values: Manifest, text: str) -> None:
 )
 def test_growing_keeps_the_token_and_the_immutable_fields(before: Manifest, after: Manifest) -> None:
     objects = _installed(before)
-    upgraded = _upgraded(objects, after)
-    assert of_kind(upgraded, "Secret", "broker") == of_kind(
+    manifests = upgraded(objects, after)
+    assert of_kind(manifests, "Secret", "broker") == of_kind(
         [each for each in objects if each["kind"] == "Secret"], "Secret", "broker"
     )
-    old, new = (of_kind(each, "StatefulSet", "broker")[0]["spec"] for each in (objects, upgraded))
+    old, new = (of_kind(each, "StatefulSet", "broker")[0]["spec"] for each in (objects, manifests))
     assert all(old[key] == new[key] for key in ("selector", "serviceName", "podManagementPolicy"))
-    assert not of_kind(upgraded, "Pod", "drain-check")
+    assert not of_kind(manifests, "Pod", "drain-check")
 
 
 def test_volumes_of_an_earlier_installation_count() -> None:
     claims = [_object("PersistentVolumeClaim", f"data-box-mq9-meta-{number}") for number in range(2)]
-    assert _upgraded(claims, {})
-    assert _upgraded([*claims, *_installed(SINGLE)], SINGLE)  # after the rollback of a conversion
+    assert upgraded(claims, {})
+    assert upgraded([*claims, *_installed(SINGLE)], SINGLE)  # after the rollback of a conversion
     for values in (SINGLE, {"meta": {"replicas": 1}}):
         with pytest.raises(RejectedError, match="remain from an earlier cluster"):
-            _upgraded(claims, values)
+            upgraded(claims, values)
 
 
 def test_volumes_of_brokers_count_without_their_pods() -> None:
     claims = [_object("PersistentVolumeClaim", f"data-box-mq9-{name}") for name in ("meta-1", "broker-0", "broker-1")]
-    assert _upgraded(claims, _brokers(2))
+    assert upgraded(claims, _brokers(2))
     with pytest.raises(RejectedError, match="has 2 replicas"):
-        _upgraded(claims, _brokers(1))
+        upgraded(claims, _brokers(1))
 
 
 @pytest.mark.parametrize("role", ["broker", "meta"])
 def test_rolling_update_needs_the_other_pods(role: str) -> None:
     objects = _installed({}, not_ready=f"box-mq9-{role}-0")
     with pytest.raises(RejectedError, match=f"not ready: box-mq9-{role}-0"):
-        _upgraded(objects, CHANGED)
-    assert _upgraded(objects, _brokers(4))  # restarts no pod
-    assert _upgraded(_installed({}, not_ready=f"box-mq9-{role}-2"), CHANGED)  # begins with the pod that is not ready
+        upgraded(objects, CHANGED)
+    assert upgraded(objects, _brokers(4))  # restarts no pod
+    assert upgraded(_installed({}, not_ready=f"box-mq9-{role}-2"), CHANGED)  # begins with the pod that is not ready
 
 
 @pytest.mark.anyio
 async def test_hook_stops_the_removal_of_a_broker_without_a_drain(tmp_path: Path) -> None:
-    (hook,) = of_kind(_upgraded(_installed(_brokers(4)), {}), "Pod", "drain-check")
+    (hook,) = of_kind(upgraded(_installed(_brokers(4)), {}), "Pod", "drain-check")
     (container,) = hook["spec"]["containers"]
     async with MetaCluster(tmp_path, size=1, lease_s=60, session_s=120) as cluster, cluster.client() as client:
         await bootstrapped(cluster, brokers=3)
