@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from broker_node.base.dialect import Dialect
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.scans import Scan
 from broker_node.client import Client
@@ -65,6 +66,7 @@ class Requester(Protocol):
         """Reject the request."""
 
 
+@holds(for_clients="_push_subscriptions")
 class Partition:
     """The components that work on the mailboxes, and the events between them.
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from broker_node.access.control import ClientAccess
+from broker_node.base.holdings import holds
 from broker_node.base.loops import RunReplies, run_replies
 from broker_node.base.subjects import COMMAND_PREFIX, INBOX_PREFIX
 from broker_node.client import Client
@@ -63,6 +64,7 @@ _sent: Final = msgspec.json.Decoder(Sent)
 _messages: Final = msgspec.msgpack.Decoder(list[Fetched])
 
 
+@holds(for_clients="_expected _sends _subscriptions")
 class Port(NullClient):
     """For the core, it is the `Client`. It may do everything until the protocol calls `log_in`, or sets `access`."""
 

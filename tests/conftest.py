@@ -35,8 +35,8 @@ from tests.support import nats_server as reference
 from tests.support.file_times import pytest_terminal_summary  # noqa: F401  # a hook
 from tests.support.idle_fixture import (  # noqa: F401  # for every test
     idle_brokers,
+    observed_process,
     pytest_runtest_call_until_idle,
-    server_templates,
 )
 from tests.support.leftovers import pytest_runtest_makereport, pytest_runtest_protocol  # noqa: F401  # hooks of every test
 from tests.support.nats_server import NatsServer

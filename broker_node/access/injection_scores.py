@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from broker_node.base.holdings import holds
 from broker_node.registry.worker import Worker
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import INJECTION_WAITING_MAX
@@ -36,6 +37,7 @@ class _Job:
     verdicts: Verdicts = field(default_factory=dict)
 
 
+@holds(for_requests="_jobs _waiting")
 class InjectionScores:
     """All methods run on the event loop, except `_score`. The model is loaded with the first text."""
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import anyio
 
+from broker_node.base.holdings import holds
 from broker_node.registry.flatten import card_of, parse_object
 from mq9.access.policy import Policy
 from mq9.access.principal import OPERATOR_NAME, Principal
@@ -41,6 +42,7 @@ class Verification(NamedTuple):
     may_need_key: bool = False  # a download of the keys could change the result
 
 
+@holds(for_requests="_waiters waiting")
 class TrustedKeys:
     """Call `use` with each new access document, and keep `run` running."""
 

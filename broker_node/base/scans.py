@@ -15,6 +15,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from typing import Final, NamedTuple
 
+from broker_node.base.holdings import holds
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import SCAN_ROWS, SCANS_MAX, SCANS_PER_CONNECTION_MAX, SCANS_S
@@ -37,6 +38,7 @@ class _Entry(NamedTuple):
     account: str
 
 
+@holds(for_requests="_scans _loading _places")
 class ScanQueue:
     """The unfinished scans of a broker."""
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.clock import Clock
 from mq9.limits import SCANS_S
@@ -17,6 +18,7 @@ log = logging.getLogger("mq9.steps")
 Call = Callable[[], object]
 
 
+@holds(for_requests="_waiting held_bytes")
 class Steps:
     """In one iteration of the event loop, they have SCANS_S together. Accounts alternate, and each keeps its order."""
 

@@ -6,13 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 
 if TYPE_CHECKING:
     from broker_node.clients.connection import Connection
 
 
-@dataclass(slots=True)
+@holds(for_requests="_dirty")
+@dataclass(slots=True, weakref_slot=True)
 class Flusher:
     """Flushes the connections with queued frames when an iteration of the event loop ends, and before and after a commit."""
 

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from broker_node.base.counters import Traffic
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.memory import available_bytes
 from broker_node.base.timers import TimerHeap
@@ -46,6 +47,10 @@ class Handshake(Protocol):
     def abort_handshake(self) -> None: ...
 
 
+@holds(
+    for_requests="paused",
+    for_clients="sessions unauthenticated _unauthenticated_by_network stalled handshakes _connections subscriptions",
+)
 class ConnectionManager:
     """The client connections of one server."""
 

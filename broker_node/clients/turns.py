@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Protocol
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.limits import ACCOUNT_TURN_S
 from mq9.shares import Shares
@@ -23,6 +24,7 @@ class TurnTaker(Protocol):
         """Process the input."""
 
 
+@holds(for_clients="_waiting")
 class Turns:
     """The time of the event loop, by user. The empty name stands for clients that share nothing: each of them has its turn."""
 

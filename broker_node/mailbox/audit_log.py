@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox, StorageBackend, Transfer
 from broker_node.storage.interface import Row, Store, Table
@@ -118,6 +119,7 @@ class _Head(NamedTuple):
     events: int  # their number
 
 
+@holds(for_requests="_staged")
 class AuditLog:
     """Adds events to the logs of one partition, and shortens them. Only logs with new or old events cost time."""
 

@@ -12,6 +12,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.pubsub.sublist import Receiver, Subscription
 from mq9.clock import Clock
@@ -34,6 +35,7 @@ class _Entry(NamedTuple):
         return _ENTRY_BYTES + len(self.message.header) + len(self.message.payload)
 
 
+@holds(for_requests="waiting _last_of _bytes _unfinished")
 class Fanout:
     """The messages that some of their subscribers have not got yet."""
 

@@ -10,6 +10,7 @@ from zlib import crc32
 import msgspec
 
 from broker_node.access.control import ClientAccess
+from broker_node.base.holdings import holds
 from broker_node.client import Client
 from broker_node.pubsub import reply_subjects
 from broker_node.pubsub.profile import Profile
@@ -97,10 +98,11 @@ class Tap(Protocol):
         """A subscription has begun or ended, see `is_active`. Never raises."""
 
 
+@holds(for_requests="slowed")
 class Publisher:
     """`sinks` has only those with subjects, so an extension that is not in use costs a publication nothing."""
 
-    __slots__ = ("_core", "barrier", "profiles", "reply_needs", "sinks", "slowed", "taps")
+    __slots__ = ("__weakref__", "_core", "barrier", "profiles", "reply_needs", "sinks", "slowed", "taps")
 
     def __init__(self, core: CoreRouter) -> None:
         self._core = core

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Final
 
+from broker_node.base.holdings import holds
 from broker_node.pubsub.fanout import AT_ONCE_MAX, Fanout
 from broker_node.pubsub.sublist import NO_MATCH, Match, Receiver, RunReceiver, Sublist, Subscription, without_wildcards
 from mq9.nats.frames import Publish
@@ -20,10 +21,11 @@ _RUN_RECEIVERS_MAX: Final = 16  # with more, the messages are processed one by o
 INVALID_SUBJECT = -1  # returned by `publish` for an invalid subject
 
 
+@holds(for_sockets="sublist")
 class CoreRouter:
     """The subscriptions of the broker, and the delivery to them."""
 
-    __slots__ = ("_random", "fanout", "sublist")
+    __slots__ = ("__weakref__", "_random", "fanout", "sublist")
 
     def __init__(self, random_unit: Callable[[], float] = random.random) -> None:
         """`random_unit` returns numbers in [0, 1), which select the member of a queue group."""

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.registry.agents import Agent, AgentTable, order_at
 from broker_node.registry.background import Background, MakeEmbedder
 from broker_node.registry.clients import NOBODY, MailboxOwner, OnMailboxOwner, Registrant
@@ -109,6 +110,7 @@ class _Pending:
     vectors: VectorRecord | None = None
 
 
+@holds(for_requests="_staged _in_progress _pending _pending_bytes")
 class Registry:
     """All agents of this broker.
 

@@ -31,6 +31,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.storage.interface import Batch, Store
 from mq9 import limits
 from mq9.clock import Clock
@@ -146,6 +147,7 @@ class _AtomicBlock(AbstractContextManager[None]):
         self._commit.on_atomic_end()
 
 
+@holds(for_requests="_waiting _queue _queued_bytes atomic_blocks")
 class GroupCommit:
     """The only way to write to a store. Everything except `_write_groups` runs on the loop's thread.
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from broker_node.base.holdings import holds
 from mq9.errors import Mq9Error, error
 from mq9.limits import ARCHIVE_DOWNLOADS_MAX, ARCHIVE_DOWNLOADS_WAITING_MAX
 from mq9.shares import Shares, TurnQueue
@@ -31,6 +32,7 @@ class _Download:
         self.waiting: dict[str, list[OnLoaded]] = {}
 
 
+@holds(for_requests="_downloads _queue _places _running")
 class Downloads:
     """The downloads of one broker."""
 

@@ -16,6 +16,7 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any, Final
 
+from broker_node.base.holdings import holds
 from mq9 import s3
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
@@ -93,6 +94,7 @@ class _Threads:
             self._run(*item)
 
 
+@holds(for_requests="uploads_waiting")
 class S3Objects:
     """An `ObjectStore` (broker_node/storage/archive.py). All public methods run on the thread of the event loop."""
 

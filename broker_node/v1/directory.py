@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.base.subjects import PUBLIC_LIST
 from broker_node.mailbox.reports.listing import Listed, Page
 from mq9.errors import Mq9Error
@@ -65,6 +66,7 @@ class DirectorySubscriber:
         self.client.receive(self.sub, PUBLIC_LIST, b"", b"", msgspec.json.encode(body))
 
 
+@holds(for_clients="subscribers remembered")
 class PublicDirectory:
     """The subscribers of the public directory on one broker."""
 

@@ -55,6 +55,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from broker_node.base.holdings import holds
 from broker_node.client import Client
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
@@ -107,6 +108,7 @@ class Claim:
     size_bytes: int = 0
 
 
+@holds(for_requests="staged", for_clients="by_mailbox by_client")
 class PushDispatcher:
     """Delivers the messages of one partition to its subscriptions."""
 

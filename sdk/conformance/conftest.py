@@ -23,8 +23,8 @@ from tests.conftest import (  # noqa: F401  # fixtures of the other tests
 )
 from tests.support.idle_fixture import (  # noqa: F401  # for every test
     idle_brokers,
+    observed_process,
     pytest_runtest_call_until_idle,
-    server_templates,
 )
 from tests.support.selection import pytest_ignore_collect  # noqa: F401  # a hook
 from tests.support.server import ServerProcess

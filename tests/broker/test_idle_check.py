@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib import import_module
+from itertools import chain
+from pathlib import Path
 
 import pytest
 
-from broker_node.installed import FOLDERS
+from broker_node.base.holdings import REGISTERED, Scope
+from broker_node.mailbox.reading.waits import Waits
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.server import MemoryServer
 from tests.cluster.in_process_cluster import InProcessCluster
-from tests.support.holdings import DERIVED, OF_CLIENTS, OF_PARTITIONS, OF_REQUESTS, OF_SERVERS
+from tests.support.holdings import held_by
 from tests.support.idle import IDLE
 from tests.support.server import ROOT, ServerProcess
 
@@ -70,18 +75,20 @@ def test_a_process_closes_its_clients_for_the_check(server: ServerProcess) -> No
     client.expect_closed()
 
 
-@pytest.mark.skipif(
-    not {"protocols.kafka", "protocols.mqtt", "features.webhooks", "features.agent_protocols"}.issubset(FOLDERS),
-    reason="the lists name classes of these",
-)
-def test_the_lists_name_attributes_that_exist() -> None:
+def test_parts_register_attributes_that_exist() -> None:
     """Otherwise, a new name would end the check of its counter."""
-    sources = [path.read_text() for package in ("broker_node", "mq9") for path in (ROOT / package).rglob("*.py")]
-    classes: dict[str, str] = {}
-    for source in sources:
-        for name, body in re.findall(r"^class (\w+)(.*?)(?=^class |\Z)", source, re.MULTILINE | re.DOTALL):
-            classes[name] = classes.get(name, "") + body
-    for holdings in (OF_REQUESTS, OF_CLIENTS, OF_SERVERS, OF_PARTITIONS):
-        for kind, names in holdings.items():
-            for name in set(names.split()) - DERIVED.keys():
-                assert re.search(rf"(self\.|^    ){name}\b", classes[kind], re.MULTILINE), f"{kind}.{name}"
+    for path in (ROOT / "broker_node").rglob("*.py"):
+        if "@holds(" in path.read_text():
+            import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
+    for kind, scopes in REGISTERED.items():
+        source = "".join(Path(inspect.getfile(each)).read_text() for each in kind.__mro__ if each in REGISTERED)
+        assert hasattr(kind, "__weakref__"), kind
+        for name in chain(*scopes.values()):
+            assert re.search(rf"(self\.|^    ){name}\b", source, re.MULTILINE), f"{kind.__name__}.{name}"
+
+
+def test_a_place_outside_the_broker_does_not_count(broker: InProcessBroker) -> None:
+    waits = Waits()
+    waits.begin(7, "anna")
+    assert held_by([waits], Scope.CLIENTS) == {"Waits._shares": 1, "Waits._of_connection": 1}
+    assert held_by([broker.broker], Scope.CLIENTS) == {}

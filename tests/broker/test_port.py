@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from broker_node.base.holdings import Scope
 from broker_node.commands.feeds import FeedFetch
 from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.port import Port, Reader, Sent
@@ -23,7 +24,7 @@ from mq9.nats.frames import Publish
 from mq9.testing.broker import header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.protocols.jetstream.clients import JsClient
-from tests.support.holdings import OF_CLIENTS, OF_REQUESTS, OF_SERVERS, held, parts_of
+from tests.support.holdings import held, parts_of
 
 _numbers = itertools.count(1000)
 
@@ -197,7 +198,7 @@ def test_each_method_needs_its_grant(site: Site) -> None:
 def test_nothing_is_left_after_close(site: Site) -> None:
     def holdings() -> dict[str, int]:
         site.advance(1)
-        return held(parts_of(site["a"].broker, site["b"].broker, site.port), OF_REQUESTS, OF_CLIENTS, OF_SERVERS)
+        return held(parts_of(site["a"].broker, site["b"].broker, site.port), Scope.REQUESTS, Scope.CLIENTS, Scope.SOCKETS)
 
     before, reader = holdings(), site.port.reader(site.box, "workers")
     site.send(site.port, 1)

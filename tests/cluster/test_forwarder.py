@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
+from broker_node.base.holdings import Scope
 from broker_node.cluster.replication.slot_commit import outcome_unknown
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import GroupCommit, complete
@@ -15,7 +16,7 @@ from mq9.limits import FORWARD_WAIT_S, FORWARD_WAITING_MAX
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster, StubLeader
-from tests.support.holdings import OF_REQUESTS, held
+from tests.support.holdings import held
 
 
 @pytest.fixture
@@ -386,7 +387,7 @@ def test_probe_of_a_disconnected_client_is_forgotten(cluster: InProcessCluster) 
     assert cluster["a"].router.forwarder.in_flight == 1
     alice.close()
     cluster.advance(1)
-    assert held([cluster["a"].router.forwarder], OF_REQUESTS) == {}
+    assert held([cluster["a"].router.forwarder], Scope.REQUESTS) == {}
 
 
 def test_request_without_a_leader_fails_after_its_deadline(cluster: InProcessCluster) -> None:

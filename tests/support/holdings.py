@@ -1,141 +1,34 @@
-"""The list of all counters, places, shares and tables of requests in a broker, and a search that reads them.
+"""Reads the counters, places, shares and tables of requests that the parts of a broker have registered with `holds`.
 
-    held(parts_of(broker), OF_REQUESTS)        # {"Forwarder.unanswered": 3}; empty if the broker holds nothing
+    held_by([broker], Scope.REQUESTS)        # {"Forwarder.unanswered": 3}; empty if the broker holds nothing
 
-A new counter or table belongs into one of the lists. idle.py checks them after every test.
+`PARTS` knows all parts in this process. Nearly always none of them holds anything. Otherwise a search through the objects of the
+broker decides, because such a part can also belong to another broker, or to one that has crashed.
 """
 
 from __future__ import annotations
 
 import gc
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache, partial, wraps
 from itertools import islice
 from types import MethodType
 from typing import Any, Final
+from weakref import ref
 
+from broker_node.base.holdings import REGISTERED, Scope, holds, on_registered
 from broker_node.commands.feeds import FEED_FETCH
 from broker_node.features.federation import relay
+from broker_node.mailbox.tasks.live_outputs import LiveOutputs
+from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.protocols.jetstream.streams import copy_reads
+from mq9.access.passwords import PasswordVerifier
 from mq9.shares import Shares
 
-Holdings = Mapping[str, str]  # name of a class -> names of its attributes
-
-# Empty when all work is done, also while clients are connected and wait for messages.
-OF_REQUESTS: Final[Holdings] = {
-    # Connections
-    "ConnectionManager": "paused",
-    "Fanout": "waiting _last_of _bytes _unfinished",
-    "Publisher": "slowed",
-    "Flusher": "_dirty",
-    "PasswordVerifier": "_running _waiting _clients",
-    # Mailboxes
-    "AckProcessor": "_uncommitted",
-    "AuditLog": "_staged",
-    "Fetcher": "deferred to_wake",
-    "Histories": "waiting _with_query _without_query",
-    "InjectionScores": "_jobs _waiting",
-    "TrustedKeys": "_waiters waiting",
-    "Mailbox": "staged_ops staged_acks staged_keys staged_deletions staged_openings staged_rows tasks",
-    "Mailboxes": "retired",
-    "PushDispatcher": "staged",
-    "ScanQueue": "_scans _loading _places",
-    "ScheduleStore": "_staged",
-    "SessionTurns": "_turns",
-    # Not `changed_groups`: `GroupStore.stage` starts no commit, so the row of a group can wait for the next change of its slot.
-    "StorageBackend": "dirty_mailboxes changed_id_rows staged_id_rows staged_objects",
-    # The disk, the archive and webhooks
-    "GroupCommit": "_waiting _queue _queued_bytes atomic_blocks",
-    "Downloads": "_downloads _queue _places _running",
-    "S3Objects": "uploads_waiting",
-    "WebhookCalls": "_running _waiting",
-    "HttpSender": "_requests",
-    # Agents
-    "Registry": "_staged _in_progress _pending _pending_bytes",
-    "DiscoveryCoordinator": "_in_flight _retries queries_in_progress",
-    # The cluster
-    "AuditRelay": "_events _on_stored",
-    "Forwarder": "unanswered miscounted miscounted_bytes _probes _returning _open_rows",
-    "PendingRequests": "_queues _bytes_of _places_of _accounts bytes returned",
-    "RemoteRequestHandler": "_dropped _acknowledged _returning",
-    "RemoteDeliveries": "_unconfirmed _congested _questions",
-    "Replicator": "uncommitted_bytes",
-    "Link": "queued_bytes",
-    "PeerLinks": "_hellos",
-    # JetStream
-    "Changes": "waiting",
-    "Consumer": "_waiting _unconfirmed",
-    "Consumers": "_removing",
-    "Outlet": "_due",
-    "IntoStreams": "_unconfirmed",
-    "Steps": "_waiting held_bytes",
-    "StreamReader": "watchers",
-    "Streams": "last_matches",
-    "Trimmer": "waiting",
-    # AMQP
-    "Bindings": "changing",
-    # MQTT
-    "Copies": "waiting_bytes _lanes _held _work",
-    "SessionBrokers": "_updates _on_told _readings _on_current _held_replies",
-    "MqttSessions": "_unsaved_ends",
-    # Federation
-    "Inbox": "active",
-    "Peer": "_parcels_bytes",
-    "Relay": "_asked",
-    "_Queue": "_staged",
-}
-
-# Empty when the clients of all brokers have gone.
-OF_CLIENTS: Final[Holdings] = {
-    # Connections and subscriptions
-    "ConnectionManager": "sessions unauthenticated _unauthenticated_by_network stalled handshakes _connections subscriptions",
-    "Turns": "_waiting",
-    # Mailboxes
-    "Fetcher": "long_poll_count long_polls_of",
-    "Leases": "groups_of",
-    "Mailbox": "long_polls windows task_watches",
-    "TaskWatches": "_by_owner _by_reply _due",
-    "Waits": "_shares _of_connection _feeds _feeds_of _watches",
-    # The v1 dialect
-    "Partition": "_push_subscriptions",
-    "PublicDirectory": "subscribers remembered",
-    "PushDispatcher": "by_mailbox by_client",
-    # The cluster
-    "Forwarder": "of_clients long_polls _clients",
-    "RemoteRequestHandler": "_clients",
-    "RemoteSubscribers": "_all",
-    "RoutedSubscriptions": "_by_sub _by_number _by_slot _by_client _unattached _to_report",
-    # Other protocols
-    "Outlet": "_blocked",
-    "Hub": "waiting_bytes",
-    "MqttSessions": "_connections",
-    "SlotSessions": "holders",
-    "KafkaServer": "connections",
-    "KafkaRelay": "_asked running",
-    "HttpServer": "callers _places _memory",
-    "Federation": "_accepted",
-    "Link": "_waiting _serving_bytes",
-    "Peer": "_calls",
-    "Deputies": "of_client places memory",
-    "NatsAgents": "_instances",
-    "Port": "_expected _sends _subscriptions",
-}
-
-# The same, but only in a server: tests without sockets add subscriptions that belong to no connection.
-OF_SERVERS: Final[Holdings] = {"CoreRouter": "sublist", "ClusterRouter": "sublist", "Interest": "_local"}
-
-# The places of what is stored, or kept for a while. Each partition returns its part when it closes, so any rest is a leak.
-OF_PARTITIONS: Final[Holdings] = {
-    "StreamHost": "consumer_places consumer_items batch_bytes schedule_places",
-    "Directory": "_watchers",
-    "Histories": "memory",
-    "LiveOutputs": "memory _entries",
-    "SessionHost": "filter_bytes",
-    "SchedulePlaces": "schedules timers",
-    "WebhookCalls": "webhooks",
-    "Waits": "_shares _of_connection _feeds _feeds_of _watches",
-}
+holds(for_requests="_running _waiting _clients")(PasswordVerifier)  # its package must not import the broker
+holds(for_partitions="memory _entries")(LiveOutputs)
+holds(for_clients="_by_owner _by_reply _due")(TaskWatches)
 
 _PACKAGES: Final = ("broker_node.", "mq9.access.")
 _DATA: Final = {"Route", "Command", "Delivery", "Lease", "Group", "AgentTable", "Indexer", "Batch", "TimerHeap", "Grants"}
@@ -164,24 +57,89 @@ def _may_wait(request: Any) -> bool:
 
 
 # What no attribute shows, because the requests that wait for messages are in the same counters. A mirror always has one.
-DERIVED: Final[dict[str, Callable[[Any], int]]] = {
-    "unanswered": lambda forwarder: sum(not _may_wait(each) for each in _in_flight(forwarder)),
-    "of_clients": lambda forwarder: sum(each.subject != copy_reads.READ for each in _in_flight(forwarder)),
-    "miscounted": lambda forwarder: forwarder.in_flight - len(_counted(forwarder)),
-    "miscounted_bytes": lambda forwarder: forwarder._bytes - _bytes_in_flight(forwarder),
+_OF_FORWARDER: Final[dict[Scope, dict[str, Callable[[Any], int]]]] = {
+    Scope.REQUESTS: {
+        "unanswered": lambda forwarder: sum(not _may_wait(each) for each in _in_flight(forwarder)),
+        "miscounted": lambda forwarder: forwarder.in_flight - len(_counted(forwarder)),
+        "miscounted_bytes": lambda forwarder: forwarder._bytes - _bytes_in_flight(forwarder),
+    },
+    Scope.CLIENTS: {"of_clients": lambda forwarder: sum(each.subject != copy_reads.READ for each in _in_flight(forwarder))},
 }
 
 
-def held(parts: Iterable[Any], *lists: Holdings) -> dict[str, int]:
-    """What these objects hold, by `Class.attribute`. Classes with the same name have only some of the attributes."""
-    amounts: Counter[str] = Counter()
+class Parts:
+    """The objects of all registered classes. It keeps none of them alive."""
+
+    def __init__(self) -> None:
+        self._references: dict[int, ref[Any]] = {}  # by the id of the object
+
+    def enable(self) -> None:
+        if self._observe not in on_registered:
+            on_registered.append(self._observe)
+            for kind in REGISTERED:
+                self._observe(kind)
+
+    def _observe(self, kind: type) -> None:
+        """The constructor records each object. A broker outside the tests has the constructor without this."""
+        construct = kind.__init__
+
+        @wraps(construct)
+        def construct_and_record(part: object, *arguments: Any, **keywords: Any) -> None:
+            construct(part, *arguments, **keywords)
+            self._references[id(part)] = ref(part, partial(self._references.pop, id(part)))
+
+        kind.__init__ = construct_and_record
+
+    def __iter__(self) -> Iterator[Any]:
+        parts = [each() for each in self._references.copy().values()]  # other threads can create parts
+        return (part for part in parts if part is not None)
+
+    def checkpoint(self) -> dict[int, ref[Any]]:
+        """The argument for `forget_since`."""
+        return self._references.copy()
+
+    def forget_since(self, checkpoint: dict[int, ref[Any]]) -> None:
+        """Otherwise the parts of earlier tests would cause searches until the garbage collector frees them."""
+        for key, reference in self._references.copy().items():
+            if checkpoint.get(key) is not reference:
+                self._references.pop(key, None)
+
+
+PARTS: Final = Parts()
+
+
+def held_by(roots: Sequence[object], *scopes: Scope, everywhere: bool = False) -> dict[str, int]:
+    """What these brokers or servers hold, by `Class.attribute`. `everywhere` is as for `parts_of`."""
+    if not any(_amounts(PARTS, scopes)):
+        return {}
+    return held(parts_of(*roots, everywhere=everywhere), *scopes)
+
+
+def held(parts: Iterable[Any], *scopes: Scope) -> dict[str, int]:
+    """What these objects hold, by `Class.attribute`."""
+    total: Counter[str] = Counter()
+    for name, amount in _amounts(parts, scopes):
+        total[name] += amount
+    return dict(total)
+
+
+def _amounts(parts: Iterable[Any], scopes: tuple[Scope, ...]) -> Iterator[tuple[str, int]]:
+    """Only those that are not 0."""
     for part in parts:
-        kind = type(part).__name__
-        for holdings in lists:
-            for name in holdings[kind].split() if kind in holdings else ():
-                if amount := _amount(DERIVED[name](part) if name in DERIVED else getattr(part, name, 0)):
-                    amounts[f"{kind}.{name}"] += amount
-    return dict(amounts)
+        kind = type(part)
+        for name in _names(kind, scopes):
+            value = getattr(part, name, 0)
+            if value and (amount := _amount(value)):
+                yield f"{kind.__name__}.{name}", amount
+        for scope in scopes if kind.__name__ == "Forwarder" else ():
+            for name, count in _OF_FORWARDER.get(scope, {}).items():
+                if amount := count(part):
+                    yield f"Forwarder.{name}", amount
+
+
+@cache
+def _names(kind: type, scopes: tuple[Scope, ...]) -> list[str]:
+    return [name for scope in scopes for name in REGISTERED[kind][scope]] if kind in REGISTERED else []
 
 
 def _amount(value: Any) -> int:

@@ -1,11 +1,11 @@
 """Checks after every test that its brokers hold nothing of finished requests, of former clients, and of closed partitions.
 
-    the test has ended                 OF_REQUESTS, while its clients are still connected
-    its clients are disconnected       OF_CLIENTS too; for a process, just before the fixture stops it
-    a broker closes, at any time       OF_PARTITIONS
+    the test has ended                 Scope.REQUESTS, while its clients are still connected
+    its clients are disconnected       Scope.CLIENTS too; for a process, just before the fixture stops it
+    a broker closes, at any time       Scope.PARTITIONS
 
-holdings.py has these lists. A counter passes if it is 0 once within LIMIT_S, because a broker also works by itself, and the
-machine can be busy. A leak never passes.
+The parts of a broker register their counters (broker_node/base/holdings.py). A counter passes if it is 0 once within LIMIT_S,
+because a broker also works by itself, and the machine can be busy. A leak never passes.
 
 The brokers in this process report themselves (broker_node/base/observers.py). So do the processes that a template has started
 (forked.py): they get a signal, and reply on a socket. A test that ends with work that cannot finish has the mark `unfinished`.
@@ -28,11 +28,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from broker_node.base import observers
+from broker_node.base.holdings import Scope, holds
 from broker_node.broker import Broker
 from broker_node.server import Server
 from mq9.testing.broker import InProcessClient
 from mq9.testing.clock import ManualLoop
-from tests.support.holdings import OF_CLIENTS, OF_PARTITIONS, OF_REQUESTS, OF_SERVERS, held, parts_of
+from tests.support.holdings import PARTS, held_by, parts_of
 
 Held = dict[str, int]
 
@@ -43,6 +44,8 @@ _TEST_CLOCK_STEPS_S: Final = (0.0, 0.1, 0.4, *[1.0] * 5, *[5.0] * 12)  # togethe
 _SIGNALS: Final = {False: signal.SIGWINCH, True: signal.SIGURG}  # by `disconnects`. A process that is not ready ignores both
 _REPORT_BYTES_MAX: Final = 65_536
 
+holds()(InProcessClient)  # so that PARTS knows them
+
 
 def _still(earlier: Held | None, now: Held) -> Held:
     """What has not been 0 so far."""
@@ -50,10 +53,12 @@ def _still(earlier: Held | None, now: Held) -> Held:
 
 
 def _sample(roots: Sequence[object], *, disconnects: bool) -> Held:
-    lists = [OF_REQUESTS]
+    scopes = [Scope.REQUESTS]
     if disconnects:
-        lists += [OF_CLIENTS, OF_SERVERS if isinstance(roots[0], Server) else {}]
-    left = held(parts_of(*roots), *lists)
+        scopes.append(Scope.CLIENTS)
+    if disconnects and isinstance(roots[0], Server):
+        scopes.append(Scope.SOCKETS)
+    left = held_by(roots, *scopes)
     for part in parts_of(*roots, everywhere=True) if left else ():
         _end_pause(part)
         if disconnects:
@@ -69,6 +74,14 @@ def _end_pause(part: Any) -> None:
             part.owner.network.wake()
         case "End":  # of a wire between two clusters
             part.link.close("the test has ended")
+
+
+def _simulated_clients(brokers: list[Broker]) -> list[Any]:
+    """Most tests end with such clients. Without this list, each of them would need a search through its brokers."""
+    parts = list(PARTS)
+    clients = [each for each in parts if isinstance(each, InProcessClient) and each._broker.broker in brokers]
+    devices = [each for each in parts if type(each).__name__ == "SimulatedDevice" and each._broker in brokers]
+    return clients + devices
 
 
 def _disconnect(part: Any) -> None:
@@ -117,9 +130,10 @@ def report_to(reports: socket.socket) -> None:
                 asyncio.get_running_loop().add_signal_handler(number, watch)
 
     def on_closed(broker: object) -> None:
-        if left := held(parts_of(broker, everywhere=True), OF_PARTITIONS):
+        if left := held_by([broker], Scope.PARTITIONS, everywhere=True):
             send(0, left)
 
+    PARTS.enable()
     observers.on_opened.append(on_opened)
     observers.on_closed.append(on_closed)
 
@@ -161,7 +175,7 @@ class IdleCheck:
 
     def _on_closed(self, broker: object) -> None:
         self._brokers = [each for each in self._brokers if each is not broker]
-        self._after_close |= held(parts_of(broker, everywhere=True), OF_PARTITIONS)
+        self._after_close |= held_by([broker], Scope.PARTITIONS, everywhere=True)
 
     def check_test(self, pids: Iterable[int]) -> None:
         """A test has ended. The clients of servers with sockets stay connected, because they can belong to fixtures."""
@@ -177,12 +191,19 @@ class IdleCheck:
         self._brokers = [each for each in self._brokers if each not in brokers]  # once is enough
         loops = {each.hooks: None for each in brokers if isinstance(each.hooks, ManualLoop)}
         for disconnects in (False, True) if brokers else ():
+            for client in _simulated_clients(brokers) if disconnects else ():
+                _disconnect(client)
             self._repeat(partial(self._turn, brokers, list(loops), iter(_TEST_CLOCK_STEPS_S)), disconnects=disconnects)
 
     def check_processes(self, pids: Iterable[int], *, disconnects: bool) -> None:
         """Check processes of brokers. With `disconnects`, they close the connections of all their clients."""
         with self._lock:
             self._repeat(partial(self._ask_processes, list(pids)), disconnects=disconnects)
+
+    @property
+    def has_servers(self) -> bool:
+        """Whether a server runs in a thread, and can serve later tests."""
+        return any(not each.is_draining for each in self._servers)
 
     def check_closed(self) -> None:
         """The fixtures of a test have ended: check the brokers that have closed, and forget the others."""

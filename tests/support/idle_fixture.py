@@ -7,15 +7,17 @@ from collections.abc import Generator, Iterator
 import pytest
 
 from tests.support.forked import Templates
+from tests.support.holdings import PARTS
 from tests.support.idle import IDLE
 from tests.support.process import Process, running_processes, watched_pids
 from tests.support.server import environment
 
 
 @pytest.fixture(scope="session", autouse=True)
-def server_templates() -> None:
-    """Servers that a template has started reply to the checks. The environment is final only after the collection."""
+def observed_process() -> None:
+    """Servers that a template has started reply to the checks. Their environment is final only after the collection."""
     Process.templates = Templates(environment({}), IDLE.reporting)
+    PARTS.enable()  # before a fixture for several tests builds a broker
 
 
 @pytest.fixture(autouse=True)
@@ -23,8 +25,11 @@ def idle_brokers(request: pytest.FixtureRequest) -> Iterator[None]:
     """It begins before the other fixtures of a test, and ends after them."""
     IDLE.enable()
     IDLE.unfinished = [name for mark in request.node.iter_markers("unfinished") for name in mark.args]
+    earlier_parts = PARTS.checkpoint()
     yield
     IDLE.check_closed()
+    if not IDLE.has_servers:
+        PARTS.forget_since(earlier_parts)
 
 
 @pytest.hookimpl(wrapper=True, specname="pytest_runtest_call")

@@ -25,6 +25,7 @@ from functools import partial
 from itertools import count
 from typing import Final
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.cluster.discovery.query import DiscoverQuery
 from broker_node.cluster.discovery.responder import DiscoveryResponder, unpack_slots
@@ -54,6 +55,7 @@ def _slots_in(replies: Replies) -> set[int]:
     return {slot for reply in replies if reply is not None for slot in unpack_slots(reply.slots)}
 
 
+@holds(for_requests="_in_flight _retries queries_in_progress")
 class DiscoveryCoordinator:
     """Replaces the registry for the commands of clients, and has the same methods for them."""
 

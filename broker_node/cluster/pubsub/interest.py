@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, cast
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.subjects import COMMAND_PREFIX
 from broker_node.cluster.view import PeerLink
@@ -57,6 +58,7 @@ class RemoteSub(Subscription):
         self.count = count  # 0: ended, and soon removed from the tree
 
 
+@holds(for_sockets="_local")
 class Interest:
     """The interest of all other brokers."""
 

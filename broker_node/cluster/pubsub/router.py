@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.pubsub.interest import Interest
 from broker_node.pubsub.fanout import AT_ONCE_MAX
@@ -18,6 +19,7 @@ from mq9.nats.frames import Publish
 from mq9.v1.peer_pb2 import CoreMessage
 
 
+@holds(for_sockets="sublist")
 class ClusterRouter(CoreRouter):
     """The local subscriptions, and in `interest` those on other brokers."""
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from broker_node.base.holdings import holds
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.routing.remote_requests import RemoteClient
 from broker_node.cluster.view import PeerLink
@@ -65,6 +66,7 @@ class RemoteSubscriber(RemoteClient):
         return self.flushed
 
 
+@holds(for_clients="_all")
 class RemoteSubscribers:
     """All of these subscriptions, by link and number."""
 

@@ -34,6 +34,7 @@ from itertools import count
 from typing import Final
 
 from broker_node.base.dialect import Dialect
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.base.subjects import subscribed_address
 from broker_node.client import Client
@@ -67,6 +68,7 @@ class RoutedSubscription:
     is_unsubscribed: bool = False  # it exists only until `pending` is empty
 
 
+@holds(for_clients="_by_sub _by_number _by_slot _by_client _unattached _to_report")
 class RoutedSubscriptions:
     """All subscriptions to mailboxes of this broker's clients."""
 

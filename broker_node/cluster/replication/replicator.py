@@ -21,6 +21,7 @@ from typing import Final, Protocol
 
 from google.protobuf.message import Message
 
+from broker_node.base.holdings import holds
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Session
 from broker_node.cluster.replication.leader import Leader
@@ -60,6 +61,7 @@ class Partitions(Protocol):
     def drop_memory(self, shard: range) -> None: ...
 
 
+@holds(for_requests="uncommitted_bytes")
 class Replicator:
     """All shards of this broker. It is the `Host` of its leaders and followers."""
 

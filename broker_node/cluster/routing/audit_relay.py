@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
@@ -31,6 +32,7 @@ ADD: Final = b"$mq9.IN.AUDIT.ADD"
 _events: Final = msgspec.msgpack.Decoder(list[AuditEvent])
 
 
+@holds(for_requests="_events _on_stored")
 class AuditRelay:
     """`add` sends the events of this broker, and `on_request` stores those of others."""
 

@@ -31,6 +31,7 @@ from functools import partial
 from typing import Final
 
 from broker_node.base.dialect import Dialect
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.base.loops import divide_sends
 from broker_node.base.subjects import DONE_PREFIX
@@ -122,6 +123,7 @@ def _respond(request: Forwardable, reply: Reply) -> None:
         request.respond(reply.payload, reply.header)
 
 
+@holds(for_requests="_probes _returning _open_rows", for_clients="long_polls _clients")
 class Forwarder:
     """The requests of this broker and its clients that other brokers process."""
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container
 
+from broker_node.base.holdings import holds
 from broker_node.commands.forwardable import Forwardable, NullClient
 from mq9.limits import FORWARD_WAITING_BYTES_MAX, FORWARD_WAITING_MAX
 from mq9.shares import Shares
 
 
+@holds(for_requests="_queues _bytes_of _places_of _accounts bytes returned")
 class PendingRequests:
     """One queue for each slot. `bytes` is the size of all requests."""
 

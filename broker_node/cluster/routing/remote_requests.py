@@ -13,6 +13,7 @@ from itertools import chain, count, groupby
 from typing import TYPE_CHECKING, Final
 
 from broker_node.base.dialect import Dialect
+from broker_node.base.holdings import holds
 from broker_node.base.loops import SEND_REPLY
 from broker_node.base.subjects import DONE_PREFIX, SEND_PREFIX
 from broker_node.cluster.partitions import ServedPartitions
@@ -200,6 +201,7 @@ def client_error(partition: Partition | None, failure: Mq9Error) -> Mq9Error:
     return partition.client_error(failure)
 
 
+@holds(for_requests="_dropped _acknowledged _returning", for_clients="_clients")
 class RemoteRequestHandler:
     """Runs the requests of other brokers, and knows their clients.
 

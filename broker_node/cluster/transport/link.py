@@ -14,6 +14,7 @@ from typing import Final, Protocol
 import msgspec
 from google.protobuf.message import Message
 
+from broker_node.base.holdings import holds
 from mq9 import limits
 from mq9.errors import error
 from mq9.v1.peer_pb2 import PeerBatch
@@ -56,11 +57,13 @@ class Stream(Protocol):
     def write(self, message: bytes) -> None: ...
 
 
+@holds(for_requests="queued_bytes")
 class Link:
     """One end of a stream. `node` and `incarnation` are those of the broker at the other end."""
 
-    __slots__ = ("_bounds", "_count", "_is_flush_due", "_loop", "_open_bytes", "_parts", "_rows", "_sealed", "_stream",
-                 "_writing_bytes", "ended", "incarnation", "is_dialed", "is_up", "node", "queued_bytes", "reason")  # fmt: skip
+    __slots__ = ("__weakref__", "_bounds", "_count", "_is_flush_due", "_loop", "_open_bytes", "_parts", "_rows", "_sealed",
+                 "_stream", "_writing_bytes", "ended", "incarnation", "is_dialed", "is_up", "node", "queued_bytes",
+                 "reason")  # fmt: skip
 
     def __init__(self, node: str, incarnation: int, bounds: Bounds, stream: Stream, *, is_dialed: bool) -> None:
         self._bounds = bounds

@@ -21,6 +21,7 @@ import grpc
 from google.protobuf.message import DecodeError
 from h2.exceptions import ProtocolError
 
+from broker_node.base.holdings import holds
 from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.cluster.transport.grpc_stream import GrpcStream, Headers, StreamClosed
 from broker_node.cluster.transport.link import Bounds, Link
@@ -80,6 +81,7 @@ class LinkEvents(Protocol):
         """A link that another broker opened has closed."""
 
 
+@holds(for_requests="_hellos")
 class PeerLinks:
     """The links of one broker. Everything runs on its event loop."""
 

@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.base.subjects import INBOX_PREFIX
 from broker_node.broker import Broker
 from broker_node.client import Client
@@ -71,6 +72,7 @@ class Queue(Generic[T]):
         return self.items.popleft() if self.items else None
 
 
+@holds(for_clients="of_client places memory")
 class Deputies:
     """All deputies of a broker, and what they share."""
 

@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.broker import Broker
 from broker_node.client import Client
@@ -66,6 +67,7 @@ class _Accepted:
         self._on_closed()
 
 
+@holds(for_clients="_accepted")
 class Federation:
     """The broker calls `start` and `close` once, and `join` before them if it is in a cluster."""
 

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.commands.quarantine import admit_then
 from broker_node.commands.request import Broker
 from broker_node.features.federation.addresses import arriving_header
@@ -56,6 +57,7 @@ class Shipment(msgspec.Struct, array_like=True, frozen=True):
     parcel: bytes
 
 
+@holds(for_requests="active")
 class Inbox:
     """Receives the parcels for one partition, and deletes the marks that are not needed any more."""
 

@@ -13,6 +13,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.features.federation.wire import Answer, Answered, Call, error_of_peer, read
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
@@ -42,6 +43,7 @@ class Pipe(Protocol):
         """The link has ended."""
 
 
+@holds(for_clients="_waiting _serving_bytes")
 class Link:
     """Its owner passes arriving bytes to `feed`, and calls `tick` once a second."""
 

@@ -30,6 +30,7 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.access.stops import Activity
+from broker_node.base.holdings import holds
 from broker_node.base.timers import Timer
 from broker_node.features.federation.addresses import check_name, leaving_header
 from broker_node.features.federation.origins import REFUSED
@@ -220,6 +221,7 @@ class Outbox:
         queue.add(self._last, message)
 
 
+@holds(for_requests="_staged")
 class _Queue:
     """The messages for one mailbox of a peer. It is busy with a parcel, or waits for a commit, a timer or its turn."""
 

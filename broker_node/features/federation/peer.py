@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.features.federation.link import Link
 from broker_node.features.federation.wire import Answered, Call
@@ -36,6 +37,7 @@ class Backlog(Protocol):
         """Pass the next parcel to `Peer.send_parcel`."""
 
 
+@holds(for_requests="_parcels_bytes", for_clients="_calls")
 class Peer:
     """Sends calls over a link of this broker, or else through another broker that has one."""
 

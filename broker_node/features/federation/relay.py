@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.wire import Answered, Call, read
@@ -42,6 +43,7 @@ class Router(Protocol):
     def request_node(self, node: str, request: InternalRequest) -> None: ...
 
 
+@holds(for_requests="_asked")
 class Relay:
     """Sets `Peer.relay` for the peers to which another broker has a link."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from broker_node.base.holdings import holds
 from broker_node.base.timers import Timer, TimerHeap
 from mq9.limits import SCHEDULES_MAX
 from mq9.shares import Shares
@@ -12,6 +13,7 @@ from mq9.shares import Shares
 _TIMERS_PER_USER_MAX: Final = 100  # their runs take about 10 ms
 
 
+@holds(for_partitions="schedules timers")
 class SchedulePlaces:
     """What the partitions of a broker share."""
 

@@ -21,6 +21,7 @@ import msgspec
 
 from broker_node.access.control import Need
 from broker_node.base.cron import Cron
+from broker_node.base.holdings import holds
 from broker_node.base.scans import Scan
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
@@ -170,6 +171,7 @@ def _count_key(mailbox: Mailbox, account: str) -> bytes:
     return pack_u64(mailbox.id) + (_ACCOUNT + account.encode() if account else _COUNT)
 
 
+@holds(for_requests="_staged")
 class ScheduleStore:
     """Reads and stages the rows of the schedules of one partition. They count as bytes of their mailboxes."""
 

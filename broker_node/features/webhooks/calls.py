@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.limits import WEBHOOK_CALLS_MAX, WEBHOOK_CALLS_PER_USER_MAX, WEBHOOKS_MAX
 from mq9.networks import Networks
@@ -41,6 +42,7 @@ class Sender(Protocol):
         """Give up all requests."""
 
 
+@holds(for_requests="_running _waiting", for_partitions="webhooks")
 class WebhookCalls:
     """What the webhooks of a broker share."""
 

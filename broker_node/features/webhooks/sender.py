@@ -8,12 +8,14 @@ from collections.abc import Callable
 from functools import partial
 from threading import Thread
 
+from broker_node.base.holdings import holds
 from broker_node.features.webhooks.calls import Call
 from mq9.networks import Networks
 
 log = logging.getLogger("mq9.webhooks")
 
 
+@holds(for_requests="_requests")
 class HttpSender:
     """A `Sender`. Its public methods run on the thread of the broker."""
 

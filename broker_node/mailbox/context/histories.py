@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.registry.background import Background
 from broker_node.registry.jobs import TextsJob, TextVectors
@@ -56,6 +57,7 @@ class History:
                 self.entries[msg_id].vector = vector
 
 
+@holds(for_requests="waiting _with_query _without_query", for_partitions="memory")
 class Histories:
     """All partitions of a broker share it."""
 

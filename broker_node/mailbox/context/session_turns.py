@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from broker_node.base.holdings import holds
 from broker_node.base.timers import TimerHeap
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
@@ -29,6 +30,7 @@ class Turn(NamedTuple):
     size_bytes: int
 
 
+@holds(for_requests="_turns")
 class SessionTurns:
     """The waiting messages of one partition."""
 

@@ -21,6 +21,7 @@ from itertools import groupby, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from broker_node.base.holdings import holds
 from broker_node.mailbox.mailboxes import Done, Mailboxes, ignore_result
 from broker_node.mailbox.model import ConnectionId, Definition, Mailbox
 from broker_node.mailbox.reading.attempts import definition_for, overdue_reason
@@ -70,6 +71,7 @@ class Ack(NamedTuple):
     has_time: bool = False  # the client has named the time of the next delivery, which must survive a restart
 
 
+@holds(for_requests="_uncommitted")
 class AckProcessor:
     """Applies ACK requests to groups."""
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from broker_node.base.holdings import holds
 from broker_node.base.scans import Scan
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
@@ -34,6 +35,7 @@ from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.priority import NORMAL
 
 
+@holds(for_requests="deferred to_wake", for_clients="long_poll_count long_polls_of")
 class Fetcher:
     """Processes the FETCH requests of one partition."""
 

@@ -33,6 +33,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reading.attempts import (
@@ -108,6 +109,7 @@ class LeaseEvents(Protocol):
         """The worker of an expired lease has this message again. It has a DELIVERY row."""
 
 
+@holds(for_clients="groups_of")
 class Leases:
     """The leases of one partition."""
 

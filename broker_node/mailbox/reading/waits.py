@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from broker_node.base.holdings import holds
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from mq9.errors import error
 from mq9.limits import (
@@ -26,6 +27,10 @@ if TYPE_CHECKING:
     from broker_node.mailbox.reading.group_store import FetchParams
 
 
+@holds(
+    for_clients="_shares _of_connection _feeds _feeds_of _watches",
+    for_partitions="_shares _of_connection _feeds _feeds_of _watches",
+)
 class Waits:
     """Counts the waiting requests of all partitions."""
 

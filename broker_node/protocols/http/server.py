@@ -12,6 +12,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler
 
+from broker_node.base.holdings import holds
 from broker_node.base.memory import available_bytes
 from broker_node.clients.tls_first import TlsFirst
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
@@ -30,6 +31,7 @@ log = logging.getLogger("mq9.http")
 _STATUSES: Final = {"PAYLOAD_TOO_LARGE": 413, "STORAGE_FAILED": 500, "DATA_DAMAGED": 500, "INTERNAL": 500}
 
 
+@holds(for_clients="callers _places _memory")
 class HttpServer:
     """The port of one broker. It keeps nothing between two requests."""
 

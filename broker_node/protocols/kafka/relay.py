@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.protocols.kafka.brokers import ADDRESS_FIELD, Brokers, ClusterNode
 from broker_node.protocols.kafka.client import ClientState, KafkaClient
@@ -71,6 +72,7 @@ class _Running(NamedTuple):
     connection: int
 
 
+@holds(for_clients="_asked running")
 class KafkaRelay:
     """Both sides. A connection has one request at a time, so the limits for connections also limit these requests."""
 

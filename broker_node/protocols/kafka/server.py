@@ -10,6 +10,7 @@ import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from broker_node.base.holdings import holds
 from broker_node.base.memory import available_bytes
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.tls_first import take_socket
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.kafka")
 
 
+@holds(for_clients="connections")
 class KafkaServer:
     """All connections of Kafka clients. The owner calls `tick` a few times a second."""
 

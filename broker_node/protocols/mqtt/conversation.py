@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from broker_node.base.holdings import holds
 from broker_node.protocols.mqtt.feeds import MailboxFeeds
 from broker_node.protocols.mqtt.filters import Filters
 from broker_node.protocols.mqtt.interfaces import Link, Session
@@ -52,6 +53,7 @@ log = logging.getLogger("mq9.mqtt")
 _FOR_EVER: Final = 0xFFFFFFFF  # as the expiry of a session
 
 
+@holds(for_clients="waiting_bytes")
 class Hub:
     """What the conversations of a broker share."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
+from broker_node.base.holdings import holds
 from broker_node.base.timers import TimerHeap
 from broker_node.clients.session_access import SessionAccess
 from broker_node.port import Port
@@ -33,6 +34,7 @@ _ADDRESS = "127.0.0.1"
 _numbers = itertools.count(1000)  # after those of the NATS clients of a test
 
 
+@holds()  # the check after a test closes the devices of its brokers
 class SimulatedDevice:
     """One connection. Each method runs the loop until nothing more happens."""
 

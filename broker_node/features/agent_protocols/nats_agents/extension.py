@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from broker_node.base.holdings import holds
 from broker_node.broker import Broker
 from broker_node.client import Client
 from broker_node.extension import Extension
@@ -24,6 +25,7 @@ _STATUS: Final = services.subject_of("status").encode()
 _SERVICES: Final = (b"$SRV.PING", b"$SRV.INFO", b"$SRV.STATS")
 
 
+@holds(for_clients="_instances")
 class NatsAgents(Extension):
     """The `Tap` for the subjects of the protocol."""
 

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.commands.quarantine import admit_then
 from broker_node.commands.request import Request
 from broker_node.mailbox.mailboxes import ignore_result
@@ -48,6 +49,7 @@ class _Node:
             node = node.children.get("#")
 
 
+@holds(for_requests="changing")
 class Bindings:
     """Those of one exchange."""
 

@@ -17,6 +17,7 @@ from typing import Final, cast
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.pubsub.interest import CONGESTED_RETRY_S, Interest, RemoteSub
 from broker_node.cluster.routing.envelopes import ROW_BYTES, Reply
@@ -37,6 +38,7 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[Outgoing, list[bytes], bool]).dec
 Way = tuple[PeerLink, bytes]  # to the subscribers of one subject on one broker
 
 
+@holds(for_requests="_unconfirmed _congested _questions")
 class RemoteDeliveries:
     """The `OtherBrokers` of the outlet. `notices` contains the functions for their messages."""
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from broker_node.base.holdings import holds
 from broker_node.protocols.jetstream.consumers.filter_tree import Node
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.consumers.turns import Work, finish_later
@@ -55,6 +56,7 @@ class _Round:
         self.waiting: list[Callable[[], None]] = []
 
 
+@holds(for_requests="waiting")
 class Changes:
     """The changes of one stream."""
 

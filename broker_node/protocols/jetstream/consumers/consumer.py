@@ -10,6 +10,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+from broker_node.base.holdings import holds
 from broker_node.base.scans import Scan
 from broker_node.base.timers import Timer
 from broker_node.mailbox.mailboxes import Done
@@ -50,6 +51,7 @@ _RETRY_S: Final = 1.0  # after a failure of the store, or while the broker has t
 _WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
 
 
+@holds(for_requests="_waiting _unconfirmed")
 class Consumer:
     """`backlog` contains the messages that wait for their first delivery; it is complete when `is_filled`."""
 

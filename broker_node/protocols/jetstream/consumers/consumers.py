@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from broker_node.access.control import Need
+from broker_node.base.holdings import holds
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.protocols.jetstream.consumers.changes import Changes
 from broker_node.protocols.jetstream.consumers.cleaner import Cleaner
@@ -47,6 +48,7 @@ _ACTION: Final = "advisory.v1.consumer_action"
 _CONSUMER_ROWS: Final = 10  # to load or close a consumer takes as long as to read so many rows
 
 
+@holds(for_requests="_removing")
 class Consumers:
     """A listener of its stream. The stored consumers are loaded in turns, or when a request names them."""
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from broker_node.access.control import AccessControl
+from broker_node.base.holdings import holds
 from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX
 from broker_node.port import Replied
 from broker_node.protocols.jetstream.consumers.outlet import Outgoing, Outlet
@@ -21,6 +22,7 @@ from mq9.protocol.message import StoredMessage
 _WINDOW_BYTES: Final = 256 * 1024  # for one subject, that its stream has not confirmed
 
 
+@holds(for_requests="_unconfirmed")
 class IntoStreams:
     """With grants, no stream gets deliveries: its readers may lack the right to read the stream of the consumer."""
 

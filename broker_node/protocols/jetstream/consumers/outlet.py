@@ -14,6 +14,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar, cast
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.loops import Parts
 from broker_node.base.subjects import INBOX_PREFIX, JS_ACK_PREFIX, STREAM_PREFIX
@@ -64,6 +65,7 @@ class OtherBrokers(Protocol):
         """Send to plain subscriptions, and to the queue groups that are not `served`. Returns whether there are any."""
 
 
+@holds(for_requests="_due", for_clients="_blocked")
 class Outlet:
     """The way from all consumers of a broker to their clients."""
 

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.scans import Fail, Scan, ScanQueue
 from broker_node.base.steps import Steps
@@ -77,6 +78,7 @@ class OtherBrokers(Protocol):
         """Read the streams and claims of every slot from its leader."""
 
 
+@holds(for_partitions="_watchers")
 class Directory:
     """The streams of all slots."""
 

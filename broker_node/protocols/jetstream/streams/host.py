@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from broker_node.base.holdings import holds
 from broker_node.base.steps import Steps
 from broker_node.protocols.jetstream.consumers.outlet import Outlet
 from broker_node.protocols.jetstream.streams.directory import Directory
@@ -14,7 +15,8 @@ from mq9.nats.frames import Publish
 from mq9.shares import Shares
 
 
-@dataclass(slots=True, eq=False)
+@holds(for_partitions="consumer_places consumer_items batch_bytes schedule_places")
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class StreamHost:
     """The broker and each partition have it in their `parts`."""
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import chain, islice, repeat, takewhile, zip_longest
 from typing import Final, NamedTuple
 
+from broker_node.base.holdings import holds
 from broker_node.base.loops import read_heads, read_messages
 from broker_node.protocols.jetstream.streams.stream_writer import PAIR, Cut, Entry, Step, StreamWriter
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, literal_start
@@ -38,6 +39,7 @@ class Head(NamedTuple):
     total: int
 
 
+@holds(for_requests="watchers")
 class StreamReader:
     """The durable state of a stream."""
 

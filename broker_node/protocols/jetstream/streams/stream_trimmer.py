@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from broker_node.base.holdings import holds
 from broker_node.base.timers import Timer
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import RETAINED_ADDRESS
@@ -42,6 +43,7 @@ class Purge:
     purged: int = 0
 
 
+@holds(for_requests="waiting")
 class Trimmer:
     """The removals of one stream."""
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.extension import PartitionPart
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import FOREVER, STREAM_PREFIX, Definition, Mailbox
@@ -48,6 +49,7 @@ _LOADED_AT_ONCE: Final = 16  # streams of a shard: about 3 ms
 _definitions: Final = msgspec.msgpack.Decoder(Definition)
 
 
+@holds(for_requests="last_matches")
 class Streams(PartitionPart):
     """All streams of one partition."""
 

@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.routing.requests import Requests
 from broker_node.cluster.view import ClusterView
@@ -77,6 +78,7 @@ class _Reading:
         self.is_outdated = False  # a link has closed meanwhile
 
 
+@holds(for_requests="_updates _on_told _readings _on_current _held_replies")
 class SessionBrokers:
     """The `Brokers` of a cluster. `handlers` contains the functions for their requests."""
 

@@ -18,6 +18,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
+from broker_node.base.holdings import holds
 from broker_node.client import Client
 from broker_node.protocols.mqtt.sessions.session_filters import Targets, Way
 from broker_node.protocols.mqtt.sessions.session_host import Done, SessionHost
@@ -78,6 +79,7 @@ def _size_of(copy: Copy) -> int:
     return _COPY_BYTES + len(copy.lines) + len(copy.payload)
 
 
+@holds(for_requests="waiting_bytes _lanes _held _work")
 class Copies:
     """`waiting_bytes` is the memory of the messages that wait. If it is high, the broker stops reading all clients."""
 

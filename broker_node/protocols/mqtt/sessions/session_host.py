@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, FilterDirectory
 from broker_node.protocols.mqtt.sessions.session_rows import Replied, SessionRequest, Version, Will
 from broker_node.protocols.mqtt.turns import MqttTurns
@@ -71,7 +72,8 @@ class Brokers(Protocol):
         """A connection of another broker has a session of this one."""
 
 
-@dataclass(slots=True, eq=False)
+@holds(for_partitions="filter_bytes")
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class SessionHost:
     """The state of one broker."""
 

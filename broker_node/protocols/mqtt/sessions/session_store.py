@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from broker_node.base.holdings import holds
 from broker_node.base.timers import Timer
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import UNTIL_ACKED, Definition, Mailbox
@@ -83,6 +84,7 @@ class _Step:
     waits: bool = False  # for the other brokers
 
 
+@holds(for_clients="holders")
 class SlotSessions:
     """The sessions of a slot, or outside a cluster of all slots."""
 

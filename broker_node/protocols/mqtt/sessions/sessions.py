@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from broker_node.base.holdings import holds
 from broker_node.client import Client
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.protocols.mqtt.mailbox_topics import remove_groups
@@ -102,6 +103,7 @@ class Wanted(NamedTuple):
     will: Publish | None
 
 
+@holds(for_requests="_unsaved_ends", for_clients="_connections")
 class MqttSessions:
     """The sessions of the connections of this broker, and the way to those of the others."""
 

@@ -1,0 +1,47 @@
+"""Lets a part of a broker register its counters and tables that must become empty again.
+
+    @holds(for_requests="_waiting _queued_bytes")
+    class GroupCommit: ...
+
+The tests check these attributes after every test (tests/support/idle.py). A broker does no work for this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Final, TypeVar
+
+Kind = TypeVar("Kind", bound=type)
+
+
+class Scope(Enum):
+    """When an attribute must be empty or 0."""
+
+    REQUESTS = auto()  # when all work is done, also while clients are connected and wait for messages
+    CLIENTS = auto()  # when the clients of all brokers have gone
+    SOCKETS = auto()  # the same, but only in a server: tests without sockets add subscriptions that belong to no connection
+    PARTITIONS = auto()  # when all partitions have closed, because each one returns the places of what it stores
+
+
+REGISTERED: Final[dict[type, dict[Scope, list[str]]]] = {}  # the names of the attributes
+on_registered: Final[list[Callable[[type], None]]] = []
+
+
+def holds(
+    *, for_requests: str = "", for_clients: str = "", for_sockets: str = "", for_partitions: str = ""
+) -> Callable[[Kind], Kind]:
+    """Each argument has names of attributes, with spaces between them. A class with slots also needs `__weakref__`."""
+
+    def register(kind: Kind) -> Kind:
+        REGISTERED[kind] = {
+            Scope.REQUESTS: for_requests.split(),
+            Scope.CLIENTS: for_clients.split(),
+            Scope.SOCKETS: for_sockets.split(),
+            Scope.PARTITIONS: for_partitions.split(),
+        }
+        for observer in on_registered:
+            observer(kind)
+        return kind
+
+    return register
