@@ -1,0 +1,84 @@
+"""Finds the tests that a change can affect, from the table in folders.py and from the text of the tests."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Iterable
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+import pytest
+
+from tests.support.folders import EVERYTHING, enclosing, folder_of
+
+_SEARCHED: Final = (*EVERYTHING.affects, "bench", "scripts")  # tests import modules of all these
+_MODULE: Final = re.compile(r"\b(?:tests|sdk|bench|scripts)(?:\.\w+)+")
+_IMPORT: Final = re.compile(r"from ([\w.]+) import (\([^)]*|.*)")
+
+
+def changed_files(root: Path, base: str) -> list[str]:
+    """The files that differ from the newest commit that HEAD and `base` have in common, also those that git does not track."""
+    changed = _git(root, "diff", "-z", "--name-only", "--no-renames", "--merge-base", base, "--")
+    return changed + _git(root, "ls-files", "-z", "--others", "--exclude-standard")
+
+
+def _git(root: Path, *arguments: str) -> list[str]:
+    done = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)
+    if done.returncode:
+        reason = done.stderr.partition("\n")[0]
+        raise pytest.UsageError(f"git cannot list the changes; name another branch or commit with BASE=...: {reason}")
+    return done.stdout.split("\0")[:-1]
+
+
+class Change:
+    """Some changed files. All paths begin at the root of the repository."""
+
+    def __init__(self, root: Path, files: Iterable[str]) -> None:
+        sources = (path for folder in _SEARCHED for path in (root / folder).rglob("*.py"))
+        self._texts = {path.relative_to(root).as_posix(): path.read_text() for path in sources}
+        self._imports = {path: _imported_files(text) for path, text in self._texts.items()}
+        self._affected: set[tuple[str, str]] = set()  # a folder or a file, and a language or ""
+        for file in files:
+            language = folder_of(file).language
+            self._affected |= {(path, language) for path in self._affected_by(file)}
+
+    def affects(self, path: str, language: str = "") -> bool:
+        """Whether to run a test in this file. `language`: of the client that it tests, if there is one."""
+        places = enclosing(path)
+        languages = {only for place, only in self._affected if place in places}
+        if not language:
+            return bool(languages)
+        return bool(languages & {"", language})
+
+    def _affected_by(self, file: str) -> set[str]:
+        folder = folder_of(file)
+        if folder is EVERYTHING:
+            return set(folder.affects)
+        name = PurePosixPath(file).name
+        words = [word.lower() for word in (folder.word, name) if word not in ("", "__init__.py", "conftest.py")]
+        files = {path for path, text in self._texts.items() if _is_test(path) and any(word in text.lower() for word in words)}
+        files |= self._importers(file)
+        with_fixtures = {enclosing(path)[1] for path in files if path.endswith("/conftest.py")}
+        is_data_of_tests = file.startswith(EVERYTHING.affects) and not _is_test(file)
+        own_folder = enclosing(file)[-2:-1] if is_data_of_tests else []
+        return {*folder.affects, *files, *with_fixtures, *own_folder}
+
+    def _importers(self, file: str) -> set[str]:
+        """The file, and all files that import it, also through others."""
+        found, new = set(), {file}
+        while new:
+            found |= new
+            new = {path for path, imports in self._imports.items() if imports & new} - found
+        return found
+
+
+def _is_test(path: str) -> bool:
+    return PurePosixPath(path).match("test_*.py")
+
+
+def _imported_files(text: str) -> set[str]:
+    """The files of all modules that a text names. `from a import b` can name the module `a.b`."""
+    modules = set(_MODULE.findall(text))
+    modules |= {f"{package}.{name}" for package, names in _IMPORT.findall(text) for name in re.findall(r"\w+", names)}
+    return {module.replace(".", "/") + ".py" for module in modules}

@@ -1,0 +1,117 @@
+"""The one table of folders: which tests a change in each one can affect, and whose slow tests CI always runs.
+
+A path belongs to the longest name in the table that it begins with. A change outside the table, such as one of the Makefile,
+affects all tests. changes.py adds the tests that import a changed file, or contain its name.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+from typing import Final
+
+
+@dataclass(frozen=True, kw_only=True)
+class Folder:
+    affects: tuple[str, ...] = ()  # folders and files of tests; a folder of tests also affects itself
+    word: str = ""  # a change also affects each file of tests that contains this word, in any case
+    language: str = ""  # of the conformance suite, it affects only the tests for this language, and those for none
+    is_always_in_ci: bool = False  # otherwise CI runs a sample of its slow tests
+
+
+EVERYTHING: Final = Folder(affects=("tests", "sdk/conformance"))
+_TESTS: Final = Folder()
+_GUARANTEES: Final = Folder(is_always_in_ci=True)
+_MANUAL: Final = ("tests/docs", "tests/examples")
+_DOCUMENT: Final = Folder(affects=_MANUAL)
+_DEPLOYMENT: Final = Folder(affects=("tests/deploy",), word="tests.deploy")
+# These tests try all protocols and features, and need not name them.
+_ALL_WAYS: Final = ("tests/access", "tests/mixed", "tests/options", "tests/policy", "tests/protocols/test_each_to_each.py")
+
+
+def _extension(*tests: str, word: str) -> Folder:
+    return Folder(affects=(*tests, *_ALL_WAYS, *_MANUAL), word=word)
+
+
+def _client(language: str) -> Folder:
+    return Folder(affects=("sdk/conformance",), word="sdk.conformance", language=language)
+
+
+FOLDERS: Final[dict[str, Folder]] = {
+    # The product
+    "broker_node": EVERYTHING,
+    "broker_node/features/agent_protocols": _extension("tests/features/agent_protocols", "tests/protocols/mqtt", word="a2a"),
+    "broker_node/features/federation": _extension("tests/features/federation", word="peers"),
+    "broker_node/features/schedules": _extension("tests/features/schedules", word="schedule"),
+    "broker_node/features/webhooks": _extension("tests/features/webhooks", word="webhook"),
+    "broker_node/protocols/amqp": _extension("tests/protocols/amqp", word="amqp"),
+    "broker_node/protocols/http": _extension("tests/protocols/http", word="http_port"),
+    "broker_node/protocols/jetstream": _extension("tests/protocols/jetstream", "tests/protocols/kafka", word="jetstream"),
+    "broker_node/protocols/kafka": _extension("tests/protocols/kafka", word="kafka"),
+    "broker_node/protocols/mqtt": _extension("tests/protocols/mqtt", word="mqtt"),
+    "meta_service": Folder(affects=("tests/meta", "tests/cluster", "tests/cli", "tests/deploy", *_MANUAL), word="cluster"),
+    "models": Folder(affects=("tests/registry",), word="multilingual"),
+    "mq9": EVERYTHING,
+    "mq9/integrations": Folder(affects=("tests/integrations", *_MANUAL), word="integrations"),
+    "proto": EVERYTHING,
+    "sdk": Folder(affects=("sdk/conformance", *_MANUAL)),
+    "sdk/csharp": _client("csharp"),
+    "sdk/go": _client("go"),
+    "sdk/java": _client("java"),
+    "sdk/js": _client("js"),
+    "sdk/rust": _client("rust"),
+    # Deployment, documents and tools
+    ".ci": Folder(affects=("tests/checks",)),
+    "ARCHITECTURE.md": _DOCUMENT,
+    "CHANGELOG.md": _DOCUMENT,
+    "CONTRIBUTING.md": _DOCUMENT,
+    "README.md": _DOCUMENT,
+    "bench": Folder(affects=("tests/bench",)),
+    "deploy": _DEPLOYMENT,
+    "docs": Folder(affects=_MANUAL, word="docs"),
+    "helm": _DEPLOYMENT,
+    "scripts": Folder(affects=("tests/docs",), word="scripts"),
+    # Tests
+    "sdk/conformance": _TESTS,  # CI always runs its tests for Python
+    "tests/access": _GUARANTEES,
+    "tests/base": _TESTS,
+    "tests/bench": _TESTS,
+    "tests/broker": _TESTS,
+    "tests/cards": _TESTS,
+    "tests/chaos": _TESTS,
+    "tests/checks": _TESTS,
+    "tests/cli": _TESTS,
+    "tests/client": _TESTS,
+    "tests/cluster": _GUARANTEES,
+    "tests/containers": _TESTS,
+    "tests/deploy": _TESTS,
+    "tests/docs": _TESTS,
+    "tests/examples": _TESTS,
+    "tests/features": _TESTS,
+    "tests/files": _TESTS,
+    "tests/fuzz": _TESTS,
+    "tests/integrations": _TESTS,
+    "tests/interop": _TESTS,
+    "tests/mailbox": _TESTS,
+    "tests/meta": _TESTS,
+    "tests/mixed": _TESTS,
+    "tests/nats": _TESTS,
+    "tests/options": _TESTS,
+    "tests/policy": _TESTS,
+    "tests/protocols": _TESTS,
+    "tests/registry": _TESTS,
+    "tests/storage": _GUARANTEES,
+    "tests/support": EVERYTHING,
+    "tests/tidy": _TESTS,
+    "tests/transcripts": Folder(word="transcripts"),
+    "tests/v1": _TESTS,
+}
+
+
+def enclosing(path: str) -> list[str]:
+    """A path from the root of the repository, and its folders, from the inside to the outside."""
+    return [path, *map(str, PurePosixPath(path).parents[:-1])]
+
+
+def folder_of(path: str) -> Folder:
+    return next((FOLDERS[name] for name in enclosing(path) if name in FOLDERS), EVERYTHING)
