@@ -58,6 +58,7 @@ async def test_recommended_grants_are_enough_for_an_agent(users: Users, name: st
                 await me.report(status="busy")
 
 
+@pytest.mark.slow
 async def test_grants_for_the_address_replace_the_key(users: Users) -> None:
     """Two machines of one user need no common key."""
     async with (
@@ -75,6 +76,7 @@ async def test_grants_for_the_address_replace_the_key(users: Users) -> None:
         assert (await one.agent_discover())[0]["status"] == "idle"
 
 
+@pytest.mark.slow
 async def test_permission_for_agents_gives_no_other_address(users: Users) -> None:
     """Otherwise every agent could take the names that others use for their mailboxes."""
     async with asyncio.timeout(60), users.connect("planner") as planner:

@@ -48,6 +48,7 @@ def read(client: RawClient, until: str) -> list[dict[str, Any]]:
             return list(reply["events"])
 
 
+@pytest.mark.slow
 def test_refusals_have_events(server: ServerProcess) -> None:
     planner = server.raw(auth_token=PLANNER_KEY)
     planner.call(b"$mq9.AI.MSG.SEND.hr.in", b"x")
@@ -72,6 +73,7 @@ def test_refusals_have_events(server: ServerProcess) -> None:
     assert "mq9_" not in json.dumps(events)
 
 
+@pytest.mark.slow
 def test_change_of_access_has_events(server: ServerProcess) -> None:
     chef = server.raw(**CHEF)
     new_document = DOCUMENT.replace("planner may publish talk", "planner may publish >") + "# a comment\n"
@@ -101,6 +103,7 @@ def test_only_auditors_read_the_log(server: ServerProcess, start_server: MakeSer
     assert operator.call(b"$mq9.AI.AUDIT.READ.0", {})["error"] == ""
 
 
+@pytest.mark.slow
 def test_command_prints_the_log(server: ServerProcess) -> None:
     planner = server.raw(auth_token=PLANNER_KEY)
     planner.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.eu"})
@@ -123,6 +126,7 @@ def test_command_prints_the_log(server: ServerProcess) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_edited_access_file_has_an_event(server: ServerProcess, document: Path) -> None:
     document.write_text(DOCUMENT + "anyone may publish >\n")
     os.kill(server.pid, signal.SIGHUP)

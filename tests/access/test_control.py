@@ -86,6 +86,7 @@ def test_owner_token_replaces_a_grant(server: ServerProcess) -> None:
     assert call(worker, f"MSG.SEND.{inbox.partition('~')[0]}", b"note") == "FORBIDDEN"
 
 
+@pytest.mark.slow
 def test_agent_gets_only_a_mailbox_that_it_may_create(server: ServerProcess, document: Path) -> None:
     server.stop()
     document.write_text(f"{DOCUMENT}worker may manage $agents.>\nplanner may send >\n")
@@ -108,6 +109,7 @@ def test_grants_decide_about_core_messages(server: ServerProcess) -> None:
     assert sorted((frame.sid, frame.payload) for frame in planner.flush()) == [(b"1", b"y"), (b"3", b"y")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "credentials",
     [{}, {"auth_token": PLANNER_KEY[:-1]}, {"user": "chef", "pass": "a secrett"}, {"user": "nobody", "pass": "a secret"}],
@@ -189,6 +191,7 @@ def test_credentials_of_the_settings_permit_everything(start_server: MakeServer,
     assert call(server.raw(auth_token=PLANNER_KEY), "MSG.SEND.hr.letters", b"x") == "FORBIDDEN"
 
 
+@pytest.mark.slow
 def test_operator_finds_and_removes_a_private_mailbox_by_id(start_server: MakeServer, tmp_path: Path) -> None:
     server = start_server(access_file=str(tmp_path / "new"), token="t0ken", monitor_port=0)
     operator = server.raw(auth_token="t0ken")

@@ -88,6 +88,7 @@ FOUND = {
 }
 
 
+@pytest.mark.slow
 def test_each_way_finds_the_agents_of_the_grants(scene: Scene) -> None:
     for (way, find), (lines, names) in product(WAYS.items(), FOUND.items()):
         scene.grant(*lines, *["eve may send box.>"] * (find is routed))

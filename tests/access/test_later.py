@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from importlib import import_module
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -16,12 +17,24 @@ SITUATIONS = [
     for path in sorted(ROOT.glob("tests/**/later_situations.py"))
     for situation in import_module(".".join(path.relative_to(ROOT).with_suffix("").parts)).SITUATIONS
 ]
-each_situation = pytest.mark.parametrize("situation", SITUATIONS, ids=lambda each: each.set_up.__name__.strip("_"))
 
 
-@pytest.fixture(params=PLACES)
-def scene(request: pytest.FixtureRequest, situation: Situation) -> Iterator[Scene]:
-    with open_scene(request.param, **situation.settings) as scene:
+def at_each_place(cases: list[tuple[str, tuple[object, ...]]]) -> list[object]:
+    """`cases` are ids and arguments. `make test` runs each one at one place, and the places take turns."""
+    return [
+        pytest.param(place, *arguments, id=f"{place}-{name}", marks=() if place == quick_place else pytest.mark.slow)
+        for (name, arguments), quick_place in zip(cases, cycle(PLACES))
+        for place in PLACES
+    ]
+
+
+def name_of(situation: Situation) -> str:
+    return situation.set_up.__name__.strip("_")
+
+
+@pytest.fixture
+def scene(place: str, situation: Situation) -> Iterator[Scene]:
+    with open_scene(place, **situation.settings) as scene:
         yield scene
 
 
@@ -44,7 +57,7 @@ def _check_stop(scene: Scene, situation: Situation, running: Running, reason: st
     assert reason not in str(running.shown())
 
 
-@each_situation
+@pytest.mark.parametrize(("place", "situation"), at_each_place([(name_of(each), (each,)) for each in SITUATIONS]))
 def test_stops_says_why_and_continues(scene: Scene, situation: Situation) -> None:
     scene.grant(*lines_of(situation))
     running = situation.set_up(scene)
@@ -57,8 +70,8 @@ def test_stops_says_why_and_continues(scene: Scene, situation: Situation) -> Non
 
 
 @pytest.mark.parametrize(
-    ("situation", "need"),
-    [pytest.param(each, need, id=f"{each.set_up.__name__.strip('_')}-{need}") for each in SITUATIONS for need in each.needs],
+    ("place", "situation", "need"),
+    at_each_place([(f"{name_of(each)}-{need}", (each, need)) for each in SITUATIONS for need in each.needs]),
 )
 def test_cannot_be_set_up_without_a_right(scene: Scene, situation: Situation, need: str) -> None:
     scene.grant(*lines_of(situation, without=need))

@@ -41,6 +41,7 @@ def test_only_operators_find_private_mailboxes(server: ServerProcess) -> None:
         assert boss.call(LS, {"all": True, "after": base64.urlsafe_b64encode(after).decode()})["error"] == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cluster", [False, True])
 def test_pages_contain_each_mailbox_once(tmp_path: Path, *, is_cluster: bool) -> None:
     """Also if a page ends because it has read too many rows, and in the middle of the tasks of a mailbox."""

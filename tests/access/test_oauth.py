@@ -205,6 +205,7 @@ async def test_groups_may_be_words_of_a_text(verifier: TokenVerifier) -> None:
     assert identity.principal.groups == {"eu", "workers"}
 
 
+@pytest.mark.slow
 @pytest.mark.fuzz
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.binary() | st.from_type(dict[str, int | str | list[str]]).map(lambda value: json.dumps(value).encode()))

@@ -126,6 +126,7 @@ def test_new_guesses_do_not_starve_a_correct_password(verifier: Verifier) -> Non
     verifier.wait_for("planner", results=32)
 
 
+@pytest.mark.slow
 def test_password_keeps_its_place_when_its_client_tries_again(verifier: Verifier) -> None:
     identities = Identities([LINE])
     has_given_up = False

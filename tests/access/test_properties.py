@@ -79,6 +79,7 @@ def test_messages_are_decided_like_the_model(lines: list[Line], messages: list[t
         assert is_permitted == sent.is_permitted(client, address, size, priority, now_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.fuzz
 @given(st.lists(SUBSCRIBE, max_size=5), st.sampled_from(CLIENTS))
 def test_addresses_with_one_shape_have_one_decision(lines: list[Line], client: Client) -> None:

@@ -343,6 +343,7 @@ def test_one_user_cannot_use_all_downloads_of_archived_messages() -> None:
     assert downloads._places.used == 0
 
 
+@pytest.mark.slow
 def test_one_user_cannot_use_all_transfers_to_a_slot() -> None:
     """For example the copies for sessions, in a mailbox that several users share."""
     cluster = InProcessCluster()

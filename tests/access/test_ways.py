@@ -434,6 +434,7 @@ def test_groups_of_who_has_created_the_mailbox(site: Site) -> None:
         assert len(site.arrived()) == arrives, group
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", [row for row in ROWS if row.id != "AGENT.SEND"])
 def test_same_result_in_a_cluster(way: Way) -> None:
     """Some of the mailboxes are on the other broker, and then move."""

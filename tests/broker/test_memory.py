@@ -52,6 +52,7 @@ def test_memory_is_the_limit_of_the_container(tmp_path: Path, group: str, limits
     assert (available_bytes(tmp_path), without_limit > 1000) == (1000, True)
 
 
+@pytest.mark.slow
 def test_clients_that_do_not_read_share_a_limit(start_server: MakeServer) -> None:
     server = start_server(embedding="none", max_memory=MEMORY, write_deadline_s=600)
     sender = server.raw()

@@ -33,6 +33,7 @@ def reload(server: ServerProcess, message: str) -> None:
         assert server.running
 
 
+@pytest.mark.slow
 def test_access_file(start_server: MakeServer, tmp_path: Path) -> None:
     path = tmp_path / "access"
     path.write_text(f"{PLANNER}\n{WORKER}\n")

@@ -57,6 +57,7 @@ if "protocols.kafka" in FOLDERS:
     DIALOGUES.append(("kafka_port", KAFKA))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 def test_reset_on_any_port_is_no_error(start_server: MakeServer, tmp_path: Path, has_tls: bool) -> None:
     authority = Authority(tmp_path / "authority")

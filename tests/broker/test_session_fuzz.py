@@ -41,6 +41,7 @@ STREAMS = st.lists(
 ).map(lambda parts: b"CONNECT {}\r\nSUB _INBOX.x.* i\r\n" + b"".join(parts))
 
 
+@pytest.mark.slow
 @pytest.mark.fuzz
 @FEW_EXAMPLES
 @given(stream=STREAMS, places=st.lists(st.integers(0, 1 << 20), max_size=6), is_full=st.booleans())

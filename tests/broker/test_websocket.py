@@ -92,6 +92,7 @@ async def test_nats_py_works_over_websocket(start_server: MakeServer) -> None:
     await plain.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(2, 600_000), (40, 500_000)])
 async def test_one_message_contains_many_publications(start_server: MakeServer, count: int, size: int) -> None:
     """A client that publishes without a pause, or has reconnected, sends its whole buffer as one WebSocket message."""

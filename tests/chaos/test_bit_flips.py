@@ -164,6 +164,7 @@ def test_many_flipped_bits_are_reported_and_not_served(filled: tuple[ServerProce
     report(f"real server on flipped bits, {LONG_ROUNDS} rounds of 5", dict(rounds(*filled, LONG_ROUNDS, seed=2)))
 
 
+@pytest.mark.slow
 def test_data_without_lock_file_is_intact(filled: tuple[ServerProcess, History]) -> None:
     server, history = filled
     (server.data_dir / LOCK_FILE).unlink()

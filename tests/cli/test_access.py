@@ -33,6 +33,7 @@ def operator(server: ServerProcess) -> Cli:
     return cli
 
 
+@pytest.mark.slow
 def test_changes_keep_comments_and_order(operator: Cli, document: Path) -> None:
     before = document.read_text()
     operator.ok("grant", "add", "anna  may manage $access")

@@ -224,6 +224,7 @@ def test_import_rejects_a_page_that_is_not_a_card(cli: Cli) -> None:
         assert cli("agent", "import", url).code == 4  # 127.0.0.1 is not a public address
 
 
+@pytest.mark.slow
 def test_own_agent_can_be_examined(cli: Cli, shared_server: ServerProcess) -> None:
     """Only its program can read the mailbox of an agent, and the person who has its key."""
     name = "Cli Examined Agent"

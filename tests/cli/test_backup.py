@@ -50,6 +50,7 @@ def test_restored_server_continues_from_the_backup(start_server: MakeServer, tmp
     assert Cli(start_server(data_dir=str(tmp_path / "moved")).url).ok("send", "box", "next").out == "4\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skips_ids", [False, True])
 def test_backup_of_an_earlier_release_keeps_its_ids(offline: Cli, tmp_path: Path, skips_ids: bool) -> None:
     with closing(InProcessBroker(tmp_path / "data")) as broker:
@@ -117,6 +118,7 @@ def test_backup_copies_the_newest_meta_leader(states: list[tuple[str, int]], lea
     assert meta_leader([{"node": "", "role": "unreachable"}, *nodes]) == leader
 
 
+@pytest.mark.slow
 def test_interrupted_backup_is_not_restored(server: ServerProcess, offline: Cli, tmp_path: Path) -> None:
     """The file size limit has the effect of a full disk."""
     command = ["backup", str(server.data_dir), str(tmp_path / "backup")]
@@ -130,6 +132,7 @@ def test_interrupted_backup_is_not_restored(server: ServerProcess, offline: Cli,
     assert server.raw().flush() == []
 
 
+@pytest.mark.slow
 def test_damage_is_detected(server: ServerProcess, offline: Cli, tmp_path: Path) -> None:
     cli = Cli(server.url)
     cli.ok("mailbox", "create", "box")

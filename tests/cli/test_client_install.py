@@ -72,6 +72,7 @@ print(*{name.partition(".")[0] for name in sys.modules} & {"broker_node", "meta_
     assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
+@pytest.mark.slow
 def test_help_of_every_command_needs_no_server_package() -> None:
     result = _python(PRINT_ALL_HELP)
     assert (result.returncode, result.stderr) == (0, "")
@@ -87,6 +88,7 @@ def test_client_commands_need_no_server_package(shared_server: ServerProcess) ->
     assert _python(RUN_COMMAND, "agent", "import", "http://127.0.0.1:1", *options).returncode == 4
 
 
+@pytest.mark.slow
 def test_encryption_names_the_missing_package(tmp_path: Path) -> None:
     result = _python(RUN_COMMAND, "key", "new", str(tmp_path / "planner.key"))
     assert (result.returncode, install_command("sealed") in result.stderr, "Traceback" in result.stderr) == (1, True, False)

@@ -30,6 +30,7 @@ def test_options_before_the_command(offline: Cli, shared_server: ServerProcess) 
     assert (done.code, "`mq9 errors ls` does not use --server" in done.err) == (2, True)
 
 
+@pytest.mark.slow
 def test_first_context_is_selected(saved: Cli, shared_server: ServerProcess, tmp_path: Path) -> None:
     url = shared_server.url  # that of a cluster names another broker each time
     saved.ok("context", "save", "test", "--server", url)
@@ -61,6 +62,7 @@ def test_other_server_gets_no_saved_credentials(saved: Cli, shared_server: Serve
     assert saved("mailbox", "ls", MQ9_URL=shared_server.url).code == 0
 
 
+@pytest.mark.slow
 def test_secret_option_precedes_the_context(saved: Cli, shared_server: ServerProcess) -> None:
     """`mq9` moves secrets to its environment, and they still count as options."""
     saved.ok("context", "save", "test", "--server", NOWHERE)

@@ -25,6 +25,7 @@ def test_not_found_exits_with_5(cli: Cli) -> None:
     assert done.json == {"error": "mailbox no.such.box does not exist", "code": "MAILBOX_NOT_FOUND"}
 
 
+@pytest.mark.slow
 def test_failed_request_exits_with_1(cli: Cli) -> None:
     assert cli("mailbox", "create", "NOT A NAME").code == 1
 

@@ -249,6 +249,7 @@ def test_way_out_for_a_server_beside_a_cluster(tmp_path: Path) -> None:
     assert directory_kinds.prepare_for_cluster(data, "", has_brokers=True)
 
 
+@pytest.mark.slow
 def test_cluster_up_leaves_a_backup_intact(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     Cli(None).ok("backup", str(serve(tmp_path / "data", b"a")), str(backup))

@@ -37,6 +37,7 @@ def test_other_files_may_contain_the_same_lines(cli: Cli, box: str) -> None:
     assert stored(cli, box) == ["begin", "one", "end", "begin", "two", "end"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_each_form_of_a_file_has_the_same_messages(cli: Cli, box: str, encoding: str, end: str) -> None:

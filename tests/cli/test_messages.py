@@ -73,6 +73,7 @@ def test_fetch_by_group_acknowledges_only_with_ack(cli: Cli, box: str) -> None:
     assert cli.ok("fetch", box, "-g", "g", "--raw", "--force").out == "0\n1\n2\n"
 
 
+@pytest.mark.slow
 def test_ack_and_nack(cli: Cli, box: str) -> None:
     for number in range(1, 6):
         cli.ok("send", box, str(number))
@@ -105,6 +106,7 @@ def test_watch_ends_after_count_messages(cli: Cli, box: str) -> None:
     assert cli.ok("fetch", box, "--group", "g", "--raw").out == "2\n"
 
 
+@pytest.mark.slow
 def test_watch_fails_if_its_last_message_is_not_acknowledged(cli: Cli, box: str) -> None:
     """The message is larger than the pipe, so the command prints until the test reads."""
     cli.ok("send", box, stdin="x" * 500_000)
@@ -118,6 +120,7 @@ def test_watch_fails_if_its_last_message_is_not_acknowledged(cli: Cli, box: str)
     assert b"the lease of message 1 has ended" in err
 
 
+@pytest.mark.slow
 def test_watch_prints_new_messages_until_ctrl_c(cli: Cli, box: str) -> None:
     command = [*COMMAND, "watch", box, "--group", "g", "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=cli.env, text=True) as watching:
@@ -130,6 +133,7 @@ def test_watch_prints_new_messages_until_ctrl_c(cli: Cli, box: str) -> None:
     assert (watching.returncode, out, err) == (0, "", "")
 
 
+@pytest.mark.slow
 def test_closed_pipe_causes_no_traceback(cli: Cli, box: str) -> None:
     cli.ok("send", box, "--lines", stdin="x" * 1000 + "\n" + ("y" * 1000 + "\n") * 300)
     command = [*COMMAND, "query", box, "--raw", "--limit", "1000"]

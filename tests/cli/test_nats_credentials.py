@@ -76,6 +76,7 @@ def test_commands_use_creds_files_and_seeds(anna: Cli, creds: Path, text: str) -
     assert anna("mailbox", "create", NATS_CREDS=str(creds)).code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_python_clients_use_creds_files(anna: Cli, server: ServerProcess, creds: Path) -> None:
     del anna
@@ -96,6 +97,7 @@ def test_other_clients_send_only_the_jwt(anna: Cli, server: ServerProcess, creds
         assert client.frame().verb == (b"PONG" if is_signed else b"-ERR")
 
 
+@pytest.mark.slow
 def test_an_unknown_jwt_does_not_replace_a_password(server: ServerProcess) -> None:
     """The user is known by another credential, so its client may have a `.creds` file for other servers."""
     key = Cli(server.url)("user", "add", "bert", "--key", MQ9_TOKEN=TOKEN).out.strip()

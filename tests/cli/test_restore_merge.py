@@ -266,6 +266,7 @@ def test_nothing_starts_after_an_unfinished_restore(start_server: MakeServer, of
     assert "several backups" in offline("restore", "--merge", str(backup.parent), str(tmp_path / "other")).err
 
 
+@pytest.mark.slow
 @needs_this_machine
 @pytest.mark.parametrize("release", test_releases.cluster_releases)
 def test_cluster_of_an_older_release_becomes_a_server(release: str, offline: Cli, tmp_path: Path) -> None:

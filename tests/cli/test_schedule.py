@@ -9,6 +9,7 @@ import pytest
 from tests.cli.conftest import Cli
 
 
+@pytest.mark.slow
 def test_person_sets_lists_pauses_and_removes(cli: Cli, box: str) -> None:
     lines = cli.ok("schedule", "set", box, "report", "--cron", "0 7 29 2 *", "--timezone", "asia/tokyo").lines
     assert [line[4:-4] for line in lines] == ["-02-29 07:00:00+09:00"] * 5

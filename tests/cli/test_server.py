@@ -45,6 +45,7 @@ def test_server_prints_its_ready_line_and_exits_with_0(tmp_path: Path) -> None:
         assert process.wait() == 0
 
 
+@pytest.mark.slow
 def test_server_does_not_start_on_a_disk_that_is_too_small(tmp_path: Path) -> None:
     """It could never store a message."""
     arguments = [*FREE, "--disk-reserve", str(1 << 60), "--data-dir", str(tmp_path / "data")]
@@ -171,6 +172,7 @@ def test_unknown_setting_in_the_file_is_reported(offline: Cli, tmp_path: Path) -
     assert (done.code, "no such setting: prot" in done.err) == (2, True)
 
 
+@pytest.mark.slow
 def test_second_server_on_a_directory_fails(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
     with _server(tmp_path, *FREE, "--data-dir", data) as (process, _):

@@ -84,6 +84,7 @@ def test_dead_letters_return_to_their_mailbox(cli: Cli, worker: mq9.SyncClient) 
     assert len(cli.ok("task", "ls", jobs).lines) == 1  # the failed task starts again as a new one
 
 
+@pytest.mark.slow
 def test_operator_finds_mailboxes_and_tasks_everywhere(start_server: MakeServer) -> None:
     server = start_server(monitor_port=0)
     cli, raw, tasks = Cli(server.url), server.raw(), {}

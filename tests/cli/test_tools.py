@@ -135,6 +135,7 @@ def test_shell_completion_completes_a_noun(offline: Cli) -> None:
     assert offline(_MQ9_COMPLETE="bash_complete", COMP_WORDS="mq9 mail", COMP_CWORD="1").out == "plain,mailbox\n"
 
 
+@pytest.mark.slow
 def test_install_completion_adds_a_line_to_the_startup_file(offline: Cli, tmp_path: Path) -> None:
     installed = offline("--install-completion", HOME=str(tmp_path), SHELL="/bin/bash")
     assert (installed.code, installed.out) == (0, f"{tmp_path}/.bashrc now loads the completion; start a new shell\n")

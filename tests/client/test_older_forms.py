@@ -79,6 +79,7 @@ async def test_consumer_with_a_handler_runs_in_the_background(shared_server: Ser
         await consumer.stop()
 
 
+@pytest.mark.slow
 async def test_search_by_meaning_or_by_words(shared_server: ServerProcess) -> None:
     client: Any
     async with mq9.connect(shared_server.url) as client:

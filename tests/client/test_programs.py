@@ -277,6 +277,7 @@ def test_sigterm_lets_a_receive_loop_finish(shared_server: ServerProcess, tmp_pa
     test_signal_lets_a_loop_finish_its_message(shared_server, tmp_path, program, signal.SIGTERM)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program", [RECEIVE_LOOP.format(wait="pass", after=""), SYNC_RECEIVE_LOOP.format(after="")], ids=["async", "sync"]
 )

@@ -227,6 +227,7 @@ async def test_session_contains_the_conversation(client: mq9.Client, box: mq9.Ma
     assert [copy.json()["state"] for copy in copies if copy.tags == ["task"]] == ["submitted", "working", "completed"]
 
 
+@pytest.mark.slow
 async def test_capability_selects_an_agent(server: ServerProcess) -> None:
     """On a server without other agents, which could get the rejected task."""
 

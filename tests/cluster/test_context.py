@@ -138,6 +138,7 @@ class World:
             broker.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
 @pytest.mark.parametrize("has_grants", [False, True])
 @pytest.mark.parametrize("is_cluster", [False, True])
@@ -220,6 +221,7 @@ def pair() -> Iterator[Pair]:
     pair.cluster.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["mailbox moves", "session moves", "link breaks"])
 def test_order_and_contexts_survive_a_change_of_leader(failure: str) -> None:
     for turns in count():

@@ -33,6 +33,7 @@ def names(reply: dict[str, Any]) -> list[str]:
     return [agent["name"] for agent in reply["agents"]]
 
 
+@pytest.mark.slow
 def test_new_agent_is_found_on_every_broker(nodes: DiscoveryCluster) -> None:
     for number in range(12):
         nodes.register(f"agent{number}", description=f"knows subject s{number}x")

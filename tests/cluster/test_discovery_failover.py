@@ -21,6 +21,7 @@ def nodes(tmp_path: Path) -> Iterator[DiscoveryCluster]:
     instance.close()
 
 
+@pytest.mark.slow
 def test_failover_keeps_agents_and_their_embeddings(nodes: DiscoveryCluster) -> None:
     nodes.register_all({"name": f"agent{number}", "description": f"knows {'q' * (number + 1)}"} for number in range(60))
     newest_first = nodes["a"].names(limit=60)
@@ -56,6 +57,7 @@ def test_missing_vectors_are_computed_before_the_reply(nodes: DiscoveryCluster) 
     assert len(nodes["b"].names(semantic="knows something", mode="semantic", limit=60)) == 60
 
 
+@pytest.mark.slow
 def test_rolling_change_of_the_model_embeds_agents_again(nodes: DiscoveryCluster) -> None:
     """Every broker replies to searches while the others already have, or do not have, the new model."""
     nodes.register_all(
@@ -79,6 +81,7 @@ def test_rolling_change_of_the_model_embeds_agents_again(nodes: DiscoveryCluster
     assert nodes["a"].discover(semantic="apples")["mode"] == "hybrid"
 
 
+@pytest.mark.slow
 def test_slots_can_move_and_return(nodes: DiscoveryCluster) -> None:
     nodes.register_all({"name": f"agent{number}", "description": f"knows subject s{number}x"} for number in range(40))
     for round_ in range(3):

@@ -504,6 +504,7 @@ def test_large_interest_is_removed_in_many_turns(cluster: Cluster) -> None:
 # --- Traffic ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_short_subscriptions_are_not_sent(cluster: Cluster) -> None:
     a = cluster["a"].client()
     before = cluster["a"].interest.stats()["out_interests"]
@@ -541,6 +542,7 @@ def test_congested_link_drops_and_counts_messages(cluster: Cluster) -> None:
     assert len(b.messages()) == 1
 
 
+@pytest.mark.slow
 def test_interest_waits_for_a_congested_link(cluster: Cluster) -> None:
     """It does not accumulate: for a subject that changed many times, only the last state is sent."""
     a, b, c = cluster.clients()

@@ -228,6 +228,7 @@ async def test_small_limits_of_real_brokers(tmp_path: Path) -> None:
         print(page["cluster"])  # noqa: T201  # with -s
 
 
+@pytest.mark.slow
 def test_requests_that_wait_for_a_leader() -> None:
     """With the real limit."""
     cluster = InProcessCluster("abc")

@@ -167,6 +167,7 @@ def test_messages_between_slots_arrive_once_and_in_order(tmp_path: Path) -> None
     assert cases >= {(True, False), (True, True)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, ENTRIES_MAX + 10, 10 * ENTRIES_MAX])
 def test_idempotency_ids_stay_until_their_end(tmp_path: Path, count: int) -> None:
     """With many mailboxes, the row of all slots is too large; with more, also that of each slot."""

@@ -199,6 +199,7 @@ def test_recreated_mailbox_is_not_announced_as_expired(cluster: InProcessCluster
     assert pop_events(subscriber) == [("expired", gone)]
 
 
+@pytest.mark.slow
 def test_many_expired_mailboxes_are_all_announced_later(cluster: InProcessCluster) -> None:
     bob = cluster["b"].client()
     boxes = [box for box in (f"many{number:04}" for number in range(1400)) if cluster.leaders[cluster.slot(box)][0] == "b"]

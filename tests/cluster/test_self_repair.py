@@ -43,12 +43,14 @@ def test_only_replica_is_not_touched(tmp_path: Path) -> None:
     assert (tmp_path / DATA_FILE).exists()
 
 
+@pytest.mark.slow
 def test_old_damaged_files_are_deleted_if_others_have_everything(tmp_path: Path) -> None:
     for _ in range(DAMAGED_FOLDERS_MAX + 1):
         lose_data_file(tmp_path, meta.Slot(replicas="abc", isr="bc"))
     assert [(folder / DATA_FILE).stat().st_size for folder in damaged_folders(tmp_path)] == [100] * DAMAGED_FOLDERS_MAX
 
 
+@pytest.mark.slow
 def test_last_copy_is_never_deleted(tmp_path: Path) -> None:
     slot = meta.Slot(replicas="abc", isr="a")
     for _ in range(2 * DAMAGED_FOLDERS_MAX):

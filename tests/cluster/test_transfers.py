@@ -211,6 +211,7 @@ def test_messages_wait_for_a_slot_without_a_leader(exchange: Exchange) -> None:
     assert exchange.expected.total() == 10
 
 
+@pytest.mark.slow
 def test_number_of_waiting_messages_is_limited(exchange: Exchange) -> None:
     source, target = other_slot(exchange, same_broker=False)
     transfers, mailbox = exchange.transfers(source)

@@ -159,6 +159,7 @@ def test_events_are_stored_in_order_before_the_reply() -> None:
     cluster.close()
 
 
+@pytest.mark.slow
 def test_events_wait_for_a_leader_and_the_rest_is_counted() -> None:
     cluster, relay = relay_to_b()
     for slot in range(SLOTS):

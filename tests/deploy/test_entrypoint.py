@@ -66,6 +66,7 @@ def _token(folder: Path, *arguments: str, **variables: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_token_is_used_only_while_the_server_needs_it(tmp_path: Path) -> None:
     token = _token(tmp_path, "server", MQ9_TOKEN="", MQ9_OPEN="false")
     assert len(token) == 64

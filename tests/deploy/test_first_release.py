@@ -21,6 +21,7 @@ ADDED = {"MQ9_OPEN": "true"}
 with_old_file = pytest.mark.parametrize("composition", [FILE], indirect=True, ids=["old"])
 
 
+@pytest.mark.slow
 def test_docker_run_names_the_missing_variable(tmp_path: Path) -> None:
     """docker run --rm -p 127.0.0.1:4222:4222 -v mq9:/var/lib/mq9 mq9:0.1.0"""
     env = {**image_environment(), "MQ9_DATA_DIR": str(tmp_path), "PATH": program_path(), "PYTHONPATH": str(ROOT)}

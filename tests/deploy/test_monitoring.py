@@ -62,6 +62,7 @@ def metrics_pages(start_server: MakeServer, tmp_path: Path) -> Iterator[list[str
     assert meta.stop() == 0
 
 
+@pytest.mark.slow
 @needs("protocols.kafka")
 @needs("protocols.mqtt")
 @needs("features.webhooks")
@@ -92,6 +93,7 @@ def test_promtool_accepts_every_expression(tmp_path: Path) -> None:
     _promtool("check", "rules", str(tmp_path / "rules.yml"))
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_alerts_fire() -> None:
     _promtool("test", "rules", str(Path(__file__).with_name("alerts_test.yml")))

@@ -57,6 +57,7 @@ def message_lines(screen: str) -> list[str]:
     return re.findall(r"#\d+  \w+|(?<=\n)\w+ mail", re.sub(r"\x1b\[\d*m", "", screen))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--group", "ada"), ("--tag", "work")], ids=["all", "group", "tag"])
 def test_watch_shows_stored_messages_and_then_new_ones(shared_server: ServerProcess, box: str, options: tuple[str, ...]) -> None:
     send(shared_server, box, "stored mail", tags="work")
@@ -81,6 +82,7 @@ def test_message_cannot_send_control_codes_to_the_terminal(shared_server: Server
     assert "\x1b[2J" not in screen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--group", "ada")], ids=["all", "group"])
 def test_interrupt_ends_watch_with_exit_code_0(
     shared_server: ServerProcess, box: str, watch: Watch, options: tuple[str, ...]
@@ -149,6 +151,7 @@ def test_watch_shows_a_recreated_mailbox_from_its_start(server: ServerProcess, w
     assert watching.read_line() == "another one\n"
 
 
+@pytest.mark.slow
 def test_watch_of_an_unknown_mailbox_fails_at_once(shared_server: ServerProcess) -> None:
     for options in ((), ("--group", "ada")):
         done = subprocess.run(

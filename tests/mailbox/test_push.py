@@ -277,6 +277,7 @@ def test_public_name_may_be_any_subject_tokens(broker: InProcessBroker) -> None:
         assert client.command("MAILBOX.CREATE", {"name": invalid, "public": True})["code"] == 400
 
 
+@pytest.mark.slow
 def test_incomplete_list_has_more(broker: InProcessBroker) -> None:
     client = broker.client()
     for number in range(LISTED_MESSAGES_MAX):

@@ -434,6 +434,7 @@ async def test_a_second_process_on_the_directory_fails(single: MetaCluster) -> N
     assert f"is in use by process {single.processes['n0'].pid}" in result.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [

@@ -48,14 +48,15 @@ def cells(*decisions: str) -> list[tuple[str, str, str]]:
     ]
 
 
-def one_kind_quick(cases: list[tuple[str, str, str]]) -> list[object]:
-    """Where a cell has a task, its other kinds are slow tests. So are the events that need the registry or another port."""
-    return [
-        pytest.param(*each, marks=pytest.mark.slow)
-        if (each[2] != TASK and (*each[:2], TASK) in cases) or EVENTS[each[1]].is_slow
-        else each
-        for each in cases
-    ]
+def few_quick(cases: list[tuple[str, str, str]]) -> list[object]:
+    """`make test` has each option, event and kind once, except the events that need the registry or another port."""
+    quick, seen = set(), set()
+    for new_values in (3, 2, 1):
+        for each in cases:
+            if len(set(enumerate(each)) - seen) >= new_values and not EVENTS[each[1]].is_slow:
+                quick.add(each)
+                seen.update(enumerate(each))
+    return [each if each in quick else pytest.param(*each, marks=pytest.mark.slow) for each in cases]
 
 
 @asynccontextmanager
@@ -81,7 +82,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(("option", "event", "kind"), one_kind_quick(cells("yes", "reset")))
+@pytest.mark.parametrize(("option", "event", "kind"), few_quick(cells("yes", "reset")))
 async def test_option_applies_after_the_event(option: str, event: str, kind: str, directory: Path) -> None:
     assert await applies(option, event, kind, directory)
 
@@ -124,7 +125,7 @@ async def test_message_arrives_without_the_option(option: str, event: str, kind:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(("option", "event", "kind"), one_kind_quick(cells("rejected")))
+@pytest.mark.parametrize(("option", "event", "kind"), few_quick(cells("rejected")))
 async def test_agent_does_not_get_the_message(option: str, event: str, kind: str, directory: Path) -> None:
     async with scene_for(option, event, kind, directory) as scene:
         await EVENTS[event].happen(scene)

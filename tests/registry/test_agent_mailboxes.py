@@ -77,6 +77,7 @@ def test_created_mailbox_belongs_to_the_agent(broker: InProcessBroker) -> None:
 VECTORS = msgspec.json.decode((Path(__file__).parents[2] / "sdk/conformance/vectors/agents.json").read_bytes())
 
 
+@pytest.mark.slow
 def test_any_name_has_an_address(broker: InProcessBroker) -> None:
     """REGISTER, REPORT and UNREGISTER accept the names of all scripts, and a message to the address arrives."""
     agent, other = broker.client(), broker.client()

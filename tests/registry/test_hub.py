@@ -93,6 +93,7 @@ async def test_first_text_downloads_the_model(model_hub: Hub, make_server: Calla
     assert "failed" not in server.log  # after a failure, the next attempt would come much later
 
 
+@pytest.mark.slow
 def test_model_library_keeps_no_telemetry(tmp_path: Path) -> None:
     """By default, onnxruntime stores its events in the home directory and sends them to its makers."""
     program = "from broker_node.registry.embedding import MiniLm; MiniLm().embed(['a text'])"

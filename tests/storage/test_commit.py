@@ -188,6 +188,7 @@ def test_completion_without_changes_keeps_its_order(bench: Bench) -> None:
     assert bench.completed == [(None, "change"), (None, "nothing")]
 
 
+@pytest.mark.slow
 def test_size_of_transactions_is_bounded(bench: Bench) -> None:
     for number in range(limits.COMMIT_OPS_MAX):
         bench.send(number)
@@ -217,6 +218,7 @@ def test_atomic_block_is_one_transaction(bench: Bench, size: int) -> None:
     assert bench.store.commits == [count + 1, 1]
 
 
+@pytest.mark.slow
 def test_error_in_an_atomic_block_ends_it(bench: Bench) -> None:
     with pytest.raises(ValueError, match="a reason"), bench.commit.atomic():
         raise ValueError("a reason")

@@ -183,6 +183,7 @@ changes = st.lists(
 )
 
 
+@pytest.mark.slow
 @hypothesis.settings(suppress_health_check=[hypothesis.HealthCheck.function_scoped_fixture])
 @hypothesis.given(batches=st.lists(changes, max_size=5), start=st.binary(max_size=3), stop=st.binary(min_size=1, max_size=3))
 def test_store_equals_dict_after_any_batches(store: Store, batches: list[list[Change]], start: bytes, stop: bytes) -> None:

@@ -149,6 +149,7 @@ def test_damaged_record_is_reported_with_mailbox(data: Path, pages: Path, open_l
         records.unseal(key, record)
 
 
+@pytest.mark.slow
 def test_zeroed_page_is_reported_with_range_and_count(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
     store = open_lmdb(data)
     rows = store.scan(Table.MESSAGE, b"", workload.END, 1 << 30)
@@ -199,6 +200,7 @@ def _deletes(keys: list[bytes]) -> Batch:
     return batch
 
 
+@pytest.mark.slow
 def test_messages_without_state_row_are_reported(data: Path, open_lmdb: OpenLmdb) -> None:
     store = open_lmdb(data)
     key = layout.pack_u64(3)
@@ -216,6 +218,7 @@ def test_messages_without_state_row_are_reported(data: Path, open_lmdb: OpenLmdb
     assert verify_directory(data).ok
 
 
+@pytest.mark.slow
 def test_truncated_file_is_rejected(data: Path, pages: Path, open_lmdb: OpenLmdb) -> None:
     size = (check_file(pages).last_page + 1) * PAGE
     for length in (size - 1, size // 2, 2 * PAGE, PAGE, 100, 0):
@@ -228,6 +231,7 @@ def test_truncated_file_is_rejected(data: Path, pages: Path, open_lmdb: OpenLmdb
         assert kinds(verify_directory(data)) == {"file"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [0, 1])
 @pytest.mark.parametrize("damage", [lambda page: bytes(PAGE), lambda page: random.Random(page).randbytes(PAGE)])
 def test_damaged_meta_page_is_rejected(
@@ -282,6 +286,7 @@ def test_start_after_crash_by_damage_is_rejected(data: Path, pages: Path, open_l
     assert (data / CRASH_FILE).read_text() == ""
 
 
+@pytest.mark.slow
 def test_start_after_sigbus_verifies_data(data: Path, pages: Path) -> None:
     """The crash report causes the verification."""
     (data / CRASH_FILE).write_text("Fatal Python error: Bus error\n")

@@ -114,6 +114,7 @@ def test_store_recovers_when_other_file_is_deleted(full_store: LmdbStore, disk: 
     assert row_count(full_store) == (accepted + 1) * ROWS
 
 
+@pytest.mark.slow
 def test_store_opens_on_full_disk_and_accepts_deletes(full_store: LmdbStore, disk: Path) -> None:
     accepted = send_until_full(full_store)
     full_store.close()

@@ -85,6 +85,7 @@ def commit_until_error(process: StoreProcess) -> int:
     return acknowledged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["sync", "write"])
 def test_store_acknowledges_nothing_after_failed_call(
     store_process: StoreProcess, call: str, tmp_path: Path, open_lmdb: OpenLmdb
@@ -100,6 +101,7 @@ def test_store_acknowledges_nothing_after_failed_call(
     assert workload.check(open_lmdb(tmp_path / "data")) == BEFORE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["sync", "write"])
 def test_commits_after_failed_call_on_data_file(
     store_process: StoreProcess, call: str, tmp_path: Path, open_lmdb: OpenLmdb
@@ -134,6 +136,7 @@ def test_full_disk_is_not_a_failed_disk(store_process: StoreProcess, file: str, 
     assert store_process.send("commit") == f"committed {acknowledged + 3}"
 
 
+@pytest.mark.slow
 def test_control_without_failed_call(store_process: StoreProcess, tmp_path: Path, open_lmdb: OpenLmdb) -> None:
     assert store_process.send("commit") == f"committed {BEFORE + 1}"
     store_process.end()

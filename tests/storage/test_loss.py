@@ -136,6 +136,7 @@ def test_incomplete_last_write_is_no_damage(files: Files, open_lmdb: OpenLmdb) -
     assert (workload.check(store), store.may_lack_commits) == (COMMITS - 1, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage", [Path.unlink, lambda path: path.write_bytes(b""), lambda path: overwrite(path, 0, bytes(PAGE))]
 )
@@ -185,6 +186,7 @@ def last_id(store: LmdbStore, mailbox: int) -> int:
     return records.unpack_state(key, store.get(Table.STATE, key) or b"").last_id
 
 
+@pytest.mark.slow
 def test_replica_keeps_the_commits_before_the_damage(files: Files, open_lmdb: OpenLmdb) -> None:
     flip(files.crashed / JOURNAL_FILE, start_of(files.crashed, 10) + 200)
     journal = (files.crashed / JOURNAL_FILE).read_bytes()
@@ -198,6 +200,7 @@ def test_replica_keeps_the_commits_before_the_damage(files: Files, open_lmdb: Op
         store.close()
 
 
+@pytest.mark.slow
 def test_lost_ids_are_skipped(files: Files, open_lmdb: OpenLmdb) -> None:
     flip(files.crashed / JOURNAL_FILE, start_of(files.crashed, 10) + 200)
     accept_loss(files.crashed, all_mailboxes)
@@ -207,6 +210,7 @@ def test_lost_ids_are_skipped(files: Files, open_lmdb: OpenLmdb) -> None:
         assert last_id(repaired, mailbox) == last_id(intact, mailbox) + LOST_IDS_MAX
 
 
+@pytest.mark.slow
 def test_server_refuses_lost_page_until_it_is_accepted(files: Files, open_lmdb: OpenLmdb) -> None:
     path = files.closed / DATA_FILE
     with closing(PageReader(path, check_file(path))) as reader:
@@ -275,6 +279,7 @@ def outcome_of(directory: Path, commits: int, open_lmdb: OpenLmdb) -> str:
     return "whole"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [60, pytest.param(10_000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
 def test_no_damage_of_one_file_is_silent(open_lmdb: OpenLmdb, tmp_path: Path, rounds: int) -> None:
     files = make_files(SmallStore, tmp_path, range(COMMITS))

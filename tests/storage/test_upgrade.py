@@ -50,6 +50,7 @@ def upgrade(newer_release: Path, *directories: Path) -> list[list[int]]:
     return [[int(word) for word in line.split()] for line in result.stdout.splitlines()]
 
 
+@pytest.mark.slow
 def test_new_table_is_created_in_old_directory(newer_release: Path, tmp_path: Path, open_lmdb: OpenLmdb) -> None:
     data = tmp_path / "data"
     unpack_fixture(CURRENT, data)

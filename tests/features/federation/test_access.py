@@ -156,6 +156,7 @@ def test_peer_cannot_leave_its_grants(eu: Site, wire: Wire) -> None:
     assert eu.payloads("orders.in") == eu.payloads("secret") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [b"\xff\xff\xff\xff", b"\0\0\0\3abc", b"\0\0\0\2\x91\x07"])
 def test_invalid_frame_closes_the_link(wire: Wire, data: bytes) -> None:
     wire.ends[1].link.feed(data)

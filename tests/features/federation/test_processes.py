@@ -65,6 +65,7 @@ async def next_message(client: mq9.Client, address: str) -> mq9.Message:
     return await until(f"a message in {address}", probe, PATIENCE_S)
 
 
+@pytest.mark.slow
 async def test_one_side_dials_with_tls_and_both_use_everything(start_server: MakeServer, tmp_path: Path) -> None:
     pair = Authority(tmp_path / "ca").issue("eu")
     document = f"user us nkey={NKEY}\nus may send orders.>\nus may send translator\nus may receive $agents\n"

@@ -116,6 +116,7 @@ def test_removed_group_stays_removed_after_a_restart(broker: InProcessBroker, cl
     assert fetch(client, "box") == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_unused_groups_are_removed(broker: InProcessBroker, client: InProcessClient) -> None:
     client.command("MAILBOX.CREATE", {"name": "pods", "group_keep": 600})
     assert not send(client, "pods")

@@ -190,6 +190,7 @@ class MixedRuns(Run):
         return [(each, self.model.publish(name, lines)) for each, name, lines in zip(replies, subjects, headers, strict=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 4, 5, 6, 8])
 def test_mixed_runs_behave_like_the_model(seed: int) -> None:
     run = MixedRuns(seed)

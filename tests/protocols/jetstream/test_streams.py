@@ -266,6 +266,7 @@ def test_mailbox_commands_cannot_change_a_stream(js: JsClient) -> None:
     assert (stream_of(js).mailbox.last_id, subjects(js)) == (1, {"s.a": 1})
 
 
+@pytest.mark.slow
 def test_verify_compares_the_index_with_the_messages(tmp_path: Path) -> None:
     js = JsClient(InProcessBroker(tmp_path, embedding="none"))
     create(js, max_msgs_per_subject=2)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from broker_node.protocols.kafka.codec import Input, decode
 from broker_node.protocols.kafka.messages import ErrorCode, FetchPartition, FetchRequest, FetchResponse, FetchTopic
 from tests.protocols.kafka.raw import RawKafka
@@ -19,6 +21,7 @@ def fetch(kafka: RawKafka, offset: int, topic: str = "box") -> ErrorCode:
     return ErrorCode(reply.topics[0].partitions[0].error)
 
 
+@pytest.mark.slow
 def test_offset_before_the_oldest_message_is_an_error(tmp_path: Path) -> None:
     server = ServerProcess(tmp_path, kafka_port=0, max_mailbox_messages=LIMIT).start()
     client = server.raw()

@@ -58,6 +58,7 @@ async def test_unused_offsets_are_deleted(broker: InProcessBroker) -> None:
     assert rows(broker) == 2, "the offset, and the day of the last use"
 
 
+@pytest.mark.slow
 async def test_offsets_and_groups_have_limits(broker: InProcessBroker) -> None:
     await commit(broker, group(broker), {("box", number): Offset(1) for number in range(KAFKA_OFFSETS_PER_GROUP_MAX)})
     with pytest.raises(Mq9Error, match="offsets of one group"):

@@ -102,6 +102,7 @@ def test_will_reaches_its_stream_while_brokers_start(plant: Plant, qos: int) -> 
     assert plant.stored() == [b"gone"]
 
 
+@pytest.mark.slow
 @pytest.mark.unfinished("SessionBrokers")
 def test_no_puback_if_a_slot_does_not_open(plant: Plant) -> None:
     plant.create_stream()

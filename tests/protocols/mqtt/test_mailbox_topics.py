@@ -50,6 +50,7 @@ def test_each_of_many_publications_has_its_result(shared_mqtt: ServerProcess, di
     assert [each["payload"] for each in stored(agent, other)] == ["3"]
 
 
+@pytest.mark.slow
 def test_properties_are_options_and_an_agent_can_reply(shared_mqtt: ServerProcess, dial: Dial, own_name: str) -> None:
     agent, device = shared_mqtt.raw(), dial(shared_mqtt).connect()
     call(agent, "MAILBOX.CREATE", {"name": own_name})
