@@ -14,13 +14,19 @@ BIN := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest
 # Tests run in several processes at the same time, because many of them wait for servers.
 PARALLEL := --processes auto
+NOT_IN_CHECKS := long or bench or containers
+SLOW := -m "(slow or heavy) and not ($(NOT_IN_CHECKS))" --timeout 600
+# The seed of `make sample` is the commit. A copy without git has a checksum of its Python files instead.
+SEED ?= $(shell git rev-parse --short=12 HEAD 2>/dev/null || find mq9 broker_node meta_service tests -name '*.py' | sort | xargs cat | cksum | cut -d ' ' -f 1)
+# `make check-changed` compares with this branch or commit.
+BASE ?= origin/main
 # Tests start hundreds of processes. Without this, they compile the source each time if the environment sets the variable.
 export PYTHONDONTWRITEBYTECODE :=
 # The threads of numpy use a processor while they wait. A broker sets this too, but pytest imports numpy before it.
-test slow: export OPENBLAS_NUM_THREADS := 1
+test slow sample check-changed: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test programs slow check lint types format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site dist lock clean
+.PHONY: help run hnsw models test programs slow sample check check-changed lint types format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site dist lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -58,12 +64,18 @@ test: $(VENV)/.installed-dev ## install and run the tests
 	$(PYTEST) $(PARALLEL) $(ARGS)
 
 programs: $(VENV)/.installed-dev ## build the clients and tools of other languages; otherwise the first `make slow` does
-	$(BIN)/python -m scripts.build_programs
+	$(BIN)/python -m scripts.build_programs $(ARGS)
 
-slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out because they take longer; CI runs both
-	$(PYTEST) $(PARALLEL) -m "(slow or heavy) and not long and not bench and not containers" --timeout 600 $(ARGS)
+slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out because they take longer
+	$(PYTEST) $(PARALLEL) $(SLOW) $(ARGS)
 
-check: lint types test slow ## run lint, type checks and all tests that CI runs
+sample: $(VENV)/.installed-slow ## run the part of `make slow` that CI runs for this commit; SEED=... names another one
+	$(PYTEST) $(PARALLEL) $(SLOW) --sample $(SEED) $(ARGS)
+
+check: lint types site test slow ## run lint and type checks, build the site, and run all fast and slow tests
+
+check-changed: lint types $(VENV)/.installed-slow ## run lint and type checks, and the tests that the changes since BASE=origin/main can affect
+	$(PYTEST) $(PARALLEL) -m "not (tidy or $(NOT_IN_CHECKS))" --timeout 600 --changed-since $(BASE) $(ARGS)
 
 lint: $(VENV)/.installed-dev ## check formatting and the rules for the source
 	$(BIN)/ruff check .

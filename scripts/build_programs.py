@@ -5,6 +5,7 @@ A failure is only printed. The tests that need the program build it again, and f
 
 from __future__ import annotations
 
+import argparse
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -15,8 +16,9 @@ from sdk.conformance import sdks
 from tests.deploy.rendering import CHECK, HELMS
 from tests.interop.programs import NATS_CLI, PROGRAMS, Program, prepare
 
-# The client for C# is last, because scripts/system-packages may still be installing .NET.
-ALL = (CHECK, sdks.RUST_PACKAGE, *HELMS, sdks.JAVA_PACKAGE, NATS_CLI, *PROGRAMS, *sdks.PROGRAMS.values())
+# Each sample of CI needs these. It seldom needs the others, and then the test builds its program.
+COMMON = (CHECK, *sdks.PROGRAMS.values(), *HELMS)
+ALL = (sdks.RUST_PACKAGE, *COMMON, sdks.JAVA_PACKAGE, NATS_CLI, *PROGRAMS)
 
 
 def build(program: Program) -> str:
@@ -30,5 +32,8 @@ def build(program: Program) -> str:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--common", action="store_true", help="build only what each `make sample` needs")
+    programs = COMMON if parser.parse_args().common else ALL
     with ThreadPoolExecutor(os.cpu_count()) as threads:
-        print(*threads.map(build, ALL), sep="\n")
+        print(*threads.map(build, programs), sep="\n")

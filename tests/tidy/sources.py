@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import gc
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -63,6 +64,7 @@ def _python(folder: str) -> tuple[Source, ...]:
         if path.suffix == ".py" or (first_line.startswith(b"#!") and b"python" in first_line):
             text = path.read_text()
             found.append(Source(path.relative_to(ROOT).as_posix(), text, ast.parse(text, str(path))))
+            gc.freeze()  # otherwise the garbage collector examines the trees again and again, which takes longer than parsing
     return tuple(found)
 
 
