@@ -407,6 +407,10 @@ class Partition:
         """`is_waiting`, or the message is the first one of a task that has not ended."""
         return self.tasks.is_needed(mailbox, task, msg_id)
 
+    def before_task_message_deleted(self, mailbox: Mailbox, task: bytes, msg_id: int) -> None:
+        """A client deletes a message of this task, in an atomic block."""
+        self.tasks.inputs.before_deletion(mailbox, task, msg_id)
+
     def is_subscribed(self, mailbox: Mailbox, group: str) -> bool:
         """Whether v1 clients subscribe to the mailbox as members of this queue group."""
         return self.push_dispatcher.has_member(mailbox, group)

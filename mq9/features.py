@@ -61,13 +61,14 @@ Add the level to the list below, and compare the level of the cluster with it wh
    RESTRICTED_FIELDS: an agent has fields for certain users. Brokers of level 5 would register them for everybody.
    AMQP: the definition of a mailbox has the arguments of its queue. Brokers of level 5 would drop them.
    MAILBOXES_HAVING: a search for mailboxes has the field `having`. Brokers of level 5 would ignore it.
+7. STEPS: tasks have steps and signals in a table that brokers of level 6 do not have, and waits that these would never end.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 6  # of this release
+FEATURE_LEVEL: Final = 7  # of this release
 OWNER_TOKENS: Final = 2
 ACCESS_DOCUMENT: Final = 2
 ACCOUNTS: Final = 2
@@ -120,3 +121,4 @@ SIGNED_CARDS: Final = 6
 OPEN_WINDOWS: Final = 6
 SUBTASKS: Final = 6
 AMQP: Final = 6
+STEPS: Final = 7

@@ -37,6 +37,7 @@ class Counters:
     archived: int = 0
     attempts_timed_out: int = 0
     audit_events: int = 0
+    cleanup_tasks: int = 0
     commands: int = 0
     damaged_records: int = 0
     dead_letters: int = 0
@@ -62,6 +63,9 @@ class Counters:
     schedule_runs: int = 0
     schedule_skips: int = 0
     sends: int = 0
+    signals: int = 0
+    steps_stored: int = 0
+    task_waits: int = 0
     tasks_canceled: int = 0
     tasks_completed: int = 0
     tasks_failed: int = 0

@@ -1,6 +1,7 @@
 """The content policy for what is no single message. Those pass it in `admit` (mailbox/writing/admission.py).
 
-    screen_values  the result, the event, the snapshot and the parts of a task; `screen_continued_text` for parts with text
+    screen_values  the result, the event, the snapshot, the steps and the parts of a task;
+                   `screen_continued_text` for parts with text
     screen_reason  the reason of a failure or a cancellation
     count_clean    runs: a message with a finding ends the run, and comes to `admit`
 
@@ -56,15 +57,16 @@ def screen_values(request: Request, mailbox: Mailbox, **values: bytes) -> None:
     record(request, findings)
 
 
-def screen_snapshot(request: Request, mailbox: Mailbox, link: Link) -> None:
-    """`screen_values` for a snapshot that is an object. It contains an input and answers that the lines have permitted, so they
-    read it in pieces, and do not reject it for its length. Only one above PAYLOAD_BYTES_HARD_MAX has the finding `partial`."""
+def screen_snapshot(request: Request, mailbox: Mailbox, link: Link, name: str = "snapshot") -> None:
+    """`screen_values` for a snapshot or a step that is an object. It contains an input and answers that the lines have permitted,
+    so they read it in pieces, and do not reject it for its length. Only one above PAYLOAD_BYTES_HARD_MAX has the finding
+    `partial`."""
     if not lines_for(request, mailbox.address):
         return
     snapshot = request.partition.mailboxes.large_objects.content(mailbox.backend, link)
     size = len(snapshot) if len(snapshot) > PAYLOAD_BYTES_HARD_MAX or is_sealed_value(snapshot) else POLICY_SEARCH_BYTES_MAX
     for start in range(0, max(len(snapshot) - _OVERLAP_CHARS, 1), max(size - _OVERLAP_CHARS, 1)):
-        screen_values(request, mailbox, snapshot=snapshot[start : start + size])
+        screen_values(request, mailbox, **{name: snapshot[start : start + size]})
 
 
 def screen_result(request: Request, mailbox: Mailbox, result: bytes, beginning: bytes) -> None:

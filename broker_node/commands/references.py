@@ -141,7 +141,7 @@ def link_of_result(request: Request, mailbox: Mailbox, task: bytes, result: byte
 
 
 def link_of_snapshot(request: Request, mailbox: Mailbox, task: bytes, snapshot: bytes) -> Link | None:
-    """`link_of_result` for a snapshot. Its reference is plain also in a sealed task, because the object has the sealed value."""
+    """`link_of_result` for a snapshot or a step. The reference is plain also in a sealed task: the object is sealed."""
     named = _named_for_task(request, mailbox, task)
     if named is None:
         return None

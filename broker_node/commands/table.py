@@ -49,6 +49,9 @@ from broker_node.commands.handlers import (
     task_list,
     task_move,
     task_retry,
+    task_signal,
+    task_signals,
+    task_steps,
     task_stream,
     task_submit,
     task_tree,
@@ -102,6 +105,11 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"TASK", b"SUBMIT"): Command(task_submit.handle, _S.ADDRESS_AND_ID, _P.RECEIVE, repeat=_R.ALWAYS, has_sends=True),
     (b"TASK", b"TREE"): Command(task_tree.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True),
     (b"TASK", b"ANSWER"): Command(task_answer.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.WITH_ID),
+    (b"TASK", b"STEPS"): Command(task_steps.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True),
+    (b"TASK", b"SIGNAL"): Command(task_signal.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.WITH_ID),
+    (b"TASK", b"SIGNALS"): Command(
+        task_signals.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True, is_long_poll=True
+    ),
     (b"TASK", b"RETRY"): Command(task_retry.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.WITH_ID),
     (b"TASK", b"MOVE"): Command(task_move.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
     (b"TASK", b"LIST"): Command(task_list.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS),

@@ -169,6 +169,8 @@ class _TenantRequest(Request):
         fields = _objects.decode(text)
         if bytes(fields.get("kind", b"")) == b'"question"' and "value" in fields:  # an item of TASK.STREAM
             fields["value"] = self._shown(fields["value"], names)
+        if "index" in fields and "question" in fields:  # the question of a subtask in TASKGROUP.GET
+            fields["question"] = self._shown(fields["question"], names)
         for name in names.intersection(fields):
             fields[name] = self._shown(fields[name], _SHOWN_OF_AGENT if name == "agents" else names)
         return Raw(_encode(fields))

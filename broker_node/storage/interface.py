@@ -61,6 +61,7 @@ class Table(IntEnum):
     CONSUMER = 31  # mailbox u64, kind u8, name, 0 byte, msg_id u64 -> a consumer of a stream, or one of its deliveries
     OBJECT = 32  # mailbox u64 or slot u16 and 0, kind u8, ... -> files of messages and results: see object_rows.py
     MQTT_SESSION = 33  # slot u16, kind u8, digest of user and client id, ... -> see protocols/mqtt/sessions/session_rows.py
+    STEP = 34  # mailbox u64, kind u8, list u64, number u64 -> a step or a signal of a task, or its place in a queue
 
 
 TABLE_COUNT = len(Table)

@@ -56,6 +56,7 @@ delay_id_key = struct.Struct(">QQ").pack  # (mailbox, id of a delayed message)
 acked_key = _ACKED.pack  # (mailbox, group, tier, low)
 delivery_key = _DELIVERY.pack  # (mailbox, group, msg_id)
 transfer_key = _TRANSFER.pack  # (slot, direction, other slot, number)
+step_key = struct.Struct(">QBQQ").pack  # (mailbox, kind, list, number)
 audit_key = _AUDIT.pack  # (slot, offset)
 archive_key = _MESSAGE.pack  # (mailbox, tier, last msg_id)
 archive_mailbox_key = _U64.pack  # ARCHIVE key of the empty row that each mailbox with an archive has
@@ -66,7 +67,7 @@ ID_POSITIONS: Final = {
         (
             Table.STATE, Table.MESSAGE, Table.KEY, Table.DEDUP, Table.DELAYED, Table.GROUP, Table.ACKED, Table.TRASH,
             Table.DELIVERY, Table.TASK, Table.TASK_ORDER, Table.ARCHIVE, Table.IDS, Table.SCHEDULE, Table.FAIR_KEY,
-            Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK, Table.SUBJECT, Table.CONSUMER, Table.OBJECT,
+            Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK, Table.SUBJECT, Table.CONSUMER, Table.OBJECT, Table.STEP,
         ),
         0,
     ),
@@ -87,6 +88,7 @@ class ExpiryKind(IntEnum):
     UPLOAD = 10  # mailbox u64 | digest of an object
     PARTS = 11  # the OBJECT key of the first part that is not deleted yet
     ALARM = 12  # mailbox u64: see `PartitionPart.on_alarm`
+    STEPS = 13  # the STEP key of the first row that is not deleted yet | number u64 of the last one
 
 
 class TaskRow(IntEnum):
@@ -111,6 +113,17 @@ class TaskGroupRow(IntEnum):
     NAME = 3
     QUESTION = 4
     UNUSED = 5  # see mailbox/writing/unused.py
+    SUBTASK_QUESTION = 6
+
+
+class StepRow(IntEnum):
+    """The kind in a STEP key. The numbers are on disk: append, never renumber."""
+
+    STEP = 0  # this kind and the next two: see mailbox/tasks/step_log.py
+    SIGNAL = 1
+    SIGNAL_ID = 2
+    CONTINUED = 3  # see mailbox/reading/continued.py
+    SUBTASK = 4  # see mailbox/tasks/subtasks.py
 
 
 class Direction(IntEnum):

@@ -38,6 +38,7 @@ class ObjectRow(IntEnum):
     FILE = 8  # the id of a task, and the position of a file of its input
     RESULT_FILE = 9  # the same for its result
     INPUT = 10  # the same for the object of its kept first message
+    STEP = 11  # the STEP key of a step, without its mailbox
 
 
 class ObjectHead(msgspec.Struct, array_like=True):
@@ -114,6 +115,11 @@ def link_key(mailbox: int, kind: int, owner: bytes) -> bytes:
 def message_link_key(mailbox: int, msg_id: int) -> bytes:
     """`link_key` for a message. The `msg_id` of a delayed message is its negative delay id."""
     return link_key(mailbox, ObjectRow.MESSAGE if msg_id > 0 else ObjectRow.DELAYED, pack_u64(abs(msg_id)))
+
+
+def step_link_key(step_key: bytes) -> bytes:
+    """`link_key` for the row with this STEP key."""
+    return b"%b%c%b" % (step_key[:8], ObjectRow.STEP, step_key[8:])
 
 
 def link_range(mailbox: int) -> tuple[bytes, bytes]:

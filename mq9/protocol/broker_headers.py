@@ -11,6 +11,8 @@ NAMES: Final = (
     "from", "to", "original-id", "copied-from", "republished-by", "dead-letter-[!-9;-~]*", "schedule", "due", "context",
     # An answer that the broker has given at the deadline of a question.
     "default",
+    # A task continues after a wait, or is the clean-up of another one.
+    "continued", "cleanup",
     # One delivery.
     "attempt", "create-time", "deliveries", "expires-at", "reply", "fence", "rate-limit", "count", "ack-wait", "pull", "reason",
     # An option that must not apply again if the recipient passes the message on.

@@ -8,7 +8,7 @@ it reads are UNSET if absent and None if null.
 from __future__ import annotations
 
 import re
-from typing import Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -20,6 +20,7 @@ from mq9.json_depth import shallow
 _FENCE: Final = re.compile(r"[0-9a-f]{1,16}")
 
 Body = TypeVar("Body", bound=msgspec.Struct)
+Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]  # exact in JavaScript
 
 
 class DeliveryOptions(msgspec.Struct):
@@ -152,6 +153,7 @@ class TaskGetRequest(msgspec.Struct):
     objects: bool | None = None  # the worker can read a snapshot that is a reference
     why: bool | None = None
     details: bool | None = None
+    queue: bool | None = None
 
 
 class AskRequest(msgspec.Struct):
@@ -161,6 +163,31 @@ class AskRequest(msgspec.Struct):
     type: str | None = None
     timeout_ms: int | None = None
     default: Any = UNSET
+
+
+class StepItem(msgspec.Struct, gc=False):
+    """One row in `steps` of TASK.UPDATE. Null is a value for `value`."""
+
+    kind: str
+    name: str
+    key: str | None = None
+    place: Count | None = None
+    ref: Count | None = None
+    value: msgspec.Raw = msgspec.Raw()
+    error: str | None = None
+    duration_ms: Count | None = None
+    delay_ms: int | None = None
+    at_ms: int | None = None
+
+
+class WaitRequest(msgspec.Struct):
+    """`wait` of TASK.UPDATE."""
+
+    until_ms: int | None = None
+    children: list[str] | None = None
+    signals: list[str] | None = None
+    signals_after: Count | None = None
+    name: str | None = None
 
 
 class TaskUpdateRequest(msgspec.Struct):
@@ -175,6 +202,8 @@ class TaskUpdateRequest(msgspec.Struct):
     result: msgspec.Raw = msgspec.Raw()
     snapshot: msgspec.Raw = msgspec.Raw()
     ask: AskRequest | None = None
+    steps: list[StepItem] | None = None
+    wait: WaitRequest | None = None
     traceback: str | None = None
     sends: list[SendItem] | None = None
     ack_wait_ms: int | None = None
@@ -259,6 +288,14 @@ def decode(decoder: msgspec.json.Decoder[Body], body: bytes) -> Body:
 def _reason(failure: Exception) -> str:
     text = str(failure) if isinstance(failure, msgspec.MsgspecError) else "body is not UTF-8"
     return text[:300]
+
+
+def check_utf8(value: bytes, what: str) -> None:
+    """Raise INVALID_REQUEST. The parser does not check a raw value, and one wrong byte would spoil each reply with it."""
+    try:
+        value.decode()
+    except UnicodeDecodeError:
+        raise error("INVALID_REQUEST", reason=f"{what} is not UTF-8") from None
 
 
 def milliseconds_since(moment: float) -> int:

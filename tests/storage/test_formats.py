@@ -86,6 +86,7 @@ def one_of_each() -> Batch:
     put(Table.OBJECT, object_rows.part_key(MAILBOX, 9, 0), b"file")
     put(Table.OBJECT, object_rows.message_link_key(MAILBOX, 7), encode(object_rows.Link(b"box", digest, 4, 1)))
     put(Table.MQTT_SESSION, bytes(19), b"\x90")
+    put(Table.STEP, layout.step_key(MAILBOX, layout.StepRow.STEP, 9, 1), b'{"kind":"step","name":"draft","number":1}')
     return batch
 
 

@@ -76,6 +76,8 @@ def _remove_message(partition: Partition, mailbox: Mailbox, position: bytes, _: 
         return False
     header = unpack_head(key, row).header
     has_task = header.startswith(TASK_START) and partition.is_needed(mailbox, task_in(header), msg_id)
+    if has_task and partition.tasks.get(mailbox, task_in(header)).head.cleanup_of:
+        return False  # this request may have caused the clean-up
     if has_task:
         partition.tasks.cancel(mailbox, task_in(header), "the owner of the mailbox has removed its messages", ignore_result)
     with suppress(NotFound):  # it has expired, or its removal is staged

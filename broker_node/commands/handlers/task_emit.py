@@ -11,7 +11,7 @@ from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.output import Output, Part
 from mq9.errors import error
-from mq9.features import LIVE_OUTPUT
+from mq9.features import LIVE_OUTPUT, STEPS
 from mq9.limits import EMIT_PARTS_MAX, OUTPUT_NUMBER_MAX, TASK_EVENT_BYTES_MAX
 from mq9.protocol.replies import OK
 from mq9.protocol.requests import decode, parse_fence
@@ -20,11 +20,12 @@ _EARLIER_BYTES: Final = 512  # of the text that the content policy searches agai
 
 
 class TaskEmitRequest(msgspec.Struct):
-    """TASK.EMIT. `number` is that of the first part."""
+    """TASK.EMIT. `number` is that of the first part. The parts of this attempt before `first` are void."""
 
     fence: str
     number: int
     parts: list[msgspec.Raw]
+    first: int | None = None
 
 
 _decoder: Final = msgspec.json.Decoder(TaskEmitRequest)
@@ -45,14 +46,18 @@ def handle(request: Request) -> None:
     assert running is not None
     outputs, attempt = partition.mailboxes.outputs, running.head.attempt
     output = outputs.find(mailbox, task, attempt) or Output(attempt)
-    del parts[: max(output.last + 1 - body.number, 0)]
-    if parts:
+    first = max(body.first or 1, output.first)
+    if first > output.first:
+        partition.check_level(STEPS, "withdrawn parts of live output")
+    del parts[: max(max(output.last + 1, first) - body.number, 0)]
+    has_news = bool(parts) or first > output.first
+    if has_news:
         if request.broker.access.checks is not None:
-            _screen(request, mailbox, output, parts)
-        outputs.add(mailbox, task, attempt, request.account.name, parts)
+            _screen(request, mailbox, output if first <= output.last else Output(attempt), parts)
+        outputs.add(mailbox, task, attempt, request.account.name, parts, first=first)
     omit_repeated_event(request, mailbox, task)
     request.respond(OK)
-    if parts:
+    if has_news:
         partition.tasks.watches.on_parts(mailbox, task)
 
 
@@ -68,6 +73,8 @@ def _parts(body: TaskEmitRequest) -> list[Part]:
         raise error("INVALID_REQUEST", reason=f"more than {EMIT_PARTS_MAX} parts")
     if not 1 <= body.number <= OUTPUT_NUMBER_MAX - len(body.parts):
         raise error("INVALID_REQUEST", reason=f"the numbers of parts are from 1 to {OUTPUT_NUMBER_MAX - 1}")
+    if not 0 <= (body.first or 0) <= body.number + len(body.parts):
+        raise error("INVALID_REQUEST", reason="first must be the number of a part that was sent, or of the next one")
     return [_part(number, bytes(value)) for number, value in enumerate(body.parts, body.number)]
 
 

@@ -12,9 +12,10 @@ from broker_node.access.control import Need
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reports.crowding import has_backlog, is_blocked
 from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.attempt_log import attempts_of
-from broker_node.mailbox.tasks.reruns import kept_input
+from broker_node.mailbox.tasks.inputs import kept_input
 from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskState, TaskStore, snapshot_key
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.mailbox.tasks.tasks import event_fields
@@ -58,7 +59,7 @@ def _check_not_undone(partition: Partition, mailbox: Mailbox, task: bytes, after
 
 def _on_news(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest, failure: Mq9Error | None) -> None:
     """The wait is over. A reply with events or with a large value waits for its turn."""
-    if failure is None and body.limit == 0 and not (body.fence or body.why or body.details):
+    if failure is None and body.limit == 0 and not (body.fence or body.why or body.details or body.queue):
         try:
             head = _head(request, mailbox, task)
             if head.result_size <= SCAN_ROW_BYTES:
@@ -74,9 +75,7 @@ def _on_news(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetReque
 
 
 def _head(request: Request, mailbox: Mailbox, task: bytes) -> TaskHead:
-    head = None if mailbox.is_removed else request.partition.tasks.store.durable_head(mailbox, task)
-    if head is None:
-        raise error("TASK_NOT_FOUND", task=task.decode("utf-8", "replace"))
+    head = request.partition.tasks.store.get_durable(mailbox, task)
     if not mailbox.groups_loaded and head.state is TaskState.WORKING:
         head = copy(head)  # the next line can change the task
         request.partition.groups.load(mailbox)  # after a restart, this lets the lease of the worker end
@@ -91,6 +90,8 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         fields |= Reasons(request.partition, mailbox, is_receiver=request.is_receiver(mailbox)).fields(Task(task, head))
     if body.details:
         fields |= _details(request, mailbox, Task(task, head))
+    if body.queue and request.is_receiver(mailbox):
+        fields |= _queue(request, mailbox, Task(task, head))
     limit = bounded("limit", body.limit, _EVENTS_DEFAULT, 0, TASK_EVENTS_MAX)
     after = min(body.after or 0, _GENERATION_MAX)
     found = store.read_events(mailbox, task, after, head.generation, limit, FETCH_BYTES_MAX // 2) if limit else []
@@ -104,22 +105,37 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         events.append(each)
         if budget <= 0:
             break  # the client gets the rest with `after`
-    yield len(found)
+    yield len(found) + (head.family.descendants if body.queue and head.family is not None else 0)
     if body.fence:
         request.partition.tasks.check_fence(mailbox, task, parse_fence(body.fence))
         fields |= _snapshot(request.partition, mailbox, task, reads_objects=bool(body.objects))
+        fields |= _counts(store.get_durable(mailbox, task))
     _respond(request, mailbox, task, fields)
+
+
+def _counts(head: TaskHead) -> dict[str, int]:
+    """The numbers of steps and signals, if there are any."""
+    counts = {"steps": head.log.count, "signals": head.log.signals} if head.log is not None else {}
+    return {name: count for name, count in counts.items() if count}
+
+
+def _queue(request: Request, mailbox: Mailbox, task: Task) -> dict[str, bool]:
+    backlog = has_backlog(request.partition.fetcher, mailbox, task)
+    return {"backlog": backlog, "blocked": backlog and is_blocked(mailbox, task)}
 
 
 def _details(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
     head, is_receiver = task.head, request.is_receiver(mailbox)
-    first = request.partition.tasks.first_message(mailbox, task)
+    first = request.partition.tasks.inputs.find(mailbox, task)
     fields: dict[str, Any] = {
         "agent": mailbox.definition.agent,
         "input": first and _message_fields(first),
         "attempts": attempts_of(mailbox, task.id, head, request.partition.clock, is_receiver=is_receiver),
         "children": head.family and head.family.descendants,
+        **_counts(head),
     }
+    if is_receiver:
+        fields.update(cleanup=head.cleanup.decode(), cleanup_of=head.cleanup_of.decode())
     if is_receiver and head.letter is not None:
         fields["dead_letter"] = {"mail_address": head.letter.address.decode("utf-8", "replace"), "msg_id": head.letter.msg_id}
     if head.opening.ancestors and request.author is not None:  # the id of the parent permits reading it

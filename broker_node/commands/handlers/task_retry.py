@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
+from broker_node.base.scans import Scan
 from broker_node.commands.handlers.task_update import reply_with_state
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.mailboxes import Done
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.step_log import StepLog, drop_steps
+from broker_node.mailbox.tasks.steps import number_of, read_steps
 from broker_node.mailbox.tasks.task_store import Task, TaskState
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from broker_node.storage.object_rows import ObjectRow, message_link_key
 from mq9.errors import error
-from mq9.features import SUBTASKS
+from mq9.features import STEPS, SUBTASKS
+from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
 from mq9.protocol.headers import SendOptions, object_in
+from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import decode
 
 _ORIGIN: Final = Origin(name="a task that runs again", permits=None, grant="send", policy="again", is_clean=True, is_counted=True)
@@ -26,6 +31,14 @@ class TaskRetryRequest(msgspec.Struct):
     """TASK.RETRY."""
 
     if_generation: int | None = None
+    from_step: str | None = None
+
+
+class _Start(NamedTuple):
+    """The result of the search for `from_step`."""
+
+    number: int = 0  # of the first step with this name; 0: there is none
+    generation: int | None = None  # of the task at the beginning of the search
 
 
 _decoder: Final = msgspec.json.Decoder(TaskRetryRequest)
@@ -36,7 +49,33 @@ def handle(request: Request) -> None:
     body = decode(_decoder, request.payload)
     partition, task, mailbox = request.partition, id_in(request.argument), request.mailbox()
     partition.check_level(SUBTASKS, "tasks that run again")
-    change, done = partial(_stage, request, mailbox, task, body), partial(reply_with_state, request, mailbox, task, [])
+    if body.from_step:
+        partition.check_level(STEPS, "steps")
+        partition.run_scan(request, mailbox, _search(request, task, body, body.from_step))
+    else:
+        _commit(request, task, body, _Start())
+
+
+def _search(request: Request, task: bytes, body: TaskRetryRequest, name: str) -> Scan:
+    """Read the steps until one has this name. A task that has ended gets no new ones."""
+    store = request.partition.tasks.store
+    start = _Start(0, store.get_durable(request.mailbox(), task).generation)
+    after = 0
+    while True:
+        mailbox = request.mailbox()  # again, because it can be removed, or dropped from memory
+        head = store.get_durable(mailbox, task)
+        rows, after = read_steps(mailbox, head.log or StepLog(0), after, STEP_PAGE_MAX)
+        start = start._replace(number=number_of(rows, name))
+        yield len(rows) + sum(map(len, rows)) // SCAN_ROW_BYTES
+        if start.number or not after:
+            break
+    _commit(request, task, body, start)
+
+
+def _commit(request: Request, task: bytes, body: TaskRetryRequest, start: _Start) -> None:
+    partition, mailbox = request.partition, request.mailbox()
+    change = partial(_stage, request, mailbox, task, body, start)
+    done = partial(reply_with_state, request, mailbox, task, [])
     commit = partial(partition.sends.commit_with, mailbox, (), request.request_id(), change, done)
     partition.run_when_visible(mailbox, commit, request.fail)
 
@@ -53,13 +92,27 @@ def _check(task: Task, if_generation: int | None) -> None:
         raise error("UNAVAILABLE", reason="the subtasks are being canceled; retry")
 
 
-def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRequest, done: Done) -> None:
+def _first_dropped(task: Task, from_step: str | None, start: _Start) -> int:
+    """The number from which the steps are dropped; 0: all of them stay. Raises an error if the step is unknown."""
+    if from_step is None:
+        return 1 if task.head.cleanup else 0  # the clean-up has undone what the steps have done
+    if not from_step:
+        return 1
+    _check(task, start.generation)
+    if not start.number:
+        raise error("INVALID_REQUEST", reason=short_reason(f"the task has no step with the name {from_step!r}"))
+    return start.number
+
+
+def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRequest, start: _Start, done: Done) -> None:
     tasks, writer, objects = request.partition.tasks, request.partition.writer, request.partition.mailboxes.large_objects
     writer.check_room(mailbox, 0)  # first, because it can delete the task or its input
     task = tasks.get(mailbox, task_id)
     _check(task, body.if_generation)
-    first = tasks.first_message(mailbox, task)
-    link = None if first is None else tasks.reruns.link_of_input(mailbox, task, first)
+    tasks.cleanups.check_ended(mailbox, task)
+    dropped = _first_dropped(task, body.from_step, start)
+    first = tasks.inputs.find(mailbox, task)
+    link = None if first is None else tasks.inputs.link_of(mailbox, task, first)
     if first is None or (link is None and object_in(first.message.header)):
         raise error("INVALID_REQUEST", reason="the broker does not have the input of the task; submit it again")
     old = first.message
@@ -71,5 +124,8 @@ def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRe
     writer.accept(mailbox, admit(writer.mailboxes, offer))
     if link is not None:
         objects.attach(mailbox, message_link_key(mailbox.id, mailbox.last_id), objects.hold(mailbox, link))
+    if dropped and task.head.log is not None:
+        drop_steps(mailbox, task.head.log, dropped, request.partition.clock.wall_ms())
+    task.head.cleanup = b""
     tasks.reruns.begin(mailbox, task, first.tier, mailbox.last_id, options.ttl_ms)
     mailbox.backend.commit.then(done)

@@ -24,7 +24,7 @@ from mq9.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES, TREE_PAGE_BYTES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 
-_CURSOR: Final = re.compile(r"([0-9]{1,16})\.([0-9]{1,16})(?:\.([0-9]{1,16}))?")
+_CURSOR: Final = re.compile(r"([0-9]{1,16})\.([0-9]{1,16})(?:\.([0-9]{1,16}))?(?:\.([0-9]{1,16}))?")
 _QUESTIONS_MAX: Final = 100  # in one reply
 
 
@@ -43,8 +43,11 @@ class Cursor(NamedTuple):
     attempt: int = 0
     number: int = 0
     question: int = 0  # the number of the last question that it has got
+    first: int = 1  # its parts begin with this number, because the worker has withdrawn the earlier ones
 
     def __str__(self) -> str:
+        if self.first > 1:
+            return f"{self.attempt}.{self.number}.{self.question}.{self.first}"
         return f"{self.attempt}.{self.number}" + (f".{self.question}" if self.question else "")
 
 
@@ -71,7 +74,7 @@ def _cursor(after: str | None) -> Cursor:
     found = _CURSOR.fullmatch(after)
     if found is None:
         raise error("INVALID_REQUEST", reason="after must be the value of `next` in an earlier reply")
-    return Cursor(int(found[1]), int(found[2]), int(found[3] or 0))
+    return Cursor(int(found[1]), int(found[2]), int(found[3] or 0), int(found[4] or 1))
 
 
 @dataclass(slots=True)
@@ -97,13 +100,26 @@ class _Reader:
 
     def _has_news(self) -> bool:
         """Whether the reply would have items, or end the output."""
-        head, (attempt, after, question) = self._head(), self.cursor
+        head, (attempt, after, question, first) = self._head(), self.cursor
         if head is None or head.has_ended or head.moved_to or (after and attempt != head.attempt):
             return True
         if self.body.questions and next(reversed(open_questions(head).values()), 0) > question:
             return True
+        output = self._output(head)[0]
+        if output is None:
+            return False
+        has_void_parts = bool(after) and first < output.first
+        return has_void_parts or output.last > max(after, output.first - 1)
+
+    def _output(self, head: TaskHead) -> tuple[Output | None, int]:
+        """That of the latest attempt, and the bytes that were loaded for it."""
         output = self.request.partition.mailboxes.outputs.find(self.mailbox, self.task, head.attempt)
-        return output is not None and output.last > after
+        is_stored = head.has_ended or (head.output_size and head.attempts[-1].outcome is not None)
+        row = TaskStore.read_json(self.mailbox, self.task, TaskRow.OUTPUT) if output is None and is_stored else None
+        if row is None:
+            return output, 0
+        output = Output.from_row(bytes(row))
+        return output if output.attempt == head.attempt else None, output.size_bytes
 
     def _on_news(self, failure: Mq9Error | None) -> None:
         request = self.request
@@ -135,20 +151,18 @@ class _Reader:
 
     def _items(self, head: TaskHead) -> tuple[list[Item], Cursor, int]:
         """What the reader has not got, its next cursor, and the bytes that were loaded for it."""
-        attempt, after, question = self.cursor
+        attempt, after, question, first = self.cursor
+        output, size_bytes = (None, 0) if head.moved_to else self._output(head)
+        is_withdrawn = output is not None and first < output.first
         items: list[Item] = []
-        if attempt != head.attempt or head.moved_to:
-            items, after = [Item(RESTART, None, 0, head.attempt)] if after else [], 0
+        if attempt != head.attempt or head.moved_to or is_withdrawn:
+            items, after, first = [Item(RESTART, None, 0, head.attempt)] if after else [], 0, 1
         if head.moved_to:
             return items, Cursor(), 0  # the next agent counts its attempts from 1
-        output, size_bytes = self.request.partition.mailboxes.outputs.find(self.mailbox, self.task, head.attempt), 0
-        row = TaskStore.read_json(self.mailbox, self.task, TaskRow.OUTPUT) if output is None and head.has_ended else None
-        if row is not None:
-            output = Output.from_row(bytes(row))
-            size_bytes = output.size_bytes
         if output is None:
-            return items, Cursor(head.attempt, after, question), 0
-        return items + output.read(after), Cursor(head.attempt, max(after, output.last), question), size_bytes
+            return items, Cursor(head.attempt, after, question, first), size_bytes
+        new = output.read(after)
+        return items + new, Cursor(head.attempt, output.last if new else after, question, max(first, output.first)), size_bytes
 
     def _add_questions(self, head: TaskHead, items: list[Item], cursor: Cursor) -> Cursor:
         """Append the open questions that the reader has not got. Returns its next cursor."""

@@ -62,7 +62,7 @@ def handle(request: Request) -> None:
     headers = {name: value for name, value in (item.headers or {}).items() if name.lower() not in ("mq9-task", "mq9-msg-id")}
     offer = offer_of(_ORIGIN, request, mailbox, replace(item, headers={**headers, "mq9-task": "new"}))
     is_serial = address == mailbox.address and mailbox.definition.key_limit == 1
-    if is_serial and offer.options.fair_key == partition.tasks.options_of(mailbox, parent).get(b"fair-key"):
+    if is_serial and offer.options.fair_key == partition.tasks.inputs.options_of(mailbox, parent).get(b"fair-key"):
         raise error("INVALID_REQUEST", reason="the subtask could never start: its parent has the only place of this fair key")
     admit_with_objects(request, [offer], parent.head.kept_id or parent.current, call.on_admitted)
 

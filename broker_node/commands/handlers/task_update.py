@@ -1,4 +1,4 @@
-"""TASK.UPDATE.{address}.{task}: a worker reports progress, saves a snapshot, asks a question, or ends the task."""
+"""TASK.UPDATE.{address}.{task}: a worker reports progress, stores steps or a snapshot, waits, asks, or ends the task."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.attempt_log import short_traceback
 from broker_node.mailbox.tasks.questions import parse_ask
-from broker_node.mailbox.tasks.task_store import ASKING, TaskState
+from broker_node.mailbox.tasks.steps import parse_step
+from broker_node.mailbox.tasks.task_store import ASKING, ENDED, TaskState
 from broker_node.mailbox.tasks.tasks import WORKER_STATES, TaskUpdate
+from broker_node.mailbox.tasks.wait_terms import parse_wait
 from broker_node.storage.object_rows import Link
+from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
-from mq9.features import SUBTASKS
-from mq9.limits import TASK_EVENT_BYTES_MAX
+from mq9.features import STEPS, SUBTASKS
+from mq9.limits import STEPS_MAX, TASK_EVENT_BYTES_MAX
 from mq9.protocol.headers import is_task_id
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
@@ -28,7 +31,7 @@ _STATES: Final = {state.value: state for state in TaskState}
 
 
 def handle(request: Request) -> None:
-    """Reply: `{error, state, generation}`, once the change is durable."""
+    """Reply: `{error, state, generation, last_step?, now_ms?}`, once the change is durable."""
     body = decode(task_update_decoder, request.payload)
     partition = request.partition
     task = id_in(request.argument)
@@ -59,21 +62,49 @@ def _commit(
         update.ask = parse_ask(body.ask, partition.clock.wall_ms())
     if body.traceback and update.fence and partition.feature_level >= SUBTASKS:
         update.traceback = screen_reason(request, mailbox, short_traceback(body.traceback))
-    if update.snapshot and not update.result:
-        update.link, beginning = link_of_snapshot(request, mailbox, task, update.snapshot), b""
-    else:
+    if body.steps is not None or body.wait is not None:
+        _add_steps_and_wait(request, body, update)
+    beginning = b""
+    if update.result or not (update.snapshot or update.steps):
         update.link, beginning = link_of_result(request, mailbox, task, update.result)
+    elif request.header:
+        value = update.snapshot or (bytes(update.steps[-1].value) if update.steps else b"")
+        update.link = link_of_snapshot(request, mailbox, task, value)
     if request.broker.access.checks is not None:
         screen_with_files(request, mailbox, update, beginning, beginnings)
-        screen_values(request, mailbox, question=update.ask.content if update.ask is not None else b"")
-        if update.link is not None and not update.result:
-            screen_values(request, mailbox, event=update.event)
-            screen_snapshot(request, mailbox, update.link)
-        else:
-            screen_values(request, mailbox, event=update.event, snapshot=update.snapshot)
-        update.reason = screen_reason(request, mailbox, update.reason)
+        _screen(request, mailbox, update)
     change = partial(partition.tasks.stage_update, mailbox, task, update)
-    commit_with_sends(request, mailbox, body.sends, change, partial(reply_with_state, request, mailbox, task))
+    reply = _reply_with_steps if update.steps or update.wait else reply_with_state
+    commit_with_sends(request, mailbox, body.sends, change, partial(reply, request, mailbox, task))
+
+
+def _add_steps_and_wait(request: Request, body: TaskUpdateRequest, update: TaskUpdate) -> None:
+    clock = request.partition.clock
+    request.partition.check_level(STEPS, "steps and waits")
+    if not update.fence:
+        raise error("INVALID_REQUEST", reason="steps and wait need the fence of a worker")
+    if len(body.steps or ()) > STEPS_MAX:
+        raise error("INVALID_REQUEST", reason=f"more than {STEPS_MAX} steps in one request")
+    update.steps = [parse_step(item, clock) for item in body.steps or ()]
+    if body.wait is None:
+        return
+    if update.state in ENDED:
+        raise error("INVALID_REQUEST", reason=f"a task cannot wait in the state {update.state}")
+    update.wait, update.signals_after = parse_wait(body.wait, clock), body.wait.signals_after or 0
+
+
+def _screen(request: Request, mailbox: Mailbox, update: TaskUpdate) -> None:
+    """Apply the content policy to everything except the result."""
+    link = None if update.result else update.link
+    screen_values(request, mailbox, question=update.ask.content if update.ask is not None else b"")
+    screen_values(request, mailbox, event=update.event, snapshot=update.snapshot if link is None else b"")
+    if link is not None:
+        screen_snapshot(request, mailbox, link, "snapshot" if update.snapshot else "step")
+    for position, step in enumerate(update.steps or (), 1):
+        is_reference = link is not None and not update.snapshot and position == len(update.steps or ())
+        screen_values(request, mailbox, step=b"" if is_reference else bytes(step.value))
+        step.error = screen_reason(request, mailbox, step.error)
+    update.reason = screen_reason(request, mailbox, update.reason)
 
 
 def _update(request: Request, body: TaskUpdateRequest, mailbox: Mailbox) -> TaskUpdate:
@@ -110,3 +141,14 @@ def reply_with_state(request: Request, mailbox: Mailbox, task: bytes, tasks: lis
         return
     fields = {"state": head.state, "generation": head.generation} if head is not None else {}
     request.respond(success(**fields, **({"tasks": tasks} if tasks else {})))
+
+
+def _reply_with_steps(request: Request, mailbox: Mailbox, task: bytes, tasks: list[str], failure: Mq9Error | None) -> None:
+    """`reply_with_state` for a request with steps or a wait."""
+    head = request.partition.tasks.store.durable_head(mailbox, task) if failure is None else None
+    if head is None or head.log is None:
+        reply_with_state(request, mailbox, task, tasks, failure)
+        return
+    clock = request.partition.clock
+    fields = {"last_step": head.log.last, "now_ms": shown_ms(clock, clock.wall_ms())} | ({"tasks": tasks} if tasks else {})
+    request.respond(success(state=head.state, generation=head.generation, **fields))

@@ -10,11 +10,14 @@ import msgspec
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.tasks.task_groups import GroupHead, TaskGroups, watch_key
+from broker_node.mailbox.tasks.task_groups import GroupHead, Question, watch_key
+from broker_node.mailbox.tasks.task_store import OWN_NODE
 from broker_node.mailbox.tasks.task_watches import TaskWatch
+from broker_node.mailbox.tasks.tree import question_fields, read_descendant
+from broker_node.storage.layout import TaskGroupRow
 from mq9.errors import Mq9Error, error
 from mq9.features import GROUP_QUESTIONS, TASK_GROUPS
-from mq9.limits import FETCH_WAIT_MS_MAX, TASK_GROUP_PAGE_MAX, TASK_GROUP_TASKS_MAX
+from mq9.limits import FETCH_WAIT_MS_MAX, TASK_GROUP_PAGE_MAX, TASK_GROUP_TASKS_MAX, TREE_PAGE_BYTES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 
@@ -29,6 +32,7 @@ class TaskGroupGetRequest(msgspec.Struct):
     limit: int | None = None
     max_wait_ms: int | None = None
     questions_after: int | None = None
+    subtasks: bool | None = None
 
 
 class _Page(NamedTuple):
@@ -37,6 +41,7 @@ class _Page(NamedTuple):
     after: int
     limit: int
     questions_after: int | None  # None: the reply has the first questions, if there are any
+    has_subtasks: bool  # it has the questions of descendants too
 
 
 _requests: Final = msgspec.json.Decoder(TaskGroupGetRequest)
@@ -51,14 +56,17 @@ def handle(request: Request) -> None:
     wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
     after = bounded("after", body.after, 0, 0, TASK_GROUP_TASKS_MAX)
     asked = None if body.questions_after is None else bounded("questions_after", body.questions_after, 0, 0, _QUESTIONS_MAX)
-    page = _Page(after, bounded("limit", body.limit, _PAGE_DEFAULT, 0, TASK_GROUP_PAGE_MAX), asked)
+    page = _Page(after, bounded("limit", body.limit, _PAGE_DEFAULT, 0, TASK_GROUP_PAGE_MAX), asked, bool(body.subtasks))
     if asked is not None:
         partition.check_level(GROUP_QUESTIONS, "questions of task groups")
         groups.list_older_questions(mailbox, group)
 
     def has_news() -> bool:
         head = groups.find(mailbox, group)
-        return head is None or head.has_ended or head.ends > after or (asked is not None and head.questions > asked)
+        if head is None or head.has_ended or head.ends > after:
+            return True
+        latest = head.questions if page.has_subtasks else head.questions - head.of_subtasks
+        return asked is not None and latest > asked
 
     on_news = partial(_on_news, request, mailbox, group, page)
     watch = TaskWatch(mailbox, watch_key(group), after, request, on_news, has_news)
@@ -96,18 +104,37 @@ def _reply(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, pa
     if len(ends) < until - page.after:  # it has expired, or its mailbox was removed, while the request waited
         raise error("TASK_NOT_FOUND", task="group " + group.decode())
     tasks = [{"index": end.index, "task": end.task.decode(), "state": end.state} for end in ends]
-    questions = _questions(groups, mailbox, group, head, page)
+    questions = _questions(request, mailbox, group, head, page)
     yield page.limit if questions else len(tasks)
     status = {"count": head.count, "sent": head.sent, "states": head.states, "ended": head.has_ended}
     request.respond(success(**status, canceled=head.is_canceled, tasks=tasks, next=page.after + len(tasks), **questions))
 
 
-def _questions(groups: TaskGroups, mailbox: Mailbox, group: bytes, head: GroupHead, page: _Page) -> dict[str, object]:
+def _questions(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, page: _Page) -> dict[str, object]:
     """The fields of the reply for the tasks that wait for an answer."""
     after = page.questions_after or 0
-    found = groups.read_questions(mailbox, group, after, head.questions, page.limit)
+    read = partial(request.partition.tasks.groups.read_questions, mailbox, group)
+    kinds = (TaskGroupRow.QUESTION, TaskGroupRow.SUBTASK_QUESTION) if page.has_subtasks else (TaskGroupRow.QUESTION,)
+    found = sorted([each for kind in kinds for each in read(kind, range(after + 1, head.questions + 1), page.limit)])
     if page.questions_after is None and not found:
         return {}
-    last = head.questions if len(found) < page.limit else found[-1][0] if found else after
-    questions = [{"index": each.index, "task": each.task.decode(), "generation": each.generation} for _, each in found]
-    return {"questions": questions, "next_question": last}
+    questions: list[msgspec.Raw] = []
+    size_bytes, last = 0, after
+    for number, each in found[: page.limit]:
+        if size_bytes >= TREE_PAGE_BYTES:
+            return {"questions": questions, "next_question": last}
+        if text := _question(request, mailbox, each):
+            questions.append(msgspec.Raw(text))
+        size_bytes, last = size_bytes + len(text), number
+    return {"questions": questions, "next_question": head.questions if len(found) < page.limit else last}
+
+
+def _question(request: Request, mailbox: Mailbox, question: Question) -> bytes:
+    """One element of `questions` as JSON; empty if the question of a descendant is closed."""
+    fields = {"index": question.index, "task": question.task.decode()}
+    if question.node == OWN_NODE:
+        return msgspec.json.encode(fields | {"generation": question.generation})
+    node = read_descendant(mailbox, question.task, question.node)
+    if node is None or not node.question:
+        return b""
+    return msgspec.json.encode(fields | {"question": question_fields(node, request.partition.clock)})

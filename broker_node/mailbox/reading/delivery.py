@@ -56,6 +56,7 @@ class StoredDelivery(msgspec.Struct, array_like=True):
     lease: StoredLease | None = None
     index: int = 0  # in that lease, for a cumulative ACK
     dead: str = ""  # the reason why it is a dead letter, which waits for its move
+    is_ahead: bool = False  # the message of a task has passed others: see continued.py
 
 
 class Lease(msgspec.Struct, eq=False, weakref=True):

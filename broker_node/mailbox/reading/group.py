@@ -43,8 +43,9 @@ and those with a reason for a failed attempt. leases.py writes these rows.
 
 Messages ahead
 ==============
-With fair keys, a group also reaches messages after its position (`track_ahead`, turns.py). Such a delivery has the same
-states, but is not in `TierCursor.order` until the position passes it (`catch_up`). Its acknowledgement is an unread range.
+With fair keys (turns.py) and for continued tasks (continued.py), a group also reaches messages after its position
+(`track_ahead`). Such a delivery has the same states, but is not in `TierCursor.order` until the position passes it
+(`catch_up`). Its acknowledgement is an unread range.
 
 Example: one tier with the messages 1 to 5. L: leased, A: acknowledged, R: ready.
 
@@ -112,6 +113,7 @@ class TierCursor:
     range_starts: list[int] = field(default_factory=list)  # heap of the keys of `ranges`
     unread_ranges: SortedList = field(default_factory=SortedList)  # ranges after `last_delivered_id`; they do not overlap
     ahead_id: int = 0  # the highest id that the group has reached ahead
+    continued_id: int = 0  # the group has read the rows of continued.py up to this id
 
     def __post_init__(self) -> None:
         self.last_delivered_id = self.floor

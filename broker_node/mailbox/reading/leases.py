@@ -566,7 +566,7 @@ class Leases:
             last_id = max((msg_id for msg_id, stored in rows.items() if stored.tier == tier), default=0)
             if last_id <= cursor.floor:
                 continue
-            if has_keys_after(mailbox, tier, cursor.floor):
+            if has_keys_after(mailbox, tier, cursor.floor) or any(stored.is_ahead for stored in rows.values()):
                 yield from reach_stored(mailbox, group, tier, [msg_id for msg_id, stored in rows.items() if stored.tier == tier])
                 continue
             start, stop = tier_range(mailbox.id, tier, cursor.floor, last_id)

@@ -8,7 +8,8 @@ from typing import Final, Protocol
 from broker_node.base.loops import read_messages
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.attempts import definition_for
-from broker_node.mailbox.reading.delivery import Delivery, Lease, StoredLease
+from broker_node.mailbox.reading.continued import reach_continued
+from broker_node.mailbox.reading.delivery import READY, Delivery, Lease, StoredLease
 from broker_node.mailbox.reading.fair_index import last_fair_ids
 from broker_node.mailbox.reading.fair_taker import FairTaker, FetcherSteps
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
@@ -16,8 +17,10 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
 from broker_node.mailbox.reading.leases import LeaseEvents, Leases
 from broker_node.mailbox.reading.reader import has_tags
+from broker_node.mailbox.reading.turns import reach_in_order
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range
+from broker_node.storage.records import message_size
 from mq9.errors import NotLoaded, StorageError
 from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import TASK_START
@@ -60,12 +63,14 @@ class Taker:
         self.fair = FairTaker(groups, leases, FetcherSteps(self._take_tier, self._take_reached, self._offer, wake))
 
     def take(self, mailbox: Mailbox, group: Group, params: FetchParams, examined: list[int] | None = None) -> FetchBatch:
-        """By tier, returned messages before new ones, by id. `examined`: see `LongPoll`."""
+        """By tier, returned messages and continued tasks before new ones, by id. `examined`: see `LongPoll`."""
         lease = Lease(params.owner, params.fence, worker=params.worker or params.account)
         batch = FetchBatch(params, lease, self.mailboxes.clock.wall_ms())
         if params.is_lasting:
             lease.lasting = StoredLease(batch.now_ms + params.lease_ms, params.fence)
         self.groups.on_used(mailbox, group, batch.now_ms)
+        if mailbox.continued_id != 0 and not params.tags:
+            reach_continued(mailbox, group, batch)
         if mailbox.definition.rate_limit or mailbox.definition.overtake_limit or last_fair_ids(mailbox):
             self.fair.take(mailbox, group, batch, examined)
             return batch
@@ -98,6 +103,8 @@ class Taker:
             self._take_new(mailbox, group, tier, batch)
             if examined is not None:
                 examined[tier] = group.tiers[tier].last_delivered_id
+        if group.tiers[tier].ahead_id > group.tiers[tier].last_delivered_id:
+            reach_in_order(mailbox, group, tier, 0)
 
     def _take_reached(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int] | None) -> None:
         """Lease messages that the group has reached before, and that are READY."""
@@ -180,7 +187,8 @@ class Taker:
             if not rows:
                 cursor.last_delivered_id = visible_id
                 return
-            if not (tags or keeper or cursor.unread_ranges) and cursor.last_maybe_delivered_id <= cursor.last_delivered_id:
+            are_all_new = max(cursor.last_maybe_delivered_id, cursor.ahead_id) <= cursor.last_delivered_id
+            if are_all_new and not (tags or keeper or cursor.unread_ranges):
                 messages, size = read_messages(rows, batch.now_ms)
                 if messages:
                     group.lease_new(batch.lease, messages)
@@ -193,22 +201,33 @@ class Taker:
                 if acked_until:
                     cursor.last_delivered_id = acked_until
                     continue
+                if msg_id <= cursor.ahead_id and msg_id in group.by_id:
+                    self._pass_ahead(mailbox, group, group.by_id[msg_id], batch)
+                    continue
                 message = self.reader.live(mailbox, row_key, row, batch.now_ms)
                 if message is None:
                     cursor.last_delivered_id = self.reader.id_after(row_key, row, cursor.last_delivered_id)
                     continue
-                delivery = group.track(tier, msg_id)
-                if tags and not has_tags(message, tags):
-                    group.skip(delivery)
-                elif delivery.count and 0 < mailbox.definition.max_deliver <= delivery.count:  # perhaps pushed before a crash
-                    self.events.on_dead_letter(
-                        mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER
-                    )
-                elif message.header or keeper:
-                    self.lease(mailbox, group, delivery, message, batch)
-                else:
-                    group.lease(batch.lease, delivery)
-                    batch.add(Fetched(tier, msg_id, message, delivery.count), len(row))
+                self._offer_new(mailbox, group, group.track(tier, msg_id), message, batch)
             batch.rows_skipped += len(rows) + found - len(batch.messages)
             if tags:
                 batch.rows_skipped += sum(len(row) for _, row in rows) // SCAN_ROW_BYTES
+
+    def _offer_new(self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, batch: FetchBatch) -> None:
+        """`_offer` for a message that the group has just reached."""
+        tier, msg_id, tags = delivery.tier, delivery.msg_id, batch.params.tags
+        if tags and not has_tags(message, tags):
+            group.skip(delivery)
+        elif delivery.count and 0 < mailbox.definition.max_deliver <= delivery.count:  # perhaps pushed before a crash
+            self.events.on_dead_letter(mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER)
+        elif message.header or mailbox.keeper:
+            self.lease(mailbox, group, delivery, message, batch)
+        else:
+            group.lease(batch.lease, delivery)
+            batch.add(Fetched(tier, msg_id, message, delivery.count), message_size(message))
+
+    def _pass_ahead(self, mailbox: Mailbox, group: Group, delivery: Delivery, batch: FetchBatch) -> None:
+        """The next message is one that the group has reached ahead. Only a request with tags has not seen it yet."""
+        group.catch_up(delivery)
+        if delivery.state == READY:
+            self._offer(mailbox, group, delivery, batch)

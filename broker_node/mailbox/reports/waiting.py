@@ -16,6 +16,7 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
 from broker_node.mailbox.tasks.task_store import ASKING, Task, TaskHead, TaskState
 from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.mailbox.tasks.wait_terms import CHILDREN, SIGNAL, SLEEP, Wait
 from broker_node.mailbox.writing.dead_letters import MOVES
 from mq9.clock import shown_ms
 
@@ -51,7 +52,7 @@ class _Workers(NamedTuple):
 
 def key_of(partition: Partition, mailbox: Mailbox, task: Task) -> str:
     """The fair key of a task; empty if it has none, or its input is gone."""
-    return partition.tasks.options_of(mailbox, task).get(b"fair-key", b"").decode("utf-8", "replace")
+    return partition.tasks.inputs.options_of(mailbox, task).get(b"fair-key", b"").decode("utf-8", "replace")
 
 
 def _reason(code: str, text: str, **fields: object) -> Reason:
@@ -63,7 +64,11 @@ def _for_children(head: TaskHead) -> Reason | None:
         return None
     if head.family.asked:
         return _reason("answer", "a subtask waits for an answer")
-    return _reason("children", "waits for a subtask" if count == 1 else f"waits for {count} subtasks", children=count)
+    return _reason(CHILDREN, _waits_for(count), children=count)
+
+
+def _waits_for(children: int) -> str:
+    return "waits for a subtask" if children == 1 else f"waits for {children} subtasks"
 
 
 class Reasons:
@@ -93,6 +98,10 @@ class Reasons:
             return None
         if head.state in ASKING:
             return _reason("answer", "waits for an answer")
+        if head.wait is not None:
+            return self._for_wait(head, head.wait)
+        if head.not_before_ms > self._clock.wall_ms():
+            return self._until("delayed", "the worker of the ended task can stop until", head.not_before_ms)
         if head.delayed_ms:
             return self._until("delayed", "delayed until", head.delayed_ms)
         if head.is_rejected:
@@ -103,6 +112,19 @@ class Reasons:
         if group is None:
             return self._no_worker()
         return self._held_back(task, group) or self._in_line(head, group)
+
+    def _for_wait(self, head: TaskHead, wait: Wait) -> Reason:
+        """For a task that has no worker because it needs none."""
+        if wait.code == SLEEP:
+            name = {"name": wait.name} if wait.name else {}
+            return self._until(SLEEP, f"sleeps ({wait.name}) until" if wait.name else "sleeps until", wait.until_ms) | name
+        if wait.code == SIGNAL:
+            text, fields = f"waits for the signal {' or '.join(wait.signals)}", {"signals": wait.signals}
+            reason = self._until(SIGNAL, f"{text} until", wait.until_ms) if wait.until_ms else _reason(SIGNAL, text)
+            return reason | fields
+        text = _waits_for(len(wait.children))
+        has_question = head.family is not None and bool(head.family.asked)
+        return _reason(CHILDREN, f"{text}; a subtask waits for an answer" if has_question else text, children=len(wait.children))
 
     def _held_back(self, task: Task, group: Group) -> Reason | None:
         """The reasons for which a free worker would not get the task."""

@@ -56,7 +56,7 @@ class Answers:
         task = None if mailbox is None else self._tasks.store.find(mailbox, answer.task)
         if mailbox is None or task is None:
             raise error("TASK_NOT_FOUND", task=answer.task.decode())
-        first = self._tasks.first_message(mailbox, task)
+        first = self._tasks.inputs.find(mailbox, task)
         if first is not None and is_sealed(first.message.header):
             raise error("INVALID_REQUEST", reason="the task is sealed, so only the client that has submitted it can answer")
         author = task.head.opening.author if answer.is_for_descendant else None

@@ -13,6 +13,7 @@ from mq9.clock import Clock, shown_ms
 from mq9.limits import TASK_ATTEMPTS_KEPT, TRACEBACK_BYTES_MAX
 
 _GAP: Final = "\n...\n"
+_OUTCOMES: Final = {TaskState.SUBMITTED: "returned", TaskState.WORKING: "waiting"}
 _tracebacks: Final = msgspec.msgpack.Decoder(tuple[int, str])  # attempt, text
 
 
@@ -36,7 +37,7 @@ def attempts_of(mailbox: Mailbox, task: bytes, head: TaskHead, clock: Clock, *, 
     for each in head.attempts:
         fields: dict[str, object] = {"attempt": each.number, "started_ms": shown_ms(clock, each.started_ms)}
         if each.outcome is not None:
-            outcome = "returned" if each.outcome is TaskState.SUBMITTED else each.outcome
+            outcome = _OUTCOMES.get(each.outcome, each.outcome)
             event = TaskStore.read_event(mailbox, task, each.generation)
             fields.update(ended_ms=shown_ms(clock, each.ended_ms), outcome=outcome, reason=event and event.reason)
         if is_receiver:

@@ -1,8 +1,8 @@
 """The live output of all tasks that a broker leads, within one limit of memory. Nothing here writes to the store.
 
-An output leaves the memory when a new attempt sends parts, shortly after the end of its task, or with its slot. If the memory is
-full, the account that uses most of it loses the output that was unchanged for the longest time: first only the content, so that
-readers learn how many parts are omitted.
+An output leaves the memory when a new attempt sends parts, shortly after its task has ended or begun to wait, or with its slot.
+If the memory is full, the account that uses most of it loses the output that was unchanged for the longest time: first only the
+content, so that readers learn how many parts are omitted.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class _Entry:
     account: str  # of the worker
     output: Output
     counted_bytes: int = 0
-    timer: Cancellable | None = None  # the task has ended
+    timer: Cancellable | None = None  # the task has ended, or waits
     audited: set[object] = field(default_factory=set)
 
 
@@ -57,13 +57,15 @@ class LiveOutputs:
         entry = self._find(mailbox, task)
         return entry.output if entry is not None and entry.output.attempt == attempt else None
 
-    def add(self, mailbox: Mailbox, task: bytes, attempt: int, account: str, parts: Sequence[Part]) -> None:
-        """Append new parts of the current attempt."""
+    def add(self, mailbox: Mailbox, task: bytes, attempt: int, account: str, parts: Sequence[Part], *, first: int) -> None:
+        """Append new parts of the current attempt. Those before `first` are void."""
         entry = self._find(mailbox, task)
         if entry is None or entry.output.attempt != attempt:
             self.drop(mailbox, task)
             entry = self._entries.setdefault(_key(mailbox), {})[task] = _Entry(_key(mailbox), task, account, Output(attempt))
             self._order.setdefault(account, OrderedDict())[entry] = None
+        if first > entry.output.first:
+            entry.output.withdraw(first)
         entry.output.add(parts)
         self._counters.output_parts += len(parts)
         self._count(entry)
@@ -81,7 +83,7 @@ class LiveOutputs:
             self._drop(entry)
             return
         self._counters.outputs_dropped += 1
-        entry.output = Output(entry.output.attempt, entry.output.last)
+        entry.output = Output(entry.output.attempt, entry.output.last, entry.output.first)
         self._count(entry)
 
     def is_first_use(self, mailbox: Mailbox, task: bytes, client: object) -> bool:
@@ -94,7 +96,7 @@ class LiveOutputs:
         return True
 
     def end(self, mailbox: Mailbox, task: bytes, attempt: int) -> bytes:
-        """The task ends. Returns its OUTPUT row; empty if this attempt has no output. Readers can still get its last parts."""
+        """The task ends or waits. Returns its OUTPUT row; empty if this attempt has no output. The last parts stay a while."""
         entry = self._find(mailbox, task)
         if entry is None:
             return b""

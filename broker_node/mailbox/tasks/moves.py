@@ -12,6 +12,8 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.model import Mailbox, TaskOpening
+from broker_node.mailbox.tasks.notes import MovedSignal, Signal
+from broker_node.mailbox.tasks.signals import latest_signals
 from broker_node.mailbox.tasks.task_rights import MOVES, may_pass_on
 from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskState, TaskStore
 from broker_node.mailbox.writing.admission import NEXT_AGENT, Offer, admit
@@ -19,6 +21,7 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectRow
 from mq9.errors import Mq9Error, error
+from mq9.policy.checks import Action, is_sealed_value, violation
 from mq9.protocol.headers import SendOptions
 
 _RETRY_MS: Final = 5000
@@ -62,12 +65,15 @@ class Moves:
         offers = self._messages_for(address, mailbox, task, opening) if failure is None else []
         try:  # The conditions that count messages have counted these when the task was opened.
             transfers = [admit(self._writer.mailboxes, each).transfer() for each in offers]
+            signals = self._signals_for(address, mailbox, task) if offers else []
         except Mq9Error as refusal:
-            failure, transfers = refusal, []
+            failure, transfers, signals = refusal, [], []
         if failure is None:
             with mailbox.backend.commit.atomic():
                 for transfer in transfers:
                     self._transfers.stage(mailbox, self._transfers.hold(mailbox, transfer))
+                for signal in signals:
+                    self._transfers.send_note(mailbox.backend, mailbox.address, address, MovedSignal(task.id, signal))
                 head.moved_to = address
                 self._store.change(mailbox, task, TaskEvent(TaskState.REJECTED, reason="another agent has the task"))
             return
@@ -79,6 +85,19 @@ class Moves:
             head.start_by_ms = 0
             event = TaskEvent(TaskState.REJECTED, reason="no other agent can take the task") if head.is_rejected else None
             self._store.change(mailbox, task, event)
+
+    def _signals_for(self, address: bytes, mailbox: Mailbox, task: Task) -> list[Signal]:
+        """The signals of the task for the next agent. Raises an Mq9Error if it may not get them."""
+        signals, outbox = latest_signals(mailbox, task), self._transfers.outbox
+        if signals and outbox is not None and outbox.is_remote(address):
+            raise error("INVALID_ADDRESS", reason="signals cannot follow their task to another cluster")
+        check = self._writer.mailboxes.access.other_line(mailbox.address, address)
+        for signal in signals:
+            content = signal.value if is_sealed_value(signal.value) else signal.content
+            findings = check.find_in_value(content, "the signal") if check is not None else []
+            if rejected := [each for each in findings if each.action is not Action.TAG]:
+                raise violation(rejected)
+        return signals
 
     def _messages_for(self, address: bytes, mailbox: Mailbox, task: Task, opening: TaskOpening) -> list[Offer]:
         """The messages of the task for the next agent."""

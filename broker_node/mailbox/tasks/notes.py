@@ -52,4 +52,40 @@ class DropLetter(Note, frozen=True, tag=5):
     letter: Letter
 
 
-decode_note: Final = msgspec.msgpack.Decoder(Report | Cancel | Dismiss | LetterStored | DropLetter).decode
+class Probe(Note, frozen=True, tag=6):
+    """To a child: its parent waits for it. Only a child that does not exist causes a reply."""
+
+    parent_address: bytes
+    parent: bytes
+    node: int
+
+
+class Lost(Note, frozen=True, tag=7):
+    """The reply to a probe: the child with this node does not exist."""
+
+    node: int
+
+
+class Signal(msgspec.Struct, array_like=True, frozen=True):
+    """A row of signals.py."""
+
+    name: str
+    value: bytes  # JSON
+    time_ms: int
+    digest: int  # of its idempotency id; 0: it has none
+
+    @property
+    def content(self) -> bytes:
+        """JSON for the content policy."""
+        return msgspec.json.encode({"name": self.name, "value": msgspec.Raw(self.value)})
+
+
+class MovedSignal(Note, frozen=True, tag=8):
+    """To a task at its next agent: a signal that it has got before."""
+
+    signal: Signal
+
+
+decode_note: Final = msgspec.msgpack.Decoder(
+    Report | Cancel | Dismiss | LetterStored | DropLetter | Probe | Lost | MovedSignal
+).decode

@@ -54,6 +54,7 @@ class _Row(msgspec.Struct, array_like=True, frozen=True):
     text: bytes
     steps: list[int]  # for each part in the text: its number minus that of the part before
     lengths: list[int]  # and its bytes
+    first: int = 1
 
 
 _rows: Final = msgspec.msgpack.Decoder(_Row)
@@ -62,10 +63,11 @@ _rows: Final = msgspec.msgpack.Decoder(_Row)
 class Output:
     """Numbers rise, and can have gaps: the worker has dropped parts, or has sent them to another leader."""
 
-    __slots__ = ("_numbers", "_parts", "_parts_bytes", "_positions", "_text", "attempt", "last")
+    __slots__ = ("_numbers", "_parts", "_parts_bytes", "_positions", "_text", "attempt", "first", "last")
 
-    def __init__(self, attempt: int, last: int = 0) -> None:
+    def __init__(self, attempt: int, last: int = 0, first: int = 1) -> None:
         self.attempt = attempt
+        self.first = first  # parts with a lower number are void
         self.last = last  # the highest number
         self._parts: deque[tuple[int, bytes]] = deque()  # the newest ones: number, JSON
         self._parts_bytes = 0
@@ -102,10 +104,22 @@ class Output:
         positions = self._positions
         excess = max(bisect_left(positions, positions[-1] - OUTPUT_TEXT_BYTES_MAX), len(self._numbers) - OUTPUT_TEXT_PARTS_MAX)
         if excess:
-            del self._text[: positions[excess] - positions[0]], self._numbers[:excess], positions[:excess]
+            self._drop_text(excess)
+
+    def withdraw(self, first: int) -> None:
+        """Make the parts with a lower number void."""
+        self.first, self.last = first, max(self.last, first - 1)
+        while self._parts and self._parts[0][0] < first:
+            self._parts_bytes -= len(self._parts.popleft()[1])
+        self._drop_text(bisect_left(self._numbers, first))
+
+    def _drop_text(self, parts: int) -> None:
+        positions = self._positions
+        del self._text[: positions[parts] - positions[0]], self._numbers[:parts], positions[:parts]
 
     def read(self, after: int) -> list[Item]:
-        """Items that stand for all numbers from `after` + 1 to `last`, each once."""
+        """Items that stand for all numbers from `after` + 1 to `last`, each once, except the void ones."""
+        after = max(after, self.first - 1)
         items: list[Item] = []
         newer = list(takewhile(lambda part: part[0] > after, reversed(self._parts)))
         reached = after
@@ -126,13 +140,13 @@ class Output:
         """The joined text for the store, without the single parts."""
         steps = list(map(sub, self._numbers, (0, *self._numbers)))
         lengths = list(map(sub, self._positions[1:], self._positions))
-        return msgspec.msgpack.encode(_Row(self.attempt, self.last, bytes(self._text), steps, lengths))
+        return msgspec.msgpack.encode(_Row(self.attempt, self.last, bytes(self._text), steps, lengths, self.first))
 
     @classmethod
     def from_row(cls, value: bytes) -> Output:
         """The inverse of `to_row`."""
         row = _rows.decode(value)
-        output = cls(row.attempt, row.last)
+        output = cls(row.attempt, row.last, row.first)
         output._text += row.text
         output._numbers.extend(accumulate(row.steps))
         output._positions.extend(accumulate(row.lengths))

@@ -1,30 +1,18 @@
-"""A task that has not completed runs again under its id: its kept input, its new beginning, and its dead letter."""
+"""A task that has not completed runs again under its id: its new beginning, and its dead letter."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
 
 import msgspec
 
 from broker_node.mailbox.mailboxes import ignore_result
 from broker_node.mailbox.model import Mailbox, Receipt
 from broker_node.mailbox.tasks.notes import DropLetter, LetterStored
-from broker_node.mailbox.tasks.task_store import Letter, Task, TaskEvent, TaskState, TaskStore, latest_row, put_row
+from broker_node.mailbox.tasks.task_store import Letter, Task, TaskEvent, TaskState, TaskStore
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
-from broker_node.storage.layout import TaskRow
-from broker_node.storage.object_rows import Link, ObjectRow
 from mq9.errors import Mq9Error
-from mq9.protocol.message import Fetched, StoredMessage
-
-_inputs: Final = msgspec.msgpack.Decoder(tuple[int, int, StoredMessage])  # tier, id, message
-
-
-def kept_input(mailbox: Mailbox, task: bytes) -> Fetched | None:
-    """The copy from `Reruns.keep_input`."""
-    row = latest_row(mailbox, task, TaskRow.INPUT, 0)
-    return Fetched(*_inputs.decode(row), 0) if row else None
 
 
 class Reruns:
@@ -34,18 +22,6 @@ class Reruns:
         self._writer = writer
         self._store = store
         self._transfers = transfers
-        self._objects = writer.mailboxes.large_objects
-
-    def keep_input(self, mailbox: Mailbox, task: Task, first: Fetched) -> None:
-        """Copy the first message of a task that is being staged, because the message may leave the mailbox."""
-        put_row(mailbox, task, TaskRow.INPUT, 0, msgspec.msgpack.encode((first.tier, first.msg_id, first.message)))
-        if (link := self._objects.of_message(mailbox, first.msg_id)) is not None:
-            self._store.set_files(mailbox, task, ObjectRow.INPUT, [self._objects.hold(mailbox, link)])
-
-    def link_of_input(self, mailbox: Mailbox, task: Task, first: Fetched) -> Link | None:
-        """That of the object in mq9-object."""
-        kept = self._store.files(mailbox, task, ObjectRow.INPUT)
-        return kept[0] if kept else self._objects.of_message(mailbox, first.msg_id)
 
     def begin(self, mailbox: Mailbox, task: Task, tier: int, msg_id: int, ttl_ms: int) -> None:
         """A staged message is the new input of a task that has ended."""
@@ -56,6 +32,8 @@ class Reruns:
         head.first = head.options = head.input = head.cancel_after = None
         head.start_by_ms, head.check_ms, head.is_rejected, head.dismissal = 0, 0, False, ""
         head.deadline_ms = ttl_ms and self._writer.mailboxes.clock.wall_ms() + ttl_ms
+        if head.log is not None:
+            head.log.retried_at = head.log.last
         if head.is_released:  # it has no parent any more
             head.opening = msgspec.structs.replace(head.opening, ancestors=())
         self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, tier=tier, msg_id=msg_id))

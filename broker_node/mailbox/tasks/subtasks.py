@@ -5,6 +5,10 @@
     a task with children has ended            Cancel to each child, in steps
     a subtask would expire, or is open        the same, every SUBTASK_CHECK_S
     the parent is gone or has completed       Dismiss, as the reply to a report; only then can the child expire
+    a subtask begins to wait                  Report
+    a parent has waited for children          Probe to some of them; Lost is the reply if one does not exist
+
+A subtask that waits for a worker has an empty row: STEP, with the mailbox, SUBTASK and its node.
 
 Inside a partition, a note arrives before the call that sends it returns. So a task sends notes only after it is staged, and
 Dismiss changes no state: its task may be in the middle of a change.
@@ -12,6 +16,7 @@ Dismiss changes no state: its task may be in the middle of a change.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -20,24 +25,38 @@ from msgspec.structs import replace
 from broker_node.access.control import Need
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend, TaskOpening
-from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Report
+from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
+from broker_node.mailbox.tasks.task_groups import TaskGroups
 from broker_node.mailbox.tasks.task_store import ENDED, Family, Task, TaskEvent, TaskState, TaskStore, put_row
 from broker_node.mailbox.tasks.tree import Node, latest_node, node_id, node_of, own_node, read_nodes
 from broker_node.mailbox.writing.transfers import Transfers
-from broker_node.storage.layout import TaskRow
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import StepRow, TaskRow, step_key
+from broker_node.storage.records import seal
 from mq9.errors import Mq9Error, StorageError, error
+from mq9.features import STEPS
 from mq9.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
 from mq9.policy.checks import Action
 
 _STEP_NODES: Final = 16  # each canceled child can change all its ancestors in the same turn
 _STEP_RETRY_MS: Final = 1000  # then the reclaimer continues, if this process has ended
 _TOO_MANY: Final = f"{SUBTASKS_MAX} subtasks below one task"
+_DELETED: Final = "the task was deleted"
+
+
+def has_submitted_subtask(mailbox: Mailbox) -> bool:
+    """Whether a subtask of any task waits for a worker of the mailbox."""
+    start, stop = (step_key(mailbox.id, StepRow.SUBTASK, each, 0) for each in (0, 1))
+    return bool(mailbox.backend.store.keys(Table.STEP, start, stop, 1))
 
 
 class Subtasks:
     """The parents and children in one partition."""
 
-    def __init__(self, mailboxes: Mailboxes, store: TaskStore, transfers: Transfers) -> None:
+    on_node: Callable[[Mailbox, Task, Node], None]  # gets a staged task with a changed descendant; `Tasks` sets it
+
+    def __init__(self, mailboxes: Mailboxes, store: TaskStore, transfers: Transfers, groups: TaskGroups) -> None:
+        self._groups = groups
         self._mailboxes = mailboxes
         self._clock = mailboxes.clock
         self._store = store
@@ -76,9 +95,12 @@ class Subtasks:
             family.open_children += (node.state not in ENDED) - (old is not None and old.state not in ENDED)
         if old is None or (old.generation, old.question) != (node.generation, node.question):
             family.set_question(node.id, is_open=bool(node.question))
+            if task.head.task_group:
+                self._groups.on_subtask_question(mailbox, task, node.id, is_open=bool(node.question))
         node.add_time(node.state, node.updated_ms)
         put_row(mailbox, task, TaskRow.NODE, node.id, msgspec.msgpack.encode(node))
         self._store.stage(mailbox, task, None)
+        self.on_node(mailbox, task, node)
 
     def on_report(self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, report: Report) -> None:
         """Store the state of a descendant. `mailbox` is None if none has this address any more."""
@@ -96,6 +118,20 @@ class Subtasks:
                 reply = Dismiss(node.task, "", is_released=True)
         if reply is not None:
             self._transfers.send_note(backend, address, node.address, reply)
+
+    def probe(self, mailbox: Mailbox, task: Task, node_ids: Iterable[int]) -> None:
+        """Find out whether these children of a staged task still exist."""
+        for node in filter(None, [latest_node(mailbox, task.id, each) for each in node_ids]):
+            note = Probe(node.task, mailbox.address, task.id, node.id)
+            self._transfers.send_note(mailbox.backend, mailbox.address, node.address, note)
+
+    def on_lost(self, mailbox: Mailbox, note: Lost) -> None:
+        """A child has left with its mailbox, and counts as canceled."""
+        task, old = self._store.find(mailbox, note.task), latest_node(mailbox, note.task, note.node)
+        if task is not None and old is not None and old.state not in ENDED:
+            now_ms = self._clock.wall_ms()
+            node = replace(old, state=TaskState.CANCELED, updated_ms=now_ms, reason=_DELETED, question=b"", ask=None, wait="")
+            self._put(mailbox, task, old, node)
 
     def _plan_step(self, mailbox: Mailbox, task: Task, after: int | None) -> None:
         """Continue the cancellation behind this node after the commit, when the store has all nodes. None: it is complete."""
@@ -138,12 +174,32 @@ class Subtasks:
         if head.has_ended and family is not None and (family.open_children or (head.run and family.descendants)):
             self._plan_step(mailbox, task, 0)
         if head.opening.ancestors:
+            self._list_if_submitted(mailbox, task)
             self._report(mailbox, task, node_of(mailbox, task.id, head, event.event))
+
+    def _list_if_submitted(self, mailbox: Mailbox, task: Task) -> None:
+        if self._mailboxes.owner.feature_level < STEPS:
+            return
+        key, batch = step_key(mailbox.id, StepRow.SUBTASK, 0, task.head.opening.node), mailbox.backend.commit.batch
+        if task.head.state is TaskState.SUBMITTED:
+            batch.put(Table.STEP, key, seal(key, b""))
+        else:
+            batch.delete(Table.STEP, key)
+
+    def on_wait(self, mailbox: Mailbox, task: Task) -> None:
+        """A staged task has begun to wait."""
+        if task.head.opening.ancestors and task.head.is_waiting:
+            self._report(mailbox, task, node_of(mailbox, task.id, task.head, b""))
+
+    def on_probe(self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, note: Probe) -> None:
+        """`mailbox` is None if none has this address any more."""
+        if mailbox is None or self._store.find(mailbox, note.task) is None:
+            self._transfers.send_note(backend, address, note.parent_address, Lost(note.parent, note.node))
 
     def _on_deleted(self, mailbox: Mailbox, task: Task) -> None:
         """A client has deleted a result that the parent may need. The child starts again if the parent does."""
         node = node_of(mailbox, task.id, task.head, b"")
-        self._report(mailbox, task, replace(node, state=TaskState.CANCELED, reason="the task was deleted"))
+        self._report(mailbox, task, replace(node, state=TaskState.CANCELED, reason=_DELETED))
 
     def _report(self, mailbox: Mailbox, task: Task, node: Node) -> None:
         for level, (address, ancestor) in enumerate(reversed(task.head.opening.ancestors)):

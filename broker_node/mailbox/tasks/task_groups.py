@@ -4,6 +4,7 @@
                 mailbox, group, MEMBER, index   Member
                 mailbox, group, END, n          End: the task that has ended after n others
                 mailbox, group, QUESTION, n     Question: the n-th one of the group, while its task waits for the answer
+                mailbox, group, SUBTASK_QUESTION, n   the same for a descendant of one of its tasks
                 mailbox, digest, NAME           the group that a CREATE with this idempotency id has made
     EXPIRY      the next step of a cancellation or a deletion
 
@@ -28,7 +29,7 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, TaskGroupRow, pack_u64, task_key
 from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import GROUP_QUESTIONS
+from mq9.features import GROUP_QUESTIONS, STEPS
 from mq9.limits import RECLAIM_PER_TICK, TASK_DEDUP_WINDOW_S
 from mq9.protocol.address import new_secret
 from mq9.protocol.headers import is_task_id
@@ -55,6 +56,7 @@ class GroupHead(msgspec.Struct, array_like=True):
     questions: int = 0  # the number of the latest question
     listed: int = 0  # tasks from this index on can have a question without a row, from an earlier release
     account: str | None = None  # that has created it; while it has no task, it counts in unused.py
+    of_subtasks: int = 0  # how many of the latest questions are those of descendants
 
     @property
     def has_ended(self) -> bool:
@@ -82,7 +84,8 @@ class Question(msgspec.Struct, array_like=True, frozen=True):
 
     index: int
     task: bytes
-    generation: int  # of the event with the question
+    generation: int  # of the event with the question; 0: a descendant asks
+    node: int = 0  # this descendant
 
 
 _heads: Final = msgspec.msgpack.Decoder(GroupHead)
@@ -134,10 +137,12 @@ class TaskGroups:
         return [_ends.decode(unseal(key, row)) for key, row in rows]
 
     @staticmethod
-    def read_questions(mailbox: Mailbox, group: bytes, after: int, until: int, limit: int) -> list[tuple[int, Question]]:
-        """The durable open questions after a number, up to the number `until`, with their numbers."""
-        start, stop = (task_key(mailbox.id, group, TaskGroupRow.QUESTION, number + 1) for number in (after, until))
-        rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit) if limit and until > after else []
+    def read_questions(
+        mailbox: Mailbox, group: bytes, kind: TaskGroupRow, numbers: range, limit: int
+    ) -> list[tuple[int, Question]]:
+        """The durable open questions of one kind, with their numbers."""
+        start, stop = (task_key(mailbox.id, group, kind, number) for number in (numbers.start, numbers.stop))
+        rows = mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit) if limit and numbers else []
         return [(int.from_bytes(key[-8:]), _questions.decode(unseal(key, row))) for key, row in rows]
 
     def find_member(self, mailbox: Mailbox, group: bytes, index: int) -> Member | None:
@@ -181,7 +186,7 @@ class TaskGroups:
         counted = self._writer.retention.check_share(mailbox, account, _HEAD_BYTES)
         group, head = new_secret(), GroupHead(count, name, listed=count if self._lists_questions else 0, account=counted)
         with mailbox.backend.commit.atomic():
-            self._tasks.resize(mailbox, _HEAD_BYTES)
+            mailbox.resize(_HEAD_BYTES)
             _count_if_empty(mailbox, head, 1)
             self._stage(mailbox, group, head, {(Table.TASK_GROUP, name_key): seal(name_key, group)} if name else {})
         return group, False
@@ -198,7 +203,7 @@ class TaskGroups:
     def add(self, mailbox: Mailbox, group: bytes, index: int, member: Member) -> None:
         """Stage the place of a new task, in the atomic block of its first event."""
         key = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)
-        self._tasks.resize(mailbox, _MEMBER_BYTES)
+        mailbox.resize(_MEMBER_BYTES)
         stage_rows(mailbox, {(Table.TASK_GROUP, key): seal(key, _encode(member))})
 
     def cancel(self, mailbox: Mailbox, group: bytes, reason: str, done: Done) -> None:
@@ -227,9 +232,30 @@ class TaskGroups:
             task.head.question = 0
         if task.head.state in ASKING and self._lists_questions:
             task.head.question = head.questions = head.questions + 1
+            head.of_subtasks = 0
             key = task_key(mailbox.id, task.head.task_group, TaskGroupRow.QUESTION, head.questions)
             rows[Table.TASK_GROUP, key] = seal(key, _encode(Question(task.head.index, task.id, task.head.generation)))
+        if task.head.has_ended and task.head.family is not None:
+            rows |= {_subtask_question_row(mailbox, task, number): None for number in task.head.family.listed.values()}
+            task.head.family.listed = {}
         return rows
+
+    def on_subtask_question(self, mailbox: Mailbox, task: Task, node: int, *, is_open: bool) -> None:
+        """The earlier question of a descendant is closed, and it may have a new one. The caller then stages the task."""
+        family, group = task.head.family, task.head.task_group
+        assert family is not None
+        if node in family.listed:
+            stage_rows(mailbox, {_subtask_question_row(mailbox, task, family.listed.pop(node)): None})
+        is_new = is_open and not task.head.has_ended and self._writer.mailboxes.owner.feature_level >= STEPS
+        head = self._head_of(mailbox, task) if is_new else None
+        if head is None:
+            return
+        family.listed[node] = head.questions = head.questions + 1
+        head.of_subtasks += 1
+        table, key = _subtask_question_row(mailbox, task, head.questions)
+        row = seal(key, _encode(Question(task.head.index, task.id, 0, node)))
+        self._put(mailbox, group, head, {(table, key): row}, head.due_ms)
+        mailbox.backend.commit.then(self._on_news, mailbox, group)
 
     def list_older_questions(self, mailbox: Mailbox, group: bytes) -> None:
         """Search the next tasks of a group from an earlier release. Each step uses a number, so that its reader continues."""
@@ -239,7 +265,7 @@ class TaskGroups:
         members = list(self._next_members(mailbox, group, head.listed, _STEP_TASKS))
         tasks = [task for _, member in members if (task := self._task_of(mailbox, member)) is not None]
         head.listed = members[-1][0] + 1 if len(members) == _STEP_TASKS else head.count
-        head.questions += 1
+        head.questions, head.of_subtasks = head.questions + 1, 0
         rows: Rows = {}
         with mailbox.backend.commit.atomic():
             for task in [each for each in tasks if each.head.state in ASKING and not each.head.question]:
@@ -328,13 +354,13 @@ class TaskGroups:
             head.position, head.sent, head.ends = index + 1, head.sent - 1, head.ends - 1
             rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)] = None
             rows[Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.END, head.ends)] = None
-            self._tasks.resize(mailbox, -_MEMBER_BYTES)
+            mailbox.resize(-_MEMBER_BYTES)
             if used >= _STEP_TASKS * _ROWS_PER_TASK:
                 self._put(mailbox, group, head, rows, now_ms + 1)
                 used = RECLAIM_PER_TICK
                 break
         else:
-            self._tasks.resize(mailbox, -_HEAD_BYTES)
+            mailbox.resize(-_HEAD_BYTES)
             stage_rows(mailbox, rows | {(Table.TASK_GROUP, task_key(mailbox.id, group, TaskGroupRow.HEAD)): None})
         mailbox.backend.commit.then(self._on_news, mailbox, group)
         return used + _ROWS_PER_TASK
@@ -383,6 +409,10 @@ class TaskGroups:
         key = task_key(mailbox.id, group, TaskGroupRow.HEAD)
         rows[Table.TASK_GROUP, key] = seal(key, _encode(head))
         stage_rows(mailbox, rows)
+
+
+def _subtask_question_row(mailbox: Mailbox, task: Task, number: int) -> tuple[Table, bytes]:
+    return Table.TASK_GROUP, task_key(mailbox.id, task.head.task_group, TaskGroupRow.SUBTASK_QUESTION, number)
 
 
 def _count_if_empty(mailbox: Mailbox, head: GroupHead, sign: int) -> None:

@@ -3,11 +3,12 @@
     TASK        mailbox, task, HEAD       TaskHead
                 mailbox, task, RESULT     JSON
                 mailbox, task, SNAPSHOT   JSON, or a reference to the object with this JSON
-                mailbox, task, OUTPUT     the text of its live output (output.py), from its end on
+                mailbox, task, OUTPUT     the text of its live output (output.py), from its end or its wait on
                 mailbox, task, EVENT, n   TaskEvent; n is its generation
-                mailbox, task, INPUT      a copy of its first message (reruns.py)
+                mailbox, task, INPUT      a copy of its first message (inputs.py)
                 mailbox, task, TRACEBACK, n   see attempt_log.py
                 mailbox, task, NODE, n    a descendant (tree.py)
+    STEP        its steps and signals (step_log.py)
     TASK_ORDER  mailbox, latest event, task   the state
     EXPIRY      the next time when the broker must do something with the task
 
@@ -25,9 +26,12 @@ import msgspec
 
 from broker_node.mailbox.mailboxes import Done, Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
+from broker_node.mailbox.reading.continued import delete_continued, put_continued
 from broker_node.mailbox.tasks.questions import Ask
+from broker_node.mailbox.tasks.step_log import StepLog, drop_log
 from broker_node.mailbox.tasks.task_options import TaskOptions
 from broker_node.mailbox.tasks.task_rights import forget_stops
+from broker_node.mailbox.tasks.wait_terms import Wait
 from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import (
@@ -41,7 +45,7 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.object_rows import Link, ObjectRow, link_key
 from broker_node.storage.records import seal, unseal
-from mq9.errors import Mq9Error
+from mq9.errors import Mq9Error, error
 from mq9.limits import SUBTASK_CHECK_S, SUBTASKS_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 
 OWN_NODE: Final = 0  # names a task in its own tree
@@ -92,8 +96,15 @@ class Attempt(msgspec.Struct, array_like=True, gc=False):
     worker: str
     started_ms: int = 0
     ended_ms: int = 0
-    outcome: TaskState | None = None  # None: it continues
+    outcome: TaskState | None = None  # None: it continues; WORKING: the task waits
     generation: int = 0  # of the event that has ended it
+
+    def on_event(self, event: TaskEvent, generation: int) -> None:
+        """The task has a new event, and no later attempt. One that has ended with a wait stays as it is."""
+        if event.state is _WORKING and self.outcome is not _WORKING:  # also if an expired lease continues
+            self.started_ms, self.outcome = self.started_ms or event.time_ms, None
+        elif self.outcome is None:
+            self.ended_ms, self.outcome, self.generation = event.time_ms, event.state, generation
 
 
 class Letter(msgspec.Struct, array_like=True, frozen=True):
@@ -111,6 +122,7 @@ class Family(msgspec.Struct, array_like=True):
     open_children: int = 0
     questions: int = 1  # the number of the latest one in its tree; 1 is for a question from an earlier release
     asked: dict[int, int] = {}  # the numbers of the open ones by node, the oldest first
+    listed: dict[int, int] = {}  # by node: the numbers that the open questions of descendants have in its task group
 
     def set_question(self, node: int, *, is_open: bool) -> None:
         """The earlier question of a node is closed, and it may have a new one."""
@@ -163,6 +175,22 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     is_released: bool = False  # its parent does not need it any more
     output_size: int = 0
     extra_size: int = 0  # bytes of the rows from `put_row`, which `size` does not contain
+    log: StepLog | None = None
+    wait: Wait | None = None
+    continued: tuple[int, int] | None = None  # tier and id of its message that goes before new tasks
+    cleanup: bytes = b""  # the id of its clean-up task
+    cleanup_of: bytes = b""  # the reverse
+    not_before_ms: int = 0  # no worker gets this clean-up task earlier
+
+    def ensure_log(self) -> StepLog:
+        """`log`, which is new if the task had none."""
+        self.log = self.log or StepLog()
+        return self.log
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it waits without a worker, and has no question."""
+        return self.wait is not None and self.state is _WORKING
 
     @property
     def has_result_files(self) -> bool:
@@ -186,7 +214,8 @@ class Task(msgspec.Struct, eq=False, gc=False):
     @property
     def current(self) -> int:
         """The id of the message that a worker processes, or gets next; 0: none."""
-        return self.head.messages[0][1] if self.head.messages else 0
+        head = self.head
+        return head.messages[0][1] if head.messages and (head.wait is None or not head.is_waiting) else 0
 
 
 _heads: Final = msgspec.msgpack.Decoder(TaskHead)
@@ -221,7 +250,7 @@ def put_row(mailbox: Mailbox, task: Task, kind: TaskRow, number: int, value: byt
     row = seal(key, value) if value else None
     size = len(row or b"") - len(read_row(mailbox, _TASK, key) or b"")
     task.head.extra_size += size
-    TaskStore.resize(mailbox, size)
+    mailbox.resize(size)
     stage_rows(mailbox, {(_TASK, key): row})
 
 
@@ -271,6 +300,18 @@ class TaskStore:
         """`read_head`, if possible from memory. The next change of the task can change the result."""
         found = self._recent.get((mailbox.id, task))
         return self.read_head(mailbox, task) if found is None else found.head
+
+    def get_durable(self, mailbox: Mailbox, task: bytes) -> TaskHead:
+        """`durable_head`, but it raises TASK_NOT_FOUND."""
+        head = None if mailbox.is_removed else self.durable_head(mailbox, task)
+        if head is None:
+            raise error("TASK_NOT_FOUND", task=task.decode("utf-8", "replace"))
+        return head
+
+    def has_open_cleanup(self, mailbox: Mailbox, task: Task) -> bool:
+        """Whether the task has a clean-up task that has not ended."""
+        cleanup = self.find(mailbox, task.head.cleanup) if task.head.cleanup else None
+        return cleanup is not None and not cleanup.head.has_ended
 
     @staticmethod
     def read_head(mailbox: Mailbox, task: bytes) -> TaskHead | None:
@@ -336,20 +377,39 @@ class TaskStore:
                 head.kept_id = 0
             if head.has_snapshot_object:
                 self.set_snapshot_object(mailbox, task, None)
-            if event is not None and (output := self._outputs.end(mailbox, task.id, head.attempt)):
-                head.size += self._put_json(mailbox, task, TaskRow.OUTPUT, output)
-                head.output_size = len(output)
+            if event is not None:
+                self._put_output(mailbox, task)
         if snapshot or (has_ended and head.snapshot_size):
             head.size += self._put_json(mailbox, task, TaskRow.SNAPSHOT, snapshot) - head.snapshot_size
             head.snapshot_size = len(snapshot)
-        if has_ended or head.due_ms or head.deadline_ms or head.start_by_ms or head.check_ms or head.ask:
+        if has_ended or head.due_ms or head.deadline_ms or head.start_by_ms or head.check_ms or head.ask or head.wait:
             self._schedule(mailbox, task)
         key = task.head_key = task.head_key or task_key(mailbox.id, task.id, _HEAD)
         mailbox.backend.commit.batch.put(_TASK, key, seal(key, _encode(head)))
-        self.resize(mailbox, head.size - size_before)
+        mailbox.resize(head.size - size_before)
         self._await_commit(mailbox, task)
         if (head.family or head.opening.ancestors) and event is not None and (event.state is not previous or previous in ASKING):
             self.on_related(mailbox, task, event)
+
+    def save_output(self, mailbox: Mailbox, task: Task) -> None:
+        """Let the live output of a task that begins to wait leave the memory, in an atomic block that then stages the task."""
+        size_before = task.head.size
+        self._put_output(mailbox, task)
+        mailbox.resize(task.head.size - size_before)
+
+    def _put_output(self, mailbox: Mailbox, task: Task) -> None:
+        head = task.head
+        if output := self._outputs.end(mailbox, task.id, head.attempt):
+            head.size += self._put_json(mailbox, task, TaskRow.OUTPUT, output) - head.output_size
+            head.output_size = len(output)
+
+    @staticmethod
+    def put_first(mailbox: Mailbox, task: Task) -> None:
+        """Let the next message of a task go before new tasks, in an atomic block that then stages the task as submitted."""
+        head = task.head
+        if head.group is not None:
+            head.continued = head.messages[0]
+            put_continued(mailbox, *head.continued, head.group)
 
     def set_files(self, mailbox: Mailbox, task: Task, kind: int, links: Sequence[Link]) -> None:
         """Replace the links of a kind by new ones from `hold`, in the atomic block that then stages the task."""
@@ -366,7 +426,7 @@ class TaskStore:
         head = task.head
         size, head.result_size, head.output_size = head.result_size + head.output_size, 0, 0
         head.size -= size
-        self.resize(mailbox, -size)
+        mailbox.resize(-size)
         self._put_json(mailbox, task, TaskRow.RESULT, b"")
         self._put_json(mailbox, task, TaskRow.OUTPUT, b"")
         put_row(mailbox, task, TaskRow.INPUT, 0, b"")
@@ -402,12 +462,13 @@ class TaskStore:
             task.order_key = task_order_key(mailbox.id, head.updated_ms, task.id)
         head.state, head.reason, event.time_ms = state, event.reason, head.updated_ms
         head.generation += 1
+        if head.wait is not None and state is not previous:
+            head.wait = None
+        if head.continued is not None and state is not TaskState.SUBMITTED:
+            delete_continued(mailbox, *head.continued)
+            head.continued = None
         if head.attempts and head.attempts[-1].number == head.attempt:
-            attempt = head.attempts[-1]
-            if state is _WORKING:  # also if an expired lease continues
-                attempt.started_ms, attempt.outcome = attempt.started_ms or event.time_ms, None
-            elif attempt.outcome is None:
-                attempt.ended_ms, attempt.outcome, attempt.generation = event.time_ms, state, head.generation
+            head.attempts[-1].on_event(event, head.generation)
         if head.family or state in ASKING:
             head.family, head.ask = head.family or Family(), event.ask
             head.family.set_question(OWN_NODE, is_open=state in ASKING)
@@ -453,7 +514,8 @@ class TaskStore:
             due_ms = 0 if head.task_group else max(head.updated_ms + keep_ms(mailbox), head.check_ms)  # its group deletes it
         else:
             answer_ms = head.ask.deadline_ms if head.ask else 0
-            due_ms = min(filter(None, (head.deadline_ms, head.start_by_ms, head.check_ms, answer_ms)), default=0)
+            of_wait = (head.wait.ends_ms, head.wait.probe_ms) if head.wait else ()
+            due_ms = min(filter(None, (head.deadline_ms, head.start_by_ms, head.check_ms, answer_ms, *of_wait)), default=0)
         if due_ms == head.due_ms:
             return
         target = pack_u64(mailbox.id) + task.id
@@ -462,13 +524,6 @@ class TaskStore:
         if due_ms:
             mailbox.backend.put_expiry(due_ms, ExpiryKind.TASK, target)
         head.due_ms = due_ms
-
-    @staticmethod
-    def resize(mailbox: Mailbox, size: int) -> None:
-        """Count so many bytes more for the mailbox."""
-        mailbox.size_bytes += size
-        if not mailbox.is_state_dirty:
-            mailbox.backend.mark_dirty(mailbox)
 
     def _on_committed(self, failure: Mq9Error | None, mailbox: Mailbox, task: Task) -> None:
         mailbox.staged_acks -= 1
@@ -483,9 +538,15 @@ class TaskStore:
             self.on_committed(mailbox, task.id)
 
     def delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
-        """Delete all rows of a task without staged events. Returns their number."""
+        """Delete all rows of a task without staged events. Returns their number. With an open clean-up, it expires later."""
         with mailbox.backend.commit.atomic():
-            return self._delete(mailbox, task, done)
+            if not self.has_open_cleanup(mailbox, task):
+                return self._delete(mailbox, task, done)
+            task.head.task_group = b""  # its group is being deleted
+            task.head.check_ms = self._clock.wall_ms() + SUBTASK_CHECK_S * 1000
+            self.stage(mailbox, task, None)
+            mailbox.backend.commit.then(done)
+            return 1
 
     def _delete(self, mailbox: Mailbox, task: Task, done: Done) -> int:
         self._recent.pop((mailbox.id, task.id), None)
@@ -501,11 +562,13 @@ class TaskStore:
             target = pack_u64(mailbox.id) + task.id
             mailbox.backend.delete_expiry(task.head.due_ms, ExpiryKind.TASK, target)
         self._outputs.drop(mailbox, task.id)
+        if task.head.log is not None:
+            drop_log(mailbox, task.head.log, self._clock.wall_ms())
         if task.head.opening.author is not None:
             forget_stops(self._stops, mailbox, task.head.opening.author)
         if task.head.delay_id:
             batch.delete(Table.DELAY_ID, delay_id_key(mailbox.id, task.head.delay_id))
-        self.resize(mailbox, -task.head.size - task.head.extra_size)
+        mailbox.resize(-task.head.size - task.head.extra_size)
         for kind in list(task.head.files or ()):
             self.set_files(mailbox, task, kind, ())
         if task.head.object_bytes is not None:

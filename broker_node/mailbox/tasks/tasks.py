@@ -8,7 +8,10 @@ The work of a task consists of ordinary messages of its mailbox. A consumer grou
     the lease ends, or the worker returns it       submitted
     ACK                                            completed, or submitted if another message waits
     TASK.UPDATE with a final state or a question   this state; the message is acknowledged
+    TASK.UPDATE with `wait`                        working, without a worker; the message is acknowledged (waits.py)
+    the wait is over                               submitted; a new message continues the task, before all others of it
     the message becomes a dead letter              failed
+    a task with a clean-up ends without a result   a second task is submitted (cleanups.py)
 
 A delayed task has no message until it is due (delay_queue.py). When a task has ended, its group acknowledges the remaining
 messages: at once those that it has reached, also if a worker has one, and the others when it reaches them.
@@ -27,24 +30,40 @@ from broker_node.mailbox.reading.delivery import ACKED, CLAIMED, DELAYED, Delive
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.tasks.attempt_log import put_traceback
+from broker_node.mailbox.tasks.cleanups import Cleanups
+from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.moves import Moves
-from broker_node.mailbox.tasks.notes import DropLetter, LetterStored, Report, decode_note
+from broker_node.mailbox.tasks.notes import DropLetter, LetterStored, Lost, MovedSignal, Probe, Report, decode_note
 from broker_node.mailbox.tasks.questions import Ask
-from broker_node.mailbox.tasks.reruns import Reruns, kept_input
+from broker_node.mailbox.tasks.reruns import Reruns
+from broker_node.mailbox.tasks.signals import Signals
+from broker_node.mailbox.tasks.steps import Step, Steps
 from broker_node.mailbox.tasks.subtasks import Subtasks
 from broker_node.mailbox.tasks.task_groups import Member, TaskGroups
-from broker_node.mailbox.tasks.task_options import TaskOptions, inherit, options_in
+from broker_node.mailbox.tasks.task_options import inherit, options_in
 from broker_node.mailbox.tasks.task_rights import COPIES, may_pass_on
-from broker_node.mailbox.tasks.task_store import ENDED, Attempt, Task, TaskEvent, TaskHead, TaskState, TaskStore, result_key
+from broker_node.mailbox.tasks.task_store import (
+    ASKING,
+    ENDED,
+    Attempt,
+    Task,
+    TaskEvent,
+    TaskHead,
+    TaskState,
+    TaskStore,
+    result_key,
+)
 from broker_node.mailbox.tasks.task_watches import TaskWatches
+from broker_node.mailbox.tasks.wait_terms import Wait
+from broker_node.mailbox.tasks.waits import Waits, is_continuation
 from broker_node.mailbox.writing.admission import BROKER, TASK_SESSION, NewMessage, Offer, admit
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import Link, ObjectRow
 from mq9.clock import Clock, shown_ms
-from mq9.errors import Mq9Error, NotLoaded, StorageError, error
-from mq9.features import SUBTASKS
-from mq9.limits import SESSION_RESULT_BYTES_MAX, TASK_ATTEMPTS_KEPT, TASK_EVENT_BYTES_MAX, TASK_MESSAGES_MAX
+from mq9.errors import Mq9Error, StorageError, error
+from mq9.features import STEPS, SUBTASKS
+from mq9.limits import SESSION_RESULT_BYTES_MAX, TASK_ATTEMPTS_KEPT, TASK_MESSAGES_MAX
 from mq9.protocol.headers import SendOptions, task_in, with_task, without_task
 from mq9.protocol.message import Fetched, StoredMessage
 
@@ -65,10 +84,13 @@ class TaskUpdate(msgspec.Struct):
     snapshot: bytes = b""
     owner: ConnectionId = 0  # the connection that continues the lease
     lease_ms: int = 0
-    link: Link | None = None  # of the upload that the result refers to; without a result, the snapshot
+    link: Link | None = None  # of the upload that the result refers to; without a result, the snapshot or the last step
     files: tuple[Link, ...] = ()  # of the result
     ask: Ask | None = None
     traceback: str = ""
+    steps: list[Step] | None = None
+    wait: Wait | None = None
+    signals_after: int = 0  # a signal with a higher number ends the wait at once
 
 
 class Tasks:
@@ -78,7 +100,13 @@ class Tasks:
         self.store = TaskStore(writer.mailboxes, self._on_event, self._on_member)
         self.watches = TaskWatches(writer.mailboxes, self.store)
         self.groups = TaskGroups(writer, self.store, self.watches.on_changed)
-        self.subtasks = Subtasks(writer.mailboxes, self.store, transfers)
+        self.subtasks = Subtasks(writer.mailboxes, self.store, transfers, self.groups)
+        self.inputs = Inputs(writer, self.store)
+        self.cleanups = Cleanups(writer, self.store, self.inputs)
+        self._steps = Steps(writer, self.inputs)
+        self._waits = Waits(writer, self.store, self.inputs, self.subtasks)
+        self.signals = Signals(self.store, self._waits)
+        self.subtasks.on_node = self._waits.on_node
         self.reruns = Reruns(writer, self.store, transfers)
         self._moves = Moves(writer, self.store, transfers)
         self._writer = writer
@@ -98,7 +126,7 @@ class Tasks:
             raise error("TASK_NOT_FOUND", task=task_id.decode("utf-8", "replace"))
         return task
 
-    def _running(self, mailbox: Mailbox, task_id: bytes) -> Task:
+    def get_open(self, mailbox: Mailbox, task_id: bytes) -> Task:
         """The task, if it exists and has not ended."""
         task = self.get(mailbox, task_id)
         if task.head.state in ENDED:
@@ -115,6 +143,7 @@ class Tasks:
             self._withdraw(mailbox, group, task)
         if event.state in _UNFINISHED:
             self._keep_input(mailbox, task)
+            self.cleanups.on_unfinished(mailbox, task)
         if task.head.first and event.state in ENDED:
             self._writer.retention.on_released(mailbox)
         if task.head.delayed_ms and event.state in ENDED:
@@ -124,14 +153,10 @@ class Tasks:
 
     def _keep_input(self, mailbox: Mailbox, task: Task) -> None:
         """Other inputs stay until their mailbox needs the room. With a copy, a cancellation would make the mailbox fuller."""
-        head, mailboxes = task.head, self._writer.mailboxes
+        head = task.head
         may_leave = head.state is TaskState.FAILED or head.deadline_ms or mailbox.definition.retention == UNTIL_ACKED
-        if may_leave and not head.moved_to and mailboxes.owner.feature_level >= SUBTASKS:
-            try:
-                if (first := self._read_first(mailbox, task, 0)) is not None:  # at the deadline, it has just expired
-                    self.reruns.keep_input(mailbox, task, first)
-            except StorageError as failure:
-                mailboxes.report_damage(mailbox, failure)
+        if may_leave and not head.moved_to and self._writer.mailboxes.owner.feature_level >= SUBTASKS:
+            self.inputs.keep(mailbox, task)
 
     def may_copy(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the session of the task gets its events and messages now."""
@@ -175,7 +200,7 @@ class Tasks:
 
     def check_message(self, mailbox: Mailbox, task_id: bytes, message: NewMessage) -> Task:
         """The task that gets one more message. Raises an error if it accepts none."""
-        task = self._running(mailbox, task_id)
+        task = self.get_open(mailbox, task_id)
         if message.options.if_generation not in (-1, task.head.generation):
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
         if task.head.delayed_ms:
@@ -185,29 +210,6 @@ class Tasks:
         if task.head.ask is not None:
             task.head.ask.check(message.header, message.payload)
         return task
-
-    def options_of(self, mailbox: Mailbox, task: Task) -> TaskOptions:
-        """The options for a later message of the task."""
-        if task.head.options is not None:
-            return task.head.options
-        first = self.first_message(mailbox, task)
-        return {} if first is None else options_in(first.message.header)
-
-    def first_message(self, mailbox: Mailbox, task: Task) -> Fetched | None:
-        """The input of a task; None if it has none, or a client has deleted it."""
-        return self._read_first(mailbox, task, self._clock.wall_ms()) or kept_input(mailbox, task.id)
-
-    def _read_first(self, mailbox: Mailbox, task: Task, now_ms: int) -> Fetched | None:
-        head = task.head
-        first = head.first or head.input if head.processed else next(iter(head.messages), None)
-        if first is None and head.processed:  # an earlier release has written the head
-            events = self.store.read_events(mailbox, task.id, 0, head.generation, TASK_MESSAGES_MAX, TASK_EVENT_BYTES_MAX)
-            first = next(((event.tier, event.msg_id) for _, event in events if event.msg_id), None)
-        try:
-            message = None if first is None else self._fetcher.reader.read(mailbox, *first, now_ms)
-        except NotLoaded:  # messages of tasks are never archived
-            return None
-        return None if first is None or message is None else Fetched(*first, message, 0)
 
     def open(self, mailbox: Mailbox, opening: TaskOpening, tier: int, msg_id: int, ttl_ms: int) -> int:
         """A staged message opens a task, or another mailbox has passed on the task. Returns the generation.
@@ -258,6 +260,9 @@ class Tasks:
         head = task.head
         if not head.has_ended:
             head.messages = [*head.messages, (tier, msg_id)]
+            is_answer = head.state in ASKING and len(head.messages) == 1
+            if is_answer and self._writer.mailboxes.owner.feature_level >= STEPS:
+                self.store.put_first(mailbox, task)
             state = TaskState.WORKING if head.state is TaskState.WORKING else TaskState.SUBMITTED
             self.store.change(mailbox, task, TaskEvent(state, tier=tier, msg_id=msg_id))
         return head.generation
@@ -289,8 +294,14 @@ class Tasks:
         mailbox = mailbox if mailbox is not None and mailbox.backend is backend else None
         if isinstance(note, Report):
             self.subtasks.on_report(backend, address, mailbox, note)
+        elif isinstance(note, Probe):
+            self.subtasks.on_probe(backend, address, mailbox, note)
         elif mailbox is None:
             return
+        elif isinstance(note, Lost):
+            self.subtasks.on_lost(mailbox, note)
+        elif isinstance(note, MovedSignal):
+            self.signals.on_moved(mailbox, note.task, note.signal)
         elif isinstance(note, LetterStored):
             self.reruns.on_letter_stored(mailbox, note)
         elif isinstance(note, DropLetter):
@@ -313,40 +324,50 @@ class Tasks:
         self, mailbox: Mailbox, group: Group, delivery: Delivery, message: StoredMessage, lease: Lease
     ) -> StoredMessage | None:
         """Add the message of a task to a lease. Returns the message for the worker; None: the group does not get it now."""
-        task_id = task_in(message.header)
-        task = self.store.find(mailbox, task_id)
-        if task is not None and task.head.task_group:
-            self.groups.stop_if_canceled(mailbox, task)
-        if task is not None and task.head.dismissal and not task.head.has_ended:
-            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=task.head.dismissal))
-        if task is not None and task.head.group not in mailbox.groups:
-            task.head.group = None  # its group was removed, and another one can continue
-        is_next = task is not None and task.current == delivery.msg_id and not task.head.has_ended
-        if task is None or not (
-            is_next or task.head.group not in (None, group.name) or self.is_waiting(mailbox, task_id, delivery.msg_id)
-        ):
-            if delivery.state != ACKED:  # by `_withdraw`
-                GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
+        task = self.store.find(mailbox, task_in(message.header))
+        if task is None:
+            _skip(mailbox, group, delivery)
             return None
         head = task.head
-        if head.group not in (None, group.name):  # for this group, it is an ordinary message
+        if head.task_group:
+            self.groups.stop_if_canceled(mailbox, task)
+        if head.dismissal and not head.has_ended:
+            self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.dismissal))
+        if head.group not in mailbox.groups:
+            head.group = None  # its group was removed, and another one can continue
+        is_own = head.group in (None, group.name)
+        is_continued = head.log is not None and is_continuation(task, message)
+        if not (is_own or is_continued or head.cleanup_of):  # for this group, it is an ordinary message
             group.lease(lease, delivery)
             return message._replace(header=without_task(message.header))
-        if not is_next:
+        if not is_own or head.has_ended or (delivery.tier, delivery.msg_id) not in head.messages:
+            _skip(mailbox, group, delivery)
+        elif task.current != delivery.msg_id:
             group.delay([delivery])  # until the messages before it are processed
             self._fetcher.leases.shorten_pause(mailbox, group, task.current)
-            return None
+        elif (head.cleanup or head.not_before_ms) and (pause_ms := self.cleanups.pause_ms(mailbox, task)):
+            self._fetcher.leases.delay(mailbox, group, [delivery], pause_ms / 1000)
+        elif (shown := self._waits.input_of(mailbox, task) if is_continued else message) is None:
+            _skip(mailbox, group, delivery)
+        else:
+            self._begin_attempt(mailbox, task, group=group, delivery=delivery, lease=lease)
+            create_ms, expires_ms, header, key, tags, reply, payload = shown
+            return StoredMessage(create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload)
+        return None
+
+    def _begin_attempt(self, mailbox: Mailbox, task: Task, *, group: Group, delivery: Delivery, lease: Lease) -> None:
+        head = task.head
         with mailbox.backend.commit.atomic():
             group.lease(lease, delivery)
-            group.stored.setdefault(delivery.msg_id, StoredDelivery(delivery.tier, 0)).task = task.id
+            stored = group.stored.setdefault(delivery.msg_id, StoredDelivery(delivery.tier, 0))
+            stored.task = task.id
+            stored.is_ahead = delivery.msg_id > group.tiers[delivery.tier].last_delivered_id
             self._fetcher.leases.store(mailbox, group, delivery, fence=lease.fence)
             head.group = group.name
             head.attempt += 1
             head.attempts = (*head.attempts[1 - TASK_ATTEMPTS_KEPT :], Attempt(head.attempt, lease.worker))
             head.start_by_ms = 0
             self.store.stage(mailbox, task, TaskEvent(TaskState.WORKING))
-        create_ms, expires_ms, header, key, tags, reply, payload = message
-        return StoredMessage(create_ms, expires_ms, with_task(header, task.id, head.attempt), key, tags, reply, payload)
 
     def is_waiting(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> bool:
         """Whether the task has not ended, and needs this message."""
@@ -386,7 +407,7 @@ class Tasks:
         task = self.store.find(mailbox, task_id) if task_id else None
         if task is None or not task.head.processed or task.current != item.msg_id:
             return item
-        return self.first_message(mailbox, task) or item
+        return self.inputs.find(mailbox, task) or item
 
     def find_failure(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> Mq9Error | None:
         """TASK_ENDED, if the message belongs to a task that has ended."""
@@ -405,7 +426,7 @@ class Tasks:
     def _end_message(self, mailbox: Mailbox, task: Task, group: Group, *, is_last: bool) -> None:
         """The current message is processed: the group can get the next one. `is_last`: the task is about to end."""
         head = task.head
-        if not is_last and head.options is None and (first := self.first_message(mailbox, task)) is not None:
+        if not is_last and head.options is None and (first := self.inputs.find(mailbox, task)) is not None:
             head.first, head.options = (first.tier, first.msg_id), options_in(first.message.header)
         # A worker may begin again.
         if not head.processed and mailbox.has_links is not False and self._objects.keep(mailbox, task.current, is_kept=True):
@@ -432,44 +453,67 @@ class Tasks:
         if is_new:
             task = Task(task_id, TaskHead(TaskState.SUBMITTED, self._clock.wall_ms(), 0, TaskOpening(task_id)))
         else:
-            task = self._running(mailbox, task_id)
-        size = len(update.event) + len(update.result) + len(update.snapshot)
-        if size and (is_new or update.state not in ENDED):  # a full mailbox must not lose the result of finished work
-            self._writer.check_room(mailbox, size)
-        if update.link is not None:  # while the request waited, the object may have got another owner
-            self._objects.find_upload(mailbox, update.link.digest, update.link.parts)
+            task = self.get_open(mailbox, task_id)
+        overdraft_bytes = self._check_update(mailbox, task, update, is_new=is_new)
         state = update.state or task.head.state
         if update.fence:
             task, state = self._update_delivery(mailbox, task, update)
         elif update.if_generation != task.head.generation:
             raise error("TASK_CHANGED", task=task_id.decode(), generation=task.head.generation)
+        if update.steps:
+            link = None if update.result or update.snapshot else update.link
+            self._steps.append(mailbox, task, update.steps, link=link, overdraft_bytes=overdraft_bytes)
+        if update.result or update.snapshot:
+            self._attach_objects(mailbox, task, update)
+        if update.traceback:
+            put_traceback(mailbox, task, update.traceback)
+        has_event = update.state or update.reason or update.event or update.result or not task.head.generation
+        if not (has_event or update.snapshot or update.traceback or update.steps or update.wait):
+            done(None)
+            return
+        event = TaskEvent(state, reason=update.reason, event=update.event, ask=update.ask) if has_event else None
+        self.store.stage(mailbox, task, event, update.result, update.snapshot)
+        if update.wait is not None:
+            self._waits.begin(mailbox, task, update.wait, update.signals_after)
+        mailbox.backend.commit.then(done)
+
+    def _check_update(self, mailbox: Mailbox, task: Task, update: TaskUpdate, *, is_new: bool) -> int:
+        """Raise an error if the update cannot be stored. Returns the result of `Steps.check_room`."""
+        is_last = not is_new and update.state in ENDED  # a full mailbox must not lose the result of finished work
+        size, overdraft_bytes = len(update.event) + len(update.result) + len(update.snapshot), 0
+        if size and not is_last:
+            self._writer.check_room(mailbox, size)
+        if update.steps:
+            self._steps.check_count(task, update.steps)
+            overdraft_bytes = 0 if is_last else self._steps.check_room(mailbox, task, update.steps)
+        if update.wait is not None:
+            self._waits.check(mailbox, task)
+        if not update.fence and task.head.is_waiting and not is_last and update.state not in (None, TaskState.WORKING):
+            raise error("INVALID_REQUEST", reason="the task waits, so it can only end, or keep the state working")
+        if update.link is not None:  # while the request waited, the object may have got another owner
+            self._objects.find_upload(mailbox, update.link.digest, update.link.parts)
+        return overdraft_bytes
+
+    def _attach_objects(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> None:
+        """Replace the objects of the result and of the snapshot."""
         held = [self._objects.hold(mailbox, link) for link in update.files] if update.files and update.result else []
         if update.snapshot and (task.head.has_snapshot_object or (update.link is not None and not update.result)):
             self.store.set_snapshot_object(mailbox, task, None if update.result else update.link)
         if update.result and update.link is not None:
-            self._objects.attach(mailbox, result_key(mailbox, task_id), update.link)
+            self._objects.attach(mailbox, result_key(mailbox, task.id), update.link)
             task.head.object_bytes = update.link.size
         elif update.result and task.head.object_bytes is not None:
-            self._objects.release(mailbox, result_key(mailbox, task_id))
+            self._objects.release(mailbox, result_key(mailbox, task.id))
             task.head.object_bytes = None
         if update.result and (update.files or task.head.files):
             self.store.set_files(mailbox, task, ObjectRow.RESULT_FILE, held)
-        if update.traceback:
-            put_traceback(mailbox, task, update.traceback)
-        has_event = update.state or update.reason or update.event or update.result or not task.head.generation
-        if has_event or update.snapshot or update.traceback:
-            event = TaskEvent(state, reason=update.reason, event=update.event, ask=update.ask) if has_event else None
-            self.store.stage(mailbox, task, event, update.result, update.snapshot)
-            mailbox.backend.commit.then(done)
-        else:
-            done(None)
 
     def _update_delivery(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> tuple[Task, TaskState]:
         """Renew the lease, or acknowledge the message if the worker has finished with it. Returns the task with its new state."""
         state = update.state or TaskState.WORKING
         group, delivery, lease = self._delivery_of(mailbox, task, update.fence)
         task = mailbox.tasks.get(task.id, task)  # its lease has perhaps continued, which changes the task
-        if state is TaskState.WORKING:
+        if state is TaskState.WORKING and update.wait is None:
             self._fetcher.leases.renew(mailbox, group, lease, update.owner, update.lease_ms)
             return task, state
         head = task.head
@@ -493,7 +537,7 @@ class Tasks:
 
     def check_fence(self, mailbox: Mailbox, task_id: bytes, fence: int) -> None:
         """Raise DELIVERY_LOST unless the worker with this token has the task."""
-        self._delivery_of(mailbox, self._running(mailbox, task_id), fence)
+        self._delivery_of(mailbox, self.get_open(mailbox, task_id), fence)
 
     def _delivery_of(self, mailbox: Mailbox, task: Task, fence: int) -> tuple[Group, Delivery, Lease]:
         name, msg_id = task.head.group, task.current
@@ -508,7 +552,7 @@ class Tasks:
         """Cancel a task. A second request succeeds too."""
         task = self.store.find(mailbox, task_id)
         if task is None or task.head.state is not TaskState.CANCELED:
-            self.store.change(mailbox, self._running(mailbox, task_id), TaskEvent(TaskState.CANCELED, reason=reason))
+            self.store.change(mailbox, self.get_open(mailbox, task_id), TaskEvent(TaskState.CANCELED, reason=reason))
         mailbox.backend.commit.then(done)
 
     def delete(self, mailbox: Mailbox, task_id: bytes, done: Done) -> None:
@@ -518,13 +562,14 @@ class Tasks:
             raise error("INVALID_REQUEST", reason="the task has not ended; cancel it first")
         if task.staged or task.head.cancel_after is not None:
             raise error("UNAVAILABLE", reason="the task has just ended; retry")
+        self.cleanups.check_ended(mailbox, task)
         self.store.delete(mailbox, task, done)
 
     # --- Delayed tasks --------------------------------------------------------------------------------------------
 
     def postpone(self, mailbox: Mailbox, task_id: bytes, due_ms: int, done: Done) -> None:
         """Change the due time of a delayed task, also to an earlier one. Its deadline moves with it."""
-        task = self._running(mailbox, task_id)
+        task = self.get_open(mailbox, task_id)
         head = task.head
         if not head.delayed_ms:
             raise error("TASK_CHANGED", task=task_id.decode(), generation=head.generation)
@@ -575,14 +620,17 @@ class Tasks:
             return self.subtasks.cancel_next(mailbox, task)
         if head.has_ended and (head.is_released or not head.opening.ancestors):
             return self.store.delete(mailbox, task, ignore_result)
+        head.check_ms = head.check_ms and max(head.check_ms, now_ms + 1)  # not the time of the row that is being deleted
         if head.has_ended:
             self.subtasks.check_parent(mailbox, task)
         elif head.dismissal:
             self.store.change(mailbox, task, TaskEvent(TaskState.CANCELED, reason=head.dismissal))
         elif 0 < head.deadline_ms <= now_ms:
             self.store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="the deadline has passed"))
+        elif self._waits.is_due(task):
+            with mailbox.backend.commit.atomic():
+                return self._waits.on_due(mailbox, task) + 4 * len(head.opening.ancestors)
         elif head.ask is not None and 0 < head.ask.deadline_ms <= now_ms:
-            head.check_ms = head.check_ms and max(head.check_ms, now_ms + 1)  # not the time of the row that is being deleted
             self._answer_by_default(mailbox, task, head.ask.default)
         elif head.opening.alternatives:
             self._moves.begin(mailbox, task)
@@ -595,11 +643,17 @@ class Tasks:
         if not default:
             self.store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="nobody has answered the question in time"))
             return
-        options, header = inherit(self.options_of(mailbox, task), SendOptions(), _DEFAULT_HEADER)
+        options, header = inherit(self.inputs.options_of(mailbox, task), SendOptions(), _DEFAULT_HEADER)
         answer = Offer(BROKER, mailbox, mailbox.address, with_task(header, task.id), b"", default, options=options)
         with mailbox.backend.commit.atomic():
             self._writer.accept(mailbox, admit(self._writer.mailboxes, answer))
             self.add_message(mailbox, task, options.tier, mailbox.last_id)
+
+
+def _skip(mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
+    """Acknowledge a message that no worker of this group needs."""
+    if delivery.state != ACKED:  # by `Tasks._withdraw`
+        GroupStore.stage_changes(mailbox, group, group.ack([delivery]))
 
 
 def _ended(task: Task) -> Mq9Error:

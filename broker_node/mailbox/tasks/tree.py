@@ -34,9 +34,10 @@ class Node(msgspec.Struct, array_like=True):
     reason: str = ""
     question: bytes = b""  # JSON; empty: it has none that the ancestor may see
     ask: Ask | None = None
-    times: list[tuple[TaskState, int]] = []  # the ancestor adds this field and the following ones
+    times: list[tuple[TaskState, int]] = []  # the ancestor adds this field and the next two
     position: int = 0  # how many nodes it had when this one was added
     run: int = 0  # `TaskHead.run` of the parent, when this has last submitted it
+    wait: str = ""  # the code of its wait; empty: it has none
 
     def add_time(self, state: TaskState, time_ms: int) -> None:
         """Keep the time of an event that changes the state."""
@@ -63,6 +64,7 @@ def node_of(mailbox: Mailbox, task: bytes, head: TaskHead, event: bytes) -> Node
     return Node(
         opening.node, opening.parent_node, opening.key, mailbox.address, task, head.created_ms, head.updated_ms, head.state,
         head.generation, head.attempt, mailbox.definition.agent, head.reason, question, head.ask,
+        wait=head.wait.code if head.wait is not None and head.is_waiting else "",
     )  # fmt: skip
 
 
@@ -87,8 +89,11 @@ def own_node(mailbox: Mailbox, task: bytes, head: TaskHead) -> Node:
 
 def read_node(mailbox: Mailbox, task: bytes, head: TaskHead, node: int) -> Node | None:
     """The task itself, or a durable descendant."""
-    if node == OWN_NODE:
-        return own_node(mailbox, task, head)
+    return own_node(mailbox, task, head) if node == OWN_NODE else read_descendant(mailbox, task, node)
+
+
+def read_descendant(mailbox: Mailbox, task: bytes, node: int) -> Node | None:
+    """One durable node."""
     return next((each for each in read_nodes(mailbox, task, node - 1, 1) if each.id == node), None)
 
 

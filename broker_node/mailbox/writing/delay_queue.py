@@ -155,6 +155,10 @@ class DelayQueue:
             raise error("MESSAGE_NOT_FOUND")
         return delay
 
+    def read(self, mailbox: Mailbox, delay_id: int) -> StoredMessage:
+        """A message that is not due. Raises MESSAGE_NOT_FOUND."""
+        return unpack_message(*self._read(mailbox, self.find(mailbox, delay_id)))
+
     def cancel(self, mailbox: Mailbox, delay_id: int, done: Done) -> None:
         """Remove a message that is not due. A second request succeeds too. Raises MESSAGE_NOT_FOUND."""
         delay = self.find(mailbox, delay_id)

@@ -26,7 +26,7 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.records import MessageHead, unpack_message, unseal
 from mq9.errors import Mq9Error, error
-from mq9.protocol.headers import TASK_START, task_in
+from mq9.protocol.headers import task_in
 
 # LMDB needs as long to delete a message as to write one of this size. The store collects changes up to a number of bytes.
 _REMOVAL_BYTES: Final = 256
@@ -56,12 +56,14 @@ class MessageDeleter:
             message = unpack_message(row_key, row)
             if message.expires_ms and message.expires_ms <= now_ms:
                 break
-            if message.header.startswith(TASK_START) and self.mailboxes.events.is_waiting(
-                mailbox, task_in(message.header), msg_id
-            ):
+            task = task_in(message.header)
+            if task and self.mailboxes.events.is_waiting(mailbox, task, msg_id):
                 raise error("INVALID_REQUEST", reason="the message belongs to a task that has not ended; cancel the task first")
             deleted = MessageRef(tier, msg_id, len(row), message.expires_ms, message.key)
-            self.stage(mailbox, deleted)
+            with mailbox.backend.commit.atomic():
+                if task:
+                    self.mailboxes.events.before_task_message_deleted(mailbox, task, msg_id)
+                self.stage(mailbox, deleted)
             self.mailboxes.counters.deletes += 1
             mailbox.after_commit(self._on_committed, mailbox, deleted, done)
             return

@@ -18,6 +18,7 @@ from broker_node.base.scans import Scan
 from broker_node.mailbox.archive.archiver import Archiver
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
+from broker_node.mailbox.tasks.step_log import delete_dropped
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.writing.deleter import MessageDeleter
 from broker_node.mailbox.writing.expired_rows import ExpiredRows
@@ -41,8 +42,9 @@ log = logging.getLogger("mq9.reclaim")
 _MAILBOX_TABLES: Final = (
     Table.MESSAGE, Table.KEY, Table.DEDUP, Table.IDS, Table.DELAYED, Table.GROUP, Table.ACKED, Table.DELIVERY, Table.TASK,
     Table.TASK_ORDER, Table.ARCHIVE, Table.SCHEDULE, Table.FAIR_KEY, Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK,
-    Table.SUBJECT, Table.CONSUMER,
+    Table.SUBJECT, Table.CONSUMER, Table.STEP,
 )  # fmt: skip
+_OF_MAILBOX: Final = (ExpiryKind.TASK, ExpiryKind.TASK_GROUP, ExpiryKind.STEPS, ExpiryKind.UPLOAD, ExpiryKind.DELAYED)
 
 _TURN: Final = 100  # rows that are examined between two checks of the time
 _ROWS_PER_EXPIRED: Final = 2  # a scan reads this many rows in the time in which one is deleted
@@ -98,11 +100,13 @@ class Reclaimer:
         if backend.crowded or not backend.is_writable or self.mailboxes.full_accounts or self.mailboxes.audit is not None:
             return True
         clock = self.mailboxes.clock
+        if backend.next_expiry_ms <= clock.wall_ms():  # also during a rest, because a task may sleep until this time
+            return True
         now_s = clock.monotonic_s()
         if now_s < self.rests_until_s.get(backend, now_s):
             return False
         try:
-            if backend.next_expiry_ms <= clock.wall_ms() or backend.store.keys(Table.TRASH, *shard_range(backend.shard), 1):
+            if backend.store.keys(Table.TRASH, *shard_range(backend.shard), 1):
                 return True
         except StorageError:
             return True  # `_reclaim` reports it
@@ -224,21 +228,25 @@ class Reclaimer:
         elif kind == ExpiryKind.ALARM:
             if (mailbox := self.mailboxes.by_mailbox_id(backend, unpack_u64(key))) is not None:
                 self.mailboxes.events.on_alarm(mailbox)
-        elif kind == ExpiryKind.TASK:
+        elif kind in _OF_MAILBOX:
             mailbox = self.mailboxes.by_mailbox_id(backend, unpack_u64(key[:8]))
-            return self.tasks.on_due(mailbox, key[8:]) if mailbox is not None and not mailbox.is_removed else 0
-        elif kind in (ExpiryKind.TASK_GROUP, ExpiryKind.DELAYED, ExpiryKind.UPLOAD):
-            mailbox = self.mailboxes.by_mailbox_id(backend, unpack_u64(key[:8]))
-            if mailbox is None or mailbox.is_removed:
-                return 0
-            if kind == ExpiryKind.TASK_GROUP:
-                return self.tasks.groups.on_due(mailbox, key[8:])
-            if kind == ExpiryKind.UPLOAD:
-                self.mailboxes.large_objects.on_upload_due(mailbox, key[8:])
-                return ROWS_PER_LINK
-            self.tasks.delays.on_expiry(mailbox, unpack_u64(key[8:]))
+            return self._expire_in(mailbox, kind, key) if mailbox is not None and not mailbox.is_removed else 0
         elif kind == ExpiryKind.PARTS:
             return self.mailboxes.large_objects.delete_parts(backend, key)
+        return 0
+
+    def _expire_in(self, mailbox: Mailbox, kind: int, key: bytes) -> int:
+        """`_expire_other` for the kinds that need their mailbox."""
+        if kind == ExpiryKind.TASK:
+            return self.tasks.on_due(mailbox, key[8:])
+        if kind == ExpiryKind.TASK_GROUP:
+            return self.tasks.groups.on_due(mailbox, key[8:])
+        if kind == ExpiryKind.STEPS:
+            return delete_dropped(self.mailboxes, mailbox, key)
+        if kind == ExpiryKind.UPLOAD:
+            self.mailboxes.large_objects.on_upload_due(mailbox, key[8:])
+            return ROWS_PER_LINK
+        self.tasks.delays.on_expiry(mailbox, unpack_u64(key[8:]))
         return 0
 
     def _expire_messages(self, backend: StorageBackend, mailbox: Mailbox | None, keys: list[bytes]) -> None:

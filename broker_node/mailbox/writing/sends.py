@@ -250,7 +250,7 @@ class Sends:
         task_id = new_secret() if is_new else options.task
         task = self._tasks.check_message(mailbox, task_id, message) if task_id and not is_new else None
         if task is not None:
-            options, header = inherit(self._tasks.options_of(mailbox, task), options, message.header)
+            options, header = inherit(self._tasks.inputs.options_of(mailbox, task), options, message.header)
             message = replace(message, header=header, options=options)
         header, session = message.header, options.session
         if send.context:  # the copy for the session has none

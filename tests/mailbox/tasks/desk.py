@@ -42,6 +42,27 @@ class Desk(Office):
     def ask(self, run: Reply, question: str = "why?", **form: Any) -> Reply:
         return self.update(run, "input-required", event=question, ask=form)
 
+    def store(self, run: Reply, *steps: str | Reply, header: bytes = b"", **body: Any) -> Reply:
+        """A text is the name of an ordinary step."""
+        rows = [{"kind": "step", "name": each, "value": {"result": each}} if isinstance(each, str) else each for each in steps]
+        return self.call("UPDATE", run, "boss", header, fence=run["fence"], steps=rows, **body)
+
+    def steps(self, task: Reply, **body: Any) -> Reply:
+        return good(self.call("STEPS", task, "boss", values=True, **body))
+
+    def park(self, run: Reply, **wait: Any) -> Reply:
+        return self.call("UPDATE", run, "boss", fence=run["fence"], wait=wait)
+
+    def sleep(self, run: Reply, seconds: float, **wait: Any) -> Reply:
+        return good(self.park(run, until_ms=self.steps(run, limit=1)["now_ms"] + round(seconds * 1000), **wait))
+
+    def signal(self, task: Reply, name: str, msg_id: str = "", **body: Any) -> Reply:
+        return self.call("SIGNAL", task, header=header_block(msg_id=msg_id), name=name, **body)
+
+    def ready(self, box: str = "box", count: int = 100, **config: Any) -> list[Reply]:
+        """The runs that a worker gets now."""
+        return [each | {"mail_address": box} for each in fetch(self.boss, box=box, num_msgs=count, ack_wait_ms=600_000, **config)]
+
     def ack(self, run: Reply, outcome: str, **body: Any) -> Reply:
         body |= {"group_name": "g", "msg_id": run["msg_id"], "fence": run["fence"], "outcome": outcome, "delay": 0}
         return self.boss.command(f"MSG.ACK.{run['mail_address']}", body)
@@ -75,5 +96,5 @@ class Desk(Office):
                 good(self.boss.command(f"MSG.DELETE.{box}.{message['msg_id']}"))
             assert self.info(box).get("code") or self.info(box)["bytes"] == 0
         self.wait(4)
-        for table in (Table.TASK, Table.TASK_ORDER, Table.OBJECT):
+        for table in (Table.TASK, Table.TASK_ORDER, Table.OBJECT, Table.STEP):
             assert not self.host.broker.store.keys(table, b"", b"\xff" * 64, 1), table

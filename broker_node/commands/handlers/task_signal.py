@@ -1,0 +1,86 @@
+"""TASK.SIGNAL.{address}.{task}: send a named value to a task that has not ended."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.commands.content import screen_values
+from broker_node.commands.request import Request, id_in
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.notes import Signal
+from broker_node.mailbox.tasks.signals import digest_of_id, find_signal
+from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.tasks.wait_terms import check_name
+from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from mq9.errors import error
+from mq9.features import STEPS
+from mq9.limits import TASK_EVENT_BYTES_MAX
+from mq9.policy.checks import is_sealed_value
+from mq9.protocol.headers import is_sealed
+from mq9.protocol.replies import success
+from mq9.protocol.requests import check_utf8, decode
+
+_ORIGIN: Final = Origin(name="a signal", permits=(), grant=None, policy="request", can_review=False)
+_HEADER: Final = b"NATS/1.0\r\nmq9-type: json\r\n\r\n"
+_ROW_BYTES: Final = 64  # the rows of a signal without its name and its value, about
+
+
+class TaskSignalRequest(msgspec.Struct):
+    """TASK.SIGNAL. Null is a value."""
+
+    name: str
+    value: msgspec.Raw = msgspec.Raw(b"true")
+
+
+_decoder: Final = msgspec.json.Decoder(TaskSignalRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, number, duplicate?}`, once the signal is durable."""
+    body = decode(_decoder, request.payload)
+    partition, task_id, mailbox = request.partition, id_in(request.argument), request.mailbox()
+    partition.check_level(STEPS, "signals")
+    signal = Signal(body.name, bytes(body.value), partition.clock.wall_ms(), digest_of_id(request.request_id()))
+    check_name(signal.name, "the name of a signal")
+    check_utf8(signal.value, "the value of a signal")
+    if len(signal.value) > TASK_EVENT_BYTES_MAX:
+        raise error("PAYLOAD_TOO_LARGE", size=len(signal.value), limit=TASK_EVENT_BYTES_MAX)
+    # The first message shows whether the task is sealed.
+    partition.run_when_visible(mailbox, partial(_store, request, mailbox, task_id, signal), request.fail)
+
+
+def _store(request: Request, mailbox: Mailbox, task_id: bytes, signal: Signal) -> None:
+    partition, tasks, commit = request.partition, request.partition.tasks, mailbox.backend.commit
+    if number := find_signal(mailbox, tasks.get(mailbox, task_id), signal.digest):
+        request.broker.counters.duplicates += 1
+        commit.then(request.finish, success(number=number, duplicate=True))
+        return
+    task = tasks.get_open(mailbox, task_id)
+    tasks.signals.check_count(task)
+    _check_content(request, mailbox, task, signal)
+    partition.writer.check_bytes(mailbox, _ROW_BYTES + len(signal.name) + len(signal.value))
+    with commit.atomic():
+        number = tasks.signals.add(mailbox, tasks.get_open(mailbox, task_id), signal)  # the search for room can change the task
+        commit.then(request.finish, success(number=number))
+    request.broker.counters.signals += 1
+
+
+def _check_content(request: Request, mailbox: Mailbox, task: Task, signal: Signal) -> None:
+    """The content policy reads a plain signal like an answer, because it comes from outside and goes to a model."""
+    if is_sealed_value(signal.value):
+        screen_values(request, mailbox, signal=signal.value)
+        return
+    if is_sealed(_first_header(request, mailbox, task)):
+        raise error("INVALID_REQUEST", reason='the task is sealed, so the value of a signal must be {"$sealed": ...}')
+    offer = Offer(_ORIGIN, mailbox, mailbox.address, _HEADER, b"", signal.content, request.author, request)
+    admit(request.partition.mailboxes, offer)
+
+
+def _first_header(request: Request, mailbox: Mailbox, task: Task) -> bytes:
+    if task.head.delayed_ms:
+        return request.partition.delay_queue.read(mailbox, task.head.delay_id).header
+    first = request.partition.tasks.inputs.find(mailbox, task)
+    return b"" if first is None else first.message.header

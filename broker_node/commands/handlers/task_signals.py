@@ -1,0 +1,71 @@
+"""TASK.SIGNALS.{address}.{task}: one page of the signals of a task. It can wait for the next one."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.base.scans import Scan
+from broker_node.commands.request import Request, id_in
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.signals import read_signals
+from broker_node.mailbox.tasks.step_log import NUMBER_MAX, StepLog
+from broker_node.mailbox.tasks.task_watches import TaskWatch
+from mq9.clock import shown_ms
+from mq9.errors import Mq9Error
+from mq9.features import STEPS
+from mq9.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES
+from mq9.protocol.replies import success
+from mq9.protocol.requests import bounded, decode
+
+
+class TaskSignalsRequest(msgspec.Struct):
+    """TASK.SIGNALS."""
+
+    after: int | None = None
+    max_wait_ms: int | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(TaskSignalsRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, signals, next, now_ms, more?}`."""
+    body = decode(_decoder, request.payload)
+    partition, task, mailbox = request.partition, id_in(request.argument), request.mailbox()
+    partition.check_level(STEPS, "signals")
+    wait_ms = bounded("max_wait_ms", body.max_wait_ms, 0, 0, FETCH_WAIT_MS_MAX)
+    after = bounded("after", body.after, 0, 0, NUMBER_MAX)
+
+    def has_news() -> bool:
+        head = partition.tasks.store.durable_head(mailbox, task)
+        return head is None or head.has_ended or (head.log is not None and head.log.signals > after)
+
+    def on_news(failure: Mq9Error | None) -> None:
+        if failure is not None:
+            request.fail(failure)
+        else:
+            partition.mailboxes.scans.run(request.client.id, _reply(request, mailbox, task, after), request.fail, watch.account)
+
+    watch = TaskWatch(mailbox, task, after, request, on_news, has_news)
+    if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
+        partition.run_after_commit(mailbox, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail)
+    else:
+        partition.tasks.watches.wait(watch, wait_ms)
+
+
+def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
+    request.partition.check_open()
+    clock, is_receiver = request.partition.clock, request.is_receiver(mailbox)
+    log = request.partition.tasks.store.get_durable(mailbox, task).log or StepLog(0)
+    found = read_signals(mailbox, log, after)
+    signals = []
+    for number, signal in found:
+        value = {"value": msgspec.Raw(signal.value)} if is_receiver else {}
+        signals.append({"number": number, "name": signal.name, **value, "time_ms": shown_ms(clock, signal.time_ms)})
+    last = found[-1][0] if found else after
+    more = {"more": True} if found and last < log.signals else {}
+    request.respond(success(signals=signals, next=last, now_ms=shown_ms(clock, clock.wall_ms()), **more))
+    yield len(found) + sum([len(signal.value) for _, signal in found]) // SCAN_ROW_BYTES

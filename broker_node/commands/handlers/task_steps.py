@@ -1,0 +1,56 @@
+"""TASK.STEPS.{address}.{task}: one page of the steps of a task."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from broker_node.base.scans import Scan
+from broker_node.commands.request import Request, id_in
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.step_log import NUMBER_MAX, StepLog
+from broker_node.mailbox.tasks.steps import read_steps, shown_steps
+from mq9.clock import shown_ms
+from mq9.features import STEPS
+from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
+from mq9.protocol.replies import success
+from mq9.protocol.requests import bounded, decode
+
+
+class TaskStepsRequest(msgspec.Struct):
+    """TASK.STEPS."""
+
+    after: int | None = None
+    limit: int | None = None
+    values: bool | None = None
+
+
+_decoder: Final = msgspec.json.Decoder(TaskStepsRequest)
+
+
+def handle(request: Request) -> None:
+    """Reply: `{error, steps, count, now_ms, round, retried_at, next?}`."""
+    body = decode(_decoder, request.payload)
+    partition, task, mailbox = request.partition, id_in(request.argument), request.mailbox()
+    partition.check_level(STEPS, "steps")
+    run = partial(partition.run_scan, request, mailbox, _reply(request, mailbox, task, body))
+    if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
+        partition.run_after_commit(mailbox, run, request.fail)
+    else:
+        run()
+
+
+def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskStepsRequest) -> Scan:
+    after = bounded("after", body.after, 0, 0, NUMBER_MAX)
+    limit = bounded("limit", body.limit, STEP_PAGE_MAX, 1, STEP_PAGE_MAX)
+    clock = request.partition.clock
+    log = request.partition.tasks.store.get_durable(mailbox, task).log or StepLog(0)
+    rows, following = read_steps(mailbox, log, after, limit)
+    steps = shown_steps(rows, clock, has_values=bool(body.values) and request.is_receiver(mailbox))
+    fields = {"count": log.count, "now_ms": shown_ms(clock, clock.wall_ms()), "round": log.round, "retried_at": log.retried_at}
+    if following:
+        fields["next"] = following
+    request.respond(success(steps=msgspec.Raw(steps), **fields))
+    yield len(rows) + sum(map(len, rows)) // SCAN_ROW_BYTES

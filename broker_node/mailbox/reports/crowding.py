@@ -1,0 +1,40 @@
+"""Whether a worker keeps other tasks waiting while its own task waits: `queue` in TASK.GET."""
+
+from __future__ import annotations
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.fetcher import Fetcher
+from broker_node.mailbox.reading.ready import has_ready
+from broker_node.mailbox.tasks.subtasks import has_submitted_subtask
+from broker_node.mailbox.tasks.task_store import ASKING, Task, TaskState
+from broker_node.mailbox.tasks.tree import Node, read_nodes
+from broker_node.mailbox.tasks.wait_terms import SIGNAL, SLEEP
+from mq9.limits import SUBTASKS_MAX
+
+
+def has_backlog(fetcher: Fetcher, mailbox: Mailbox, task: Task) -> bool:
+    """Whether a free worker of the group of the task would get a message now."""
+    group = None if task.head.group is None else fetcher.groups.find(mailbox, task.head.group)
+    fair = fetcher.taker.fair
+    return group is not None and has_ready(mailbox, group, fair) and fair.paused_until_s(mailbox, group) is None
+
+
+def is_blocked(mailbox: Mailbox, task: Task) -> bool:
+    """Whether a descendant may wait for a long time, or for the worker of the task."""
+    family = task.head.family
+    if family is None or not family.descendants or task.head.has_ended:
+        return False
+    is_called = has_submitted_subtask(mailbox)
+    after = 0
+    while nodes := read_nodes(mailbox, task.id, after, SUBTASKS_MAX):
+        if any(_blocks(node, mailbox, is_called=is_called) for node in nodes):
+            return True
+        after = nodes[-1].id
+    return False
+
+
+def _blocks(node: Node, mailbox: Mailbox, *, is_called: bool) -> bool:
+    """`is_called`: a subtask waits for a worker of the mailbox. Its parent may have the worker that this node waits for."""
+    if node.state is TaskState.SUBMITTED:
+        return is_called or node.address == mailbox.address
+    return node.state in ASKING or node.wait in (SLEEP, SIGNAL)

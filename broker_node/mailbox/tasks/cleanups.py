@@ -1,0 +1,102 @@
+"""A task with a step of the kind `cleanup` that ends without a result opens a *clean-up task*, in the same commit.
+
+The first message of this task is a copy of the input of the ended one, with the header mq9-cleanup. Its worker reads the steps of
+the ended task, so these stay until the clean-up task has ended too.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker_node.mailbox.model import Mailbox, TaskOpening
+from broker_node.mailbox.tasks.inputs import Inputs
+from broker_node.mailbox.tasks.step_log import drop_steps
+from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskState, TaskStore
+from broker_node.mailbox.writing.admission import BROKER, Offer, admit
+from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.storage.object_rows import ObjectRow, message_link_key
+from mq9.errors import StorageError, error
+from mq9.limits import CLEANUP_PAUSE_S
+from mq9.protocol.address import new_secret
+from mq9.protocol.headers import SendOptions, with_lines, with_task
+from mq9.protocol.message import Fetched
+
+CLEANUP_LINE: Final = b"mq9-cleanup: "
+_RERUN_PAUSE_MS: Final = 5000  # then a subtask that runs again looks once more whether its clean-up has ended
+
+
+class Cleanups:
+    """The clean-up tasks of one partition."""
+
+    def __init__(self, writer: MessageWriter, store: TaskStore, inputs: Inputs) -> None:
+        self._writer = writer
+        self._mailboxes = writer.mailboxes
+        self._objects = writer.mailboxes.large_objects
+        self._clock = writer.mailboxes.clock
+        self._store = store
+        self._inputs = inputs
+
+    def on_unfinished(self, mailbox: Mailbox, task: Task) -> None:
+        """The task is being staged with an end other than `completed`."""
+        head = task.head
+        if head.log is None or not head.log.cleanup or head.cleanup or head.cleanup_of:
+            return
+        try:
+            first = self._inputs.find(mailbox, task, may_have_expired=True)
+        except StorageError as failure:
+            self._mailboxes.report_damage(mailbox, failure)
+            return
+        if first is not None:
+            head.cleanup = self._open(mailbox, task, first)
+
+    def _open(self, mailbox: Mailbox, ended: Task, first: Fetched) -> bytes:
+        """Returns the id of the new task. A full mailbox accepts it too."""
+        task_id, now_ms, old = new_secret(), self._clock.wall_ms(), first.message
+        header = with_task(with_lines(old.header, CLEANUP_LINE + ended.id + b"\r\n"), task_id)
+        options = SendOptions(first.tier, tags=old.tags)
+        offer = Offer(BROKER, mailbox, mailbox.address, header, old.reply, old.payload, options=options)
+        self._writer.accept(mailbox, admit(self._mailboxes, offer))
+        msg_id = mailbox.last_id
+        head = TaskHead(
+            state=TaskState.SUBMITTED,
+            created_ms=now_ms,
+            generation=0,
+            opening=TaskOpening(task_id, author=ended.head.opening.author),
+            group=ended.head.group,
+            messages=[(first.tier, msg_id)],
+            cleanup_of=ended.id,
+            not_before_ms=now_ms + CLEANUP_PAUSE_S * 1000 if _had_worker(ended.head) else 0,
+        )
+        task = Task(task_id, head)
+        if (link := self._inputs.link_of(mailbox, ended, first)) is not None:
+            self._objects.attach(mailbox, message_link_key(mailbox.id, msg_id), self._objects.hold(mailbox, link))
+        files = [self._objects.hold(mailbox, each) for each in self._store.files(mailbox, ended, ObjectRow.FILE)]
+        self._store.set_files(mailbox, task, ObjectRow.FILE, files)
+        self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED, tier=first.tier, msg_id=msg_id))
+        self._mailboxes.counters.cleanup_tasks += 1
+        return task_id
+
+    def check_ended(self, mailbox: Mailbox, task: Task) -> None:
+        """Raise UNAVAILABLE while the clean-up of the task needs its steps."""
+        if self._store.has_open_cleanup(mailbox, task):
+            raise error("UNAVAILABLE", reason=f"the clean-up task {task.head.cleanup.decode()} has not ended; wait, or cancel it")
+
+    def pause_ms(self, mailbox: Mailbox, task: Task) -> int:
+        """A worker is about to get the task. Returns how long its message must wait for a clean-up, or for the worker before it.
+
+        A parent that runs again starts its subtasks again, whatever their clean-up does. Their steps are dropped only here.
+        """
+        head, now_ms = task.head, self._clock.wall_ms()
+        if self._store.has_open_cleanup(mailbox, task):
+            return _RERUN_PAUSE_MS
+        if head.cleanup and head.log is not None:
+            with mailbox.backend.commit.atomic():
+                drop_steps(mailbox, head.log, 1, now_ms)
+                head.cleanup = b""
+                self._store.stage(mailbox, task, None)
+        return max(head.not_before_ms - now_ms, 0)
+
+
+def _had_worker(head: TaskHead) -> bool:
+    """Whether the latest event has ended an attempt without a report of its worker, which would have removed the message."""
+    return bool(head.messages and head.attempts) and head.attempts[-1].generation == head.generation

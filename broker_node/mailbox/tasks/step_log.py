@@ -1,0 +1,97 @@
+"""What a task knows about its lists of steps and signals, and the deletion of their rows.
+
+    STEP    mailbox, STEP, list, number        a step as JSON (steps.py)
+            mailbox, SIGNAL, list, number      a signal (signals.py)
+            mailbox, SIGNAL_ID, list, digest   the number of the signal with this idempotency id
+    EXPIRY  the next rows that no task needs
+
+A list has a random id, because a new task can get the id of a deleted one while the reclaimer still deletes its rows.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.writing.files import ROWS_PER_LINK
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import ExpiryKind, StepRow, pack_u64, step_key, unpack_u64
+from broker_node.storage.object_rows import step_link_key
+from mq9.limits import RECLAIM_PER_TICK, STEP_PAGE_BYTES
+
+NUMBER_MAX: Final = (1 << 63) - 1  # of a row
+_DELETED_TOGETHER: Final = 500  # rows; this takes about 2 ms
+
+
+class StepLog(msgspec.Struct, array_like=True):
+    """The counters of a task that has steps or signals, or has waited. Stored as a msgpack array: append fields with defaults."""
+
+    id: int = msgspec.field(default_factory=lambda: secrets.randbits(63))
+    last: int = 0  # the highest number that a step has had
+    ranges: list[tuple[int, int]] = []  # the first and the last number of the steps that no retry has dropped
+    round: int = 0  # retries that have dropped steps
+    retried_at: int = 0  # `last` at the latest retry
+    cleanup: int = 0  # the number of its first step of the kind `cleanup`; 0: it has none
+    overdraft_bytes: int = 0  # of the steps that it has stored since its mailbox is full
+    signals: int = 0  # their number
+
+    @property
+    def count(self) -> int:
+        """The number of steps."""
+        return sum([last - first + 1 for first, last in self.ranges])
+
+    def add(self) -> int:
+        """Returns the number for a new step."""
+        is_adjacent = bool(self.ranges) and self.ranges[-1][1] == self.last
+        self.last += 1
+        first = self.ranges.pop()[0] if is_adjacent else self.last
+        self.ranges.append((first, self.last))
+        return self.last
+
+
+def drop_steps(mailbox: Mailbox, log: StepLog, number: int, now_ms: int) -> None:
+    """Drop the step with this number and all later ones, in an atomic block that then stages the task."""
+    if not log.ranges or log.ranges[-1][1] < number:
+        return
+    for first, last in log.ranges:  # the rows between them may wait for their deletion too, and must not count twice
+        if last >= number:
+            _plan(mailbox, step_key(mailbox.id, StepRow.STEP, log.id, max(first, number)), last, now_ms)
+    log.ranges = [(first, min(last, number - 1)) for first, last in log.ranges if first < number]
+    log.round += 1
+    if log.cleanup >= number:
+        log.cleanup = 0
+
+
+def drop_log(mailbox: Mailbox, log: StepLog, now_ms: int) -> None:
+    """Drop all rows, in the atomic block that deletes their task."""
+    drop_steps(mailbox, log, 1, now_ms)
+    for kind in (StepRow.SIGNAL, StepRow.SIGNAL_ID) if log.signals else ():
+        _plan(mailbox, step_key(mailbox.id, kind, log.id, 0), NUMBER_MAX, now_ms)
+
+
+def _plan(mailbox: Mailbox, start: bytes, last: int, now_ms: int) -> None:
+    """The rows may not be durable yet. They are when the reclaimer finds the EXPIRY row."""
+    mailbox.backend.put_expiry(now_ms + 1, ExpiryKind.STEPS, start + pack_u64(last))
+
+
+def delete_dropped(mailboxes: Mailboxes, mailbox: Mailbox, target: bytes) -> int:
+    """Delete the next rows that an EXPIRY row names. Returns the work for the reclaimer, in rows."""
+    backend, objects = mailbox.backend, mailboxes.large_objects
+    start, last = target[:-8], unpack_u64(target[-8:])
+    limit = _DELETED_TOGETHER // ROWS_PER_LINK if objects.has_links(mailbox) else _DELETED_TOGETHER
+    rows = backend.store.scan(Table.STEP, start, start[:-8] + pack_u64(last + 1), limit, STEP_PAGE_BYTES)
+    keys = [key for key, _ in rows]
+    size_bytes = sum([len(row) for _, row in rows])
+    has_more = len(rows) == limit or size_bytes >= STEP_PAGE_BYTES
+    with backend.commit.atomic():
+        backend.commit.batch.update({Table.STEP: dict.fromkeys(keys)})
+        for key in keys if objects.has_links(mailbox) else ():
+            objects.release(mailbox, step_link_key(key))
+        mailbox.resize(-size_bytes)
+        if has_more:
+            _plan(mailbox, keys[-1][:-8] + pack_u64(unpack_u64(keys[-1][-8:]) + 1), last, mailboxes.clock.wall_ms())
+    return RECLAIM_PER_TICK if has_more else len(rows)

@@ -1,0 +1,175 @@
+"""The steps of a task: a list of rows that its workers append and read. Decision 0093 has the reasons.
+
+A row contains the JSON that a worker gets, so that each later run only copies it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.inputs import Inputs
+from broker_node.mailbox.tasks.step_log import StepLog
+from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.tasks.wait_terms import check_name, due_time
+from broker_node.mailbox.writing.writer import MessageWriter
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import StepRow, step_key, unpack_u64
+from broker_node.storage.object_rows import Link, step_link_key
+from broker_node.storage.records import seal, unseal
+from mq9.clock import Clock, shown_ms, stored_ms
+from mq9.errors import Mq9Error, error
+from mq9.limits import STEP_KEY_BYTES_MAX, STEP_OVERDRAFT_BYTES, STEP_PAGE_BYTES, TASK_STEPS_MAX
+from mq9.protocol.reason import short_reason
+from mq9.protocol.requests import StepItem, check_utf8
+
+_CLEANUP: Final = "cleanup"
+_KINDS: Final = ("step", "failure", "sleep", "wait", "signal", "answer", "subtask", "result", "send", _CLEANUP)
+_NO_VALUE: Final = msgspec.Raw()
+_ROW_BYTES: Final = 128  # a row without its name, its value and its error, about
+
+
+class Step(msgspec.Struct, omit_defaults=True, gc=False):
+    """One row. Stored as JSON: add fields with defaults, and never rename one."""
+
+    kind: str
+    name: str
+    number: int = 0  # `Steps.append` sets this field and the next three
+    time_ms: int = 0
+    attempt: int = 0
+    object: bool = False  # the value is a reference
+    due_ms: int = 0
+    duration_ms: int = 0
+    error: str = ""
+    key: str = ""  # only receivers get this field and the following ones
+    place: int | None = None
+    ref: int | None = None
+    value: msgspec.Raw = _NO_VALUE
+
+
+_decode: Final = msgspec.json.Decoder(Step).decode
+_encode: Final = msgspec.json.Encoder().encode
+
+
+def parse_step(item: StepItem, clock: Clock) -> Step:
+    """Raises INVALID_REQUEST."""
+    if item.kind not in _KINDS:
+        raise error("INVALID_REQUEST", reason=f"the kind of a step must be one of {', '.join(_KINDS)}")
+    check_name(item.name, "the name of a step")
+    if item.key and len(item.key.encode()) > STEP_KEY_BYTES_MAX:
+        raise error("INVALID_REQUEST", reason=f"the key of a step may have {STEP_KEY_BYTES_MAX} bytes")
+    check_utf8(bytes(item.value), "the value of a step")
+    return Step(
+        kind=item.kind,
+        name=item.name,
+        due_ms=_due_ms(item, clock),
+        duration_ms=item.duration_ms or 0,
+        error=short_reason(item.error) if item.error else "",
+        key=item.key or "",
+        place=item.place,
+        ref=item.ref,
+        value=item.value or _NO_VALUE,
+    )
+
+
+def _due_ms(item: StepItem, clock: Clock) -> int:
+    if item.delay_ms is not None and item.at_ms is not None:
+        raise error("INVALID_REQUEST", reason="a step can have delay_ms or at_ms, and not both")
+    if item.delay_ms is not None:
+        return due_time(clock, clock.wall_ms() + item.delay_ms, "delay_ms of a step")
+    if item.at_ms is not None:
+        return due_time(clock, stored_ms(clock, item.at_ms), "at_ms of a step")
+    return 0
+
+
+class Steps:
+    """Appends the steps of one partition."""
+
+    def __init__(self, writer: MessageWriter, inputs: Inputs) -> None:
+        self._writer = writer
+        self._inputs = inputs
+        self._mailboxes = writer.mailboxes
+
+    @staticmethod
+    def check_count(task: Task, steps: list[Step]) -> None:
+        """Raise INVALID_REQUEST if the task would have too many steps."""
+        log = task.head.log
+        if log is not None and log.count + len(steps) > TASK_STEPS_MAX:
+            raise error("INVALID_REQUEST", reason=f"a task can have {TASK_STEPS_MAX} steps; give a part of its work to subtasks")
+
+    def check_room(self, mailbox: Mailbox, task: Task, steps: list[Step]) -> int:
+        """The `overdraft_bytes` with these steps. Raises the error of a full mailbox if they are too many.
+
+        A step is finished work, so a full mailbox accepts as much of a task as one result can have.
+        """
+        size_bytes = sum([_ROW_BYTES + len(step.name) + len(step.error) + len(step.value) for step in steps])
+        try:
+            self._writer.check_bytes(mailbox, size_bytes)
+        except Mq9Error:
+            used_bytes = task.head.log.overdraft_bytes if task.head.log is not None else 0
+            if used_bytes and used_bytes + size_bytes > STEP_OVERDRAFT_BYTES:
+                raise
+            return used_bytes + size_bytes
+        return 0
+
+    def append(self, mailbox: Mailbox, task: Task, steps: list[Step], *, link: Link | None, overdraft_bytes: int) -> None:
+        """Stage steps, in an atomic block that then stages the task. `link` is that of the upload with the last value."""
+        head, batch = task.head, mailbox.backend.commit.batch
+        log = head.ensure_log()
+        log.overdraft_bytes = overdraft_bytes
+        now_ms = self._mailboxes.clock.wall_ms()
+        steps[-1].object = link is not None
+        for step in steps:
+            step.number, step.time_ms, step.attempt = log.add(), now_ms, head.attempt
+            key = step_key(mailbox.id, StepRow.STEP, log.id, step.number)
+            row = seal(key, _encode(step))
+            batch.put(Table.STEP, key, row)
+            mailbox.resize(len(row))
+            if step.kind == _CLEANUP and not log.cleanup:
+                log.cleanup = step.number
+                if head.deadline_ms:  # the clean-up needs the input, which expires at the deadline
+                    self._inputs.keep(mailbox, task)
+        if link is not None:
+            last_key = step_key(mailbox.id, StepRow.STEP, log.id, log.last)
+            self._mailboxes.large_objects.attach(mailbox, step_link_key(last_key), link)
+        self._mailboxes.counters.steps_stored += len(steps)
+
+
+def read_steps(mailbox: Mailbox, log: StepLog, after: int, limit: int) -> tuple[list[bytes], int]:
+    """The next durable steps as JSON, and the number after which more follow; 0: these are the last ones."""
+    found: list[bytes] = []
+    budget = STEP_PAGE_BYTES
+    for first, last in log.ranges:
+        if last <= after:
+            continue
+        if len(found) == limit or budget <= 0:
+            return found, after
+        start, stop = (step_key(mailbox.id, StepRow.STEP, log.id, number) for number in (max(first, after + 1), last + 1))
+        rows = mailbox.backend.store.scan(Table.STEP, start, stop, limit - len(found), budget)
+        if not rows or unpack_u64(rows[-1][0][-8:]) != max(first - 1, after) + len(rows):
+            raise error("DATA_DAMAGED", reason="a step of the task is missing")
+        found += [unseal(key, row) for key, row in rows]
+        budget -= sum([len(row) for _, row in rows])
+        after = unpack_u64(rows[-1][0][-8:])
+        if after < last:
+            return found, after
+    return found, 0
+
+
+def shown_steps(rows: list[bytes], clock: Clock, *, has_values: bool) -> bytes:
+    """The JSON list that a client gets for rows from `read_steps`."""
+    if has_values and not clock.shift_ms:
+        return b"[%b]" % b",".join(rows)
+    steps = list(map(_decode, rows))
+    for step in steps:
+        step.time_ms, step.due_ms = shown_ms(clock, step.time_ms), shown_ms(clock, step.due_ms)
+        if not has_values:
+            step.key, step.place, step.ref, step.value = "", None, None, _NO_VALUE
+    return _encode(steps)
+
+
+def number_of(rows: list[bytes], name: str) -> int:
+    """The number of the first step with this name among rows from `read_steps`; 0: there is none."""
+    return next((step.number for step in map(_decode, rows) if step.name == name), 0)

@@ -1,0 +1,78 @@
+"""What a waiting task waits for. No IO: waits.py begins and ends the wait."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from mq9.clock import Clock, stored_ms
+from mq9.errors import error
+from mq9.limits import DELAY_S_MAX, STEP_NAME_BYTES_MAX, SUBTASKS_MAX, WAIT_SIGNALS_MAX
+from mq9.protocol.requests import WaitRequest
+
+SLEEP: Final = "sleep"
+SIGNAL: Final = "signal"
+CHILDREN: Final = "children"
+
+_is_node: Final = re.compile(r"[0-7][0-9a-f]{15}").fullmatch
+
+
+class Wait(msgspec.Struct, array_like=True):
+    """The first of these things continues the task. Stored as a msgpack array: append fields with defaults."""
+
+    began_ms: int
+    until_ms: int = 0  # 0: no time
+    name: str = ""  # of the step that waits for this time
+    signals: tuple[str, ...] = ()
+    children: list[int] = []  # the nodes of those that have not ended; the first ones get the next `Probe`
+    soon_ms: int = 0  # a child has completed, and the others have until this time; 0: none has
+    probe_ms: int = 0  # when the broker looks whether the children still exist; 0: there are none
+
+    @property
+    def code(self) -> str:
+        """The kind of the wait, as clients get it."""
+        if self.children:
+            return CHILDREN
+        return SIGNAL if self.signals else SLEEP
+
+    @property
+    def ends_ms(self) -> int:
+        """When the task continues at the latest; 0: at no time."""
+        return min(filter(None, (self.until_ms, self.soon_ms)), default=0)
+
+
+def parse_wait(body: WaitRequest, clock: Clock) -> Wait:
+    """Raises INVALID_REQUEST."""
+    children, signals = body.children or [], body.signals or []
+    if body.until_ms is None and not (children or signals):
+        raise error("INVALID_REQUEST", reason="wait needs until_ms, children or signals")
+    if len(children) > SUBTASKS_MAX or not all(map(_is_node, children)):
+        raise error("INVALID_REQUEST", reason=f"children in wait has up to {SUBTASKS_MAX} values of `node` from TASK.SUBMIT")
+    if len(signals) > WAIT_SIGNALS_MAX:
+        raise error("INVALID_REQUEST", reason=f"a task can wait for {WAIT_SIGNALS_MAX} names of signals at once")
+    for name in signals:
+        check_name(name, "the name of a signal")
+    if body.name:
+        check_name(body.name, "name in wait")
+    return Wait(
+        began_ms=clock.wall_ms(),
+        until_ms=0 if body.until_ms is None else due_time(clock, stored_ms(clock, body.until_ms), "until_ms in wait"),
+        name=body.name or "",
+        signals=tuple(dict.fromkeys(signals)),
+        children=[int(node, 16) for node in dict.fromkeys(children)],
+    )
+
+
+def check_name(name: str, what: str) -> None:
+    """Raise INVALID_REQUEST unless this is the name of a step or a signal."""
+    if not 0 < len(name.encode()) <= STEP_NAME_BYTES_MAX:
+        raise error("INVALID_REQUEST", reason=f"{what} must have 1 to {STEP_NAME_BYTES_MAX} bytes")
+
+
+def due_time(clock: Clock, time_ms: int, what: str) -> int:
+    """A broker time for which a task may wait; never 0. Raises INVALID_REQUEST."""
+    if time_ms > clock.wall_ms() + DELAY_S_MAX * 1000:
+        raise error("INVALID_REQUEST", reason=f"{what} is more than {DELAY_S_MAX // 86_400} days ahead")
+    return max(time_ms, 1)

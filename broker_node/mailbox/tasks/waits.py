@@ -1,0 +1,146 @@
+"""A task that waits has no message and no worker: only its head, and its EXPIRY row. Decision 0093 has the reasons.
+
+    cause                                        what changes in the same commit
+    TASK.UPDATE with `wait`                      the head gets the wait; if that is over already, the task continues
+    its time comes, or one of its signals        the task continues
+    a child that it waits for ends               the task continues, or gets a short time for the other children
+    it has waited for children for some time     a Probe to some of them, because a removed mailbox tells nobody
+
+A task *continues* with a message without content. The worker gets the input of the task in its place.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.inputs import Inputs
+from broker_node.mailbox.tasks.subtasks import Subtasks
+from broker_node.mailbox.tasks.task_options import inherit
+from broker_node.mailbox.tasks.task_store import ASKING, ENDED, Task, TaskEvent, TaskState, TaskStore
+from broker_node.mailbox.tasks.tree import Node, latest_node
+from broker_node.mailbox.tasks.wait_terms import Wait
+from broker_node.mailbox.writing.admission import BROKER, Offer, admit
+from broker_node.mailbox.writing.writer import MessageWriter
+from mq9.errors import error
+from mq9.limits import CHILD_PAUSE_S, CHILD_PAUSE_S_MAX, CHILD_PROBE_S_MIN, SUBTASK_CHECK_S
+from mq9.protocol.headers import SendOptions, with_lines, with_task
+from mq9.protocol.message import StoredMessage
+
+_LINE: Final = b"mq9-continued: true\r\n"
+_HEADER: Final = with_lines(b"", _LINE)
+_OF_QUEUE: Final = (b"priority", b"tags", b"fair-key")  # the options that decide which worker gets a message, and when
+_PROBED_TOGETHER: Final = 8  # children; most children of a task have the same mailbox
+_NO_INPUT: Final = "the broker does not have the first message of the task, which each later run needs"
+
+
+def is_continuation(task: Task, message: StoredMessage) -> bool:
+    """Whether the broker has stored this message to continue the task."""
+    return task.head.log is not None and not message.payload and b"\r\n" + _LINE in message.header
+
+
+class Waits:
+    """The waiting tasks of one partition. The methods that change a task need an atomic block."""
+
+    def __init__(self, writer: MessageWriter, store: TaskStore, inputs: Inputs, subtasks: Subtasks) -> None:
+        self._writer = writer
+        self._mailboxes = writer.mailboxes
+        self._clock = writer.mailboxes.clock
+        self._store = store
+        self._inputs = inputs
+        self._subtasks = subtasks
+
+    def check(self, mailbox: Mailbox, task: Task) -> None:
+        """Raise INVALID_REQUEST if the task could not continue after a wait."""
+        if task.head.processed and self._inputs.find(mailbox, task, may_have_expired=True) is None:
+            raise error("INVALID_REQUEST", reason=_NO_INPUT)
+
+    def begin(self, mailbox: Mailbox, task: Task, wait: Wait, signals_after: int) -> None:
+        """The message of the task is acknowledged, and its new state is staged."""
+        head = task.head
+        log = head.ensure_log()
+        if head.state in ASKING:
+            wait.children = []
+        elif head.attempts:
+            head.attempts[-1].ended_ms, head.attempts[-1].outcome = wait.began_ms, TaskState.WORKING
+        if wait.children:
+            wait.probe_ms = wait.began_ms + CHILD_PROBE_S_MIN * 1000
+        head.wait = wait
+        self._mailboxes.counters.task_waits += 1
+        self._store.save_output(mailbox, task)
+        has_signal = bool(wait.signals) and log.signals > signals_after
+        is_due = 0 < wait.until_ms <= wait.began_ms
+        if is_due or has_signal or any(_has_ended(mailbox, task, node) for node in wait.children):
+            self._continue(mailbox, task)
+        else:
+            self._store.stage(mailbox, task, None)
+            self._subtasks.on_wait(mailbox, task)
+
+    # --- Causes ---------------------------------------------------------------------------------------------------
+
+    def on_signal(self, mailbox: Mailbox, task: Task, name: str) -> None:
+        """A new signal of the task is staged."""
+        if task.head.wait is not None and name in task.head.wait.signals:
+            self._continue(mailbox, task)
+
+    def on_node(self, mailbox: Mailbox, task: Task, node: Node) -> None:
+        """A new state of a descendant is staged."""
+        wait = task.head.wait
+        if wait is None or node.state not in ENDED or node.id not in wait.children:
+            return
+        wait.children.remove(node.id)
+        if not wait.children or node.state is not TaskState.COMPLETED:
+            self._continue(mailbox, task)
+            return
+        pause_s = min(CHILD_PAUSE_S * len(wait.children), CHILD_PAUSE_S_MAX)
+        wait.soon_ms = wait.soon_ms or self._clock.wall_ms() + pause_s * 1000
+        self._store.stage(mailbox, task, None)
+
+    def is_due(self, task: Task) -> bool:
+        """Whether `on_due` has work. The deadline of a question that has passed earlier comes first."""
+        wait, ask = task.head.wait, task.head.ask
+        until_ms = self._clock.wall_ms()
+        if ask is not None and ask.deadline_ms:
+            until_ms = min(until_ms, ask.deadline_ms)
+        return wait is not None and (0 < wait.ends_ms <= until_ms or 0 < wait.probe_ms <= until_ms)
+
+    def on_due(self, mailbox: Mailbox, task: Task) -> int:
+        """Continue the task, or probe its next children. Returns about how many rows this changes."""
+        wait, now_ms = task.head.wait, self._clock.wall_ms()
+        assert wait is not None
+        if 0 < wait.ends_ms <= now_ms:
+            self._continue(mailbox, task)
+            return 8
+        probed = wait.children[:_PROBED_TOGETHER]
+        wait.children = wait.children[_PROBED_TOGETHER:] + probed
+        wait.probe_ms = now_ms + min(now_ms - wait.began_ms, SUBTASK_CHECK_S * 1000)  # so the pauses double
+        self._store.stage(mailbox, task, None)
+        self._subtasks.probe(mailbox, task, probed)
+        return 4 * len(probed)
+
+    # --- Continuing -----------------------------------------------------------------------------------------------
+
+    def _continue(self, mailbox: Mailbox, task: Task) -> None:
+        """A full mailbox accepts the message too, because the task has no other way to end."""
+        head = task.head
+        of_queue = {name: value for name, value in self._inputs.options_of(mailbox, task).items() if name in _OF_QUEUE}
+        options, header = inherit(of_queue, SendOptions(), _HEADER)
+        offer = Offer(BROKER, mailbox, mailbox.address, with_task(header, task.id), b"", b"", options=options)
+        self._writer.accept(mailbox, admit(self._mailboxes, offer))
+        head.messages = [(options.tier, mailbox.last_id), *head.messages]
+        self._store.put_first(mailbox, task)
+        self._store.stage(mailbox, task, TaskEvent(TaskState.SUBMITTED))
+
+    def input_of(self, mailbox: Mailbox, task: Task) -> StoredMessage | None:
+        """What the worker gets for a continuation. None: the input is gone, and the task has failed."""
+        first = self._inputs.find(mailbox, task)
+        if first is not None:
+            return first.message._replace(header=with_lines(first.message.header, _LINE))
+        is_late = 0 < task.head.deadline_ms <= self._clock.wall_ms()
+        self._store.change(mailbox, task, TaskEvent(TaskState.FAILED, reason="the deadline has passed" if is_late else _NO_INPUT))
+        return None
+
+
+def _has_ended(mailbox: Mailbox, task: Task, node_id: int) -> bool:
+    node = latest_node(mailbox, task.id, node_id)
+    return node is None or node.state in ENDED
