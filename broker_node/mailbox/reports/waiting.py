@@ -59,16 +59,10 @@ def _reason(code: str, text: str, **fields: object) -> Reason:
     return {"code": code, "text": text, **fields}
 
 
-def _for_children(head: TaskHead) -> Reason | None:
-    if head.family is None or not (count := head.family.open_children):
-        return None
-    if head.family.asked:
+def _for_children(head: TaskHead, count: int) -> Reason:
+    if head.family is not None and head.family.asked:
         return _reason("answer", "a subtask waits for an answer")
-    return _reason(CHILDREN, _waits_for(count), children=count)
-
-
-def _waits_for(children: int) -> str:
-    return "waits for a subtask" if children == 1 else f"waits for {children} subtasks"
+    return _reason(CHILDREN, "waits for a subtask" if count == 1 else f"waits for {count} subtasks", children=count)
 
 
 class Reasons:
@@ -122,9 +116,7 @@ class Reasons:
             text, fields = f"waits for the signal {' or '.join(wait.signals)}", {"signals": wait.signals}
             reason = self._until(SIGNAL, f"{text} until", wait.until_ms) if wait.until_ms else _reason(SIGNAL, text)
             return reason | fields
-        text = _waits_for(len(wait.children))
-        has_question = head.family is not None and bool(head.family.asked)
-        return _reason(CHILDREN, f"{text}; a subtask waits for an answer" if has_question else text, children=len(wait.children))
+        return _for_children(head, len(wait.children))
 
     def _held_back(self, task: Task, group: Group) -> Reason | None:
         """The reasons for which a free worker would not get the task."""
@@ -137,7 +129,8 @@ class Reasons:
         if task.head.state is TaskState.WORKING:
             if delivery is not None and delivery.lease is not None and delivery.lease.owner == NO_CONNECTION:
                 return _reason("no_worker", "its worker has disconnected, and may return until its lease ends")
-            return _for_children(task.head)
+            count = task.head.family.open_children if task.head.family is not None else 0
+            return _for_children(task.head, count) if count else None
         if delivery is not None and delivery.state == DELAYED and delivery.due_ms > self._clock.wall_ms():
             failed = f"attempt {task.head.attempt} has failed ({task.head.reason}); " if task.head.reason else ""
             return self._until("retry", f"{failed}next attempt at", delivery.due_ms)
