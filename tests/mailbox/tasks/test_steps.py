@@ -44,11 +44,9 @@ def test_next_worker_reads_the_steps_and_a_caller_only_their_names(desk: Desk) -
     again = desk.take()
     assert desk.store(run, "late")["code"] == "DELIVERY_LOST"
     assert desk.status(again, fence=again["fence"])["steps"] == 2
-    now_ms = reply["now_ms"]
-    assert desk.steps(again)["steps"] == [
-        draft | {"number": 1, "time_ms": now_ms, "attempt": 1},
-        {"kind": "failure", "name": "send", "error": "no route", "number": 2, "time_ms": now_ms, "attempt": 1, "due_ms": now_ms + 3000},
-    ]  # fmt: skip
+    added = {"time_ms": reply["now_ms"], "attempt": 1}
+    due_ms = reply["now_ms"] + failure.pop("delay_ms")
+    assert desk.steps(again)["steps"] == [draft | added | {"number": 1}, failure | added | {"number": 2, "due_ms": due_ms}]
     good(desk.store(again, "last", state="completed", result=1))
     shown = good(desk.call("STEPS", run, values=True))["steps"]
     assert [step["attempt"] for step in shown] == [1, 1, 2]
