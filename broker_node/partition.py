@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from broker_node.base.dialect import Dialect
+from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.scans import Scan
 from broker_node.client import Client
@@ -65,6 +66,7 @@ class Requester(Protocol):
         """Reject the request."""
 
 
+@holds(for_clients="_push_subscriptions")
 class Partition:
     """The components that work on the mailboxes, and the events between them.
 
@@ -404,6 +406,10 @@ class Partition:
     def is_needed(self, mailbox: Mailbox, task: bytes, msg_id: int) -> bool:
         """`is_waiting`, or the message is the first one of a task that has not ended."""
         return self.tasks.is_needed(mailbox, task, msg_id)
+
+    def before_task_message_deleted(self, mailbox: Mailbox, task: bytes, msg_id: int) -> None:
+        """A client deletes a message of this task, in an atomic block."""
+        self.tasks.inputs.before_deletion(mailbox, task, msg_id)
 
     def is_subscribed(self, mailbox: Mailbox, group: str) -> bool:
         """Whether v1 clients subscribe to the mailbox as members of this queue group."""

@@ -33,6 +33,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from broker_node.base.holdings import holds
 from broker_node.mailbox.mailboxes import Done, ignore_result
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reading.attempts import (
@@ -108,6 +109,7 @@ class LeaseEvents(Protocol):
         """The worker of an expired lease has this message again. It has a DELIVERY row."""
 
 
+@holds(for_clients="groups_of")
 class Leases:
     """The leases of one partition."""
 
@@ -564,7 +566,7 @@ class Leases:
             last_id = max((msg_id for msg_id, stored in rows.items() if stored.tier == tier), default=0)
             if last_id <= cursor.floor:
                 continue
-            if has_keys_after(mailbox, tier, cursor.floor):
+            if has_keys_after(mailbox, tier, cursor.floor) or any(stored.is_ahead for stored in rows.values()):
                 yield from reach_stored(mailbox, group, tier, [msg_id for msg_id, stored in rows.items() if stored.tier == tier])
                 continue
             start, stop = tier_range(mailbox.id, tier, cursor.floor, last_id)
