@@ -46,7 +46,7 @@ class LateSplits:
         return len(places) > 1 and bool(slot.replicas) and all(map(view.is_serving, slot.replicas))
 
     def _choose(self, view: View, late: list[meta.Slot], kept: Container[int], full: Collection[str]) -> dict[int, Target]:
-        """Each shard goes to the target of one of its parts. Targets that relieve a full broker come first, then large ones."""
+        """Each shard goes to the target of one of its parts. It should relieve a full broker, keep its leader, and be large."""
         shares = Counter(name for target in self.plan.targets for name in target.replicas)
         held = Counter(name for slot in view.slots.values() for name in (*slot.replicas, *slot.adding))
         chosen = {}
@@ -59,7 +59,7 @@ class LateSplits:
                 is_useful = relieves or all(not held[name] or held[name] + len(shard) / 2 <= shares[name] for name in add)
                 is_possible = all(view.is_serving(name) and name not in full for name in add)
                 if add and is_useful and is_possible and not (must_stay and slot.primary in remove):
-                    ranks[target] = relieves, size
+                    ranks[target] = relieves, slot.primary not in remove, size
             if ranks:
                 chosen[slot.slot] = max(ranks, key=ranks.__getitem__)
                 held.update(dict.fromkeys(move_to(chosen[slot.slot], slot, view.config)[0], len(shard)))

@@ -20,6 +20,7 @@ from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replica import Replica
 from broker_node.cluster.replication.replicator import Replicator
 from broker_node.cluster.replication.snapshot import Kind, SnapshotTransfer
+from broker_node.cluster.replication.snapshot_sender import SnapshotSender
 from broker_node.cluster.view import PeerLink
 from meta_service import rules
 from mq9.v1 import meta_pb2 as meta
@@ -382,14 +383,14 @@ def no_repair_of_forks(patch: pytest.MonkeyPatch) -> None:
 
 def snapshot_without_later_changes(patch: pytest.MonkeyPatch) -> None:
     """After a snapshot, the leader does not send the changes that were made during it."""
-    on_part_stored = Leader._on_part_stored
+    on_part_stored = SnapshotSender.on_part_stored
 
-    def skip_changes(self: Leader, replica: Replica, transfer: SnapshotTransfer, ack: peer.AppendAck) -> None:
+    def skip_changes(self: SnapshotSender, replica: Replica, transfer: SnapshotTransfer, ack: peer.AppendAck) -> None:
         if transfer.has_read_tables:
-            transfer.offset = self.local_durable_offset
+            transfer.offset = self._leader.local_durable_offset
         on_part_stored(self, replica, transfer, ack)
 
-    patch.setattr(Leader, "_on_part_stored", skip_changes)
+    patch.setattr(SnapshotSender, "on_part_stored", skip_changes)
 
 
 def serve_with_the_former_leader(patch: pytest.MonkeyPatch) -> None:
@@ -414,8 +415,8 @@ def commit_with_one_replica(patch: pytest.MonkeyPatch) -> None:
 
 def copy_without_its_first_part(patch: pytest.MonkeyPatch) -> None:
     """A replica that keeps its rows does not get the oldest changes."""
-    begin_copy = Leader._begin_copy
-    patch.setattr(Leader, "_begin_copy", lambda self, replica, changes: begin_copy(self, replica, changes._replace(rows={})))
+    begin = SnapshotSender.begin_changes
+    patch.setattr(SnapshotSender, "begin_changes", lambda self, replica, changes: begin(self, replica, changes._replace(rows={})))
 
 
 @pytest.mark.slow

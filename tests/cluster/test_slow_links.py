@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from broker_node.cluster.replication import follower
-from broker_node.cluster.replication.leader import Leader
+from broker_node.cluster.replication.snapshot_sender import SnapshotSender
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import message_key, slot_range
 from broker_node.storage.records import seal
@@ -94,7 +94,7 @@ def find_no_equal_rows(patch: pytest.MonkeyPatch) -> None:
 
 def begin_again(patch: pytest.MonkeyPatch) -> None:
     find_no_equal_rows(patch)
-    patch.setattr(Leader, "_resume", lambda *_: False)
+    patch.setattr(SnapshotSender, "resume", lambda *_: False)
 
 
 @pytest.mark.slow

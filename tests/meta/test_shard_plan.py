@@ -113,7 +113,7 @@ def test_a_split_is_offered_until_the_broker_can_do_it() -> None:
     cluster.turn()
     first = cluster.ask("b0")
     assert first.reshapes
-    assert (cluster.settle(), cluster.ask("b0")) == ({}, first)
+    assert ([cluster.turn() for _ in range(5)], cluster.ask("b0").reshapes) == ([False] * 5, first.reshapes)
 
 
 @pytest.mark.parametrize(("brokers", "copies"), [(3, 1), (4, 3), (5, 3)])

@@ -33,6 +33,7 @@ import math
 from collections import deque
 from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import count
 from typing import Final
 
 import msgspec
@@ -51,13 +52,14 @@ from broker_node.cluster.replication.slot_log import (
     pack_history,
     unpack_history,
 )
-from broker_node.cluster.replication.snapshot import Kind, SnapshotTransfer, copy_history
+from broker_node.cluster.replication.snapshot import copy_history
+from broker_node.cluster.replication.snapshot_sender import SnapshotSender
 from broker_node.cluster.view import ReplicaState
 from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
 from mq9.errors import StorageError
 from mq9.limits import COPY_BYTES, REPAIR_BYTES_MAX, REPLICA_LAG_S_MAX, SHORTAGE_WAIT_S, UNCOMMITTED_S_MAX
-from mq9.meta.shards import describe_shard, shard_of
+from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
@@ -67,7 +69,6 @@ PROBE_RETRY_S: Final = 1.0
 SNAPSHOT_RETRY_S: Final = 10.0  # without a reply to a part
 UNREACHABLE_LAG_S_MAX: Final = 0.3  # a member without a link delays commits no longer than this
 FULL_RETRY_S: Final = 3.0  # between two probes of a replica without room
-KEYS_REST_FACTOR: Final = 9  # it gets the keys of the shard during at most a tenth of the time
 ISR_RETRY_S: Final = 0.5  # between two requests to change the in-sync set
 
 _GROUP, _TRASH = Table.GROUP, Table.TRASH  # each entry needs them, and reading a member of an enum is slow
@@ -108,7 +109,8 @@ class Leader:
         self.is_ended = False
         self.is_closed = False  # for a hand-over, a split or a merge: the shard is not served
         self.damage: StorageError | None = None  # the first record of the shard that could not be read
-        self._probes = 0  # numbers of probes and snapshots
+        self.numbers = count(1)  # of probes and snapshots
+        self.snapshots = SnapshotSender(self)
         self._timed: tuple[int, float] | None = None  # as in `Replica`, for the disk of this broker
         self._members: list[Replica] = []  # those that must store an entry before it is committed
         self._isr_size = self._ver = 0
@@ -264,8 +266,7 @@ class Leader:
             replica.incarnation, replica.match_offset = incarnation, 0  # the new process may have lost data
             replica.is_complete, replica.common_offset = False, 0
             replica.interrupted = replica.snapshot = None
-        self._probes += 1
-        replica.probe = self._probes
+        replica.probe = next(self.numbers)
         last = self.log.last
         probe = self._append(last, last, b"")
         probe.probe, probe.origin_epoch = replica.probe, self.view.origin_epoch
@@ -286,14 +287,14 @@ class Leader:
         elif ack.result == peer.AppendAck.PROBED:  # or PART_STORED, which is the same number
             with self._reading_for(replica):
                 if replica.snapshot is not None:
-                    self._on_part_stored(replica, replica.snapshot, ack)
+                    self.snapshots.on_part_stored(replica, replica.snapshot, ack)
                 else:
                     self._on_probed(replica, ack)
         elif ack.result == peer.AppendAck.MISMATCH and replica.state is State.REPLICATE:
             self._probe(replica)
         elif ack.result == peer.AppendAck.FAILED:
             replica.rejections += replica.state is State.REPLICATE
-            replica.enter(State.FULL if self._lacks_room(node) else State.UNREACHABLE, self.host.now_s())
+            replica.enter(State.FULL if self.lacks_room(node) else State.UNREACHABLE, self.host.now_s())
         return False
 
     @contextmanager
@@ -324,29 +325,29 @@ class Leader:
         position, history = ack.position, unpack_history(ack.position.history)
         replica.is_complete, replica.knows_spans = not position.needs_snapshot, position.knows_spans
         replica.is_empty = replica.is_complete and not position.offset
-        if self._resume(replica, position):
+        if self.snapshots.resume(replica, position):
             return
         common = common_point(self.log.history, self.log.last, history, position.offset)
         replica.common_offset = common
         is_left_out = self._is_left_out(replica.node) and replica not in self._members
-        if history == copy_history(self.epoch) and self._can_keep_rows(replica) and not self._lacks_room(replica.node):
-            self._begin_copy(replica, Difference(position.offset, {}, is_complete=False))
+        if history == copy_history(self.epoch) and self._can_keep_rows(replica) and not self.lacks_room(replica.node):
+            self.snapshots.begin_changes(replica, Difference(position.offset, {}, is_complete=False))
         elif position.needs_snapshot or ack.offset != common or is_left_out:
-            self._send_snapshot(replica)
+            self.snapshots.begin(replica)
         else:
-            self._repair(replica, common, ack.keys)
+            self.repair(replica, common, ack.keys)
 
-    def _repair(self, replica: Replica, common: int, keys: bytes) -> None:
+    def repair(self, replica: Replica, common: int, keys: bytes) -> None:
         """Call `_catch_up` as soon as this broker has time for it, unless the replica was probed again or lost meanwhile."""
         probe = replica.probe
 
-        def repair() -> None:
+        def run() -> None:
             is_current = not self.is_ended and self.replicas.get(replica.node) is replica and replica.probe == probe
             if is_current and replica.state in {State.PROBE, State.SNAPSHOT}:
                 with self._reading_for(replica):
                     self._catch_up(replica, common, keys)
 
-        self.host.run_repair(repair)
+        self.host.run_repair(run)
 
     def _catch_up(self, replica: Replica, common: int, keys: bytes) -> None:
         """Send a repair to a replica that has the same entries up to `common`, and then all newer entries.
@@ -357,21 +358,21 @@ class Leader:
         if common > self.local_durable_offset and also:
             return  # the disk of this broker is behind for a moment; `tick` sends another probe
         if common + 1 < self.log.log_start:
-            self._send_snapshot(replica)
+            self.snapshots.begin(replica)
             return
         copy = replica.snapshot
-        needs_one_step = replica.node in self._holders() or not self._can_keep_rows(replica)  # a holder must stay complete
+        needs_one_step = replica.node in self.holders() or not self._can_keep_rows(replica)  # a holder must stay complete
         changes = self.log.changes(
             common, also, copy.changes_bytes if copy else REPAIR_BYTES_MAX if needs_one_step else COPY_BYTES
         )
         if changes.is_complete:
             self._send_repair(replica, common, changes)
         elif copy is not None:
-            self._send_part(replica, copy, copy.part_with(changes))
-        elif needs_one_step or self._lacks_room(replica.node):
-            self._send_snapshot(replica)
+            self.snapshots.send_part(replica, copy, copy.part_with(changes))
+        elif needs_one_step or self.lacks_room(replica.node):
+            self.snapshots.begin(replica)
         else:
-            self._begin_copy(replica, changes)
+            self.snapshots.begin_changes(replica, changes)
 
     def _can_keep_rows(self, replica: Replica) -> bool:
         """The replica of a single slot may run a release that cannot."""
@@ -389,78 +390,6 @@ class Leader:
                 self._send_entry(replica, self._append(entry.offset - 1, entry.offset, encode(entry.rows)))
         replica.behind_since_s = self.host.now_s()
 
-    # --- Snapshots ------------------------------------------------------------------------------------------------
-
-    def _send_snapshot(self, replica: Replica) -> None:
-        """Begin a snapshot, if that is possible now. Otherwise `tick` tries again. A replica without room gets only the keys."""
-        now_s, is_full = self.host.now_s(), self._lacks_room(replica.node)
-        if is_full and (now_s < replica.next_keys_s or replica.freed_offset == self.log.last):
-            replica.enter(State.FULL, now_s)
-            return
-        replica.enter(State.UNREACHABLE, now_s)
-        if replica.node in self._holders():  # its data becomes incomplete, so it must not count as one
-            self._request_isr((node for node in self.view.isr if node != replica.node), ineligible={replica.node})
-        elif self.host.may_send_snapshot(replica.node):
-            replica.enter(State.SNAPSHOT, now_s)
-            self._probes += 1
-            replica.probe, replica.next_keys_s = self._probes, now_s
-            kind = Kind.KEYS if is_full else Kind.SPANS if replica.knows_spans else Kind.ROWS
-            copy = replica.snapshot = SnapshotTransfer(replica.probe, self.epoch, self.log, self.local_durable_offset, kind=kind)
-            copy.compares &= not replica.is_empty
-            if not is_full:
-                log.info("sending a snapshot of %s to %s, which is too far behind", describe_shard(self.shard), replica.node)
-            self._send_part(replica, copy, copy.next_part())
-
-    def _begin_copy(self, replica: Replica, changes: Difference) -> None:
-        """Send the first part of the changes to a replica that keeps its rows."""
-        replica.enter(State.SNAPSHOT, self.host.now_s())
-        copy = replica.snapshot = SnapshotTransfer(replica.probe, self.epoch, self.log, changes.offset, kind=Kind.CHANGES)
-        self._send_part(replica, copy, copy.part_with(changes))
-
-    def _resume(self, replica: Replica, position: peer.Position) -> bool:
-        """Continue an interrupted snapshot. False: there is none that the replica expects, and has the room for."""
-        copy = replica.interrupted
-        if copy is None or position.copy != copy.number or position.part not in {copy.part - 1, copy.part}:
-            return False
-        if (copy.kind is Kind.KEYS) != self._lacks_room(replica.node):
-            return False
-        replica.enter(State.SNAPSHOT, self.host.now_s())
-        replica.snapshot, replica.probe = copy, copy.number
-        if position.part == copy.part:
-            self._continue_snapshot(replica, copy)
-        else:
-            self._send_part(replica, copy, copy.latest)
-        return True
-
-    def _send_part(self, replica: Replica, copy: SnapshotTransfer, part: peer.CopyRows) -> None:
-        copy.is_unsent = not self.host.send(replica.node, "copies", part)
-        replica.since_s = self.host.now_s()
-
-    def _on_part_stored(self, replica: Replica, snapshot: SnapshotTransfer, ack: peer.AppendAck) -> None:
-        if (ack.probe, ack.offset) != (snapshot.number, snapshot.part - 1):
-            return
-        replica.since_s = self.host.now_s()
-        snapshot.compares &= not ack.has_no_later_rows
-        if not ack.differs:
-            self._continue_snapshot(replica, snapshot)
-        elif snapshot.latest.digest:
-            self._send_part(replica, snapshot, snapshot.with_rows())
-
-    def _continue_snapshot(self, replica: Replica, snapshot: SnapshotTransfer) -> None:
-        """The replica has stored the newest part."""
-        now_s = self.host.now_s()
-        snapshot.is_unsent = False
-        if (snapshot.kind is Kind.KEYS) != self._lacks_room(replica.node):
-            replica.enter(State.FULL, now_s)  # its room has changed: after the next probe, it gets the other kind
-        elif not snapshot.has_read_tables:
-            self._send_part(replica, snapshot, snapshot.next_part())
-        elif snapshot.kind is Kind.KEYS:
-            replica.enter(State.FULL, now_s)
-            replica.interrupted, replica.freed_offset = None, snapshot.offset
-            replica.next_keys_s = now_s + KEYS_REST_FACTOR * (now_s - replica.next_keys_s)
-        else:
-            self._repair(replica, snapshot.offset, b"")
-
     # --- Room -----------------------------------------------------------------------------------------------------
 
     def has_room(self) -> bool:
@@ -472,14 +401,15 @@ class Leader:
         """Whether a holder has every committed entry, and has had no room for the next ones."""
         full = (each for each in self.replicas.values() if each.state is State.FULL and each.rejections and each.is_complete)
         has_all = (each for each in full if max(each.match_offset, each.common_offset) >= self.committed)
-        return self.committed >= self.epoch_start_offset and any(each.node in self._holders() for each in has_all)
+        return self.committed >= self.epoch_start_offset and any(each.node in self.holders() for each in has_all)
 
-    def _lacks_room(self, node: str) -> bool:
+    def lacks_room(self, node: str) -> bool:
+        """Whether a broker must get no more messages than necessary."""
         return self.host.rooms.get(node) == peer.NO_ROOM
 
     def _is_left_out(self, node: str) -> bool:
         """Whether a replica has no room, and the shard accepts new messages without it."""
-        return self._lacks_room(node) and count_with_room(self.host.rooms, self.view.isr) >= self.host.min_in_sync()
+        return self.lacks_room(node) and count_with_room(self.host.rooms, self.view.isr) >= self.host.min_in_sync()
 
     # --- The in-sync set ------------------------------------------------------------------------------------------
 
@@ -520,8 +450,13 @@ class Leader:
             self._update_members()
         self._advance()
 
-    def _holders(self) -> list[str]:
+    def holders(self) -> list[str]:
+        """The brokers on which the meta service relies to have every committed entry."""
         return [*self.view.isr, *self.view.eligible]
+
+    def remove_holder(self, holder: str) -> None:
+        """Request that a replica is no holder any more, unless another request is recent."""
+        self._request_isr((node for node in self.view.isr if node != holder), ineligible={holder})
 
     def _release_eligible(self) -> None:
         """An entry is ready to be committed without the eligible replicas. Clients wait, so the first request needs no pause."""
@@ -534,7 +469,7 @@ class Leader:
         if self.pending_isr_change is not None or self.host.now_s() - self.isr_change_sent_s < ISR_RETRY_S:
             return False
         members = sorted(isr)
-        eligible = [node for node in self._holders() if node not in members and node not in ineligible]
+        eligible = [node for node in self.holders() if node not in members and node not in ineligible]
         incarnations = [
             self.host.session.incarnation
             if node == self.node
@@ -618,11 +553,11 @@ class Leader:
             or (replica.state is State.PROBE and age_s > PROBE_RETRY_S)
             or (replica.state is State.SNAPSHOT and age_s > SNAPSHOT_RETRY_S)
             or (replica.state is State.REPLICATE and incarnation != replica.incarnation)
-            or (replica.state is State.FULL and (age_s > full_s or not self._lacks_room(replica.node)))
+            or (replica.state is State.FULL and (age_s > full_s or not self.lacks_room(replica.node)))
         ):
             self._probe(replica)
         elif replica.snapshot is not None and replica.snapshot.is_unsent:
-            self._send_part(replica, replica.snapshot, replica.snapshot.latest)
+            self.snapshots.send_part(replica, replica.snapshot, replica.snapshot.latest)
         elif replica.state is State.REPLICATE and self._is_left_out(replica.node) and replica not in self._members:
             replica.enter(State.FULL, now_s)
         elif replica.state is State.REPLICATE and replica.node not in self.view.isr:
@@ -665,7 +600,7 @@ class Leader:
         A broker that gave the shard up because of damage stays in the set until it is removed, but stores
         nothing. The damage can also be in the repair that a holder needs: then its reply to the probe counts.
         """
-        start, isr, holders = self.epoch_start_offset, self.view.isr, self._holders()
+        start, isr, holders = self.epoch_start_offset, self.view.isr, self.holders()
         return any(
             (node in isr and replica.match_offset >= start)
             or (node in holders and replica.is_complete and self.host.link_incarnation(node) == replica.incarnation)
