@@ -257,21 +257,30 @@ class Partition:
         return sorted(slot for slot, count in self.memory.mailbox_counts.items() if count and slot is not None)
 
     def can_hand_over(self, *, stays: bool = False) -> bool:
-        """Whether no client would lose anything now. Call this repeatedly: see hand_over.py.
+        """Whether there is no `hand_over_obstacle`."""
+        return not self.hand_over_obstacle(stays=stays)
+
+    def hand_over_obstacle(self, *, stays: bool = False) -> str:
+        """Why a client could lose something now; empty if none would. Call this repeatedly: see hand_over.py.
 
         `stays`: the next partition is on this broker, and gets the memory mailboxes.
         """
         if self.memory.mailboxes and not stays:
-            return False
-        return self._hand_over.ask(is_of_many=stays or self.durable.width > 1) and not self.push_dispatcher.is_waiting()
+            return "it has memory mailboxes"
+        obstacle = self._hand_over.ask(is_of_many=stays or self.durable.width > 1)
+        return obstacle or ("a subscriber does not read its messages" if self.push_dispatcher.is_waiting() else "")
 
     def prepare_hand_over(self, *, stays: bool = False) -> bool:
         """`can_hand_over`; if so, stage what the next partition needs."""
         if not self.can_hand_over(stays=stays):
             return False
+        self.stage_hand_over()
+        return True
+
+    def stage_hand_over(self) -> None:
+        """Stage what the next partition needs. If there is an obstacle, it may repeat some deliveries."""
         self.save_parts()
         self._hand_over.stage_deliveries()
-        return True
 
     def save_parts(self) -> None:
         """Stage what the extensions of the next leader need."""

@@ -26,7 +26,7 @@ from meta_service.watch_cache import WatchCache
 from mq9 import limits
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
-from mq9.features import SHARDS, STORED_VIEWS, WITHOUT_STORAGE
+from mq9.features import COPY_RATE, SHARDS, STORED_VIEWS, WITHOUT_STORAGE
 from mq9.meta.rpc import CODE_KEY, LEADER_KEY, RPCS, SERVICE, serialize
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
@@ -213,6 +213,9 @@ class Api:
         if op in {"learn", "rebuild"} and self._engine.feature_level < STORED_VIEWS:
             refusal = meta.SlotResult(outcome=meta.REFUSED, text="start all meta nodes, with the newest release")
             return meta.AdminReply(rev=self._cache.rev, result=refusal)
+        if request.configure.HasField("copy_bytes_per_s") and self._cache.view.config.feature_level < COPY_RATE:
+            refusal = meta.SlotResult(outcome=meta.REFUSED, text="a limit for copies needs the newest release on all brokers")
+            return meta.AdminReply(rev=self._cache.rev, result=refusal)
         if op == "transfer" and request.transfer.slot in self._cache.view.slots:
             self._sessions.balancer.on_transfer(self._cache.view.slots[request.transfer.slot], self._clock.monotonic_s())
         if op == "balance":
@@ -234,6 +237,7 @@ class Api:
         if self._sessions.is_leader:
             self._forget_removed()
             reply.heard.extend(self._heartbeats.values())
+            reply.jobs.extend(self._sessions.balancer.jobs.current)
             wrong = self._time.wrong_clocks()
             reply.wrong_clocks.extend(meta.WrongClock(node=name, error_ms=error_ms) for name, error_ms in wrong.items())
         return reply

@@ -18,7 +18,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from meta_service.change import View
+from meta_service.jobs import Jobs
 from meta_service.shapes import reshapes
+from mq9.meta.jobs import stalled_text
 from mq9.meta.shard_plan import ShardPlan, follows_plan
 from mq9.meta.shards import shard_of
 from mq9.meta.summary import balancing_transfers
@@ -69,6 +71,7 @@ class Balancer:
     """The plan of the leading meta node. A new leader begins with an empty one."""
 
     kept_changes: int = 0  # rises when a broker names other slots that it keeps, and when its disk fills or has room again
+    jobs: Jobs = field(default_factory=Jobs)
     _members: dict[str, _Member] = field(default_factory=dict)
     _planned: dict[int, _HandOver] = field(default_factory=dict)
     _failed_until_s: dict[int, float] = field(default_factory=dict)  # slots that were not handed over in time
@@ -84,14 +87,15 @@ class Balancer:
         member = self._members.get(request.node)
         if member is None or member.incarnation != request.incarnation:
             return meta.HandOverReply()
+        self.jobs.on_report(request.node, list(request.jobs), now_s)
         kept = frozenset(request.kept)
         self.kept_changes += (kept, request.is_full) != (member.kept, member.is_full)
         member.asked_s, member.kept, member.is_full = now_s, kept, request.is_full
         mine = [each for each in self._planned.values() if each.shard.primary == request.node and not self._kept_of(each.shard)]
-        reply = meta.HandOverReply(reshapes=self._reshapes.get(request.node, ()))
+        reply = meta.HandOverReply(reshapes=self._reshapes.get(request.node, ()), stalled=stalled_text(self.jobs.current))
         for planned in mine[:SHARDS_PER_BROKER]:
             planned.since_s = now_s if planned.since_s is None else planned.since_s
-            reply.slots.add(slot=planned.shard.slot, epoch=planned.shard.epoch, to=planned.to)
+            reply.slots.add(slot=planned.shard.slot, epoch=planned.shard.epoch, to=planned.to, is_required=planned.is_required)
         return reply
 
     def on_transfer(self, slot: meta.Slot, now_s: float) -> None:
@@ -104,6 +108,10 @@ class Balancer:
         asked = {each.incarnation for each in self._members.values() if each.kept is not None}
         known = {name for name, broker in view.brokers.items() if broker.incarnation in asked}
         return {slot for each in view.shards() for slot in (self._kept_of(each) if each.primary in known else shard_of(each))}
+
+    def kept(self, view: View) -> set[int]:
+        """The slots that must stay at their leader."""
+        return {slot for shard in view.shards() for slot in self._kept_of(shard)}
 
     def full_brokers(self) -> set[str]:
         """The brokers that have no room for new messages."""
@@ -143,8 +151,7 @@ class Balancer:
         wanted = self._wanted_leaders(view, plan, now_s)
         changes = self._balance(wanted, now_s)
         self._reshapes = {}
-        kept = {slot for shard in view.shards() for slot in self._kept_of(shard)}
-        for reshape in reshapes(view, plan, kept) if follows_plan(view.config) else ():
+        for reshape in reshapes(view, plan, self.kept(view)) if follows_plan(view.config) else ():
             if not any(each.slot in self._planned for each in reshape.shards):
                 self._reshapes.setdefault(view.slots[reshape.shards[0].slot].primary, []).append(reshape)
         deadlines = [*self._failed_until_s.values(), *self._chosen_until_s.values()]

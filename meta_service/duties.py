@@ -14,6 +14,7 @@ from meta_service import controller
 from meta_service.balancer import Balancer
 from meta_service.change import View
 from meta_service.engine import Engine
+from meta_service.jobs import Situation
 from meta_service.late_splits import LateSplits
 from meta_service.placement import Targets
 from meta_service.sessions import Sessions
@@ -59,6 +60,8 @@ class Planner:
             if not each.HasField("transfer") or not balancer.hand_over(view.slots[each.transfer.slot], each.transfer.to, now_s)
         ]
         commands += [pb.MetaCommand(transfer=each) for each in balancer.update(view, self._plan, now_s, has_changed=has_work)]
+        if balancer.jobs.is_due(now_s, has_changed=has_work):
+            balancer.jobs.update(Situation(view, self._plan, balancer.kept(view), balancer.full_brokers()), now_s)
         return commands[:PROPOSALS_PER_TURN_MAX]
 
 

@@ -162,7 +162,7 @@ def _take_config(change: Change, known: meta.ClusterConfig, *, is_own_newer: boo
         config.founding_id, config.cluster_id, config.is_rebuilding = config.cluster_id, known.cluster_id, False
     if not is_own_newer:
         config.replication_factor, config.min_in_sync = known.replication_factor, known.min_in_sync
-        config.rebalance, config.access = known.rebalance, known.access
+        config.rebalance, config.access, config.copy_bytes_per_s = known.rebalance, known.access, known.copy_bytes_per_s
         config.configured.CopyFrom(known.configured)
     config.feature_level = max(config.feature_level, known.feature_level)
     config.last_incarnation = max(config.last_incarnation, known.last_incarnation) + SKIPPED_NUMBERS

@@ -16,8 +16,10 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from prometheus_client.registry import Collector
 
 from meta_service.engine import Engine
+from meta_service.sessions import Sessions
 from meta_service.watch_cache import WatchCache
 from mq9 import __version__
+from mq9.meta.jobs import stalled
 from mq9.meta.summary import summary
 from mq9.monitor.http import MonitorServer, json_page, metrics_page
 from mq9.monitor.queries import IN_SYNC, is_set
@@ -43,10 +45,10 @@ _SLOTS: Final = {
 class MetaMonitor(MonitorServer):
     """The HTTP server of one meta node."""
 
-    def __init__(self, engine: Engine, cache: WatchCache) -> None:
+    def __init__(self, engine: Engine, cache: WatchCache, sessions: Sessions) -> None:
         self._engine = engine
         self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(_Numbers(engine, cache))
+        self._registry.register(_Numbers(engine, cache, sessions))
         ProcessCollector(registry=self._registry)
         pages = {"/": self._index, "/healthz": self._healthz, "/raftz": self._raftz, "/metrics": self._metrics}
         super().__init__([web.get(path, handler) for path, handler in pages.items()])
@@ -91,9 +93,10 @@ def raftz(status: meta.StatusReply) -> dict[str, Any]:
 class _Numbers(Collector):
     """All metrics of this node."""
 
-    def __init__(self, engine: Engine, cache: WatchCache) -> None:
+    def __init__(self, engine: Engine, cache: WatchCache, sessions: Sessions) -> None:
         self._engine = engine
         self._cache = cache
+        self._sessions = sessions
 
     def describe(self) -> Iterable[Metric]:
         """Nothing, so that the registration does not read a node that has not started yet."""
@@ -124,3 +127,6 @@ class _Numbers(Collector):
         yield GaugeMetricFamily("mq9_meta_shards", "Ranges of slots with one leader and one log.", len(view.shards()))
         for name, doc in _SLOTS.items():
             yield GaugeMetricFamily(f"mq9_meta_slots_{name}", doc, len(getattr(slots, name)))
+        jobs = self._sessions.balancer.jobs.current
+        yield GaugeMetricFamily("mq9_meta_jobs", "Work on shards that has not ended; only the leader knows it.", len(jobs))
+        yield GaugeMetricFamily("mq9_meta_jobs_stalled", "Of these jobs, those that need an operator.", len(stalled(jobs)))

@@ -23,7 +23,7 @@ from collections.abc import Container, Iterable
 
 from meta_service.change import Change, Refused, holders, start_epoch, start_epoch_by_data
 from mq9 import limits
-from mq9.features import MOVES_KEEP_COPIES, SHARDS, VERIFIED_REPLICAS
+from mq9.features import COPY_RATE, MOVES_KEEP_COPIES, SHARDS, VERIFIED_REPLICAS
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -320,6 +320,8 @@ def configure(change: Change, op: meta.Configure) -> pb.CommandResult:
     config.min_in_sync = op.min_in_sync or config.min_in_sync
     if op.HasField("rebalance"):
         config.rebalance = op.rebalance
+    if op.HasField("copy_bytes_per_s") and change.has_feature(COPY_RATE):
+        config.copy_bytes_per_s = op.copy_bytes_per_s
     if op.HasField("access"):
         if hashlib.sha256(change.before.config.access.encode()).digest() != op.access.previous:
             raise Refused(meta.STALE, "somebody else has changed the access document; repeat your change")

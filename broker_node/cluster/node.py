@@ -433,6 +433,11 @@ class ClusterNode:
             return "this broker reaches too few other brokers, and clients are sent to them"
         return ""
 
+    @property
+    def stalled_jobs(self) -> str:
+        """The work on shards that needs an operator, anywhere in the cluster; empty if there is none."""
+        return self._hand_overs.stalled
+
     def stats(self) -> dict[str, Any]:
         """For monitoring."""
         session, replicator, keeper = self.session, self.replicator, self._broker.timekeeper

@@ -333,6 +333,8 @@ def _problem(server: Server) -> str:
         problem = "the archive cannot be used: old messages stay on this disk, and those in the archive cannot be read"
     if not problem and broker.timekeeper is not None:
         problem = broker.timekeeper.problem
+    if not problem and server.node is not None:
+        problem = server.node.stalled_jobs
     return problem
 
 

@@ -159,8 +159,9 @@ async def mailbox(
 @command(app, "cluster")
 async def cluster(session: ClusterSession) -> None:
     """Check a cluster: critical if slots accept no messages or a disk is full, warning if a broker,
-    a replica or a meta node is missing, or if a clock is wrong."""
-    from mq9.cli.cluster_status import UNREACHABLE, ClusterStatus  # noqa: PLC0415  # needs gRPC
+    a replica or a meta node is missing, if a job makes no progress, or if a clock is wrong."""
+    from mq9.cli.cluster_status import UNREACHABLE, ClusterStatus  # noqa: PLC0415  # needs gRPC, as the next one
+    from mq9.meta.jobs import stalled  # noqa: PLC0415
 
     with _probe(session, "cluster") as result:
         status = await ClusterStatus.read(session)
@@ -171,4 +172,5 @@ async def cluster(session: ClusterSession) -> None:
         result.measure("meta_unreachable", sum(node["role"] == UNREACHABLE for node in status.meta_nodes), "", warning=0)
         result.measure("wrong_clocks", len(status.wrong_clocks), "", warning=0)
         result.measure("full_disks", len(status.full_disks), "", critical=0)
+        result.measure("stalled_jobs", len(stalled(status.jobs)), "", warning=0)
         result.measure("brokers", len(status.storing) - status.fenced, "")

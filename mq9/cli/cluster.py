@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 app = Verbs(help="Run a cluster of brokers, show its state, and move its slots.")
 
 POLL_S: Final = 0.2
+COPY_MIB_PER_S_MIN, COPY_MIB_PER_S_MAX = 0.1, 1_000_000  # with less, one part of a copy would look like a stalled job
 _CLIENTS: Final = {"ws_port": "WebSocket", "kafka_port": "Kafka", "amqp_port": "AMQP", "http_port": "HTTP"}
 _PORT: Final = click.IntRange(-1, 65_535)
 _OF_EACH_BROKER: Final = {
@@ -242,6 +243,24 @@ async def rebalance(
         text += f"; {remaining} more slots keep their leader for now, because clients would lose something"
     values = {"transferred": transferred, "moving": moving, "auto": view.config.rebalance}
     output.result(values, text, as_json=session.json)
+
+
+@command(app, "copy-rate")
+async def copy_rate(
+    session: ClusterSession,
+    mib_per_s: Annotated[float, argument("MiB per second that each broker may send in copies; 0: no limit.")],
+) -> None:
+    """Limit the speed at which brokers copy shards, so that clients keep enough of the disks and the network.
+
+    The limit applies at once, also to the repair of a replica. `mq9 cluster status` shows the progress of each copy.
+    """
+    if not (mib_per_s == 0 or COPY_MIB_PER_S_MIN <= mib_per_s <= COPY_MIB_PER_S_MAX):
+        raise click.UsageError(f"give 0, or a number of MiB per second from {COPY_MIB_PER_S_MIN} to {COPY_MIB_PER_S_MAX}")
+    rate = round(mib_per_s * 1024 * 1024)
+    async with session.client() as client:
+        await change_cluster(client, configure={"copy_bytes_per_s": rate})
+    text = f"each broker copies at most {output.size_text(rate)} per second" if rate else "copies have no limit"
+    output.result({"copy_bytes_per_s": rate}, text, as_json=session.json)
 
 
 @command(app, "forget")

@@ -13,6 +13,7 @@ from mq9.cli.peers import print_peers
 from mq9.errors import Mq9Error
 from mq9.limits import GROUP_LAG_COUNT_MAX
 from mq9.meta.client import MetaClient
+from mq9.meta.jobs import stalled_text
 from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.summary import Share, Summary, shortage, summary
 from mq9.peer_status import PeerStatus, totals
@@ -21,7 +22,7 @@ from mq9.v1 import meta_pb2 as meta
 NUMBERS_SHOWN_MAX: Final = 12
 SHARDS_SHOWN_MAX: Final = 64  # with more, the text has only their number
 GROUPS_SHOWN: Final = 5  # without --groups
-CONFIG_FIELDS: Final = ("slots", "replication_factor", "min_in_sync", "rebalance", "feature_level")
+CONFIG_FIELDS: Final = ("slots", "replication_factor", "min_in_sync", "rebalance", "feature_level", "copy_bytes_per_s")
 ELECT: Final = "or accept the loss with `mq9 cluster elect all --lose-data`"
 UNREACHABLE: Final = "unreachable"
 SLOT_LISTS: Final = ("without_primary", "under_replicated", "not_writable", "lost", "moving")
@@ -36,17 +37,19 @@ class ClusterStatus:
     meta_nodes: list[dict[str, Any]]
     heartbeats: dict[str, meta.HeartbeatRequest]
     wrong_clocks: dict[str, float] = field(default_factory=dict)  # machine -> seconds that its clock is ahead of most others
+    jobs: list[meta.Job] = field(default_factory=list)
 
     @classmethod
     async def read(cls, session: ClusterSession) -> ClusterStatus:
         """Request the status of every meta node, and the view of the leader.
         Raises UNAVAILABLE without a leader."""
         async with session.client() as client:
-            heartbeats: dict[str, meta.HeartbeatRequest] = {}
-            clocks: dict[str, float] = {}
-            nodes = [await _meta_node(client, address, heartbeats, clocks) for address in session.addresses]
+            known = meta.StatusReply()
+            nodes = [await _meta_node(client, address, known) for address in session.addresses]
             view = await client.view()
-        return cls(view, summary(view.config, view.brokers, view.slots), nodes, heartbeats, clocks)
+        heartbeats = {each.node: each for each in known.heard}
+        clocks = {each.node: each.error_ms / 1000 for each in known.wrong_clocks}
+        return cls(view, summary(view.config, view.brokers, view.slots), nodes, heartbeats, clocks, list(known.jobs))
 
     @property
     def storing(self) -> list[meta.Broker]:
@@ -82,6 +85,7 @@ class ClusterStatus:
         holders = {name for slot in self.view.slots if not slot.primary for name in (*slot.isr, *slot.eligible)}
         awaited = sorted(holders.intersection(fenced))
         too_few = shortage(self.view.config, self.view.brokers, self.view.slots)
+        waiting = stalled_text(self.jobs)
         texts: dict[str, object] = {
             "the meta service is being rebuilt: start the brokers with their data": self.view.config.is_rebuilding,
             f"{len(slots.not_writable)} slots accept no messages": slots.not_writable,
@@ -92,6 +96,7 @@ class ClusterStatus:
             f"no heartbeat from {', '.join(fenced)}: start the broker again, or remove it with `mq9 cluster forget`": fenced,
             f"meta nodes do not answer: {', '.join(unreachable)}": unreachable,
             f"{len(slots.under_replicated)} slots have a replica that is not in sync": slots.under_replicated,
+            waiting: waiting,
             f"{', '.join(archives)} cannot use the archive: see the log of the broker": archives,
             f"no link to other clusters: {', '.join(away)}. Messages for them wait": away,
             f"wrong clocks: {', '.join(clocks)}. Check the time service (NTP) of these machines": clocks,
@@ -105,6 +110,7 @@ class ClusterStatus:
         copies = f"{config.replication_factor} replicas each"
         others = len(self.view.brokers) - len(self.storing)
         more = f"; brokers without storage: {others}" if others else ""
+        more += f"; jobs that have not ended: {len(self.jobs)}" if self.jobs else ""
         return f"healthy: {len(self.storing)} brokers serve {config.slots} slots with {copies}{more}"
 
     def print(self, *, as_json: bool, with_slots: bool, all_groups: bool) -> None:
@@ -122,6 +128,7 @@ class ClusterStatus:
                 "problems": problems, "cluster": {**config, "rev": self.view.rev, **lists}, "meta": self.meta_nodes,
                 "brokers": [self._broker(each) for each in self.view.brokers], "groups": groups,
                 "other_clusters": msgspec.to_builtins(self.other_clusters), "shards": shards,
+                "jobs": [job_fields(each) for each in self.jobs],
             }  # fmt: skip
             output.json_line({**result, "slots": slots} if with_slots else result)
             return
@@ -132,6 +139,9 @@ class ClusterStatus:
         self._print_brokers()
         if 0 < len(shards) <= SHARDS_SHOWN_MAX:
             output.table(("SHARD", "LEADER", "IN SYNC", "REPLICAS", "ADDING", "REMOVING"), [_shard_row(each) for each in shards])
+        if self.jobs:
+            rows = [_job_row(each) for each in sorted(self.jobs, key=lambda job: -job.idle_s)[:SHARDS_SHOWN_MAX]]
+            output.table(("JOB", "SHARD", "BROKER", "PROGRESS", "REMAINING", "IDLE", "WAITS BECAUSE"), rows)
         if self.other_clusters:
             print_peers(self.other_clusters)
         if groups:
@@ -180,18 +190,15 @@ class ClusterStatus:
         return sorted(groups, key=lambda group: (-group["lag"], -group["oldest_age_s"], group["mailbox"], group["group"]))
 
 
-async def _meta_node(
-    client: MetaClient, address: str, heartbeats: dict[str, meta.HeartbeatRequest], clocks: dict[str, float]
-) -> dict[str, Any]:
-    """The status of one meta node. The leader also returns the last heartbeat of each broker, and wrong clocks."""
+async def _meta_node(client: MetaClient, address: str, known: meta.StatusReply) -> dict[str, Any]:
+    """The status of one meta node. The leader also adds heartbeats, wrong clocks and jobs to `known`."""
     try:
         status = await client.status(address)
     except Mq9Error as failure:
         if failure.code == "FORBIDDEN":
             raise
         return {"node": "", "address": address, "role": UNREACHABLE}
-    heartbeats.update({each.node: each for each in status.heard})
-    clocks.update({each.node: each.error_ms / 1000 for each in status.wrong_clocks})
+    known.MergeFrom(status)
     numbers = {name: getattr(status, name) for name in ("term", "commit_index", "applied_index", "fsyncs")}
     return {"node": status.node, "address": address, "role": status.role, "leader": status.leader, **numbers}
 
@@ -220,6 +227,18 @@ def shard_fields(slot: meta.Slot) -> dict[str, Any]:
     """The shard of a slot, and its replicas."""
     fields = {name: value for name, value in slot_fields(slot).items() if name != "slot"}
     return {"first_slot": shard_of(slot).start, "last_slot": shard_of(slot)[-1], **fields}
+
+
+def job_fields(job: meta.Job) -> dict[str, Any]:
+    """One job. `total_bytes` and `remaining_s` are estimates, and 0 if they are unknown."""
+    names = ("last_slot", "kind", "node", "reason", "done_bytes", "total_bytes", "remaining_s", "idle_s")
+    return {"first_slot": job.slot, **{name: getattr(job, name) for name in names}, "expected": job.is_expected}
+
+
+def _job_row(job: meta.Job) -> list[object]:
+    progress = " of ".join(output.size_text(size) for size in (job.done_bytes, job.total_bytes) if size)
+    times = (output.duration_text(each) if each else "-" for each in (job.remaining_s, job.idle_s))
+    return [job.kind, f"{job.slot}-{job.last_slot}", job.node or "-", progress or "-", *times, job.reason or "-"]
 
 
 def _shard_row(shard: dict[str, Any]) -> list[str]:

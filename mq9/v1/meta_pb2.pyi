@@ -144,7 +144,7 @@ class ReplicaReport(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., position: _Optional[_Union[LogPosition, _Mapping]] = ..., waited_ms: _Optional[int] = ...) -> None: ...
 
 class ClusterConfig(_message.Message):
-    __slots__ = ("cluster_id", "slots", "replication_factor", "min_in_sync", "last_incarnation", "removed_rev", "mod_rev", "rebalance", "feature_level", "access", "runs", "configured", "is_rebuilding", "founding_id")
+    __slots__ = ("cluster_id", "slots", "replication_factor", "min_in_sync", "last_incarnation", "removed_rev", "mod_rev", "rebalance", "feature_level", "access", "runs", "configured", "is_rebuilding", "founding_id", "copy_bytes_per_s")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
@@ -159,6 +159,7 @@ class ClusterConfig(_message.Message):
     CONFIGURED_FIELD_NUMBER: _ClassVar[int]
     IS_REBUILDING_FIELD_NUMBER: _ClassVar[int]
     FOUNDING_ID_FIELD_NUMBER: _ClassVar[int]
+    COPY_BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     slots: int
     replication_factor: int
@@ -173,7 +174,8 @@ class ClusterConfig(_message.Message):
     configured: ViewVersion
     is_rebuilding: bool
     founding_id: bytes
-    def __init__(self, cluster_id: _Optional[bytes] = ..., slots: _Optional[int] = ..., replication_factor: _Optional[int] = ..., min_in_sync: _Optional[int] = ..., last_incarnation: _Optional[int] = ..., removed_rev: _Optional[int] = ..., mod_rev: _Optional[int] = ..., rebalance: _Optional[bool] = ..., feature_level: _Optional[int] = ..., access: _Optional[str] = ..., runs: _Optional[_Iterable[_Union[ViewVersion, _Mapping]]] = ..., configured: _Optional[_Union[ViewVersion, _Mapping]] = ..., is_rebuilding: _Optional[bool] = ..., founding_id: _Optional[bytes] = ...) -> None: ...
+    copy_bytes_per_s: int
+    def __init__(self, cluster_id: _Optional[bytes] = ..., slots: _Optional[int] = ..., replication_factor: _Optional[int] = ..., min_in_sync: _Optional[int] = ..., last_incarnation: _Optional[int] = ..., removed_rev: _Optional[int] = ..., mod_rev: _Optional[int] = ..., rebalance: _Optional[bool] = ..., feature_level: _Optional[int] = ..., access: _Optional[str] = ..., runs: _Optional[_Iterable[_Union[ViewVersion, _Mapping]]] = ..., configured: _Optional[_Union[ViewVersion, _Mapping]] = ..., is_rebuilding: _Optional[bool] = ..., founding_id: _Optional[bytes] = ..., copy_bytes_per_s: _Optional[int] = ...) -> None: ...
 
 class KnownView(_message.Message):
     __slots__ = ("version", "config", "brokers", "shards")
@@ -470,34 +472,64 @@ class SlotFloors(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., forget: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class HandOverRequest(_message.Message):
-    __slots__ = ("node", "incarnation", "kept", "is_full")
+    __slots__ = ("node", "incarnation", "kept", "is_full", "jobs")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
     IS_FULL_FIELD_NUMBER: _ClassVar[int]
+    JOBS_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     kept: _containers.RepeatedScalarFieldContainer[int]
     is_full: bool
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., kept: _Optional[_Iterable[int]] = ..., is_full: _Optional[bool] = ...) -> None: ...
+    jobs: _containers.RepeatedCompositeFieldContainer[Job]
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., kept: _Optional[_Iterable[int]] = ..., is_full: _Optional[bool] = ..., jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ...) -> None: ...
+
+class Job(_message.Message):
+    __slots__ = ("slot", "last_slot", "kind", "node", "reason", "is_expected", "done_bytes", "total_bytes", "remaining_s", "idle_s")
+    SLOT_FIELD_NUMBER: _ClassVar[int]
+    LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    IS_EXPECTED_FIELD_NUMBER: _ClassVar[int]
+    DONE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_S_FIELD_NUMBER: _ClassVar[int]
+    IDLE_S_FIELD_NUMBER: _ClassVar[int]
+    slot: int
+    last_slot: int
+    kind: str
+    node: str
+    reason: str
+    is_expected: bool
+    done_bytes: int
+    total_bytes: int
+    remaining_s: int
+    idle_s: int
+    def __init__(self, slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., kind: _Optional[str] = ..., node: _Optional[str] = ..., reason: _Optional[str] = ..., is_expected: _Optional[bool] = ..., done_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., remaining_s: _Optional[int] = ..., idle_s: _Optional[int] = ...) -> None: ...
 
 class HandOver(_message.Message):
-    __slots__ = ("slot", "epoch", "to")
+    __slots__ = ("slot", "epoch", "to", "is_required")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
+    IS_REQUIRED_FIELD_NUMBER: _ClassVar[int]
     slot: int
     epoch: int
     to: str
-    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., to: _Optional[str] = ...) -> None: ...
+    is_required: bool
+    def __init__(self, slot: _Optional[int] = ..., epoch: _Optional[int] = ..., to: _Optional[str] = ..., is_required: _Optional[bool] = ...) -> None: ...
 
 class HandOverReply(_message.Message):
-    __slots__ = ("slots", "reshapes")
+    __slots__ = ("slots", "reshapes", "stalled")
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     RESHAPES_FIELD_NUMBER: _ClassVar[int]
+    STALLED_FIELD_NUMBER: _ClassVar[int]
     slots: _containers.RepeatedCompositeFieldContainer[HandOver]
     reshapes: _containers.RepeatedCompositeFieldContainer[Reshape]
-    def __init__(self, slots: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., reshapes: _Optional[_Iterable[_Union[Reshape, _Mapping]]] = ...) -> None: ...
+    stalled: str
+    def __init__(self, slots: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., reshapes: _Optional[_Iterable[_Union[Reshape, _Mapping]]] = ..., stalled: _Optional[str] = ...) -> None: ...
 
 class CommitOffsetsRequest(_message.Message):
     __slots__ = ("request", "slots")
@@ -640,16 +672,18 @@ class Rebuild(_message.Message):
     def __init__(self) -> None: ...
 
 class Configure(_message.Message):
-    __slots__ = ("replication_factor", "min_in_sync", "rebalance", "access")
+    __slots__ = ("replication_factor", "min_in_sync", "rebalance", "access", "copy_bytes_per_s")
     REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
     MIN_IN_SYNC_FIELD_NUMBER: _ClassVar[int]
     REBALANCE_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
+    COPY_BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     replication_factor: int
     min_in_sync: int
     rebalance: bool
     access: AccessChange
-    def __init__(self, replication_factor: _Optional[int] = ..., min_in_sync: _Optional[int] = ..., rebalance: _Optional[bool] = ..., access: _Optional[_Union[AccessChange, _Mapping]] = ...) -> None: ...
+    copy_bytes_per_s: int
+    def __init__(self, replication_factor: _Optional[int] = ..., min_in_sync: _Optional[int] = ..., rebalance: _Optional[bool] = ..., access: _Optional[_Union[AccessChange, _Mapping]] = ..., copy_bytes_per_s: _Optional[int] = ...) -> None: ...
 
 class AccessChange(_message.Message):
     __slots__ = ("document", "previous")
@@ -700,7 +734,7 @@ class WrongClock(_message.Message):
     def __init__(self, node: _Optional[str] = ..., error_ms: _Optional[int] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("node", "leader", "leader_address", "role", "term", "commit_index", "applied_index", "first_index", "last_index", "connected", "cluster_id", "fsyncs", "heard", "wrong_clocks")
+    __slots__ = ("node", "leader", "leader_address", "role", "term", "commit_index", "applied_index", "first_index", "last_index", "connected", "cluster_id", "fsyncs", "heard", "wrong_clocks", "jobs")
     NODE_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -715,6 +749,7 @@ class StatusReply(_message.Message):
     FSYNCS_FIELD_NUMBER: _ClassVar[int]
     HEARD_FIELD_NUMBER: _ClassVar[int]
     WRONG_CLOCKS_FIELD_NUMBER: _ClassVar[int]
+    JOBS_FIELD_NUMBER: _ClassVar[int]
     node: str
     leader: str
     leader_address: str
@@ -729,4 +764,5 @@ class StatusReply(_message.Message):
     fsyncs: int
     heard: _containers.RepeatedCompositeFieldContainer[HeartbeatRequest]
     wrong_clocks: _containers.RepeatedCompositeFieldContainer[WrongClock]
-    def __init__(self, node: _Optional[str] = ..., leader: _Optional[str] = ..., leader_address: _Optional[str] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., connected: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[bytes] = ..., fsyncs: _Optional[int] = ..., heard: _Optional[_Iterable[_Union[HeartbeatRequest, _Mapping]]] = ..., wrong_clocks: _Optional[_Iterable[_Union[WrongClock, _Mapping]]] = ...) -> None: ...
+    jobs: _containers.RepeatedCompositeFieldContainer[Job]
+    def __init__(self, node: _Optional[str] = ..., leader: _Optional[str] = ..., leader_address: _Optional[str] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., connected: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[bytes] = ..., fsyncs: _Optional[int] = ..., heard: _Optional[_Iterable[_Union[HeartbeatRequest, _Mapping]]] = ..., wrong_clocks: _Optional[_Iterable[_Union[WrongClock, _Mapping]]] = ..., jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ...) -> None: ...

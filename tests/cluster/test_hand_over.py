@@ -7,7 +7,11 @@ from typing import Any
 
 import pytest
 
+from broker_node.cluster.membership.delays import FORGET_S, Delays
 from broker_node.mailbox.reading.hand_over import LEASE_S_MAX
+from mq9.limits import HAND_OVER_WAIT_S_MAX
+from mq9.meta.jobs import SPLIT, new_job
+from mq9.testing.clock import ManualClock
 from tests.cluster.in_process_cluster import InProcessCluster
 
 NOW = {"max_wait_ms": 0}
@@ -129,3 +133,32 @@ def test_repeated_fetch_gets_what_a_dead_leader_leased(cluster: InProcessCluster
     cluster.run()
     cluster.elect(cluster.slot(box), "a")
     assert [(each["payload"], each["deliveries"]) for each in worker.decode(reply)["messages"]] == [("job", 1)]
+
+
+def test_overdue_hand_over_keeps_ordinary_leases(cluster: InProcessCluster) -> None:
+    box = cluster.address_at("a")
+    slot, worker = cluster.slot(box), cluster["b"].client()
+    worker.command("MAILBOX.CREATE", {"name": box})
+    worker.send(box, b"work")
+    [message] = fetch(worker, box)
+    partition = cluster["a"].partition(slot)
+    assert partition is not None
+    assert partition.hand_over_obstacle() == "clients hold leases that end with their connection, or that are long"
+    partition.stage_hand_over()
+    cluster.move(slot, "b")
+    assert fetch(cluster["a"].client(), box) == []
+    assert worker.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": message["msg_id"]})["error"] == ""
+
+
+def test_only_clients_make_a_job_overdue() -> None:
+    clock = ManualClock()
+    delays, by_clients, other = Delays(clock.monotonic_s), new_job(range(4), SPLIT), new_job(range(4, 8), SPLIT)
+    for is_overdue in (False, False, True):
+        delays.add(by_clients, by_clients=True)
+        delays.add(other)
+        assert (delays.is_overdue(by_clients), delays.is_overdue(other)) == (is_overdue, False)
+        clock.advance(HAND_OVER_WAIT_S_MAX / 2)
+    delays.remove(by_clients)
+    assert (delays.is_overdue(by_clients), delays.jobs()) == (False, [other])
+    clock.advance(FORGET_S)
+    assert delays.jobs() == []

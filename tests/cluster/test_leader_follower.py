@@ -99,6 +99,9 @@ class StubHost:
     def may_send_snapshot(self, node: str) -> bool:
         return True
 
+    def may_copy(self, size_bytes: int) -> bool:
+        return True
+
     def run_repair(self, repair: Callable[[], None]) -> None:
         repair()
 

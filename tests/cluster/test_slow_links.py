@@ -12,13 +12,15 @@ import pytest
 from broker_node.cluster.replication import follower
 from broker_node.cluster.replication.snapshot_sender import SnapshotSender
 from broker_node.storage.interface import Batch, Table
-from broker_node.storage.layout import message_key, slot_range
-from broker_node.storage.records import seal
+from broker_node.storage.layout import message_key, pack_u64, slot_range
+from broker_node.storage.records import MailboxState, pack_state, seal
+from meta_service import rules
+from mq9.v1 import meta_pb2 as meta
 from tests.cluster import slow_links
 from tests.cluster.simulated_broker import InvariantError
 from tests.cluster.simulation import ALL, small_limits
 from tests.cluster.slow_links import SlowWorld
-from tests.cluster.test_simulation import Mutant
+from tests.cluster.test_simulation import Mutant, move
 from tests.fuzz.seeds import seeds
 
 PARTS_IN_CI, PARTS = 2, 1000
@@ -56,6 +58,28 @@ def move_during(fault: str) -> None:
 @pytest.mark.parametrize("fault", ["break_links", "change_leader", "restart_receiver"])
 def test_copy_continues_after_each_interruption(fault: str) -> None:
     move_during(fault)
+
+
+def test_operator_limits_the_rate_and_sees_the_progress() -> None:
+    with small_limits(1):
+        world, rate = calm_world(), 2000
+        size_bytes, leader = world.fill(), world.brokers["a"].replicator.leaders[0]
+        messages = world.stores["a"].scan(Table.MESSAGE, *slot_range(0), ALL)
+        key, batch = pack_u64(1), Batch()
+        state = MailboxState(0, (0, 0, 0, 0), size=sum(len(value) for _, value in messages), delayed=0, last_ms=0)
+        batch.put(Table.STATE, key, pack_state(key, state))
+        world.stores["a"].commit(batch)
+        world.command(rules.configure, meta.Configure(copy_bytes_per_s=rate))
+        move(world, add="d", remove="c")
+        world.run(world.now_s + 5)
+        [job] = leader.snapshots.jobs()
+        assert world.copied_bytes == pytest.approx(5 * rate, rel=0.15)
+        assert (job.node, job.reason) == ("d", "the copy rate is limited")
+        assert (job.done_bytes, job.total_bytes) == pytest.approx((5 * rate, size_bytes), rel=0.15)
+        assert job.remaining_s == pytest.approx(size_bytes / rate - 5, rel=0.3)
+        world.command(rules.configure, meta.Configure(copy_bytes_per_s=0))
+        world.run(world.now_s + 2)
+        assert (leader.snapshots.jobs(), "d" in world.view.slots[0].isr) == ([], True)
 
 
 def repair(rows: str) -> int:

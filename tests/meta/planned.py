@@ -34,7 +34,8 @@ class Planned:
         self.done: Counter[str] = Counter()  # the commands of each kind, and the slots that were "copied"
         self.kept: set[int] = set()
         self.full: set[str] = set()
-        self.can_reshape = True
+        self.can_reshape = self.can_copy = True
+        self.reports: list[meta.Job] = []
         self.change_meta_leader()
         self.apply("found", pb.Found(cluster_id=b"c", slots=slots, replication_factor=copies, min_in_sync=1))
         self.start(*names(brokers), feature_level=level)
@@ -78,6 +79,7 @@ class Planned:
     def ask(self, name: str) -> meta.HandOverReply:
         request = meta.HandOverRequest(node=name, incarnation=self.view.brokers[name].incarnation, kept=self.kept)
         request.is_full = name in self.full
+        request.jobs.extend(self.reports)
         return self.planner.balancer.on_request(request, self.now_s)
 
     def turn(self) -> bool:
@@ -98,7 +100,7 @@ class Planned:
 
     def _catch_up(self) -> None:
         brokers = self.view.brokers
-        for slot in self.view.shards():
+        for slot in self.view.shards() if self.can_copy else ():
             if len(slot.isr) == len(slot.replicas) + len(slot.adding) or not self.view.is_serving(slot.primary):
                 continue
             isr = [name for name in (*slot.replicas, *slot.adding) if self.view.is_serving(name)]

@@ -1,7 +1,7 @@
 """Hands shards over, splits and merges them, when the meta service asks for it: without an error or a repeated message.
 
 Requests for a shard wait from the moment when it is closed here until its leader has opened it. So this must be short, and this
-broker closes only few shards at a time.
+broker closes only few shards at a time. It waits for a moment in which clients lose nothing, but not for ever (delays.py).
 """
 
 from __future__ import annotations
@@ -12,13 +12,15 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from broker_node.cluster.membership.broker_session import BrokerSession
+from broker_node.cluster.membership.delays import Delays
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replica import State
 from broker_node.cluster.replication.replicator import Replicator
-from broker_node.cluster.replication.reshaping import STORE_S, Reshaping
+from broker_node.cluster.replication.reshaping import PATIENT_STORE_S, STORE_S, Reshaping
 from broker_node.partition import Partition
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
+from mq9.meta.jobs import HAND_OVER, MERGE, SPLIT, new_job
 from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
@@ -44,6 +46,8 @@ class HandOvers:
         self._find = find
         self._now_s = clock.monotonic_s
         self._kept_until_s: dict[int, float] = {}  # slots that clients need here
+        self._delays = Delays(self._now_s)
+        self.stalled = ""  # the jobs of the cluster that need an operator, by the last reply of the meta service
         self._runner: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -60,7 +64,7 @@ class HandOvers:
         while True:
             try:
                 plan = await self._ask()
-                planned = plan.slots
+                planned, self.stalled = plan.slots, plan.stalled
                 for first in range(0, len(planned), TOGETHER):
                     start_s = self._now_s()
                     await asyncio.gather(*map(self._hand_over, planned[first : first + TOGETHER]))
@@ -82,6 +86,8 @@ class HandOvers:
         session = self._session
         request = meta.HandOverRequest(node=session.node, incarnation=session.incarnation, kept=self._kept_until_s)
         request.is_full = session.node in self._slots.rooms
+        request.jobs.extend((*self._delays.jobs(), *self._slots.releases.jobs()))
+        request.jobs.extend(job for leader in self._slots.leaders.values() for job in leader.snapshots.jobs())
         for partition in filter(None, map(self._find, self._slots.leaders)):
             request.kept.extend(partition.kept_slots())
         return await session.client.plan_hand_overs(request)
@@ -97,20 +103,21 @@ class HandOvers:
         return served
 
     async def _reshape(self, planned: meta.Reshape) -> None:
-        """Split or merge, if that is harmless now. Otherwise the next plan contains it again."""
+        """Split or merge, if that is harmless now, or overdue. Otherwise the next plan contains it again."""
         served = self._served(planned.shards)
-        if not served or not all(_is_in_sync(leader, node) for leader in served for node in leader.replicas):
-            return
+        jobs = {leader: new_job(leader.shard, SPLIT if planned.cuts else MERGE) for leader in served}
         # Lists, because a partition begins to prepare when it is asked.
-        if False in [partition.prepare_reshape() for partition in served.values()]:
+        if not served or False in [self._is_prepared(leader, served[leader], job) for leader, job in jobs.items()]:
             return
-        if False in [partition.can_hand_over(stays=True) for partition in served.values()]:
+        is_overdue = any(map(self._delays.is_overdue, jobs.values()))
+        are_quiet = [self._is_quiet(served[leader], job, stays=True) for leader, job in jobs.items()]
+        if not (all(are_quiet) or is_overdue):
             return
-        if not all(partition.prepare_hand_over(stays=True) for partition in served.values()):
-            return
+        for leader, partition in served.items():
+            self._stage(partition, jobs[leader], is_quiet=all(are_quiet))
         first, last = min(leader.shard.start for leader in served), max(leader.shard[-1] for leader in served)
         log.info("slots %d-%d: changing from %d to %d shards", first, last, len(served), len(planned.cuts) + 1)
-        reshaping = Reshaping(self._slots, list(served), planned.cuts)
+        reshaping = Reshaping(self._slots, list(served), planned.cuts, is_patient=is_overdue)
         while not reshaping.is_over:
             await asyncio.sleep(POLL_S)
             if (request := reshaping.step()) is not None:
@@ -120,8 +127,36 @@ class HandOvers:
                     log.warning("shards stay closed until the meta service replies: %s", failure.text)
                     await asyncio.sleep(NEXT_S)
 
+    def _is_prepared(self, leader: Leader, partition: Partition, job: meta.Job) -> bool:
+        """Whether all replicas are in sync, and all idempotency ids are in their slots."""
+        if lagging := [node for node in leader.replicas if not _is_in_sync(leader, node)]:
+            job.reason = f"{', '.join(lagging)} must be in sync"
+        elif not partition.prepare_reshape():
+            job.is_expected = partition.durable.is_writable
+            job.reason = "its leader sorts idempotency ids" if job.is_expected else "there is no room to sort idempotency ids"
+        else:
+            return True
+        self._delays.add(job)
+        return False
+
+    def _is_quiet(self, partition: Partition, job: meta.Job, *, stays: bool) -> bool:
+        """Whether no client would lose anything now."""
+        job.reason = partition.hand_over_obstacle(stays=stays)
+        if job.reason:
+            self._delays.add(job, by_clients=True)
+        return not job.reason
+
+    def _stage(self, partition: Partition, job: meta.Job, *, is_quiet: bool) -> None:
+        if not is_quiet and job.reason:
+            log.warning("the %s of slots %d-%d waits no longer, although %s", job.kind, job.slot, job.last_slot, job.reason)
+        self._delays.remove(job)
+        partition.stage_hand_over()
+
     async def _hand_over(self, planned: meta.HandOver) -> None:
-        """Let another broker lead a shard, if that is harmless now."""
+        """Let another broker lead a shard, if that is harmless now, or overdue.
+
+        The meta service does not wait with a required change. Then it is better to store the deliveries as they are.
+        """
         until_s = self._now_s() + QUIET_S
         while True:
             if not (served := self._served([planned])):
@@ -129,31 +164,36 @@ class HandOvers:
             [(leader, partition)] = served.items()
             if not _is_in_sync(leader, planned.to) or partition.kept_slots():
                 return
-            if partition.prepare_hand_over():
+            job = new_job(leader.shard, HAND_OVER, planned.to)
+            if (is_quiet := self._is_quiet(partition, job, stays=False)) or self._now_s() >= until_s:
                 break
-            if self._now_s() >= until_s:
-                self._kept_until_s.update(dict.fromkeys(leader.shard, until_s + KEEP_S))
-                return
             await asyncio.sleep(QUIET_RETRY_S)
+        if not (is_quiet or planned.is_required or self._delays.is_overdue(job)):
+            self._kept_until_s.update(dict.fromkeys(leader.shard, until_s + KEEP_S))
+            return
+        self._stage(partition, job, is_quiet=is_quiet)
         self._slots.close_for_hand_over(leader)
         try:
-            if await self._store_last_changes(leader):
+            if await self._store_last_changes(leader, planned.to, STORE_S if is_quiet else PATIENT_STORE_S):
                 await self._transfer(leader, planned.to)
         finally:
             self._slots.reopen(leader)
 
-    async def _store_last_changes(self, leader: Leader) -> bool:
-        """Wait until the replicas have everything that clients have caused here. Returns whether that is the case."""
+    async def _store_last_changes(self, leader: Leader, to: str, timeout_s: float) -> bool:
+        """Wait until the next leader has everything that clients have caused here. Returns whether that is the case."""
         try:
-            async with asyncio.timeout(STORE_S):
+            async with asyncio.timeout(timeout_s):
                 while True:
                     stored = asyncio.Event()
                     leader.commit.then(lambda _, stored=stored: stored.set())
                     await stored.wait()
                     if leader.is_ended or not leader.commit.staged_bytes:  # a reply can cause further changes
-                        return not leader.is_ended
+                        break
+                while not (leader.is_ended or _is_in_sync(leader, to)):  # noqa: ASYNC110  # after a very large entry
+                    await asyncio.sleep(POLL_S)
         except TimeoutError:
             return False
+        return not leader.is_ended
 
     async def _transfer(self, leader: Leader, to: str) -> None:
         """Request the change, and wait until this broker knows it."""

@@ -74,6 +74,9 @@ class Host(Protocol):
     def may_send_snapshot(self, node: str) -> bool:
         """Whether one more snapshot can be sent to the broker now."""
 
+    def may_copy(self, size_bytes: int) -> bool:
+        """Whether the limit of the operator allows a part of this size now. If so, it counts as sent."""
+
     def run_repair(self, repair: Callable[[], None]) -> None:
         """Run a function that reads all rows for a repair: now, or soon."""
 

@@ -14,6 +14,7 @@ from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Host
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.replica import State
+from mq9.meta.jobs import DELETION, new_job
 from mq9.meta.shards import describe_shard
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
@@ -49,6 +50,11 @@ class Releases:
         for slot, follower in self.waiting.items():
             view = self._host.session.slots[slot]
             self._host.send(view.primary, "releases", _question(view, follower))
+
+    def jobs(self) -> list[meta.Job]:
+        """For the operator."""
+        node, reason = self._host.session.node, "its leader has not confirmed that the replicas hold the data"
+        return [new_job(follower.log.shard, DELETION, node, reason) for follower in self.waiting.values()]
 
     def on_confirmed(self, reply: peer.Release) -> None:
         """Delete the data, unless something has changed since the question.

@@ -23,6 +23,7 @@ from typing import Final, Protocol
 from google.protobuf.message import Message
 
 from broker_node.base.holdings import holds
+from broker_node.cluster.replication.copy_rate import CopyRate
 from broker_node.cluster.replication.follower import Follower
 from broker_node.cluster.replication.host import Session
 from broker_node.cluster.replication.leader import Leader
@@ -103,6 +104,7 @@ class Replicator:
         self._repair_s = 0.0  # time for repairs since the last tick
         self._open_s = 0.0  # time for opening shards since the last tick
         self._positions = PositionReporter(self, self.leaders, self._log)
+        self._copy_rate = CopyRate()
         self._stored_view = StoredView()
         self._store_view_s = math.inf  # after a failed commit
         self.releases = Releases(self, self._on_released)
@@ -132,6 +134,10 @@ class Replicator:
     def may_send_snapshot(self, node: str) -> bool:
         replicas = (leader.replicas.get(node) for leader in self.leaders.values())
         return sum(replica is not None and replica.snapshot is not None for replica in replicas) < COPIES_PER_PEER_MAX
+
+    def may_copy(self, size_bytes: int) -> bool:
+        assert self.session.config is not None, "the state of the cluster contains its configuration"
+        return self._copy_rate.take(size_bytes, self.session.config.copy_bytes_per_s, self.now_s())
 
     def run_repair(self, repair: Callable[[], None]) -> None:
         self._repairs.append(repair)

@@ -17,37 +17,48 @@ from broker_node.cluster.replication.slot_commit import ignore
 from mq9.v1 import meta_pb2 as meta
 
 STORE_S: Final = 1.0  # time for the last changes of a closed partition. Then it opens again
+PATIENT_STORE_S: Final = 30.0  # the same if these can be the rows of hundreds of thousands of leases
 
 
 class Reshaping:
     """One attempt. Until it `is_over`, the caller calls `step`, and sends the result to the meta service."""
 
-    def __init__(self, replicator: Replicator, leaders: Sequence[Leader], cuts: Sequence[int]) -> None:
-        """This broker serves the shards of `leaders`, so no former leader does."""
+    def __init__(
+        self, replicator: Replicator, leaders: Sequence[Leader], cuts: Sequence[int], *, is_patient: bool = False
+    ) -> None:
+        """This broker serves the shards of `leaders`, so no former leader does.
+
+        `is_patient`: the last changes can be so large that a replica leaves the in-sync set for a moment.
+        """
         self.is_over = False
         self._replicator = replicator
         self._leaders = leaders
         self._cuts = cuts
         self._request: meta.Reshape | None = None
         self._has_reply = False
+        self._is_patient = is_patient
         for leader in leaders:
             replicator.close_for_hand_over(leader, keeps_memory=True)
             leader.commit.then(ignore)
-        self._until_s = replicator.now_s() + STORE_S
+        self._until_s = replicator.now_s() + (PATIENT_STORE_S if is_patient else STORE_S)
 
     def step(self) -> meta.Reshape | None:
         """The request, while it has no reply."""
         if self._request is not None:
             if any(self._replicator.session.slots[each.slot].ver > each.ver for each in self._request.shards):
                 self._end()
-        elif all(leader.is_ready() and leader.commit.is_idle for leader in self._leaders):
+        elif all(map(self._has_stored_all, self._leaders)):
             self._request = meta.Reshape(cuts=self._cuts)
             for leader in self._leaders:
                 leader.on_partition_closed()  # then nothing can stage a change
                 self._request.shards.add(slot=leader.slot, epoch=leader.epoch, ver=leader.view.ver, offset=leader.log.last)
-        elif self._replicator.now_s() >= self._until_s:
+        elif self._replicator.now_s() >= self._until_s or any(leader.is_ended for leader in self._leaders):
             self._end()
         return None if self.is_over or self._has_reply else self._request
+
+    def _has_stored_all(self, leader: Leader) -> bool:
+        waits_for_replica = self._is_patient and len(leader.view.isr) <= len(leader.replicas)
+        return leader.is_ready() and leader.commit.is_idle and not waits_for_replica
 
     def on_reply(self, outcome: meta.Outcome) -> None:
         """STALE is no refusal: an earlier copy of the request may have changed the versions."""

@@ -11,15 +11,21 @@ they differ. So any leader can continue a copy, and a damaged row costs one part
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
 from enum import Enum, auto
+from typing import Final
 
 from broker_node.cluster.replication.slot_log import SLOT_TABLES, Difference, History, Rows, SlotLog, encode
 from broker_node.cluster.replication.spans import NEXT, digest_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import sequence_key, shard_range
-from broker_node.storage.records import unseal
+from broker_node.storage.records import unpack_state, unseal
 from mq9.limits import COPY_BYTES, COPY_ROWS, REPAIR_BYTES_MAX
 from mq9.v1 import peer_pb2 as peer
+
+_MESSAGES: Final = (Table.MESSAGE, Table.DELAYED)  # the tables whose bytes a STATE row counts
 
 
 class Kind(Enum):
@@ -45,7 +51,10 @@ class SnapshotTransfer:
         self.offset = offset  # the copy will lack only the changes after this entry
         self.part = 0
         self.latest = peer.CopyRows()  # the newest part
-        self.is_unsent = False  # it waits for room on the link
+        self.is_unsent = False  # it waits for room on the link, or for the limit of the rate
+        self.began_s = 0.0  # the sender sets it
+        self.done_bytes = 0  # of all parts, also those that needed only a digest
+        self._unread_bytes = 0  # of the messages that the STATE rows announce
         self.compares = kind is Kind.SPANS  # the replica may have rows after the newest part
         self._epoch = epoch
         self._log = log
@@ -65,11 +74,24 @@ class SnapshotTransfer:
         """The size for the next part with changes. It exceeds what clients have written meanwhile, so that the copy ends."""
         return min(COPY_BYTES + 2 * (self._log.appended_bytes - self._appended_bytes), REPAIR_BYTES_MAX)
 
+    @property
+    def total_bytes(self) -> int:
+        """An estimate from the sizes of the mailboxes; 0 before they are read. It lacks the later tables, such as files."""
+        is_known = self._tables and self._tables[0] > Table.STATE and self._unread_bytes > 0
+        return self.done_bytes + self._unread_bytes if is_known else 0
+
+    @property
+    def limited_bytes(self) -> int:
+        """How much the newest part counts for the limit of the rate. Changes count less, so that the copy ends."""
+        size = len(self.latest.rows)
+        return min(size, COPY_BYTES) if self.latest.offset and not self.latest.HasField("span") else size
+
     def next_part(self) -> peer.CopyRows:
         """Read the next part. Raises DATA_DAMAGED if a record cannot be read."""
         span = peer.Span(first_table=self._tables[0], start=self._start)
         counters = self._counters() if self.part == 0 else {}
         rows, size = self._read_rows()
+        self._count(rows, size)
         span.last_table, span.stop = (self._tables[0], self._start) if self._tables else (SLOT_TABLES[-1], self._stop)
         if self.compares and rows:
             self._held_rows = counters | rows
@@ -90,7 +112,16 @@ class SnapshotTransfer:
     def part_with(self, changes: Difference) -> peer.CopyRows:
         """The next part after those with the tables."""
         self.offset = changes.offset
-        return self._pack(changes.rows)
+        part = self._pack(changes.rows)
+        self.done_bytes += len(part.rows)
+        return part
+
+    def _count(self, rows: Mapping[int, Mapping[bytes, bytes]], size: int) -> None:
+        self.done_bytes += size
+        for key, value in rows.get(Table.STATE, {}).items() if self.kind is not Kind.KEYS else ():
+            with suppress(struct.error):  # an estimate must not end a copy
+                self._unread_bytes += unpack_state(key, value).size
+        self._unread_bytes -= sum(len(value) for table in _MESSAGES for value in rows.get(table, {}).values())
 
     def _counters(self) -> dict[int, dict[bytes, bytes]]:
         keys = map(sequence_key, self._log.shard)

@@ -6,12 +6,15 @@ One part is on its way to a replica at a time. The methods that read a part rais
 from __future__ import annotations
 
 import logging
+import math
 from typing import TYPE_CHECKING, Final
 
 from broker_node.cluster.replication.replica import Replica, State
 from broker_node.cluster.replication.slot_log import Difference
 from broker_node.cluster.replication.snapshot import Kind, SnapshotTransfer
+from mq9.meta.jobs import COPY, new_job
 from mq9.meta.shards import describe_shard
+from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
 if TYPE_CHECKING:
@@ -40,7 +43,7 @@ class SnapshotSender:
             self._leader.remove_holder(replica.node)
         elif self._host.may_send_snapshot(replica.node):
             replica.enter(State.SNAPSHOT, now_s)
-            replica.probe, replica.next_keys_s = next(self._leader.numbers), now_s
+            replica.probe = next(self._leader.numbers)
             kind = Kind.KEYS if is_full else Kind.SPANS if replica.knows_spans else Kind.ROWS
             copy = self._new_transfer(replica, self._leader.local_durable_offset, kind)
             copy.compares &= not replica.is_empty
@@ -58,6 +61,7 @@ class SnapshotSender:
 
     def _new_transfer(self, replica: Replica, offset: int, kind: Kind) -> SnapshotTransfer:
         replica.snapshot = SnapshotTransfer(replica.probe, self._leader.epoch, self._leader.log, offset, kind=kind)
+        replica.snapshot.began_s = self._host.now_s()
         return replica.snapshot
 
     def resume(self, replica: Replica, position: peer.Position) -> bool:
@@ -77,7 +81,8 @@ class SnapshotSender:
 
     def send_part(self, replica: Replica, copy: SnapshotTransfer, part: peer.CopyRows) -> None:
         """If the part must wait, `Leader.tick` calls this again."""
-        copy.is_unsent = not self._host.send(replica.node, "copies", part)
+        may_send = self._host.link_incarnation(replica.node) and self._host.may_copy(copy.limited_bytes)
+        copy.is_unsent = not (may_send and self._host.send(replica.node, "copies", part))
         replica.since_s = self._host.now_s()
 
     def on_part_stored(self, replica: Replica, snapshot: SnapshotTransfer, ack: peer.AppendAck) -> None:
@@ -102,6 +107,35 @@ class SnapshotSender:
         elif snapshot.kind is Kind.KEYS:
             replica.enter(State.FULL, now_s)
             replica.interrupted, replica.freed_offset = None, snapshot.offset
-            replica.next_keys_s = now_s + KEYS_REST_FACTOR * (now_s - replica.next_keys_s)
+            replica.next_keys_s = now_s + KEYS_REST_FACTOR * (now_s - snapshot.began_s)
         else:
             self._leader.repair(replica, snapshot.offset, b"")
+
+    # --- For the operator -----------------------------------------------------------------------------------------
+
+    def jobs(self) -> list[meta.Job]:
+        """One for each replica that is not in sync."""
+        return [self._job(replica) for replica in self._leader.replicas.values() if not replica.is_in_sync]
+
+    def _job(self, replica: Replica) -> meta.Job:
+        job = new_job(self._leader.shard, COPY, replica.node)
+        job.reason, job.is_expected = self._obstacle(replica)
+        copy = replica.snapshot or replica.interrupted
+        if copy is not None and copy.kind is not Kind.KEYS:
+            job.done_bytes, job.total_bytes = copy.done_bytes, copy.total_bytes
+        if copy is not None and job.total_bytes:
+            job.remaining_s = math.ceil((self._host.now_s() - copy.began_s) * (job.total_bytes / job.done_bytes - 1))
+        return job
+
+    def _obstacle(self, replica: Replica) -> tuple[str, bool]:
+        """Why the replica gets nothing now, and whether that is by design."""
+        node = replica.node
+        if self._leader.lacks_room(node):
+            return f"the disk of {node} is full", False
+        if not self._host.link_incarnation(node):
+            return f"{self._leader.node} has no link to {node}, or the link is too slow", False
+        if replica.snapshot is not None:
+            return ("the copy rate is limited", True) if replica.snapshot.is_unsent else ("", False)
+        if node in self._host.slow_brokers.names:
+            return f"{node} is much slower than the other brokers", False
+        return ("", False) if self._host.may_send_snapshot(node) else ("other copies come first", True)

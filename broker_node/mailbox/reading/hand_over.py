@@ -6,6 +6,7 @@ and the next leader does not know the connection.
 
 Many busy slots never have such a moment together. So after PATIENCE_S, their ordinary leases become lasting (leases.py), long
 leases continue too, and queue groups of v1 clients pause. If a worker then stops, its messages return when its lease expires.
+If there is still no such moment, the cluster stores the deliveries as they are (cluster/membership/hand_overs.py).
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ class HandOver:
         self._pause_claims = pause_claims
         self._first_asked_s = self._last_asked_s = -inf
 
-    def ask(self, *, is_of_many: bool) -> bool:
-        """Whether the next leader can continue all deliveries. `is_of_many`: several slots must close together."""
+    def ask(self, *, is_of_many: bool) -> str:
+        """Why the next leader could not continue all deliveries; empty if it can. `is_of_many`: several slots close together."""
         now_s, now_ms = self._clock.monotonic_s(), self._clock.wall_ms()
         if now_s > self._last_asked_s + _FORGET_S:
             self._first_asked_s = now_s
@@ -51,15 +52,19 @@ class HandOver:
         rows_left = SHARD_DELIVERIES_MAX if is_of_many else DELIVERIES_MAX
         for mailbox, group in self._groups():
             if mailbox.backend.is_memory and mailbox.windows and mailbox.tasks:
-                return False  # for one turn: a window may be about to get a task, and a closed partition could not take it back
-            if group.claimed or not (is_urgent or _has_only_short_fences(group, now_s)):
-                return False
+                return "a task in memory is being delivered"  # for one turn: a closed partition could not take it back
+            if group.claimed:
+                return "a queue group has not received its messages"
+            if not (is_urgent or _has_only_short_fences(group, now_s)):
+                return "clients hold leases that end with their connection, or that are long"
             unsaved = _unsaved(group)
             rows_left -= len(unsaved)
+            if rows_left < 0:
+                return "clients hold very many leases"
             # A delay without a time is that of a dead letter, until its mailbox has replied.
-            if rows_left < 0 or any(each.state == DELAYED and each.due_ms < now_ms for each in unsaved):
-                return False
-        return True
+            if any(each.state == DELAYED and each.due_ms < now_ms for each in unsaved):
+                return "a dead letter waits for its mailbox"
+        return ""
 
     def stage_deliveries(self) -> None:
         """Put the rows into the open batch."""

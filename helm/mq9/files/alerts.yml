@@ -50,6 +50,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot use its archive, and keeps old messages on its disk: see its log"
+      - alert: Mq9MaintenanceStalled
+        expr: max(mq9_meta_jobs_stalled) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} copies, moves, splits or hand-overs of shards make no progress: `mq9 cluster status` says why"
       - alert: Mq9ClockWrong
         expr: abs(mq9_cluster_clock_error_seconds) > 5
         for: 2m

@@ -1,0 +1,54 @@
+"""Why this broker has not split, merged or handed over a shard yet, and when it stops waiting for clients (decision 0104)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from mq9.limits import HAND_OVER_WAIT_S_MAX
+from mq9.v1 import meta_pb2 as meta
+
+FORGET_S: Final = 90.0  # without another attempt, the job is not wanted any more. The meta service repeats it within a minute
+
+
+@dataclass(slots=True)
+class _Delay:
+    job: meta.Job
+    tried_s: float
+    clients_since_s: float | None = None  # when clients have delayed it first
+
+
+class Delays:
+    """The jobs whose last attempt has failed."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._delays: dict[tuple[int, int, str], _Delay] = {}
+
+    def add(self, job: meta.Job, *, by_clients: bool = False) -> None:
+        """An attempt has failed, for the reason in the job."""
+        now_s = self._now_s()
+        delay = self._delays.setdefault(_key(job), _Delay(job, now_s))
+        delay.job, delay.tried_s = job, now_s
+        if by_clients and delay.clients_since_s is None:
+            delay.clients_since_s = now_s
+
+    def is_overdue(self, job: meta.Job) -> bool:
+        """Whether clients have delayed this job for long enough."""
+        delay = self._delays.get(_key(job))
+        since_s = delay.clients_since_s if delay is not None else None
+        return since_s is not None and self._now_s() >= since_s + HAND_OVER_WAIT_S_MAX
+
+    def remove(self, job: meta.Job) -> None:
+        """The shard is closed for this job. If it still fails, clients get the whole time again."""
+        self._delays.pop(_key(job), None)
+
+    def jobs(self) -> list[meta.Job]:
+        """For the meta service."""
+        self._delays = {key: each for key, each in self._delays.items() if self._now_s() < each.tried_s + FORGET_S}
+        return [each.job for each in self._delays.values()]
+
+
+def _key(job: meta.Job) -> tuple[int, int, str]:
+    return job.slot, job.last_slot, job.kind

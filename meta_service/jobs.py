@@ -1,0 +1,140 @@
+"""Lists the work that the shards still need, and why it waits (decision 0104). Pure logic; callers pass the time.
+
+The list follows from the difference between the view and the plan, so it also has the jobs that nobody has begun. The reports of
+the brokers add the progress of copies, and the reasons that only they know.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Iterator
+from typing import Final, NamedTuple
+
+from meta_service.change import View
+from meta_service.placement import move_to
+from mq9.meta.jobs import COPY, DELETION, HAND_OVER, MERGE, MOVE, SPLIT, new_job
+from mq9.meta.shard_plan import ShardPlan, follows_plan
+from mq9.meta.shards import shard_of
+from mq9.v1 import meta_pb2 as meta
+
+UPDATE_S: Final = 1.0  # between two lists
+REPORT_S: Final = 5.0  # a broker reports each second; older reports say nothing about the present
+
+_Key = tuple[int, int, str, str]  # the first and the last slot, the kind and the broker
+
+
+class Situation(NamedTuple):
+    """Clients need the slots in `kept` at their leader."""
+
+    view: View
+    plan: ShardPlan
+    kept: Container[int]
+    full: Container[str]
+
+
+class Jobs:
+    """`current` is the newest list. A new leading meta node counts the times from zero."""
+
+    def __init__(self) -> None:
+        self.current: list[meta.Job] = []
+        self._reports: dict[str, tuple[float, list[meta.Job]]] = {}  # by broker, with their time
+        self._progress: dict[_Key, tuple[int, float]] = {}  # the most bytes so far, and since when
+        self._is_outdated = False
+        self._updated_s = -math.inf
+
+    def on_report(self, node: str, jobs: list[meta.Job], now_s: float) -> None:
+        """A broker has sent what it knows."""
+        self._is_outdated |= bool(jobs)
+        self._reports[node] = now_s, jobs
+
+    def is_due(self, now_s: float, *, has_changed: bool) -> bool:
+        """Whether the caller should `update`. `has_changed`: the view, since the last call. A cluster at rest needs nothing."""
+        self._is_outdated |= has_changed
+        return (self._is_outdated or bool(self.current)) and now_s >= self._updated_s + UPDATE_S
+
+    def update(self, situation: Situation, now_s: float) -> None:
+        """Make the list. A copy that begins again has no progress until it has passed its earlier position."""
+        self._is_outdated, self._updated_s = False, now_s
+        self._reports = {node: each for node, each in self._reports.items() if now_s - each[0] <= REPORT_S}
+        reported = {_key(job): job for _, jobs in self._reports.values() for job in jobs}
+        derived = [job for shard in situation.view.shards() for job in _jobs_of(shard, situation)]
+        self.current = [reported.get(_key(job), job) for job in derived]
+        self.current = [job for job in self.current if job.kind != MERGE or job.reason]
+        self.current += [job for job in reported.values() if job.kind == DELETION]
+        earlier, self._progress = self._progress, {}
+        for job in self.current:
+            done_bytes, since_s = earlier.get(_key(job), (0, now_s))
+            has_progress = job.done_bytes > done_bytes or job.is_expected
+            _, since_s = self._progress[_key(job)] = max(done_bytes, job.done_bytes), now_s if has_progress else since_s
+            job.idle_s = int(now_s - since_s)
+
+
+def _key(job: meta.Job) -> _Key:
+    return job.slot, job.last_slot, job.kind, job.node
+
+
+def _jobs_of(slot: meta.Slot, situation: Situation) -> Iterator[meta.Job]:
+    """The copies of a shard, and its next other step. The status names a missing leader or replica in its own way."""
+    view, shard = situation.view, shard_of(slot)
+    if not slot.primary:
+        return
+    missing = [name for name in (*slot.replicas, *slot.adding) if name not in slot.isr]
+    for name in missing:
+        if name in slot.adding or view.is_serving(name):
+            yield new_job(shard, COPY, name, _unfit(name, situation))
+    if not (slot.adding or slot.removing):
+        if job := _next_step(slot, situation):
+            yield job
+    elif not any(name in missing for name in slot.adding):
+        yield new_job(shard, MOVE, reason=_lagging(slot) or f"{slot.primary} must hand the shard over")
+
+
+def _next_step(slot: meta.Slot, situation: Situation) -> meta.Job | None:
+    view, plan, shard = situation.view, situation.plan, shard_of(slot)
+    if not plan.targets:
+        return None
+    target, drained = plan.targets[slot.slot], [name for name in slot.replicas if view.brokers[name].drain]
+    add, remove = move_to(target, slot, view.config)
+    if not view.config.rebalance:
+        reason = f"{', '.join(drained)} is drained, but automatic moves are off: run `mq9 cluster rebalance --auto`"
+        return new_job(shard, MOVE, reason=reason) if drained else None
+    if follows_plan(view.config) and shard[-1] not in target.slots and not (drained and add):
+        return new_job(shard, SPLIT, reason=_lagging(slot))
+    if add or remove:
+        return _waiting_move(slot, add, situation)
+    if not follows_plan(view.config):
+        return None
+    if to := plan.next_leader(slot):
+        return _waiting_hand_over(slot, to, situation)
+    return new_job(shard, MERGE, reason=_lagging(slot)) if shard != target.slots else None
+
+
+def _waiting_move(slot: meta.Slot, add: list[str], situation: Situation) -> meta.Job:
+    """The conditions are those of `controller._start_moves`."""
+    view, shard, nodes = situation.view, shard_of(slot), ", ".join(add)
+    reasons = [_unfit(name, situation) for name in add]
+    if any(len(each.isr) < min(view.config.min_in_sync, len(each.replicas)) for each in view.shards()):
+        reasons.append("a shard has too few replicas in sync")
+    if reason := next(filter(None, reasons), ""):
+        return new_job(shard, MOVE, nodes, reason)
+    has_memory = situation.plan.is_optional and any(number in situation.kept for number in shard)
+    return new_job(shard, MOVE, nodes, "it has memory mailboxes" if has_memory else "other moves come first", is_expected=True)
+
+
+def _waiting_hand_over(slot: meta.Slot, to: str, situation: Situation) -> meta.Job:
+    """The clients of the shard are served meanwhile. If its leader cannot hand it over, it reports another reason."""
+    has_memory = any(number in situation.kept for number in shard_of(slot))
+    reason = "it has memory mailboxes" if has_memory else _unfit(to, situation) or f"{to} must be in sync for some time"
+    return new_job(shard_of(slot), HAND_OVER, to, reason, is_expected=True)
+
+
+def _unfit(name: str, situation: Situation) -> str:
+    """Why a broker can take no data; empty if it can."""
+    if not situation.view.is_serving(name):
+        return f"{name} does not run"
+    return f"the disk of {name} is full" if name in situation.full else ""
+
+
+def _lagging(slot: meta.Slot) -> str:
+    names = [name for name in slot.replicas if name not in slot.isr]
+    return f"{', '.join(names)} must be in sync" if names else ""
