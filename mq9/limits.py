@@ -411,8 +411,10 @@ META_STREAMS_MAX: Final = 4_096  # heartbeat and watch streams of one meta node
 # --- Brokers of a cluster -------------------------------------------------------------------------------------
 PEER_QUEUE_BYTES_MAX: Final = 8 * 1024 * 1024  # unsent bytes to one peer; with more, the broker delays less urgent data
 PEER_MESSAGE_BYTES_MAX: Final = 96 * 1024 * 1024  # one gRPC message: the largest payload or repair with its envelope
-SLOT_LOG_BYTES_MAX: Final = 8 * 1024 * 1024  # keys in a log, for each of its slots; a replica further behind receives a snapshot
-SLOT_LOG_ENTRIES_MAX: Final = 20_000  # the same in commits, because a broker reads the logs of all its slots when it starts
+SHARD_LOG_BYTES_MAX: Final = 16 * 1024 * 1024  #: keys in the replication log of a shard; a start reads no more than this
+SHARD_LOG_ENTRIES_MAX: Final = 50_000  #: the same in commits
+SLOT_LOG_BYTES_MAX: Final = 8 * 1024 * 1024  #: for each slot, while a leader keeps its log for a replica that is behind
+SLOT_LOG_ENTRIES_MAX: Final = 20_000  #: the same in commits; a replica that is further behind gets a snapshot
 REPAIR_BYTES_MAX: Final = 16 * 1024 * 1024  # values sent in one step to a replica that is behind; more are sent in parts
 COPY_ROWS: Final = 1000  # rows in one part of a snapshot; the leader reads them in one step
 COPY_BYTES: Final = 1024 * 1024  # the same in bytes

@@ -570,6 +570,8 @@ def small_limits(seed: int) -> Iterator[None]:
         if seed % 3:
             patch.setattr(slot_log, "SLOT_LOG_BYTES_MAX", 1500)
             patch.setattr(slot_log, "SLOT_LOG_ENTRIES_MAX", 15)
+            patch.setattr(slot_log, "SHARD_LOG_BYTES_MAX", 1200)
+            patch.setattr(slot_log, "SHARD_LOG_ENTRIES_MAX", 12)
             patch.setattr(leader, "REPAIR_BYTES_MAX", 20_000 // (seed % 3))
             patch.setattr(snapshot, "COPY_ROWS", 5)
             patch.setattr(snapshot, "COPY_BYTES", 700)

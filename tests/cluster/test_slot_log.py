@@ -8,7 +8,8 @@ from broker_node.cluster.replication.slot_log import SlotLog
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.memory_store import MemoryStore
-from mq9.limits import SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
+from mq9.limits import SHARD_LOG_BYTES_MAX, SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
+from tests.cluster.simulation import World, small_limits
 
 SLOT = 3
 SHARD = range(SLOT, SLOT + 1)
@@ -114,3 +115,50 @@ def test_new_log_replaces_a_damaged_one() -> None:
     append(log, 8)
     assert (log.log_start, stored(log)) == (8, [8])
     check_restart(log)
+
+
+def test_start_reads_only_the_end_of_a_long_log() -> None:
+    """The start would count a damaged entry as a loss if it read it."""
+    shard, rows = range(SLOT, SLOT + 10), {int(Table.MESSAGE): {b"%500d" % key: b"" for key in range(100)}}
+    log, batch = SlotLog(MemoryStore(), shard), Batch()
+    log.set_long(True)
+    for offset in range(1, 1001):
+        log.append(batch, offset, rows)
+    log.store.commit(batch)
+    assert (log.log_start, stored(log)) == (1, list(range(1, 1001)))
+    batch = Batch()
+    batch.put(Table.SLOT_LOG, log.store.keys(Table.SLOT_LOG, *slot_range(SLOT), 500)[-1], b"damaged")
+    log.store.commit(batch)
+    restarted = SlotLog(log.store, shard)
+    log.set_long(False)
+    assert (restarted.needs_snapshot, restarted.log_start) == (False, log.log_start)
+    assert 1000 - log.log_start == pytest.approx(SHARD_LOG_BYTES_MAX / 50_300, abs=2)
+    restarted.sweep(batch, 1000)
+    log.store.commit(batch)
+    assert stored(log) == list(range(log.log_start, 1001))
+
+
+def test_log_is_long_only_while_a_replica_can_use_it() -> None:
+    """With the small limits, a log has 12 entries, and a long one up to 45."""
+    with small_limits(1):
+        world = World(1, width=3)
+        world.reply_s = (0.01,)
+        world.run(3)
+        log = world.brokers["a"].replicator.leaders[0].log
+
+        def length_after(writes: int) -> int:
+            for _ in range(writes):
+                world.brokers["a"].partitions[0].write()
+                world.run(world.now_s + 0.2)
+            world.run(world.now_s + 2)
+            assert len(world.stores["a"].keys(Table.SLOT_LOG, *slot_range(0), 100)) == log.last + 1 - log.log_start
+            return log.last + 1 - log.log_start
+
+        assert length_after(20) == 12
+        world.kill("c")
+        assert (length_after(0), length_after(20)) == (12, 32)
+        world.start("c")
+        assert (length_after(0), "c" in world.view.slots[0].isr) == (12, True)
+        world.kill("c")
+        assert length_after(60) == 12
+        world.settle()

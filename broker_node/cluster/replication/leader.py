@@ -130,6 +130,7 @@ class Leader:
         """Another broker may lead the shard: clients that wait learn that the outcome is unknown."""
         if not self.is_ended:
             self.is_ended = True
+            self.log.set_long(False)
             self._fail_pending()
             self._count(-self.pending_bytes)
             self.pending.clear()
@@ -233,8 +234,10 @@ class Leader:
 
     def _update_replicas(self) -> None:
         nodes = {*self.view.replicas, *self.view.adding, *self.view.isr} - {self.node}
-        now_s = self.host.now_s()
-        self.replicas = {node: self.replicas.get(node) or Replica(node, now_s, now_s) for node in sorted(nodes)}
+        now_s, known = self.host.now_s(), self.log.log_start - 1
+        self.replicas = {
+            node: self.replicas.get(node) or Replica(node, now_s, now_s, needed_offset=known) for node in sorted(nodes)
+        }
         self._update_members()
 
     def _update_members(self) -> None:
@@ -532,7 +535,9 @@ class Leader:
         now_s = self.host.now_s()
         if self._is_settled(now_s):
             self._short_since_s = math.inf
+            self.log.set_long(False)
             return False
+        self._keep_log()
         if self.pending_isr_change is not None and now_s - self.isr_change_sent_s >= ISR_RETRY_S:
             self._send_isr_change(self.pending_isr_change)
         for replica in self.replicas.values():
@@ -544,6 +549,13 @@ class Leader:
         self._short_since_s = min(self._short_since_s, now_s) if running < self.host.min_in_sync() else math.inf
         is_short = now_s >= self._short_since_s + SHORTAGE_WAIT_S  # from then on, the replies name this cause
         return (is_short and bool(self.pending)) or now_s - self._oldest_s(now_s) > UNCOMMITTED_S_MAX
+
+    def _keep_log(self) -> None:
+        """The log is long while it has all entries that a replica lacks. Once it has lost some, that replica needs a snapshot."""
+        for replica in self.replicas.values():
+            replica.update_needed_offset()
+        behind = (each for each in self.replicas.values() if each.state is not _REPLICATE or not each.is_in_sync)
+        self.log.set_long(any(each.needed_offset + 1 >= self.log.log_start for each in behind))
 
     def _retry(self, replica: Replica, now_s: float) -> None:
         incarnation, age_s = self.host.link_incarnation(replica.node), now_s - replica.since_s

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from broker_node.cluster.replication.snapshot import SnapshotTransfer
+from broker_node.cluster.replication.snapshot import Kind, SnapshotTransfer
 
 
 class State(Enum):
@@ -34,6 +34,7 @@ class Replica:
     incarnation: int = 0  # the process that `match_offset` is valid for
     match_offset: int = 0  # stored up to here, with the same entries as the leader; <= log.last
     common_offset: int = 0  # the same, by its last reply to a probe
+    needed_offset: int = 0  # it can use the entries after this one; unlike the two above, it outlasts a restart
     rejections: int = 0  # attempts in a row that it could not store
     probe: int = 0  # number of the last probe; replies to earlier ones are ignored
     snapshot: SnapshotTransfer | None = None  # in SNAPSHOT only
@@ -47,3 +48,13 @@ class Replica:
         if state is not State.SNAPSHOT:
             self.interrupted = None if state is State.REPLICATE else self.snapshot or self.interrupted
             self.snapshot = None
+
+    def update_needed_offset(self) -> None:
+        """A replica that has got only keys needs a snapshot anyway."""
+        copy = self.snapshot or self.interrupted
+        if copy is not None:
+            self.needed_offset = -1 if copy.kind is Kind.KEYS else copy.offset
+        elif self.state is State.FULL and self.freed_offset:
+            self.needed_offset = -1
+        else:
+            self.needed_offset = max(self.match_offset, self.common_offset) or self.needed_offset

@@ -37,7 +37,7 @@ from broker_node.storage.interface import Batch, Changes, Store, Table
 from broker_node.storage.layout import pack_u64, shard_range, slot_range, unpack_u64
 from broker_node.storage.records import seal, unseal
 from mq9.errors import StorageError
-from mq9.limits import SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
+from mq9.limits import SHARD_LOG_BYTES_MAX, SHARD_LOG_ENTRIES_MAX, SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
 from mq9.v1 import peer_pb2 as peer
 
 Rows = Mapping[int, Mapping[bytes, bytes | None]]
@@ -47,6 +47,7 @@ History = list[tuple[int, int]]  # (epoch, its first offset), ascending
 _LOG: Final = struct.Struct(">HQ")
 _HISTORY_MAX: Final = 64  # no replica is as far behind as older epochs
 _CHUNK_ROWS, _CHUNK_BYTES = 1000, 64 * 1024  # of the log, in one read
+_WINDOW_OFFSETS: Final = 64  # the start goes back in the log in such steps
 _DROPS_MAX: Final = 100  # old entries that one new entry removes because they are too many: their number falls in small steps
 _SLOT: Final = Table.SLOT  # reading a member of an enum is slow
 _OTHER_BYTES: Final = 27  # at most, of an entry: the keys of both rows, and the start of the SLOT row
@@ -137,6 +138,12 @@ def stored_epoch(store: Store, slot: int) -> int | None:
     return None if row.needs_snapshot or not row.history else row.history[-1][0]
 
 
+def _limits(shard: range, *, is_long: bool) -> tuple[int, int]:
+    """The entries and the bytes that a log keeps."""
+    entries, size = SLOT_LOG_ENTRIES_MAX * len(shard), SLOT_LOG_BYTES_MAX * len(shard)
+    return (entries, size) if is_long else (min(entries, SHARD_LOG_ENTRIES_MAX), min(size, SHARD_LOG_BYTES_MAX))
+
+
 class SlotLog:
     """The log of one shard on this broker. It includes staged entries, so it can be ahead of the store.
 
@@ -154,7 +161,7 @@ class SlotLog:
         self.appended_bytes = 0  # of all entries since the start of the broker
         self.has_unused_rows = True  # `sweep` may find some
         self._slot_key = slot_range(self.slot)[0]
-        self._entries_max, self._bytes_max = SLOT_LOG_ENTRIES_MAX * len(shard), SLOT_LOG_BYTES_MAX * len(shard)
+        self._entries_max, self._bytes_max = _limits(shard, is_long=False)
         # The size of the row of each offset, up to `last`. An entry needs 8 bytes of memory, because clusters keep millions.
         # A joint entry has its row at its last offset, and 0 at the others.
         self._sizes: deque[int] = deque()
@@ -169,7 +176,7 @@ class SlotLog:
             _read_size(self.store, self.slot)
             stored = self._read_row(self.store.get(Table.SLOT, self._slot_key))
             previous = 0
-            for last, entry, size in self._entries_after(0):
+            for last, entry, size in self._entries_after(self._before_tail(stored.last)):
                 if entry.first != previous + 1:
                     self._forget()  # without the keys between them, the earlier entries are useless
                 self._add(entry.first, last, size)
@@ -179,7 +186,32 @@ class SlotLog:
         except (StorageError, msgspec.MsgspecError, struct.error):
             self._forget()
             return SlotRow(needs_snapshot=True)
+        self._shorten()
         return stored
+
+    def _before_tail(self, last: int) -> int:
+        """The offset after which the stored entries fill this log. Older ones are not read, and `sweep` deletes them."""
+        oldest = self.store.keys(Table.SLOT_LOG, self._slot_key, slot_range(self.slot)[1], 1)
+        floor = max(last - self._entries_max, _LOG.unpack(oldest[0])[1] - 1 if oldest else last, 0)
+        offset, size = last, 0
+        while offset > floor and size < self._bytes_max:
+            offset, stop = max(offset - _WINDOW_OFFSETS, floor), _LOG.pack(self.slot, offset + 1)
+            rows = self.store.scan(Table.SLOT_LOG, _LOG.pack(self.slot, offset + 1), stop, _WINDOW_OFFSETS)
+            size += sum(len(row) for _, row in rows)
+        return offset
+
+    def set_long(self, is_long: bool) -> None:
+        """A leader keeps a long log while a replica that is behind can use it."""
+        limits = _limits(self.shard, is_long=is_long)
+        if limits != (self._entries_max, self._bytes_max):
+            self._entries_max, self._bytes_max = limits
+            self._shorten()
+
+    def _shorten(self) -> None:
+        """Forget the entries above the limits. They can be millions, so `sweep` deletes their rows in steps."""
+        while len(self._sizes) > 1 and (len(self._sizes) > self._entries_max or self._bytes > self._bytes_max):
+            self._bytes -= self._sizes.popleft()
+            self.has_unused_rows = True
 
     def set_history(self, history: History) -> None:
         """Replace the history; the next entry stores it. Call this also when `needs_snapshot` has changed."""
