@@ -460,6 +460,7 @@ class ClusterNode:
             "slots_led": sum(len(leader.shard) for leader in replicator.leaders.values()),
             "slots_served": len(self.router.partitions_here.slots),
             "slots_followed": sum(len(follower.log.shard) for follower in replicator.followers.values()),
+            "copied_bytes": replicator.copied_bytes,
             "slow_brokers": sorted(replicator.slow_brokers.names),
             **self.router.stats(),
         }

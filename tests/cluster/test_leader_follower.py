@@ -61,7 +61,7 @@ class StubHost:
     """The `Host` and the `Session` of one broker, with a disk. It records messages and requests."""
 
     lease_s = 1.0
-    uncommitted_bytes = 0
+    uncommitted_bytes = copied_bytes = 0
 
     def __init__(self, name: str) -> None:
         self.session: Session = self

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,19 @@ pytestmark = pytest.mark.anyio
 PREVIOUS: Final = "fc89770d"
 PREVIOUS_LEVEL: Final = 6
 PACKAGES: Final = ("mq9", "broker_node", "meta_service")
+INVALIDATE: Final = """
+import sys
+from pathlib import Path
+from broker_node.cluster.replication.shard_logs import stored_shards
+from broker_node.cluster.replication.slot_log import SlotLog
+from broker_node.storage.interface import Batch
+from broker_node.storage.lmdb_store import LmdbStore
+store, batch = LmdbStore(Path(sys.argv[1])), Batch()
+for shard in stored_shards(store):
+    SlotLog(store, shard).restart(batch, 0, needs_snapshot=True)
+store.commit(batch)
+store.close()
+"""
 
 
 @pytest.fixture(scope="session")
@@ -64,6 +78,15 @@ class MixedCluster(Cluster):
             del self.metas.processes[name]
         await faults.start(self, name)
 
+    async def invalidate(self, name: str) -> None:
+        """Restart a broker with the mark that its data is incomplete. Its own release writes the mark."""
+        process = self.process(name)
+        process.signal(signal.SIGTERM)
+        await asyncio.to_thread(process.wait)
+        command = [*self._release_of(name), sys.executable, "-c", INVALIDATE, str(self.brokers[name].data_dir)]
+        await asyncio.to_thread(subprocess.run, command, check=True)
+        await faults.start(self, name)
+
     async def feature_level(self) -> int:
         return (await self.view()).config.feature_level
 
@@ -87,3 +110,27 @@ async def test_upgrade_under_load_loses_nothing(tmp_path: Path, previous: Path) 
         (await load.check("rolling upgrade")).check()
         await wait_until_equal(cluster)
         assert await cluster.feature_level() == FEATURE_LEVEL
+
+
+@pytest.mark.slow
+async def test_both_releases_copy_shards_to_each_other(tmp_path: Path, previous: Path) -> None:
+    """Each broker whose data is incomplete gets its snapshots from the other release."""
+    async with MixedCluster(tmp_path, previous) as cluster:
+        load = Load(cluster)
+        await load.begin()
+        try:
+            for name in (*cluster.metas.names, "b0"):
+                await cluster.upgrade(name)
+            for incomplete, upgraded in (("b0", "b1"), ("b2", "")):
+                await cluster.settled()
+                await load.acknowledged(faults.SENDS)
+                await cluster.invalidate(incomplete)
+                await cluster.settled()
+                if upgraded:
+                    await cluster.upgrade(upgraded)
+            await load.finish()
+        finally:
+            await load.disconnect()
+        (await load.check("snapshots between releases")).check()
+        await wait_until_equal(cluster)
+        assert [f"to {name}, which is too far behind" in cluster.log() for name in ("b0", "b2")] == [True, True]

@@ -57,6 +57,7 @@ class Host(Protocol):
     now_s: Callable[[], float]  # monotonic
     slow_brokers: SlowBrokers  # the leaders add what they measure
     rooms: dict[str, peer.Room]  # the brokers that are short of room, maybe this one too
+    copied_bytes: int  # of the rows in all parts of snapshots; their senders count them
     uncommitted_bytes: int  # of all changes that leaders here have not committed; the leaders count them
 
     def send(self, node: str, kind: str, message: Message) -> bool:

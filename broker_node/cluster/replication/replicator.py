@@ -80,6 +80,7 @@ class Replicator:
         self.session = session
         self.now_s = clock.monotonic_s
         self.uncommitted_bytes = 0
+        self.copied_bytes = 0  # of rows in the snapshots that this broker has sent
         self.slow_brokers = SlowBrokers(session.node)
         self.rooms: dict[str, peer.Room] = {}
         self.leaders: dict[int, Leader] = {}
@@ -191,7 +192,7 @@ class Replicator:
             self.session.reregister()
         epochs = {slot: follower.epoch for slot, follower in self.followers.items()}
         self.followers.clear()
-        self._to_recheck.update(self.releases.waiting)
+        self._to_recheck.update(slot for slot in epochs if self.session.slots[slot].primary != self.session.node)
         self.releases.waiting.clear()
         self._stored_view.reset(self.store)
         self._store_view_s = self.now_s() + STORE_VIEW_RETRY_S

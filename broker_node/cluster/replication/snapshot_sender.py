@@ -83,6 +83,7 @@ class SnapshotSender:
         """If the part must wait, `Leader.tick` calls this again."""
         may_send = self._host.link_incarnation(replica.node) and self._host.may_copy(copy.limited_bytes)
         copy.is_unsent = not (may_send and self._host.send(replica.node, "copies", part))
+        self._host.copied_bytes += 0 if copy.is_unsent else len(part.rows)
         replica.since_s = self._host.now_s()
 
     def on_part_stored(self, replica: Replica, snapshot: SnapshotTransfer, ack: peer.AppendAck) -> None:
