@@ -19,7 +19,7 @@ from mq9.json_depth import shallow
 
 _FENCE: Final = re.compile(r"[0-9a-f]{1,16}")
 
-Body = TypeVar("Body", bound=msgspec.Struct)
+Body = TypeVar("Body")
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]  # exact in JavaScript
 
 
@@ -154,6 +154,7 @@ class TaskGetRequest(msgspec.Struct):
     why: bool | None = None
     details: bool | None = None
     queue: bool | None = None
+    questions_mark: str | None = None  # from the previous reply, or empty; the reply then has the open questions
 
 
 class AskRequest(msgspec.Struct):

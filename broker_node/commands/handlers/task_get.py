@@ -13,6 +13,7 @@ from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.crowding import has_backlog, is_blocked
+from broker_node.mailbox.reports.open_questions import oldest_questions, questions_mark
 from broker_node.mailbox.reports.waiting import Reasons
 from broker_node.mailbox.tasks.attempt_log import attempts_of
 from broker_node.mailbox.tasks.inputs import kept_input
@@ -44,6 +45,8 @@ def handle(request: Request) -> None:
     if mailbox.definition.restore is not None and 0 < after < _AFTER_ALL:
         _check_not_undone(partition, mailbox, task, after)
     watch = TaskWatch(mailbox, task, after, request, partial(_on_news, request, mailbox, task, body))
+    if body.questions_mark is not None:
+        watch.has_news = partial(_has_news, watch, partition.tasks.store, body.questions_mark)
     if task in mailbox.tasks:  # an earlier request of this client may have caused the change that is not durable yet
         partition.run_after_commit(mailbox, partial(partition.tasks.watches.wait, watch, wait_ms), request.fail)
     else:
@@ -57,9 +60,16 @@ def _check_not_undone(partition: Partition, mailbox: Mailbox, task: bytes, after
         raise error("TASK_CHANGED", task=task.decode("utf-8", "replace"), generation=found.head.generation)
 
 
+def _has_news(watch: TaskWatch, store: TaskStore, mark: str) -> bool:
+    """For a client that also waits until a question of the task or of a descendant opens or closes."""
+    head = store.durable_head(watch.mailbox, watch.task)
+    return head is None or head.has_ended or head.generation > watch.after or questions_mark(head) != mark
+
+
 def _on_news(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest, failure: Mq9Error | None) -> None:
     """The wait is over. A reply with events or with a large value waits for its turn."""
-    if failure is None and body.limit == 0 and not (body.fence or body.why or body.details or body.queue):
+    wants_more = body.fence or body.why or body.details or body.queue or body.questions_mark is not None
+    if failure is None and body.limit == 0 and not wants_more:
         try:
             head = _head(request, mailbox, task)
             if head.result_size <= SCAN_ROW_BYTES:
@@ -92,6 +102,9 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         fields |= _details(request, mailbox, Task(task, head))
     if body.queue and request.is_receiver(mailbox):
         fields |= _queue(request, mailbox, Task(task, head))
+    if body.questions_mark is not None:
+        questions = oldest_questions(mailbox, task, head, request.partition.clock)
+        fields |= {"questions": questions, "questions_mark": questions_mark(head)}
     limit = bounded("limit", body.limit, _EVENTS_DEFAULT, 0, TASK_EVENTS_MAX)
     after = min(body.after or 0, _GENERATION_MAX)
     found = store.read_events(mailbox, task, after, head.generation, limit, FETCH_BYTES_MAX // 2) if limit else []
@@ -105,7 +118,8 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         events.append(each)
         if budget <= 0:
             break  # the client gets the rest with `after`
-    yield len(found) + (head.family.descendants if body.queue and head.family is not None else 0)
+    nodes = head.family.descendants if body.queue and head.family is not None else 0
+    yield len(found) + nodes + len(fields.get("questions", ()))
     if body.fence:
         request.partition.tasks.check_fence(mailbox, task, parse_fence(body.fence))
         fields |= _snapshot(request.partition, mailbox, task, reads_objects=bool(body.objects))

@@ -1,0 +1,35 @@
+"""The open questions of a task and its descendants, for callers that follow a task with only one waiting TASK.GET."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.task_store import TaskHead
+from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
+from mq9.clock import Clock
+from mq9.limits import TREE_PAGE_BYTES
+
+_QUESTIONS_MAX: Final = 100  # in one reply; the others follow when these are answered
+
+
+def questions_mark(head: TaskHead) -> str:
+    """A text that changes when a question opens or closes. It is empty if none is open."""
+    numbers = open_questions(head).values()
+    return f"{max(numbers)}.{len(numbers)}" if numbers else ""
+
+
+def oldest_questions(mailbox: Mailbox, task: bytes, head: TaskHead, clock: Clock) -> list[msgspec.Raw]:
+    """As clients get them, for a durable head."""
+    questions, size_bytes = [], 0
+    for node_id in islice(open_questions(head), _QUESTIONS_MAX):
+        node = read_node(mailbox, task, head, node_id)
+        if node is not None and node.question:
+            questions.append(msgspec.Raw(msgspec.json.encode(question_fields(node, clock))))
+            size_bytes += len(questions[-1])
+        if size_bytes >= TREE_PAGE_BYTES:
+            break
+    return questions

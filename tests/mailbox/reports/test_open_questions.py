@@ -1,0 +1,31 @@
+"""TASK.GET with `questions_mark`: one request waits for the events of a task, and for the questions of its subtasks."""
+
+from __future__ import annotations
+
+from tests.mailbox.reports.test_waiting import create
+from tests.mailbox.tasks.test_tasks import get, send
+from tests.support.asking import Family
+from tests.support.later import Scene
+
+
+def test_wait_ends_when_a_question_opens_or_closes(scene: Scene) -> None:
+    client = create(scene.host.client())
+    task, family = send(client)["task"], Family(client.command, "box")
+    assert "questions" not in get(client, task)
+    mark, seen = "", []
+    for change in (
+        lambda: family.ask("First?", type="boolean"),
+        lambda: family.ask("Second?"),
+        lambda: client.command(f"TASK.ANSWER.box.{task}", {"answer": True}),
+        lambda: client.command(f"TASK.ANSWER.box.{task}", {"answer": "so"}),
+    ):
+        caller = scene.host.client()
+        waiting = caller.publish(f"TASK.GET.box.{task}", {"after": 2, "limit": 0, "max_wait_ms": 60_000, "questions_mark": mark})
+        scene.host.advance(1)
+        assert not caller.replies(waiting)
+        change()
+        reply = caller.decode(waiting)
+        mark = reply["questions_mark"]
+        seen.append([each["question"] for each in reply["questions"]])
+    assert (seen, mark) == ([["First?"], ["First?", "Second?"], ["Second?"], []], "")
+    assert family.answers() == ["true", '"so"']
